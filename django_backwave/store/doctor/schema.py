@@ -40,7 +40,9 @@ def gaps(*, using: str) -> list[str]:
             if table not in tables:
                 found.append(f"table {table}")
                 continue
-            there = {column.name for column in connection.introspection.get_table_description(cursor, table)}
+            # Not Django's introspection: on SQLite it parses the schema, which delays every command's start.
+            cursor.execute(f"SELECT * FROM {connection.ops.quote_name(table)} LIMIT 0")
+            there = {column[0] for column in cursor.description}
             wanted = [field.column for field in options.concrete_fields]
             found += [f"column {table}.{column}" for column in wanted if column not in there]
     return found
