@@ -1,4 +1,4 @@
-"""A minute of chaos, as everybody can repeat it: `python -m tests.chaos --seed N`."""
+"""Half a minute of chaos, as everybody can repeat it: `python -m tests.chaos --seed N`."""
 
 from __future__ import annotations
 
