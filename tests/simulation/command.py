@@ -17,7 +17,7 @@ import time
 from collections import deque
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from itertools import count, islice
 from multiprocessing import get_context
@@ -27,6 +27,10 @@ from typing import Any
 from tests.simulation.streams import SEEDS
 
 PLANS = Path(__file__).parent / "plans"
+
+#: With `--coverage`, up to so many times the seeds are tried. A change of the code moves what a seed meets,
+#: so a fixed number of them would miss a rare situation now and then.
+FURTHER = 5
 
 _opened: dict[str, Any] = {}
 
@@ -53,7 +57,7 @@ def _options(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--database", choices=("sqlite", "postgres"), help="for all; else half and half")
     parser.add_argument("--processes", type=int, default=os.cpu_count() or 1, help="(one for each core)")
     parser.add_argument("--keep", action="store_true", help="keep the plan of a run that fails, minimised")
-    parser.add_argument("--coverage", action="store_true", help="fail if something was never met")
+    parser.add_argument("--coverage", action="store_true", help="go on until all was met, or fail")
     parser.add_argument("--verbose", action="store_true", help="print the whole trace")
     return parser.parse_args(arguments)
 
@@ -143,7 +147,9 @@ def _plans(options: argparse.Namespace) -> Iterator[Any]:
     from tests.simulation.faults import Plan
 
     if options.minutes is None:
-        seeds: Iterator[int] = islice(count(options.start), options.seeds)
+        seeds: Iterator[int] = islice(
+            count(options.start), options.seeds * (FURTHER if options.coverage else 1)
+        )
     else:
         until = time.monotonic() + 60 * options.minutes if options.minutes else float("inf")
         seeds = iter(lambda: secrets.randbits(64) if time.monotonic() < until else -1, -1)
@@ -156,8 +162,8 @@ def _many(options: argparse.Namespace) -> int:
 
     began, coverage = time.monotonic(), Coverage()
     told: set[str] = set()  # by which oracles: of each, the first failure is minimised
-    with suppress(KeyboardInterrupt):
-        for result in _results(options):
+    with suppress(KeyboardInterrupt), closing(_results(options)) as results:
+        for result in results:
             coverage.add(result)
             if result.violation is not None:
                 new = result.violation.oracle not in told
@@ -165,6 +171,8 @@ def _many(options: argparse.Namespace) -> int:
                 _tell(result, keep=options.keep, minimise=new)
             if coverage.runs % 500 == 0:
                 _say([f"{coverage.runs} runs, {len(coverage.failures)} failed"])
+            if options.minutes is None and coverage.runs >= options.seeds and not coverage.missing():
+                break
     _say(coverage.lines())
     _say([f"{coverage.runs / (time.monotonic() - began):.2f} runs/s, {len(coverage.failures)} failed"])
     missing = coverage.missing()
