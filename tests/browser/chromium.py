@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -16,13 +17,13 @@ from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.common.by import By
 from selenium.webdriver.remote.webelement import WebElement
 
-from tests.processes import wait_until
+from tests.processes import PATIENCE, wait_until
 
 SCREENSHOTS = Path(__file__).resolve().parents[2] / "build" / "screenshots"
 
 FLAGS = (
     "--headless",
-    "--no-sandbox",
+    *(["--no-sandbox"] if os.geteuid() == 0 else []),  # for root it does not start with one
     "--disable-gpu",
     "--disable-quic",
     "--disable-dev-shm-usage",
@@ -35,8 +36,6 @@ FLAGS = (
 
 WIDE, NARROW, NARROWEST = 1280, 420, 360
 
-#: Seconds until what a test waits for counts as never to come; a heartbeat may take five of them.
-PATIENCE = 30.0
 
 INSTALL = "The browser tests need Chromium and its driver: apt-get install chromium chromium-driver"
 

@@ -32,7 +32,7 @@ from tests.factories import (
     row,
     send,
 )
-from tests.worker.support import Held, read, run_worker, wait_for_lapse, worker
+from tests.worker.support import SHORT_LEASE, Held, read, run_worker, wait_for_lapse, worker
 from tests.worker.support import outcomes as history
 
 pytestmark = [pytest.mark.guarantee("G2"), pytest.mark.django_db(transaction=True)]
@@ -116,7 +116,7 @@ def test_whatever_dies_and_when_every_job_comes_to_its_end(seed):
 
 @pytest.mark.process
 def test_a_killed_workers_job_is_done_by_another(tmp_path):
-    with worker("--lease", "1", "--poll", "0.1") as killed:
+    with worker(*SHORT_LEASE) as killed:
         held = Held(tmp_path / "job", "hold_the_first")
         held.wait_for(f"started 1 in {killed.pid}")
         killed.send(signal.SIGKILL)

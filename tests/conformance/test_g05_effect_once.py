@@ -15,7 +15,12 @@ from django_backwave.store import failpoint
 from django_backwave.store.expire import expire
 from tests.factories import FAILED, NOW, WORKER, after, attempts, claimed, contents, lapsed, report, row, send
 from tests.store.races import together
-from tests.worker.support import enqueue, outcomes, read, run_worker
+from tests.worker.support import (
+    enqueue,
+    outcomes,
+    read,
+    run_worker,
+)
 
 pytestmark = [pytest.mark.guarantee("G5"), pytest.mark.django_db(transaction=True)]
 
@@ -125,7 +130,7 @@ def test_each_attempt_number_has_at_most_one_row():
 @pytest.mark.process
 def test_a_process_that_dies_within_its_transaction_leaves_nothing_of_it(tmp_path):
     job = enqueue("kill_yourself", tmp_path / "journal", max_attempts=1)
-    assert run_worker("--lease", "1").code == -signal.SIGKILL
+    assert run_worker().code == -signal.SIGKILL
     assert os.path.exists(tmp_path / "journal")
 
     assert (read(job).job_state, read(job).output, outcomes(job)) == (JobState.RUNNING, None, [])

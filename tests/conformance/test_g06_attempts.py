@@ -31,7 +31,7 @@ from tests.factories import (
     send,
 )
 from tests.processes import journal, wait_until
-from tests.worker.support import enqueue, read, worker
+from tests.worker.support import end_lease, enqueue, read, worker
 
 pytestmark = [pytest.mark.guarantee("G6"), pytest.mark.django_db(transaction=True)]
 
@@ -128,8 +128,9 @@ def test_a_job_that_kills_its_workers_ends_among_the_dead_letters(tmp_path):
     poison = enqueue("kill_yourself", file, max_attempts=2)
     with worker("--queue", "elsewhere"):
         for _ in range(2):
-            with worker("--lease", "1", "--poll", "0.1", "--queue", "default") as victim:
+            with worker("--poll", "0.1", "--queue", "default") as victim:
                 assert victim.wait() == -signal.SIGKILL
+            end_lease(poison)
             wait_until(lambda: read(poison).job_state is not JobState.RUNNING)
 
     assert (read(poison).job_state, read(poison).failures) == (JobState.DEAD_LETTERED, 2)

@@ -28,7 +28,7 @@ from tests.factories import (
 )
 from tests.store.races import behind
 from tests.worker import support
-from tests.worker.test_atomic import Held, enqueue, run_worker, worker, written
+from tests.worker.test_atomic import Held, enqueue, frozen_within, run_worker, worker, written
 
 pytestmark = [pytest.mark.guarantee("G7"), pytest.mark.django_db(transaction=True)]
 
@@ -111,13 +111,13 @@ def test_a_lease_that_is_taken_while_the_completion_waits_for_the_row_is_lost():
 @pytest.mark.parametrize("name", ["atomic.hold", "atomic.block"])
 def test_a_worker_that_is_killed_within_leaves_nothing(tmp_path, name):
     """With `@job(atomic=True)`, and with `context.atomic()` inside a handler."""
-    with worker("--lease", "1", "--poll", "0.1") as killed:
+    with worker("--poll", "0.1") as killed:
         held = Held(tmp_path / "job", name)
         held.wait_for("started 1")
         killed.send(signal.SIGKILL)
         killed.wait()
     assert written() == []
-    support.wait_for_lapse(held.job)
+    support.end_lease(held.job)
 
     run_worker("--drain")
 
@@ -128,13 +128,7 @@ def test_a_worker_that_is_killed_within_leaves_nothing(tmp_path, name):
 @pytest.mark.process
 def test_a_worker_that_was_frozen_within_writes_at_most_once(tmp_path):
     """Where rows are locked singly another worker takes over; SQLite's one lock keeps it for the first."""
-    with worker("--lease", "1", "--poll", "0.1") as frozen:
-        held = Held(tmp_path / "job")
-        held.wait_for("started 1")
-        if connection.vendor != "sqlite":
-            support.wait_for_renewal(held.job)  # between two heartbeats no lock is held but that of the job
-        frozen.send(signal.SIGSTOP)
-        support.wait_for_lapse(held.job)
+    with frozen_within(tmp_path / "job") as (frozen, held):
         if connection.vendor != "sqlite":
             assert run_worker("--drain").code == 0
         held.go()

@@ -35,7 +35,13 @@ from tests.factories import (
 )
 from tests.processes import journal
 from tests.store.races import together
-from tests.worker.support import enqueue, read, started, wait_for_state, worker
+from tests.worker.support import (
+    enqueue,
+    read,
+    started,
+    wait_for_state,
+    worker,
+)
 
 pytestmark = [pytest.mark.guarantee("G8"), pytest.mark.django_db(transaction=True)]
 
@@ -180,7 +186,7 @@ def test_a_cancel_belongs_to_the_callers_transaction():
 @pytest.mark.process
 def test_a_handler_is_told_and_a_job_behind_it_never_starts(tmp_path):
     """The second one may be claimed already, ahead of the one slot: then it is cancelled without running."""
-    with worker("--poll", "0.1", "--concurrency", "1", "--lease", "3"):
+    with worker("--poll", "0.1", "--concurrency", "1"):
         held = started(tmp_path / "job", "hold_obediently")
         behind = enqueue("write", tmp_path / "journal", "it ran")
         cancel([behind.pk, held.job.pk], using="default")

@@ -49,7 +49,7 @@ def test_one_lost_lease_says_nothing_of_the_others():
 
 @pytest.mark.process
 def test_a_handler_sees_it_in_its_context_and_its_result_is_not_recorded(tmp_path):
-    with worker("--poll", "0.1", "--lease", "2") as process:
+    with worker("--poll", "0.1") as process:
         held = started(tmp_path / "job", "watch_lease")
         take_away(held.job)
         held.wait_for("ended 1")
@@ -63,7 +63,7 @@ def test_a_handler_sees_it_in_its_context_and_its_result_is_not_recorded(tmp_pat
 @pytest.mark.process
 def test_a_handler_that_asks_is_stopped(tmp_path):
     """`raise_if_stopped()` raises, so that it ends although nobody says `go`."""
-    with worker("--poll", "0.1", "--lease", "2") as process:
+    with worker("--poll", "0.1") as process:
         held = started(tmp_path / "job", "hold_obediently")
         take_away(held.job)
         process.wait_for(f"job={held.job.pk}", "attempt=1", "outcome=stale")
@@ -73,7 +73,7 @@ def test_a_handler_that_asks_is_stopped(tmp_path):
 
 @pytest.mark.process
 def test_an_async_handler_is_cancelled(tmp_path):
-    with support.worker("--poll", "0.1", "--lease", "2", BACKWAVE_TEST_MODULES="tests.worker.coroutines"):
+    with support.worker("--poll", "0.1", BACKWAVE_TEST_MODULES="tests.worker.coroutines"):
         held = HeldCoroutine(tmp_path / "job")
         held.wait_for("started 1")
         take_away(held.job)
@@ -94,7 +94,7 @@ class HeldCoroutine(Held):
 
 @pytest.mark.process
 def test_the_next_attempt_knows_nothing_of_it(tmp_path):
-    with worker("--poll", "0.1", "--lease", "2"):
+    with worker("--poll", "0.1"):
         held = started(tmp_path / "job", "watch_lease")
         Job.objects.filter(pk=held.job.pk).update(lease_expires_at=datetime.now(UTC) - timedelta(seconds=1))
         wait_for_state(held.job, JobState.SUCCEEDED)

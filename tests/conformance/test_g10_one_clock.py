@@ -16,8 +16,9 @@ from django_backwave.store.claim import scan
 from django_backwave.store.expire import expire
 from django_backwave.store.heartbeat import renew
 from tests.factories import LEASE, WORKER, claim, claimed, ready, report, row, second_connection, send
+from tests.processes import wait_until
 from tests.store.races import locked
-from tests.worker.support import outcomes, started, wait_for_state, worker
+from tests.worker.support import SHORT_LEASE, outcomes, started, wait_for_state, worker
 
 pytestmark = [pytest.mark.guarantee("G10"), pytest.mark.django_db(transaction=True)]
 
@@ -102,8 +103,7 @@ def test_the_fence_asks_for_the_instant_of_the_write_and_not_of_the_transaction(
 
 
 def _wait_for(instant):
-    while clock.read("default") < instant:
-        pass
+    wait_until(lambda: clock.read("default") >= instant)
 
 
 @contextmanager
@@ -120,7 +120,7 @@ def out_of_reach(job):
 @pytest.mark.process
 def test_a_workers_own_clock_ends_what_it_could_not_renew_and_its_late_report_is_sent_all_the_same(tmp_path):
     """Its handler is stopped by the monotonic clock; only the fence refuses."""
-    with worker("--poll", "0.1", "--lease", "2") as process:
+    with worker(*SHORT_LEASE) as process:
         held = started(tmp_path / "job", "watch_lease")
         with out_of_reach(held.job):
             held.wait_for("ended 1")
@@ -136,7 +136,7 @@ def test_a_workers_own_clock_ends_what_it_could_not_renew_and_its_late_report_is
 
 @pytest.mark.process
 def test_a_worker_keeps_a_lease_for_many_times_its_length(tmp_path):
-    with worker("--poll", "0.1", "--lease", "4") as process:
+    with worker(*SHORT_LEASE) as process:
         held = started(tmp_path / "job")
         _wait_for(datetime.now(UTC) + timedelta(seconds=12))
         held.go()

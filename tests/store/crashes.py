@@ -1,10 +1,6 @@
 """Each transaction with more than one write: how it is prepared, and how it is run.
 
-`test_failpoints.py` runs them in its own process, and in others that are killed within. As a program:
-
-    python -m tests.store.crashes POINT PREPARED
-
-runs one and kills itself at that failpoint.
+`test_failpoints.py` runs them in its own process, and in others that are killed within.
 """
 
 from __future__ import annotations
@@ -13,10 +9,38 @@ import base64
 import os
 import pickle
 import signal
-import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
+
+from django_backwave.core.outcome import Succeeded
+from django_backwave.models import Attempt, Job, Pause
+from django_backwave.store import failpoint, keys, mark, pause, prepared, retention
+from django_backwave.store.adjust import run_now
+from django_backwave.store.again import run_again
+from django_backwave.store.atomic import Gate, completing
+from django_backwave.store.enqueue import insert_one
+from django_backwave.store.expire import expire
+from django_backwave.store.operate import cancel, requeue
+from django_backwave.store.release import release_unknown
+from django_backwave.store.retention import prune
+from tests.app.models import Entry
+from tests.factories import (
+    FAILED,
+    LEASE,
+    NOW,
+    SUCCEEDED,
+    WORKER,
+    after,
+    claim,
+    claimed,
+    lapsed,
+    new_job,
+    ready,
+    report,
+    send,
+)
+from tests.store.generations import one_to_forget, one_to_replace, one_to_run_again, one_to_send_back
 
 
 @dataclass(frozen=True)
@@ -28,35 +52,7 @@ class Transaction:
 
 
 def transactions() -> dict[str, Transaction]:
-    """Return the transaction that passes each failpoint; Django must have been set up."""
-    from django_backwave.core.outcome import Succeeded
-    from django_backwave.models import Attempt, Job, Pause
-    from django_backwave.store import keys, mark, pause, prepared, retention
-    from django_backwave.store.adjust import run_now
-    from django_backwave.store.again import run_again
-    from django_backwave.store.atomic import Gate, completing
-    from django_backwave.store.enqueue import insert_one
-    from django_backwave.store.expire import expire
-    from django_backwave.store.operate import cancel, requeue
-    from django_backwave.store.release import release_unknown
-    from django_backwave.store.retention import prune
-    from tests.app.models import Entry
-    from tests.factories import (
-        FAILED,
-        LEASE,
-        NOW,
-        SUCCEEDED,
-        WORKER,
-        after,
-        claim,
-        claimed,
-        lapsed,
-        new_job,
-        ready,
-        report,
-        send,
-    )
-    from tests.store.generations import one_to_forget, one_to_replace, one_to_run_again, one_to_send_back
+    """Return the transaction that passes each failpoint."""
 
     def complete(job):
         with completing(
@@ -188,11 +184,7 @@ def packed(value: Any) -> str:
     return base64.b64encode(pickle.dumps(value)).decode()
 
 
-if __name__ == "__main__":
-    import django
-
-    django.setup()
-    from django_backwave.store import failpoint
-
-    failpoint.arm(sys.argv[1], lambda: os.kill(os.getpid(), signal.SIGKILL))
-    transactions()[sys.argv[1]].run(pickle.loads(base64.b64decode(sys.argv[2])))  # noqa: S301 - our own
+def die_at(point: str, given: str) -> None:
+    """Run the transaction that passes a failpoint, and kill this process there."""
+    failpoint.arm(point, lambda: os.kill(os.getpid(), signal.SIGKILL))
+    transactions()[point].run(pickle.loads(base64.b64decode(given)))  # noqa: S301 - our own

@@ -15,6 +15,7 @@ from django_backwave.core.protocol import Claimed, Report, Verdict
 from django_backwave.models import Job
 from django_backwave.store.locking import has_row_locks
 from tests.factories import second_connection, send
+from tests.processes import wait_until
 from tests.report import only_on_reason
 
 PATIENCE = 60.0  # seconds until a race that hangs is given up
@@ -83,8 +84,7 @@ def behind(first: Callable[[str], Any], then: Callable[[], Any]) -> Any:
             first(other)
             future = pool.submit(run)
             assert started.wait(PATIENCE)
-            while not somebody_waits() and not future.done():
-                pass
+            wait_until(lambda: somebody_waits() or future.done())
             assert not future.done(), "the call did not wait"
         return future.result(PATIENCE)
 

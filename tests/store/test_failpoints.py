@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import signal
-import subprocess
-import sys
 
 import pytest
 from django.apps import apps
 from django.db import connection
 
 from django_backwave.store import failpoint
-from tests.databases import child_environment
-from tests.processes import wait_until
+from tests.processes import run_command, wait_until
 from tests.report import only_on_reason
 from tests.store.crashes import packed, transactions
 
@@ -77,16 +74,10 @@ def test_a_death_between_two_writes_takes_all_back(point):
     transaction, given = prepared(point)
     before = everything()
 
-    child = subprocess.run(
-        [sys.executable, "-m", "tests.store.crashes", point, packed(given)],
-        env=child_environment(),
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+    code = f"from tests.store.crashes import die_at; die_at({point!r}, {packed(given)!r})"
+    child = run_command("shell", "--no-imports", "--command", code)
 
-    assert child.returncode == -signal.SIGKILL, child.stderr
+    assert child.code == -signal.SIGKILL, child
     assert everything() == before
 
     def changes():

@@ -21,6 +21,7 @@ from django_backwave.store.operate import cancel, requeue
 from django_backwave.store.retention import prune
 from tests.app.models import Entry
 from tests.factories import LEASE, NOW, SUCCEEDED, WORKER, after, report, row, second_connection, send
+from tests.processes import wait_until
 from tests.store.generations import (
     UNFINISHED,
     enqueue,
@@ -151,8 +152,7 @@ def test_to_cancel_work_and_ask_for_it_again_closes_no_circle():
 
     def tell():
         assert cancelled.wait(PATIENCE)
-        while not somebody_waits():
-            pass
+        wait_until(somebody_waits)
         awaited.set()
 
     assert together(begin_anew, ask, tell) == [[(NEW, 2)], [(RETURN, 2)], None]

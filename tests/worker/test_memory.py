@@ -14,9 +14,9 @@ from tests.worker.support import enqueue, read, run_worker
 def collector():
     """Leave the collector as it was."""
     before = gc.get_threshold()
+    gc.unfreeze()  # what the tests' own plugin has frozen
     yield
     gc.set_threshold(*before)
-    gc.unfreeze()
 
 
 @pytest.mark.usefixtures("collector")

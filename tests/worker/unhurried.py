@@ -1,0 +1,10 @@
+"""Loaded by a worker beside its handlers: it waits for longer than any test does.
+
+It waits for its own statements, and for a handler that was told of its time-out.
+"""
+
+from django_backwave.core import holding
+from django_backwave.worker import connections
+
+connections.LONGEST_STATEMENT = 600.0
+holding.TIMEOUT_GRACE = 600.0
