@@ -15,7 +15,7 @@ PYTHONS = ["3.12", "3.13"]
 DJANGOS = ["5.2", "6.0", "6.1"]
 
 #: What a version of Django or Python could break: whatever touches their interfaces. Not among it are the
-#: slow tests, and those of docs and tools, which `make test` runs.
+#: slow tests, and those of docs and tools, which `.ci/run` runs.
 PARTS = ["admin", "api", "commands", "contract", "core", "store", "worker"]
 QUICK = ["-m", "not slow", *(f"tests/{part}" for part in PARTS)]
 

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests import report
+from tests.parts import WHOLE
 from tests.report import NEEDS_LINUX, Collected, Report, only_on_reason
 
 
@@ -43,3 +44,31 @@ def test_what_is_about_linux_may_be_skipped_elsewhere(monkeypatch, tmp_path, pla
     monkeypatch.setattr(report.sys, "platform", platform)
 
     assert finished(monkeypatch, tmp_path, skip=f"Skipped: {NEEDS_LINUX}")[0] == status
+
+
+def test_a_test_that_is_in_no_part_is_a_problem():
+    run = {
+        "exit_status": 0,
+        "failed": 0,
+        "errors": 0,
+        "passed": 2,
+        "deselected": 0,
+        "skipped": {},
+        "chosen": 2,
+    }
+    run["conformance"] = {"server": "", "passed": {}, "skipped": {}, "reasons": {}}
+
+    def problems(left_out):
+        return set(report.problems("sqlite", dict.fromkeys(WHOLE, run | {"left_out": {"worker": left_out}})))
+
+    assert problems(5) ^ problems(4) == {"the parts have 6 tests, and there are 7"}
+
+
+def test_the_slowest_modules_are_summed_over_the_databases():
+    many = {f"test_{number}.py": number for number in range(30)}
+    reports = {"sqlite": {"first": {"seconds": many}}, "mysql": {"first": {"seconds": {"test_1.py": 40}}}}
+
+    _, *lines = report.slowest(reports)
+
+    assert lines[:2] == ["    41 s  test_1.py", "    29 s  test_29.py"]
+    assert len(lines) == 20

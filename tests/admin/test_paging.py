@@ -104,7 +104,7 @@ QUERIES = {
 
 
 @pytest.mark.parametrize("query", QUERIES)
-@pytest.mark.parametrize("window", [50_000, 8, 5])
+@pytest.mark.parametrize("window", [50_000, 8, pytest.param(5, marks=pytest.mark.slow)])
 def test_every_row_once_there_and_back(superuser, crowd, monkeypatch, query, window):
     """Whether or not the window ends a page early, no row is missed, and none comes twice."""
     monkeypatch.setattr(paging, "WINDOW", window)

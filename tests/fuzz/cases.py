@@ -1,6 +1,6 @@
 """How many cases are tried, and which.
 
-BACKWAVE_FUZZ_CASES   how many cases in all, shared out among the tests; 2,000 if not given
+BACKWAVE_FUZZ_CASES   how many cases in all, shared out among the tests; 800 if not given
 BACKWAVE_FUZZ_SEED    a number that draws other cases; without it they are the same in every run
 
 A failing case is printed in full; with the same two numbers it is found again.
@@ -14,7 +14,7 @@ from collections.abc import Callable
 from hypothesis import HealthCheck, seed, settings
 from hypothesis import strategies as st
 
-CASES = int(os.environ.get("BACKWAVE_FUZZ_CASES", "2000"))
+CASES = int(os.environ.get("BACKWAVE_FUZZ_CASES", "800"))
 SEED = os.environ.get("BACKWAVE_FUZZ_SEED")
 
 

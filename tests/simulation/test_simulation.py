@@ -18,12 +18,13 @@ from tests.simulation.runs import Result, run
 from tests.simulation.shrink import shrink
 from tests.simulation.streams import Streams
 
-#: Seeds of one database that each run of the tests takes.
-SEEDS = range(24)
+#: Enough to show that the simulator works; `.ci/run` tries hundreds by its command line.
+SEEDS = range(2)
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.slow
 @pytest.mark.only_on("sqlite", "postgres")

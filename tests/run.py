@@ -1,0 +1,140 @@
+"""Run parts of the tests (see `tests/parts.py`), one after the other, and say what came of them.
+
+    python -m tests.run first:sqlite first:postgres -k fence
+
+Options that it does not know go to pytest.
+
+A test that starts processes and fails runs once more, alone, after the others of its part. A worker that gets
+no processor for as long as its lease loses it, as it should, and no bound tells that from a fault. The last
+lines name each test that passed only then, so that somebody mends it. A second failure is red.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.parts import COMPUTING, FIRST, PROCESSES, TESTS, WAITING
+from tests.report import path, read, refused, second_tries
+
+DATABASES = ("sqlite", "postgres", "mysql")
+
+#: For each part: processes for each core, and whether a process takes a module at a time or a test.
+SHARING = {
+    FIRST: (2, "loadfile"),
+    COMPUTING: (1, "loadfile"),
+    WAITING: (3, "loadgroup"),
+    PROCESSES: (3, "loadgroup"),
+}
+
+#: More processes would use up the connections of a database server.
+MOST_PROCESSES = 8
+
+#: More failures than these are no bad luck.
+FEW = 10
+
+
+def run(part: str, database: str, file: Path, arguments: Sequence[str]) -> dict[str, Any] | None:
+    """Run a part, and its unlucky tests once more. Return the report in `file`; None if pytest wrote none."""
+    per_core, unit = SHARING[part]
+    processes = min(MOST_PROCESSES, per_core * _cores())
+    sharing = (f"--numprocesses={processes}", f"--dist={unit}", "--no-loadscope-reorder")
+    report = _pytest(database, file, f"--part={part}", *sharing, *arguments)
+    if report and (names := unlucky(report, database)):
+        again = _pytest(database, file, *names)
+        if again and not again["exit_status"] and again["passed"] == len(names):
+            _forgive(report, again)
+        file.write_text(json.dumps(report, indent=2) + "\n")
+    return report
+
+
+def unlucky(report: Mapping[str, Any], database: str) -> list[str]:
+    """Return the tests to try once more: a few that start processes, if nothing else is wrong."""
+    failures = report["failures"]
+    ran = report["passed"] + report["xfailed"] + sum(report["skipped"].values()) + len(failures)
+    sound = (
+        report["exit_status"] == pytest.ExitCode.TESTS_FAILED
+        and ran == report["chosen"] - report["deselected"]  # not after -x
+        and report["failed"] + report["errors"] == len(failures)  # not if a module cannot be imported
+        and not any(refused(report["skipped"], database))
+    )
+    return list(failures) if sound and len(failures) <= FEW and all(failures.values()) else []
+
+
+def _forgive(report: dict[str, Any], again: Mapping[str, Any]) -> None:
+    """Count a report's failures as passed, also in the evidence for the guarantees."""
+    report |= {
+        "exit_status": 0,
+        "failed": 0,
+        "errors": 0,
+        "unsteady": list(report["failures"]),
+        "failures": {},
+    }
+    report["passed"] += again["passed"]
+    evidence = report["conformance"]
+    evidence["passed"] = Counter(evidence["passed"]) + Counter(again["conformance"]["passed"])
+
+
+def summary(reports: Mapping[tuple[str, str], Mapping[str, Any] | None]) -> Iterator[str]:
+    """Yield the last lines: how each run ended, what needed a second try, and what was left out."""
+    left: Counter[str] = Counter()
+    for (part, database), report in reports.items():
+        if report is None:
+            yield f"{part} on {database}: FAILED, pytest ended without a report"
+            continue
+        verdict = "FAILED" if report["exit_status"] else "ok"
+        yield f"{part} on {database}: {verdict}, {report['passed']} passed"
+        yield from (f"  failed: {name}" for name in report["failures"])
+        yield from second_tries(report)
+        left |= Counter(report["left_out"])
+    if {part for part, _ in reports} == {FIRST}:
+        yield f"Left out: {left.total()} slow tests ({', '.join(sorted(left))}), and MariaDB."
+        yield "  `make test-rest` runs them. It needs Chromium, and for MariaDB BACKWAVE_TEST_MYSQL_URL."
+        yield "  `.ci/run` also checks style, types and docs, and runs the simulator and the mutants."
+
+
+def _cores() -> int:
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
+def _pytest(database: str, file: Path, *arguments: str) -> dict[str, Any] | None:
+    print(f"\n{database}: pytest {' '.join(arguments)}", flush=True)
+    file.unlink(missing_ok=True)
+    command = [sys.executable, "-m", "pytest", "-q", f"--report={file}", *arguments]
+    code = subprocess.call(command, cwd=TESTS.parent, env={**os.environ, "BACKWAVE_TEST_DATABASE": database})
+    report = read(file)
+    return report and report | {"exit_status": code}  # it may have failed after it wrote the report
+
+
+def _part_on_database(text: str) -> tuple[str, str]:
+    part, _, database = text.partition(":")
+    if part not in SHARING or database not in DATABASES:
+        raise argparse.ArgumentTypeError(
+            f"got {text!r}; the parts are {', '.join(SHARING)}, the databases {', '.join(DATABASES)}"
+        )
+    return part, database
+
+
+def main() -> int:
+    """Make all runs, also after a failure; return 1 if one of them failed."""
+    parser = argparse.ArgumentParser(prog="python -m tests.run", allow_abbrev=False)
+    parser.add_argument("runs", nargs="+", type=_part_on_database, metavar="PART:DATABASE")
+    ours, theirs = parser.parse_known_args()
+    reports = {
+        (part, database): run(part, database, path(database, part), theirs) for part, database in ours.runs
+    }
+    print("", *summary(reports), sep="\n")
+    return int(any(not report or report["exit_status"] for report in reports.values()))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
