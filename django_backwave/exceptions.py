@@ -6,6 +6,7 @@
     ├── BackWaveError
     │   ├── InvalidJob (also ValueError)        a definition or an enqueue was refused; nothing was written
     │   │   ├── InvalidArguments (also TypeError)   the arguments do not fit, or are not JSON
+    │   │   ├── InvalidOutput (also TypeError)  an output cannot be stored; the job is dead-lettered
     │   │   └── ForeignTransaction              a transaction is open on another database only (G1)
     │   ├── KeyConflict                         a key does not admit the enqueue; nothing was written
     │   │   ├── DuplicateKey                        it has a generation already, or is another job's
@@ -67,6 +68,10 @@ class InvalidJob(BackWaveError, ValueError):
 
 class InvalidArguments(InvalidJob, TypeError):
     """The arguments do not fit the handler's signature, or are not JSON."""
+
+
+class InvalidOutput(InvalidJob, TypeError):
+    """A handler's output, or a mark's result, cannot be stored. The job is dead-lettered at once."""
 
 
 class ForeignTransaction(InvalidJob):

@@ -22,7 +22,7 @@ from django_backwave.compat import (
 from django_backwave.core.identity import OnConflict, Window
 from django_backwave.core.operation import DEADLINE
 from django_backwave.core.policy import Backoff
-from django_backwave.exceptions import GiveUp, InvalidJob, Retry
+from django_backwave.exceptions import GiveUp, InvalidJob, InvalidOutput, Retry
 from django_backwave.options import PER_ENQUEUE, JobOptions, PlainOptions, alias_defaults, checked
 from django_backwave.outcome import in_thread
 from django_backwave.payload import shown
@@ -207,8 +207,8 @@ class BackWaveTask(AnyTask):
         """Say whether this exception of the handler, or one in a group, dead-letters the job at once."""
         if isinstance(error, BaseExceptionGroup):
             return any(map(self.is_final, error.exceptions))
-        if isinstance(error, Retry | GiveUp):
-            return isinstance(error, GiveUp)
+        if isinstance(error, Retry | GiveUp | InvalidOutput):
+            return not isinstance(error, Retry)
         return isinstance(error, self.give_up_on) or not isinstance(error, self.retry_on)
 
     def get_result(self, result_id: str) -> JobResult:

@@ -7,16 +7,21 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from datetime import datetime
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from typing import Any
+from uuid import UUID
 
 from django.conf import settings
+from django.core.serializers.json import DjangoJSONEncoder
 from django.utils import timezone
+from django.utils.datastructures import MultiValueDict
+from django.utils.functional import LazyObject, Promise
 
 from django_backwave import conf
 from django_backwave.core.jsontext import encode_json
 from django_backwave.core.limits import KEY_LENGTH, MARK_LENGTH, NAME_LENGTH, QUEUE_LENGTH, SCHEMA_LENGTH
-from django_backwave.exceptions import InvalidArguments, InvalidJob
+from django_backwave.exceptions import InvalidArguments, InvalidJob, InvalidOutput
 from django_backwave.instants import to_utc
 
 #: Levels of lists and dicts inside one argument.
@@ -26,9 +31,18 @@ DEEPEST = 100
 LARGEST_INTEGER_BITS = 14_284
 
 _REMEDY = (
-    "Jobs take and return JSON: None, booleans, numbers, strings, lists, dicts with string keys. "
-    "Pass a model instance's primary key, a date's isoformat(), a Decimal's str()."
+    "Jobs take JSON: None, booleans, numbers, strings, lists, dicts with string keys. "
+    "Pass a model instance's primary key, a date's isoformat(), a timedelta's total_seconds(), "
+    "str() of a Decimal, a UUID or a lazy string."
 )
+_OUTPUT_REMEDY = (
+    "Return JSON, which may hold dates, times, durations, Decimals, UUIDs and lazy strings: for example a model "
+    "instance's primary key, or a list in place of a set. The job is not retried, because that would repeat "
+    "its work."
+)
+
+#: What Django's JSON encoder turns into a string.
+_SPELLED = (date, time, timedelta, Decimal, UUID, Promise)
 
 
 def encode_arguments(
@@ -49,49 +63,83 @@ def encode_arguments(
             for name, value in kwargs.items()
         },
     }
-    return _text_of(plain, f"The payload of {where}", "MAX_PAYLOAD", most)
+    return _text_of(plain, f"The payload of {where}", "MAX_PAYLOAD", InvalidJob, most)
 
 
 def encode_output(where: str, value: Any) -> str:
     """Return the text of the value that the function ``where`` returned.
 
-    Raises InvalidArguments or InvalidJob as for arguments; the limit is ``BACKWAVE["MAX_OUTPUT"]``.
+    Raises InvalidOutput as ``plain_output`` does, and above ``BACKWAVE["MAX_OUTPUT"]`` bytes.
     """
-    if value is None:
-        return "null"
-    plain = _argument(where, "the output", value)
-    return _text_of(plain, f"The output of {where}", "MAX_OUTPUT")
+    return _text_of(plain_output(where, value), f"The output of {where}", "MAX_OUTPUT", InvalidOutput)
 
 
 def encode_result(where: str, value: Any) -> str:
-    """Return the text of the result that a mark keeps; bounded and refused as an output is."""
+    """Return the text of the result that a mark keeps; converted, bounded and refused as an output is."""
+    plain = plain_output(where, value, "the result")
+    return _text_of(plain, f"The result of {where}", "MAX_OUTPUT", InvalidOutput)
+
+
+def plain_output(where: str, value: Any, label: str = "the output") -> Any:
+    """Return an output as JSON's own types, converted as Django's encoder does; raise InvalidOutput."""
     try:
-        plain = plain_json(value)
-    except (TypeError, ValueError) as error:
-        raise InvalidArguments(f"{error} in the result of {where}. {_REMEDY}") from None
-    return _text_of(plain, f"The result of {where}", "MAX_OUTPUT")
+        return plain_json(value, convert=True)
+    except Exception as error:  # a lazy value runs code that may raise anything
+        raise InvalidOutput(f"{error} in {label} of {where}. {_OUTPUT_REMEDY}") from error
 
 
-def plain_json(value: Any, depth: int = 0) -> Any:
+def plain_json(value: Any, depth: int = 0, *, convert: bool = False) -> Any:
     """Return a value as JSON's own types: containers copied, scalars as they are.
 
+    ``convert``: also take what Django's JSON encoder takes.
     Raises ValueError or TypeError, with a noun phrase for its message, for what is not JSON.
     """
-    if value is None or isinstance(value, bool):
+    kind = type(value)  # and not isinstance, to which a lazy object passes for what it wraps
+    if value is None or kind is bool:
         return value
-    if isinstance(value, str):
+    if issubclass(kind, str):
         return _checked_text(value)
-    if isinstance(value, int | float):
+    if issubclass(kind, int | float):
         return _checked_number(value)
-    if isinstance(value, bytes):
+    if issubclass(kind, bytes):
         return _checked_text(_decoded(value))
-    if not isinstance(value, Mapping | Sequence):
-        raise TypeError(f"Unsupported type {type(value).__qualname__} ({shown(value)})")
+    if isinstance(value, Mapping | Sequence) and not isinstance(value, str | bytes):
+        return _plain_container(value, depth, convert=convert)
+    if convert and isinstance(value, _SPELLED):
+        return _checked_text(_spelled(value))
+    if convert and issubclass(kind, LazyObject):
+        return plain_json(value._wrapped, depth, convert=True)  # isinstance has evaluated it
+    raise TypeError(f"Unsupported type {kind.__qualname__} ({shown(value)})")
+
+
+def _plain_container(value: Mapping[Any, Any] | Sequence[Any], depth: int, *, convert: bool) -> Any:
+    if isinstance(value, MultiValueDict | bytearray | memoryview):
+        why = (
+            "only the last value of each key would be kept: use dict(value.lists()), or value.dict()"
+            if isinstance(value, MultiValueDict)
+            else "it would become a list of numbers: decode it, or use base64"
+        )
+        raise TypeError(f"Unsupported type {type(value).__qualname__} ({shown(value)}; {why})")
     if depth == DEEPEST:
         raise ValueError(f"Lists or dicts nested deeper than {DEEPEST} levels")
-    if isinstance(value, Mapping):
-        return {_checked_key(key): plain_json(item, depth + 1) for key, item in value.items()}
-    return [plain_json(item, depth + 1) for item in value]
+    if not isinstance(value, Mapping):
+        return [plain_json(item, depth + 1, convert=convert) for item in value]
+    name = _converted_key if convert else _checked_key
+    plain = {name(key): plain_json(item, depth + 1, convert=convert) for key, item in value.items()}
+    if len(plain) < len(value):
+        raise ValueError(f"Dict keys that become the same string ({shown(value)})")
+    return plain
+
+
+def _spelled(value: Any) -> str:
+    if isinstance(value, time) and value.utcoffset() is not None:
+        raise ValueError(f"Time of day with a time zone ({shown(value)})")
+    return str(DjangoJSONEncoder().default(value))
+
+
+def _converted_key(key: Any) -> str:
+    plain = plain_json(key, convert=True)
+    return encode_json(plain) if plain is None or isinstance(plain, int | float) else _checked_key(plain)
 
 
 def check_name(name: Any, where: str) -> str:
@@ -208,14 +256,15 @@ def _argument(where: str, label: str, value: Any) -> Any:
         raise InvalidArguments(f"{error} in {label} of {where}. {_REMEDY}") from None
 
 
-def _text_of(value: Any, what: str, limit: str, most: int | None = None) -> str:
+def _text_of(value: Any, what: str, limit: str, refusal: type[InvalidJob], most: int | None = None) -> str:
     try:
         text = encode_json(value)
     except ValueError as error:  # this process limits the digits of integers further
-        raise InvalidArguments(f"{what} is not JSON: {error}.") from None
+        kind = InvalidArguments if refusal is InvalidJob else refusal
+        raise kind(f"{what} is not JSON: {error}.") from None
     size = len(text) if text.isascii() else len(text.encode())
     if size > (most := conf.value(limit) if most is None else most):
-        raise InvalidJob(
+        raise refusal(
             f"{what} is {size:,} bytes of JSON, more than {most:,}. Store the data elsewhere and "
             f"hand over its key, or raise BACKWAVE[{limit!r}]."
         )
@@ -243,7 +292,7 @@ def _checked_number(value: float) -> float:
 
 
 def _checked_key(key: Any) -> str:
-    if not isinstance(key, str):
+    if not issubclass(type(key), str):
         raise TypeError(f"Dict key that is not a string ({shown(key)})")
     return _checked_text(key)
 
@@ -256,7 +305,7 @@ def _decoded(value: bytes) -> str:
 
 
 def _checked_word(value: Any, what: str, longest: int, remedy: str) -> str:
-    if not isinstance(value, str):
+    if not issubclass(type(value), str):
         raise InvalidJob(f"{what} must be a string, got {shown(value)}. {remedy}")
     if not 0 < len(value) <= longest:
         raise InvalidJob(

@@ -32,7 +32,7 @@ from django_backwave.core.outcome import (
 from django_backwave.core.protocol import Claimed, Report, StopReason
 from django_backwave.exceptions import NotAtomic, NotOnce, Retry, Snooze, Stopped
 from django_backwave.notes import Notes
-from django_backwave.payload import encode_output
+from django_backwave.payload import encode_output, plain_output
 from django_backwave.store import clock as database_clock
 from django_backwave.store.atomic import DatabaseBusy, Gate, LeaseGone, completing
 from django_backwave.store.locking import has_row_locks
@@ -186,7 +186,7 @@ class Execution:
         function: Callable[[], Any] = partial(task.func, *given, **kwargs)
         if context is not None and self.around:
             around = self._asurrounded if registry.is_async(task) else self._surrounded
-            function = partial(around, function, context)
+            function = partial(around, task, function, context)
         if not task.atomic:
             self._begin()
         return _Call(task, function)
@@ -196,7 +196,7 @@ class Execution:
         if self.began is not None:
             self.began(self)
 
-    def _surrounded(self, function: Callable[[], Any], context: JobContext) -> Any:
+    def _surrounded(self, task: BackWaveTask, function: Callable[[], Any], context: JobContext) -> Any:
         """Run a handler within the project's context managers, the first of them outermost."""
         raised: BaseException | None = None
         with ExitStack() as stack:
@@ -206,14 +206,14 @@ class Execution:
                     hooks.refuse_asynchronous(manager, hook)
                     with hooks.noting(hook):
                         stack.enter_context(manager)
-                return function()
+                return self._evaluated(task, function())
             except BaseException as error:
                 raised = error
                 raise
         # Only if one of them has swallowed it: none can turn a failure into a success.
         raise raised or AssertionError("nothing was raised, and nothing returned")
 
-    async def _asurrounded(self, function: Callable[[], Any], context: JobContext) -> Any:
+    async def _asurrounded(self, task: BackWaveTask, function: Callable[[], Any], context: JobContext) -> Any:
         """Do what ``_surrounded`` does with an async handler."""
         raised: BaseException | None = None
         async with AsyncExitStack() as stack:
@@ -225,11 +225,15 @@ class Execution:
                             await stack.enter_async_context(manager)
                         else:
                             stack.enter_context(manager)
-                return await function()
+                return self._evaluated(task, await function())
             except BaseException as error:
                 raised = error
                 raise
         raise raised or AssertionError("nothing was raised, and nothing returned")
+
+    def _evaluated(self, task: BackWaveTask, output: Any) -> Any:
+        """Evaluate an output's lazy strings while the hooks are entered: one may have set the language."""
+        return output if self.landed else plain_output(task.module_path, output)
 
     def _outcome(self, call: _Call) -> Outcome:
         try:

@@ -180,7 +180,7 @@ def test_only_some_exceptions_are_retried(attempt, error, options, final):
     ("value", "message"),
     [
         (object, "Unsupported type"),
-        (lambda: {1: 2}, "Dict key that is not a string"),
+        (lambda: {(1, 2): 3}, "Dict key that is not a string"),
         (lambda: float("nan"), "Number that JSON does not have"),
         (lambda: "a\0b", "NUL character"),
         (lambda: "\ud800", "Lone surrogate"),
