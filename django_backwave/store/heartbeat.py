@@ -198,8 +198,17 @@ def is_one_database(using: str, other: str, *, name: str) -> bool:
 
     ``name``: that of a worker which nobody else has. Its row is there for a moment only.
     """
-    nothing: dict[str, Any] = {"host": "", "pid": 0, "queues": [], "names": [], "version": ""}
-    announce(name=name, started_at=clock.read(using), concurrency=1, using=using, **nothing)
+    announce(
+        name=name,
+        started_at=clock.read(using),
+        concurrency=1,
+        host="",
+        pid=0,
+        queues=[],
+        names=[],
+        version="",
+        using=using,
+    )
     try:
         return Worker.objects.using(other).filter(name=name).exists()
     finally:

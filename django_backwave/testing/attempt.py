@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from django.db import connections
 
@@ -21,6 +21,7 @@ from django_backwave.worker.execution import Execution
 from django_backwave.worker.once import OnceBlock
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from contextlib import AbstractContextManager
     from datetime import datetime
 
@@ -46,13 +47,23 @@ class Attempt(Execution):
     While its handler moves the clock it gets the heartbeats that a worker would have sent meanwhile.
     """
 
-    def __init__(self, job: Claimed, worker: str, *, using: str, **told: Any) -> None:
-        """Take the job, and what is to be told of its course."""
+    def __init__(
+        self, job: Claimed, worker: str, *, using: str, began: Callable[[Execution], object]
+    ) -> None:
+        """Take the job, and what is to be told of its start."""
         # Heartbeats keep the lease; the driver's clock is not asked about it.
         switch = StopSwitch(lease_ends=1.0, clock=lambda: 0.0)
         now = worker_clock.monotonic()
-        told |= {"using": using, "completed": lambda: None, "around": hooks.around()}
-        super().__init__(job, worker, switch, now, **told)
+        super().__init__(
+            job,
+            worker,
+            switch,
+            now,
+            using=using,
+            completed=lambda _: None,
+            began=began,
+            around=hooks.around(),
+        )
         self._began_at: datetime | None = None
         self._beats: list[datetime] = []
 

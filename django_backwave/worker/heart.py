@@ -7,12 +7,16 @@ writes at a time, and only for a moment.
 from __future__ import annotations
 
 import logging
+import os
+import socket
 import threading
 from typing import TYPE_CHECKING, Any
 
 from django.db import DatabaseError, connections
 
+from django_backwave import __version__, registry
 from django_backwave.core.protocol import Paused, Renewed
+from django_backwave.store import clock as database_clock
 from django_backwave.store.heartbeat import announce, renew, withdraw
 from django_backwave.store.pause import Pauses, pauses
 from django_backwave.worker import clock
@@ -20,6 +24,7 @@ from django_backwave.worker.connections import drop_connection, own_connection, 
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
+    from datetime import datetime
 
     from django_backwave.worker.worker import Worker
 
@@ -39,6 +44,7 @@ class Heart:
         """Serve a worker; ``run`` is the body of the heart's thread."""
         self._worker = worker
         self._wake = threading.Event()
+        self._started_at: datetime | None = None
         self._announced_at = -ANNOUNCE_EVERY
         self._pauses = Pauses(frozenset(), frozenset())
         self._beat_at = clock.monotonic()
@@ -137,6 +143,18 @@ class Heart:
     def _announce(self) -> None:
         now = clock.monotonic()
         if now - self._announced_at >= ANNOUNCE_EVERY:
+            worker = self._worker
+            self._started_at = self._started_at or database_clock.read(worker.using)
             with self._turn():
-                announce(**self._worker.description(), using=self._worker.using)
+                announce(
+                    name=worker.name,
+                    host=socket.gethostname(),
+                    pid=os.getpid(),
+                    started_at=self._started_at,
+                    queues=worker.options.queues,
+                    names=registry.names(),
+                    concurrency=worker.options.concurrency,
+                    version=__version__,
+                    using=worker.using,
+                )
             self._announced_at = now

@@ -11,9 +11,9 @@ import socket
 import sys
 import threading
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from django_backwave import __version__, conf, hooks, registry
+from django_backwave import conf, hooks, registry
 from django_backwave.context import StopSwitch
 from django_backwave.core.driver import Driver, Options
 from django_backwave.core.protocol import (
@@ -135,7 +135,6 @@ class Worker:
         self._max_memory = max_memory
         self._weighed_at = clock.monotonic()
         self._outgrown = False
-        self._started_at: datetime | None = None
         self.notifier = Notifier()
         self.pump = Pump(self)
         self.heart = Heart(self)
@@ -204,21 +203,6 @@ class Worker:
         """Return the seconds between two heartbeats."""
         with self._lock:
             return self._driver.beat_every()
-
-    def description(self) -> dict[str, Any]:
-        """Return what the worker's own row says."""
-        if self._started_at is None:
-            self._started_at = database_clock.read(self.using)
-        return {
-            "name": self.name,
-            "host": socket.gethostname(),
-            "pid": os.getpid(),
-            "started_at": self._started_at,
-            "queues": self.options.queues,
-            "names": registry.names(),
-            "concurrency": self.options.concurrency,
-            "version": __version__,
-        }
 
     def _see_to(self, command: Command) -> None:
         match command:

@@ -267,3 +267,10 @@ async def cancelled_in_a_coroutine(context: JobContext) -> None:
     for _ in range(3):
         await sync_to_async(Entry.objects.count)()
     seen.append("never")
+
+
+@job(takes_context=True)
+def after_block(context: JobContext) -> None:
+    """Go on after the job is completed."""
+    block.func(context)
+    Entry.objects.create(key="after", value=f"lease lost: {context.lease_lost}")

@@ -735,3 +735,14 @@ def test_the_fixtures_are_the_functions(
     assert_enqueued(note, 1)
     assert len(enqueued_jobs()) == len(run_jobs()) == 1
     assert_not_enqueued(note)
+
+
+@pytest.mark.django_db
+def test_a_handler_goes_on_after_its_atomic_block(caplog):
+    handlers.after_block.enqueue()
+
+    [run] = run_jobs()
+
+    assert (run.outcome, run.result.output, run.error) == ("succeeded", 7, None)
+    assert Entry.objects.get(key="after").value == "lease lost: False"
+    assert "action=after_completion" not in caplog.text

@@ -51,8 +51,6 @@ def examine(
 def _groups(
     known: Collection[str] | None, limits: Limits, using: str, now: datetime | None
 ) -> Iterator[_Group]:
-    at: dict[str, Any] = {"using": using, "now": now}
-
     # Read once, by the first check that needs it.
     @cache
     def ready() -> list[rows.Row]:
@@ -68,19 +66,21 @@ def _groups(
         return running() + ready() + [row for each in finished for row in each]
 
     def ages() -> dict[str, float]:
-        return backlog.oldest_due(ready(), **at)
+        return backlog.oldest_due(ready(), using=using, now=now)
 
     yield _Group(("migrations",), partial(schema.check_migrations, using=using))
     yield _Group(("schema",), partial(schema.check_schema, using=using))
     yield _Group(("unreadable-rows",), partial(rows.check_readable, limits, using=using))
-    yield _Group(("lapsed-leases",), partial(rows.check_lapsed, limits, **at))
+    yield _Group(("lapsed-leases",), partial(rows.check_lapsed, limits, using=using, now=now))
     yield _Group(rows.ROW_CHECKS, lambda: rows.check_rows(sample()))
     yield _Group(rows.HISTORY_CHECKS, lambda: rows.check_history(sample(), using=using))
     yield _Group(("late-jobs",), lambda: backlog.check_late(ages(), limits))
-    yield _Group(("unserved-queues",), lambda: backlog.check_served(ages(), limits, **at))
-    yield _Group(("unknown-names",), lambda: backlog.check_names(running() + ready(), known, **at))
-    yield _Group(("pauses",), partial(backlog.check_pauses, limits, **at))
-    yield _Group(("silent-workers",), partial(backlog.check_silent, limits, **at))
+    yield _Group(("unserved-queues",), lambda: backlog.check_served(ages(), limits, using=using, now=now))
+    yield _Group(
+        ("unknown-names",), lambda: backlog.check_names(running() + ready(), known, using=using, now=now)
+    )
+    yield _Group(("pauses",), partial(backlog.check_pauses, limits, using=using, now=now))
+    yield _Group(("silent-workers",), partial(backlog.check_silent, limits, using=using, now=now))
     yield _Group(("dead-rows",), partial(server.check_dead_rows, limits, using=using))
     yield _Group(("open-transactions",), partial(server.check_transactions, limits, using=using))
     yield _Group(("clock",), partial(server.check_clock, limits, using=using))
