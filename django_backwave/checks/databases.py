@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from django.conf import settings
 from django.core.checks import CheckMessage, Error, Tags, Warning, register
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, router
@@ -76,13 +77,23 @@ def _lease() -> Iterator[CheckMessage]:
 
 
 def _migrations(alias: str) -> Iterator[CheckMessage]:
-    if not router.allow_migrate(alias, "django_backwave", model_name="job"):
-        yield Error(
-            f"Jobs are stored in the database {alias!r}, but the routers allow no migration of "
-            "django_backwave there.",
-            hint='Let a router\'s allow_migrate() return True for it, or change BACKWAVE["DATABASE"].',
-            id="django_backwave.E006",
+    if router.allow_migrate(alias, "django_backwave", model_name="job"):
+        return
+    hint = 'Let a router\'s allow_migrate() return True for it, or change BACKWAVE["DATABASE"].'
+    # The router of django-tenants answers for the schema of the moment, which may be a tenant's.
+    if hasattr(connections[alias], "schema_name"):
+        if any(app.partition(".")[0] == "django_backwave" for app in getattr(settings, "SHARED_APPS", ())):
+            return
+        hint = (
+            "With django-tenants, put django_backwave in SHARED_APPS and not in TENANT_APPS: workers look "
+            "for jobs in the public schema."
         )
+    yield Error(
+        f"Jobs are stored in the database {alias!r}, but the routers allow no migration of "
+        "django_backwave there.",
+        hint=hint,
+        id="django_backwave.E006",
+    )
 
 
 def _sqlite(connection: BaseDatabaseWrapper) -> Iterator[CheckMessage]:

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any
+
 from django.core.management.base import CommandError
 from django.db import DatabaseError, connections
 
 from django_backwave.backend import jobs_database
 from django_backwave.store.doctor.results import listed
 from django_backwave.store.doctor.schema import gaps
+from django_backwave.store.errors import one_line
 from django_backwave.store.heartbeat import is_one_database
+from django_backwave.worker.connections import drop_connection
+from django_backwave.worker.sessions import LONGEST_STATEMENT, own_connection, survey
 
 
 def usable_database(alias: str | None) -> str:
@@ -20,15 +28,51 @@ def usable_database(alias: str | None) -> str:
     if using not in connections:
         known = ", ".join(sorted(connections))
         raise CommandError(f"There is no database {using!r} in DATABASES; there are: {known}.")
-    try:
+    with _reaching(using):
         lacking = gaps(using=using)
-    except DatabaseError as error:
-        raise CommandError(f"Database {using!r} cannot be reached: {str(error).strip()}") from error
     if lacking:
         raise CommandError(
             f"Database {using!r} has no {listed(lacking)}. Run: manage.py migrate --database {using}"
         )
     return using
+
+
+def workers_database(alias: str | None) -> str:
+    """Do what ``usable_database`` does, and make sure that a worker's own connections can work there."""
+    using = usable_database(alias)
+    connection: Any = connections[using]
+    if connection.vendor == "sqlite" and connection.is_in_memory_db():
+        raise CommandError(
+            f"Database {using!r} is in memory, where a worker's threads lock each other out. In tests, use "
+            f'django_backwave.testing.run_jobs(), or name a file in DATABASES["{using}"]["TEST"]["NAME"].'
+        )
+    # In a new thread, as the worker's are: what has chosen a schema for this one does not hold there.
+    with _reaching(using), ThreadPoolExecutor(1) as thread:
+        lacking = thread.submit(_own_gaps, using).result()
+    if lacking:
+        raise CommandError(
+            f"The worker's own connections to database {using!r} find no {listed(lacking)}, though this "
+            "command's connection does: it has another schema. Keep the tables where a new connection finds "
+            "them. With django-tenants, put django_backwave in SHARED_APPS and not in TENANT_APPS."
+        )
+    return using
+
+
+def _own_gaps(using: str) -> list[str]:
+    survey(using)
+    own_connection(using, lease=2 * LONGEST_STATEMENT)
+    try:
+        return gaps(using=using)
+    finally:
+        drop_connection(using)
+
+
+@contextmanager
+def _reaching(using: str) -> Iterator[None]:
+    try:
+        yield
+    except DatabaseError as error:
+        raise CommandError(f"Database {using!r} cannot be reached: {one_line(error)}") from error
 
 
 def handlers_database(using: str, *, name: str) -> str:
@@ -45,5 +89,5 @@ def handlers_database(using: str, *, name: str) -> str:
         return code if there and is_one_database(using, code, name=name) else using
     except DatabaseError as error:
         raise CommandError(
-            f"Handlers use database {code!r}, which cannot be reached: {str(error).strip()}"
+            f"Handlers use database {code!r}, which cannot be reached: {one_line(error)}"
         ) from error

@@ -18,7 +18,7 @@ from django_backwave.exceptions import NotAtomic
 from django_backwave.models import Lease
 from django_backwave.store import clock, fence
 from django_backwave.store.committing import committing
-from django_backwave.store.errors import lock_timed_out, lost_deadlock
+from django_backwave.store.errors import lock_timed_out, lost_deadlock, one_line
 from django_backwave.store.locking import is_postgres, waiting
 from django_backwave.store.settle import complete
 
@@ -139,7 +139,7 @@ def _busy_at_commit(gate: Gate) -> Iterator[None]:
         if applied or not gate.written or not lock_timed_out(error):
             raise
         gate.written = False
-        raise DatabaseBusy(f"the commit was refused: {error}".strip()) from error
+        raise DatabaseBusy(f"the commit was refused: {one_line(error)}") from error
 
 
 @contextmanager
@@ -196,7 +196,7 @@ def _busy_if_unreachable() -> Iterator[None]:
     try:
         yield
     except (OperationalError, InterfaceError) as error:
-        raise DatabaseBusy(str(error).strip()) from error
+        raise DatabaseBusy(one_line(error)) from error
 
 
 def _read_committed(using: str) -> None:
@@ -233,7 +233,7 @@ def _complete(report: Report, job: Claimed, *, worker: str, using: str, now: dat
         return complete(report, _guarded(job, worker, using, now), worker=worker, using=using, now=now)
     except OperationalError as error:
         if lock_timed_out(error) or lost_deadlock(error):
-            raise DatabaseBusy(f"somebody else keeps the job's row locked: {error}".strip()) from error
+            raise DatabaseBusy(f"somebody else keeps the job's row locked: {one_line(error)}") from error
         raise
 
 

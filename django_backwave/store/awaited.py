@@ -112,6 +112,7 @@ class Ear:
             return None
         connection = _own_connection(alias)
         try:
+            _refuse_pooler(connection)
             return cls(connection, notify.Subscription(alias, channel=notify.ENDED, connection=connection))
         except BaseException:
             connection.close()
@@ -147,6 +148,14 @@ class Ear:
             with contextlib.suppress(Exception):
                 self._raw.close()
             _free_ears.release()
+
+
+def _refuse_pooler(connection: BaseDatabaseWrapper) -> None:
+    """Raise where a LISTEN would stay on a session that others get. A pooler makes up its process ids."""
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_backend_pid()")
+        if cursor.fetchone()[0] != connection.connection.info.backend_pid:
+            raise OperationalError(f"Database {connection.alias!r} is behind a pooler.")
 
 
 def _own_connection(alias: str) -> BaseDatabaseWrapper:

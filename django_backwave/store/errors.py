@@ -80,6 +80,11 @@ def is_of_database(error: BaseException) -> bool:
     return isinstance(error, DatabaseError | InterfaceError)
 
 
+def one_line(error: BaseException) -> str:
+    """Return an error's message for a log line: a driver's may have several lines for each host."""
+    return " ".join(str(error).split())
+
+
 def sqlstate(error: BaseException) -> str | None:
     """Return PostgreSQL's code, from either of its drivers."""
     cause = error.__cause__

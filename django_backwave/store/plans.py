@@ -89,6 +89,15 @@ def _names_of(connection: Any) -> set[str] | None:
     return _names[raw]
 
 
+def took_parameters(connection: Any) -> bool:
+    """Whether the server got ``UNSHAKEN`` from a connection's start-up parameters: a pooler swallows them."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT 1 FROM pg_settings WHERE name = ANY(%s) AND source = 'client'", [list(UNSHAKEN)]
+        )
+        return cursor.fetchone() is not None
+
+
 def _is_unshaken(connection: Any) -> bool:
     with connection.cursor() as cursor:
         settings = ", ".join(["current_setting(%s)"] * len(UNSHAKEN))

@@ -1,13 +1,11 @@
-"""The worker's database connections.
+"""The life of a worker's database connections: when they are cleaned, replaced, cut, or left to a parent.
 
-The pump and the heartbeat own a connection each, with time-outs of our own, so that a dead server or a lost
-network never stops them for long. Handlers' threads keep the connections that the user's settings describe.
+Handlers keep the connections that the project's settings describe; ``sessions`` has the worker's own.
 """
 
 from __future__ import annotations
 
 import contextlib
-import copy
 import logging
 import os
 import socket
@@ -19,12 +17,11 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
-from django.db import OperationalError, connections
+from django.db import connections
 from django.db.backends.signals import connection_created
 from django.dispatch import receiver
 from django.utils.connection import ConnectionDoesNotExist
 
-from django_backwave.store import plans
 from django_backwave.store.locking import mysql_in_transaction
 from django_backwave.worker import clock
 
@@ -32,12 +29,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 logger = logging.getLogger("django_backwave.worker")
-
-#: Seconds to connect in, and after which an idle network is probed.
-CONNECT_TIMEOUT, KEEPALIVE = 5, 5
-
-#: Seconds that one statement of ours may take at most; never more than half a lease.
-LONGEST_STATEMENT = 30.0
 
 #: Seconds after which a connection is replaced, between two jobs or two rounds.
 LONGEST_LIFE = 600.0
@@ -51,129 +42,6 @@ MYSQL_IN_TRANSACTION = 1
 #: Seconds without use after which a handler's connection is asked whether it still works; and for how long
 #: an answer is waited for if the server's host is gone.
 ASK_AFTER, ASK_FOR = 5.0, 10.0
-
-
-def own_connection(using: str, *, lease: float) -> None:
-    """Make this thread's connection to an alias one of ours: bounded, persistent, READ COMMITTED.
-
-    A pool is bypassed. To be called before the thread's first query; changes no other thread.
-    """
-    connection = connections[using]
-    connection.close()
-    connection.settings_dict = _own_settings(connection, bounded=using not in _unbounded, lease=lease)
-
-
-def longest_statement(lease: float) -> float:
-    """Return for how many seconds a statement of a connection of ours may run."""
-    return min(LONGEST_STATEMENT, max(1.0, lease / 2))
-
-
-#: Where the settings of a connection of ours keep those of the project that they were made of.
-_THEIRS = "BACKWAVE_THEIRS"
-
-
-def _own_settings(connection: Any, *, bounded: bool, lease: float) -> dict[str, Any]:
-    theirs = connection.settings_dict.get(_THEIRS, connection.settings_dict)
-    settings: dict[str, Any] = copy.deepcopy(theirs) | {_THEIRS: theirs}
-    longest = longest_statement(lease)
-    settings["AUTOCOMMIT"] = True
-    settings["CONN_MAX_AGE"] = None
-    settings["CONN_HEALTH_CHECKS"] = False
-    match connection.vendor:
-        case "postgresql":
-            refused = settings["OPTIONS"].get("prepare_threshold", 0) is None
-            settings[plans.KEPT] = bounded and not refused
-            _postgres(settings["OPTIONS"], longest, bounded=bounded)
-        case "mysql":
-            _mysql(settings["OPTIONS"], longest)
-        case "sqlite":
-            _sqlite(settings["OPTIONS"], longest)
-    return settings
-
-
-@contextmanager
-def second_connection(using: str, *, lease: float) -> Iterator[str]:
-    """Open a connection of ours beside the one that this thread has to an alias, and give its name."""
-    name = f"{using} (second)"
-    connection = connections[using].copy(name)
-    connection.settings_dict = _own_settings(connection, bounded=using not in _unbounded, lease=lease)
-    connections[name] = connection
-    try:
-        yield name
-    finally:
-        drop_connection(name)
-        del connections[name]
-
-
-#: Aliases behind a pooler that refuses our start-up parameters.
-_unbounded: set[str] = set()
-
-
-def takes_bounds(using: str) -> bool:
-    """Find out whether an alias takes our time-outs as start-up parameters: a pooler may not.
-
-    Found out by trial, for each pooler has other words for its refusal: it counts if it comes again and again
-    while connections without them work, and is remembered for ``own_connection``.
-    """
-    # More than once: a server that is short of connections refuses some by chance.
-    if connections[using].vendor == "postgresql" and all(
-        not _connects(using, bounded=True) and _connects(using, bounded=False) for _ in range(3)
-    ):
-        _unbounded.add(using)
-    return using not in _unbounded
-
-
-def _connects(using: str, *, bounded: bool) -> bool:
-    probe = connections[using].copy()
-    _postgres(probe.settings_dict["OPTIONS"], LONGEST_STATEMENT, bounded=bounded)
-    try:
-        probe.ensure_connection()
-    except OperationalError:
-        return False
-    finally:
-        probe.close()
-    return True
-
-
-def _postgres(options: dict[str, Any], longest: float, *, bounded: bool = True) -> None:
-    options.pop("pool", None)
-    options.pop("server_side_binding", None)  # PostgreSQL binds no parameters of an EXECUTE
-    millis = int(longest * 1000)
-    parameters = {
-        "statement_timeout": millis,
-        "lock_timeout": millis,
-        "idle_in_transaction_session_timeout": millis,
-        "default_transaction_isolation": "read\\ committed",
-        **plans.UNSHAKEN,
-    }
-    if bounded:
-        ours = " ".join(f"-c {parameter}={value}" for parameter, value in parameters.items())
-        options["options"] = f"{options.get('options', '')} {ours}".strip()
-    options.pop("isolation_level", None)
-    defaults = {
-        "connect_timeout": CONNECT_TIMEOUT,
-        "keepalives": 1,
-        "keepalives_idle": KEEPALIVE,
-        "keepalives_interval": KEEPALIVE,
-        "keepalives_count": 2,
-        "tcp_user_timeout": int(longest * 1000),
-    }
-    options |= defaults | options  # the user's own win
-
-
-def _mysql(options: dict[str, Any], longest: float) -> None:
-    seconds = max(1, int(longest))
-    options["isolation_level"] = "read committed"
-    options |= {
-        "connect_timeout": CONNECT_TIMEOUT,
-        "read_timeout": seconds,
-        "write_timeout": seconds,
-    }
-
-
-def _sqlite(options: dict[str, Any], longest: float) -> None:
-    options["transaction_mode"] = "IMMEDIATE"
-    options["timeout"] = longest
 
 
 def drop_connection(using: str) -> None:

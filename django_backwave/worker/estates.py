@@ -16,11 +16,13 @@ from typing import TYPE_CHECKING
 
 from django.db import connections
 
+from django_backwave.store.errors import one_line
 from django_backwave.store.expire import SLICE, Expired, expire_dead
 from django_backwave.store.heartbeat import withdraw
 from django_backwave.store.release import holds_unknown
-from django_backwave.worker.connections import cut, drop_connection, own_connection
+from django_backwave.worker.connections import cut, drop_connection
 from django_backwave.worker.notifier import Notifier
+from django_backwave.worker.sessions import own_connection
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -96,7 +98,7 @@ class Estates:
             logger.warning(
                 "action=database_trouble command=settle_dead error=%s: %s",
                 type(error).__name__,
-                str(error).strip(),
+                one_line(error),
             )
         self._left = [estate for estate in self._left if now < estate.until]
 

@@ -17,10 +17,12 @@ from django.db import DatabaseError, connections
 from django_backwave import __version__, registry
 from django_backwave.core.protocol import Paused, Renewed
 from django_backwave.store import clock as database_clock
+from django_backwave.store.errors import one_line
 from django_backwave.store.heartbeat import announce, renew, withdraw
 from django_backwave.store.pause import Pauses, pauses
 from django_backwave.worker import clock
-from django_backwave.worker.connections import drop_connection, own_connection, tidy
+from django_backwave.worker.connections import drop_connection, tidy
+from django_backwave.worker.sessions import own_connection
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
@@ -125,7 +127,7 @@ class Heart:
                 logging.WARNING,
                 "action=heartbeat_failed error=%s: %s",
                 type(error).__name__,
-                str(error).strip(),
+                one_line(error),
             )
 
     def _turn(self) -> AbstractContextManager[None]:

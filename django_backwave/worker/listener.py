@@ -15,9 +15,11 @@ from django.db import connections
 
 from django_backwave.core.holding import NEVER
 from django_backwave.core.protocol import Woken
+from django_backwave.store.errors import one_line
 from django_backwave.store.notify import ANYWHERE, Subscription, alias_to_listen, cannot_listen
 from django_backwave.worker import clock
-from django_backwave.worker.connections import drop_connection, own_connection
+from django_backwave.worker.connections import drop_connection
+from django_backwave.worker.sessions import own_connection, route_of
 
 if TYPE_CHECKING:
     from django_backwave.worker.worker import Worker
@@ -66,15 +68,28 @@ class Listener:
 
     def run(self) -> None:
         """Listen until the worker has ended, and connect again as often as it takes."""
-        own_connection(self._alias, lease=self._worker.options.lease)
         with self._bell:
             while not self._worker.exited.is_set():
                 try:
+                    if route_of(self._alias).pooled:
+                        self._stay_deaf()
+                        return
+                    own_connection(self._alias, lease=self._worker.options.lease)
                     self._listen()
                     drop_connection(self._alias)
                 except Exception as error:
                     drop_connection(self._alias)
                     self._fell_silent(error)
+
+    def _stay_deaf(self) -> None:
+        """Wait for the worker's end: a pooler would hand a session that listens to its other clients."""
+        logger.warning(
+            "action=notify_unavailable worker=%s database=%s error=pooler: the worker only polls. Set "
+            'BACKWAVE["NOTIFY"] to an alias that leads past the pooler, or to False',
+            self._worker.name,
+            self._alias,
+        )
+        self._worker.exited.wait()
 
     def _listen(self) -> None:
         """Listen until the worker has ended, or it is time for another connection."""
@@ -111,7 +126,7 @@ class Listener:
                 self._worker.name,
                 self._alias,
                 type(error).__name__,
-                str(error).partition("\n")[0],
+                one_line(error),
             )
         self._silent = True
         since, self._listens_since = self._listens_since, None

@@ -12,7 +12,7 @@ from django_backwave.core.protocol import StopReason
 from django_backwave.exceptions import NotOnce, Stopped
 from django_backwave.payload import check_mark, encode_result
 from django_backwave.store import mark
-from django_backwave.worker.connections import LONGEST_STATEMENT, second_connection
+from django_backwave.worker.sessions import LONGEST_STATEMENT, second_connection
 
 if TYPE_CHECKING:
     from collections.abc import Callable

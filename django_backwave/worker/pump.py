@@ -35,6 +35,7 @@ from django_backwave.core.protocol import (
     Woken,
 )
 from django_backwave.store.claim import Order, Taken, scan, take
+from django_backwave.store.errors import one_line
 from django_backwave.store.expire import SLICE as SWEEP_SLICE
 from django_backwave.store.expire import expire, expire_waiting
 from django_backwave.store.locking import is_postgres
@@ -44,8 +45,9 @@ from django_backwave.store.retention import SLICE as PRUNE_SLICE
 from django_backwave.store.retention import forget, prune, prune_operations, prune_workers
 from django_backwave.store.settle import settle, settle_and_take
 from django_backwave.worker import clock
-from django_backwave.worker.connections import drop_connection, own_connection, tidy
+from django_backwave.worker.connections import drop_connection, tidy
 from django_backwave.worker.courtesy import Courtesy
+from django_backwave.worker.sessions import own_connection
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -240,6 +242,6 @@ class Pump:
             "action=database_trouble command=%s error=%s: %s",
             type(command).__name__,
             type(error).__name__,
-            str(error).strip(),
+            one_line(error),
             exc_info=None if isinstance(error, DatabaseError | InterfaceError) else error,
         )

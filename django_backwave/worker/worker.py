@@ -38,7 +38,7 @@ from django_backwave.core.protocol import (
 from django_backwave.store import clock as database_clock
 from django_backwave.store.locking import has_row_locks
 from django_backwave.worker import clock, memory, signals
-from django_backwave.worker.connections import cut, longest_statement, part_at_forks
+from django_backwave.worker.connections import cut, part_at_forks
 from django_backwave.worker.courtesy import Turn
 from django_backwave.worker.execution import Execution
 from django_backwave.worker.heart import Heart
@@ -46,6 +46,7 @@ from django_backwave.worker.listener import Listener, listening_alias
 from django_backwave.worker.notifier import Notifier
 from django_backwave.worker.probe import HeartbeatFile
 from django_backwave.worker.pump import Pump
+from django_backwave.worker.sessions import longest_statement
 from django_backwave.worker.slots import Slots
 
 if TYPE_CHECKING:

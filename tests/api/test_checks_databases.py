@@ -171,3 +171,16 @@ def test_debug_is_warned_of_in_deployment(settings):
     settings.DEBUG = True
 
     assert ids(check_deployment()) == ["W006"]
+
+
+def test_with_django_tenants_the_app_must_be_shared(settings, monkeypatch):
+    """Its router allows a shared app no migration while a command runs in a tenant's schema."""
+    settings.DATABASE_ROUTERS = [NoMigrations()]
+    monkeypatch.setattr(connections["default"], "schema_name", "acme", raising=False)
+
+    settings.SHARED_APPS = ["customers"]
+    [message] = check_databases()
+    assert "put django_backwave in SHARED_APPS and not in TENANT_APPS" in message.hint
+
+    settings.SHARED_APPS = ["customers", "django_backwave"]
+    assert check_databases() == []

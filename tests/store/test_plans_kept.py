@@ -15,7 +15,7 @@ from django_backwave.store import plans
 from django_backwave.store.claim import Order, scan, take
 from django_backwave.store.heartbeat import renew
 from django_backwave.store.settle import settle_and_take
-from django_backwave.worker.connections import own_connection
+from django_backwave.worker.sessions import own_connection
 from tests.factories import GRACE, WORKER, claim, ready, report, second_connection
 from tests.store.test_plans import TABLE, assert_indexed, buffers
 

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 from django.core.management import call_command
@@ -11,7 +15,8 @@ from django.db import connections
 
 from django_backwave.models import Job
 from tests.databases import parse_url
-from tests.postgres import PostgresServer
+from tests.postgres import UNPRIVILEGED, PostgresServer, free_port
+from tests.processes import Process
 
 
 @contextmanager
@@ -36,3 +41,39 @@ def environment(server: PostgresServer, port: int | None = None) -> dict[str, st
     if port is not None:
         url = url.replace(f":{urlsplit(url).port}/", f":{port}/")
     return {"BACKWAVE_TEST_DATABASE_URL": url, "BACKWAVE_TEST_DATABASE_NAME": "postgres"}
+
+
+def ask(alias: str, sql: str) -> list[Any]:
+    """Run a statement, and return the first column of its rows."""
+    with connections[alias].cursor() as cursor:
+        cursor.execute(sql)
+        return [row[0] for row in cursor.fetchall()] if cursor.description else []
+
+
+PGBOUNCER = """
+[databases]
+postgres = host=127.0.0.1 port={server.port} user=postgres password={server.password} pool_size=1
+[pgbouncer]
+listen_addr = 127.0.0.1
+listen_port = {port}
+unix_socket_dir =
+auth_type = any
+pool_mode = transaction
+ignore_startup_parameters = {ignored}
+"""
+
+
+@contextmanager
+def pgbouncer(server: PostgresServer, folder: Path, *, ignored: str) -> Iterator[int]:
+    """Run a PgBouncer in transaction mode before a server, and give its port."""
+    program = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
+    assert program, "This test needs PgBouncer: apt-get install pgbouncer"
+    file, port = folder / "pgbouncer.ini", free_port()
+    file.write_text(PGBOUNCER.format(server=urlsplit(server.url("postgres")), port=port, ignored=ignored))
+    user = ["-u", UNPRIVILEGED] if os.geteuid() == 0 else []
+    process = Process([program, *user, str(file)], dict(os.environ))
+    try:
+        process.wait_for("process up")
+        yield port
+    finally:
+        process.end()

@@ -24,6 +24,7 @@ from django_backwave.worker import connections as module
 from django_backwave.worker.coroutines import _Threads
 from django_backwave.worker.execution import Execution
 from django_backwave.worker.handlers import HandlerThreads
+from django_backwave.worker.sessions import own_connection
 from tests.app.models import Entry
 from tests.core.bench import claimed
 from tests.factories import second_connection
@@ -421,9 +422,9 @@ def test_a_connection_may_be_made_ours_again_and_again():
     """A supervisor does so at each end of a child; PostgreSQL refuses start-up parameters of 10,000 bytes."""
     with second_connection() as alias:
         before = connections[alias].settings_dict
-        module.own_connection(alias, lease=10.0)
+        own_connection(alias, lease=10.0)
         once = connections[alias].settings_dict
-        module.own_connection(alias, lease=10.0)
+        own_connection(alias, lease=10.0)
 
         assert connections[alias].settings_dict == once != before
 

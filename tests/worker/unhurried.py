@@ -4,7 +4,7 @@ It waits for its own statements, and for a handler that was told of its time-out
 """
 
 from django_backwave.core import holding
-from django_backwave.worker import connections
+from django_backwave.worker import sessions
 
-connections.LONGEST_STATEMENT = 600.0
+sessions.LONGEST_STATEMENT = 600.0
 holding.TIMEOUT_GRACE = 600.0

@@ -17,10 +17,10 @@ from django_backwave.backend import jobs_database
 from django_backwave.core.driver import FLUSH_GRACE, STOP_GRACE, Options
 from django_backwave.discovery import discover
 from django_backwave.management.arguments import seconds, whole
-from django_backwave.management.database import handlers_database, usable_database
+from django_backwave.management.database import handlers_database, workers_database
 from django_backwave.worker import memory, signals
 from django_backwave.worker.child import Line, own_command_line
-from django_backwave.worker.connections import takes_bounds
+from django_backwave.worker.sessions import route_of
 from django_backwave.worker.supervisor import Supervisor
 from django_backwave.worker.worker import Worker, end_process, new_name
 
@@ -167,9 +167,8 @@ class Command(BaseCommand):
             )
         if options["reload"]:
             discover()  # the reloader watches what this process has imported
-        using = usable_database(options["database"])
+        using = workers_database(options["database"])
         connections[using].close()
-        takes_bounds(using)  # the children say so if it does not
         return Supervisor(
             options["processes"],
             own_command_line(),
@@ -183,7 +182,7 @@ class Command(BaseCommand):
 
     def _worker(self, parent: int | None, **options: Any) -> Worker:
         discover()
-        using, name = usable_database(options["database"]), new_name()
+        using, name = workers_database(options["database"]), new_name()
         handlers_using = handlers_database(using, name=name)
         for alias in {using, handlers_using}:
             connections[alias].close()  # the worker's threads open their own
@@ -194,10 +193,10 @@ class Command(BaseCommand):
                 using,
                 jobs_database(),
             )
-        if not takes_bounds(using):
+        if route_of(using).pooled:
             logger.warning(
-                "action=pooler_found database=%s: it refuses start-up parameters, so the worker's statements "
-                "have no time-outs. Give the worker an alias past the pooler: --database ALIAS",
+                "action=pooler_found database=%s: it refuses or ignores start-up parameters, so the worker's "
+                "statements have no time-outs. Give the worker an alias past the pooler: --database ALIAS",
                 using,
             )
         if self._ends_process:
