@@ -89,6 +89,21 @@ class PostgresServer:
         self.stop(mode)
         self.start()
 
+    def follow(self, primary: PostgresServer) -> None:
+        """Become a copy of another server that streams from it, asynchronously."""
+        self.stop("immediate")
+        data = self._folder / "data"
+        shutil.rmtree(data)
+        self._password = primary._password
+        source = f"--dbname={primary.url('postgres')}"
+        self._run("pg_basebackup", source, f"--pgdata={data}", "-R", "--checkpoint=fast", "--no-sync")
+        self._configure()
+        self.start()
+
+    def promote(self) -> None:
+        """Stop following, and take writes."""
+        self._control("promote")
+
     def remove(self) -> None:
         """Stop the server, if it runs, and remove everything it wrote."""
         self._guard.communicate()
@@ -112,6 +127,9 @@ class PostgresServer:
             "--no-sync",
             f"--pgdata={self._folder / 'data'}",
         )
+        self._configure()
+
+    def _configure(self) -> None:
         with (self._folder / "data" / "postgresql.conf").open("a") as file:
             file.write(self._configuration.format(port=self.port))
 

@@ -148,6 +148,10 @@ class Driver:
         limit = self.options.max_jobs
         return limit is not None and self._started >= limit
 
+    def backs_off(self, now: float) -> bool:
+        """Return whether the wait after a database error still lasts."""
+        return now < self._quiet_until
+
     def beat_every(self) -> float:
         """Return the seconds between heartbeats: a third of the shortest lease held, 5 at most."""
         own = {held.job.lease_seconds for held in self._held}

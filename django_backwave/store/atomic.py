@@ -18,7 +18,7 @@ from django_backwave.exceptions import NotAtomic
 from django_backwave.models import Lease
 from django_backwave.store import clock, fence
 from django_backwave.store.committing import committing
-from django_backwave.store.errors import lock_timed_out, lost_deadlock, one_line
+from django_backwave.store.errors import lock_timed_out, lost_deadlock, notify_queue_full, one_line
 from django_backwave.store.locking import is_postgres, waiting
 from django_backwave.store.settle import complete
 
@@ -131,12 +131,12 @@ def completing(
 
 @contextmanager
 def _busy_at_commit(gate: Gate) -> Iterator[None]:
-    """Turn a COMMIT that got no lock into a wait: on SQLite without WAL readers may have it."""
+    """Turn a refused COMMIT into a wait: SQLite's readers have the lock, or the NOTIFY queue is full."""
     try:
         yield
     except OperationalError as error:
         applied = getattr(error, "disposition", None) is not Disposition.KNOWN_NOT_APPLIED
-        if applied or not gate.written or not lock_timed_out(error):
+        if applied or not gate.written or not (lock_timed_out(error) or notify_queue_full(error)):
             raise
         gate.written = False
         raise DatabaseBusy(f"the commit was refused: {one_line(error)}") from error

@@ -103,7 +103,13 @@ class committing(transaction.Atomic):  # noqa: N801 - it is used as Django's fun
         traceback: TracebackType | None,
     ) -> None:
         with _ending(connections[self.using or DEFAULT_DB_ALIAS], kind):
-            super().__exit__(kind, error, traceback)
+            try:
+                super().__exit__(kind, error, traceback)
+            except Exception as failure:
+                # Django connects anew at the end of a block whose connection was lost. If that fails too,
+                # it must not hide what has ended the block.
+                if error is None or not is_of_database(failure):
+                    raise
 
 
 @contextmanager

@@ -28,6 +28,11 @@ _MYSQL_CLIENT, _MYSQL_DOUBTS = range(2000, 3000), frozenset({0, 1053, 1927, 4031
 
 _SQLITE_DISK_ERROR = 10
 
+_POSTGRES_READ_ONLY, _MYSQL_READ_ONLY = "25006", (1290, 1792, 1836)
+
+#: Any of PostgreSQL's fixed limits was exceeded.
+_POSTGRES_LIMIT = "54000"
+
 
 def refuses_data(error: BaseException) -> bool:
     """Whether the values themselves were refused, so that a batch must be settled one by one."""
@@ -52,6 +57,16 @@ def took_too_long(error: BaseException) -> bool:
 def lost_deadlock(error: BaseException) -> bool:
     """Whether the database has ended a statement, and its transaction, so that others could go on."""
     return sqlstate(error) == _POSTGRES_DEADLOCK or (bool(error.args) and error.args[0] == _MYSQL_DEADLOCK)
+
+
+def is_read_only(error: BaseException) -> bool:
+    """Whether the server takes no writes, as an old primary after a failover."""
+    return sqlstate(error) == _POSTGRES_READ_ONLY or (bool(error.args) and error.args[0] in _MYSQL_READ_ONLY)
+
+
+def notify_queue_full(error: BaseException) -> bool:
+    """Whether PostgreSQL rolled a transaction back because it has no room for its notifications."""
+    return sqlstate(error) == _POSTGRES_LIMIT and "NOTIFY" in str(error)
 
 
 def in_doubt(error: BaseException) -> bool:

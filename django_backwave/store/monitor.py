@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from django.db import connections
 from django.db.models import Prefetch, Q
 
+from django_backwave.core.protocol import AttemptKey
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Attempt, Job, Pause, Tag, Worker
 from django_backwave.store import clock
@@ -67,6 +68,12 @@ def attempts_before(job_id: UUID, number: int, *, using: str) -> list[Attempt]:
     """Return the attempts of a job before this one, oldest first."""
     attempts = Attempt.objects.using(using).filter(job_id=job_id, number__lt=number)
     return sound_rows(attempts.order_by("number"))
+
+
+def is_recorded(key: AttemptKey, *, worker: str, using: str) -> bool:
+    """Whether the history has a worker's attempt, or so many newer ones that it may have made way."""
+    there = Q(number=key.attempt, worker=worker) | Q(number__gte=key.attempt + KEPT_ATTEMPTS)
+    return Attempt.objects.using(using).filter(there, job_id=key.job_id).exists()
 
 
 def tags_of(job_id: UUID, *, using: str) -> list[Tag]:

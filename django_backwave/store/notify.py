@@ -2,13 +2,17 @@
 
 Each is sent with the commit of what it tells, and with a rollback not at all (G1). It only saves time:
 workers and waiters poll all the same, so one that is left out, lost or late costs a wait, never a job.
+But while the server's queue of notifications is full, a transaction that sends one cannot commit.
 """
 
 from __future__ import annotations
 
+import math
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from django.db import connections
+from django.core.exceptions import SynchronousOnlyOperation
+from django.db import DatabaseError, InterfaceError, connections
 from django.db.models import BooleanField, Case, F, Func, When
 
 from django_backwave import conf
@@ -37,6 +41,11 @@ SPACING, BURST = 0.025, 10
 
 #: Queues whose notifications are counted at most.
 MOST_QUEUES = 1000
+
+#: Seconds for which a worker sends no notification after it has found the server's queue full.
+PAUSE = 60.0
+
+_paused_until = -math.inf
 
 
 class Throttle:
@@ -91,7 +100,7 @@ def permitted(payload: str, *, using: str) -> bool:
     """Whether to send a notification now: it is counted."""
     if not is_postgres(using) or clock.is_virtual():
         return False
-    return bool(conf.value("NOTIFY")) and _throttle.permits(using, payload)
+    return tells() and _throttle.permits(using, payload)
 
 
 def wake(payloads: Iterable[str], *, using: str) -> None:
@@ -123,8 +132,26 @@ _TELLING = _Telling()
 
 
 def tells() -> bool:
-    """Whether ends are told here at all: switched off, no statement of ours asks for a notification."""
-    return bool(conf.value("NOTIFY"))
+    """Whether this process sends notifications now; if not, no statement of ours asks for one."""
+    return bool(conf.value("NOTIFY")) and clock.monotonic() >= _paused_until
+
+
+def pause(using: str) -> None:
+    """Send no notification for a while, because the server's queue is full; try to free that."""
+    global _paused_until
+    _paused_until = clock.monotonic() + PAUSE
+    with suppress(DatabaseError, InterfaceError, SynchronousOnlyOperation):
+        queue_usage(using)
+
+
+def queue_usage(using: str) -> float:
+    """Return the share of the server's queue that is in use.
+
+    The question also frees what all listeners have read. On PostgreSQL 18 a full queue stays full without it.
+    """
+    with connections[using].cursor() as cursor:
+        cursor.execute("SELECT pg_notification_queue_usage()")
+        return float(cursor.fetchone()[0])
 
 
 def telling_sql(channel: str, *, table: str = "j.", ends: str) -> str:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import socket
 import sys
@@ -23,7 +24,7 @@ from django.dispatch import receiver
 from django.utils.connection import ConnectionDoesNotExist
 
 from django_backwave.store.locking import mysql_in_transaction
-from django_backwave.worker import clock
+from django_backwave.worker import clock, pools
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -46,8 +47,10 @@ ASK_AFTER, ASK_FOR = 5.0, 10.0
 
 def drop_connection(using: str) -> None:
     """Close this thread's connection after an error; the next query opens a new one."""
-    connection = connections[using]
+    connection: Any = connections[using]
     with contextlib.suppress(Exception):
+        if connection.connection is not None and connection.settings_dict["OPTIONS"].get("pool"):
+            connection.connection.close()  # or the pool would give it to the next handler
         connection.close()
     if connection.connection is not None or connection.in_atomic_block:
         # It cannot even be closed: leave it to the garbage collector and begin anew.
@@ -81,9 +84,28 @@ def cut(connection: Any) -> bool:
 _born: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
 
 
+#: A connection that was opened before this instant may lead to a server that has been replaced.
+_doubted_at = -math.inf
+_doubting = threading.Lock()
+
+
+def opened_at(connection: Any) -> float:
+    """Return when a connection was opened, by the monotonic clock."""
+    return _born.setdefault(connection, clock.monotonic())
+
+
+def doubt_older(instant: float) -> None:
+    """Have all threads replace the connections opened before an instant, ahead of their next job or round."""
+    global _doubted_at
+    with _doubting:
+        pools.renew()
+        _doubted_at = max(_doubted_at, instant)
+
+
 def is_old(connection: Any) -> bool:
     """Whether a connection should make way for a new one: the name may lead to another server by now."""
-    return clock.monotonic() - _born.get(connection, clock.monotonic()) > LONGEST_LIFE
+    born = opened_at(connection)
+    return (born < _doubted_at and connection.vendor != "sqlite") or clock.monotonic() - born > LONGEST_LIFE
 
 
 #: What the process inherits that this thread is forking, or what it has inherited itself.
@@ -166,14 +188,19 @@ class Hygiene:
 
     def __init__(self) -> None:
         self._used_at = clock.monotonic()
+        self._doubted_at = _doubted_at
         self._refused: str | None = None  # the jobs' database, if the last job got no connection to it
 
     def before(self) -> bool:
-        """Drop connections that have died while the thread was idle; return whether a job may begin.
+        """Drop connections that are dead or in doubt; return whether a job may begin.
 
         A slot that a database has refused a connection runs none before it gets one: it would fail job after
         job, faster than others can do them.
         """
+        if self._doubted_at != _doubted_at:
+            self._doubted_at = _doubted_at
+            # A pool does not say how old the connection is that it gave.
+            self._drop_all_but(lambda each: not (is_old(each) or each.settings_dict["OPTIONS"].get("pool")))
         if clock.monotonic() - self._used_at >= ASK_AFTER:
             self._drop_all_but(_answers)
         if self._refused is not None and not _opens(self._refused):
@@ -193,6 +220,8 @@ class Hygiene:
             connection = connections[failed_on]
             if connection.connection is None and connection.errors_occurred:
                 self._refused = failed_on
+        for alias in pools.too_small:
+            connections[alias].close()  # which gives it back
 
     def _drop_all_but(self, is_fit: Callable[[Any], bool]) -> None:
         for connection in _in_use():

@@ -20,6 +20,7 @@ from django_backwave.store.errors import one_line
 from django_backwave.store.expire import SLICE, Expired, expire_dead
 from django_backwave.store.heartbeat import withdraw
 from django_backwave.store.release import holds_unknown
+from django_backwave.worker import trouble
 from django_backwave.worker.connections import cut, drop_connection
 from django_backwave.worker.notifier import Notifier
 from django_backwave.worker.sessions import own_connection
@@ -114,6 +115,9 @@ class Estates:
         late.start()
         try:
             yield
+        except Exception as error:
+            trouble.met(error, self._using)
+            raise
         finally:
             late.cancel()
             drop_connection(self._using)

@@ -37,7 +37,7 @@ from django_backwave.store import clock as database_clock
 from django_backwave.store.atomic import DatabaseBusy, Gate, LeaseGone, completing
 from django_backwave.store.locking import has_row_locks
 from django_backwave.store.monitor import attempts_before
-from django_backwave.worker import clock
+from django_backwave.worker import clock, pools, trouble
 from django_backwave.worker.connections import in_transaction
 from django_backwave.worker.once import OnceBlock
 
@@ -161,8 +161,11 @@ class Execution:
 
     def put_off(self) -> Report:
         """Report an attempt whose slot gets no connection to a database: it is due again after a moment."""
+        return self._ended(self._no_connection())
+
+    def _no_connection(self) -> Outcome:
         logger.warning("action=no_connection job=%s name=%s: put off", self.job.job_id, self.job.name)
-        return self._ended(Released(BUSY_DELAY))
+        return Released(BUSY_DELAY)
 
     def _route(self) -> _Call | Outcome:
         """Return the call to make; or the outcome, if the handler is not to start."""
@@ -355,10 +358,14 @@ class Execution:
         self.landed = True
 
     def _raised(self, task: BackWaveTask, error: BaseException) -> Outcome:
+        word = alone(error)
+        cause = (word.__cause__ or word) if isinstance(word, DatabaseBusy) else word
+        if pools.starved(cause):
+            return self._no_connection()
+        trouble.met_by_handler(cause, self.using)
         if self._doubtful:
             self.error = error
             return InDoubt(describe(error), final=task.is_final(error))
-        word = alone(error)
         if isinstance(word, DatabaseBusy):
             logger.warning("action=atomic_put_off job=%s name=%s: %s", self.job.job_id, self.job.name, word)
             return Released(BUSY_DELAY)

@@ -20,7 +20,7 @@ from django_backwave.store import clock as database_clock
 from django_backwave.store.errors import one_line
 from django_backwave.store.heartbeat import announce, renew, withdraw
 from django_backwave.store.pause import Pauses, pauses
-from django_backwave.worker import clock
+from django_backwave.worker import clock, trouble
 from django_backwave.worker.connections import drop_connection, tidy
 from django_backwave.worker.sessions import own_connection
 
@@ -75,8 +75,8 @@ class Heart:
         own_connection(self._worker.using, lease=self._worker.options.lease)
         try:
             while not self._worker.exited.is_set():
-                self._beat()
                 tidy(self._worker.using)
+                self._beat()
                 self.round_at = clock.monotonic()
                 self._rest()
             withdraw(self._worker.name, using=self._worker.using)
@@ -122,6 +122,7 @@ class Heart:
         except Exception as error:
             if told:
                 self._news = True
+            trouble.met(error, worker.using)
             drop_connection(worker.using)
             worker.notifier.log(
                 logging.WARNING,

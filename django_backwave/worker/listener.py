@@ -17,8 +17,8 @@ from django_backwave.core.holding import NEVER
 from django_backwave.core.protocol import Woken
 from django_backwave.store.errors import one_line
 from django_backwave.store.notify import ANYWHERE, Subscription, alias_to_listen, cannot_listen
-from django_backwave.worker import clock
-from django_backwave.worker.connections import drop_connection
+from django_backwave.worker import clock, trouble
+from django_backwave.worker.connections import drop_connection, is_old
 from django_backwave.worker.sessions import own_connection, route_of
 
 if TYPE_CHECKING:
@@ -29,8 +29,8 @@ logger = logging.getLogger("django_backwave.worker")
 #: Seconds of silence after which the server is asked whether it is still there, and then has to answer.
 ASK_AFTER, ANSWER_IN = 15.0, 10.0
 
-#: Seconds after which it connects anew: a switch-over may have left the old server alive, and without news.
-RENEW_AFTER = 600.0
+#: Seconds between two looks whether the connection is to be replaced: an old primary lives on without news.
+LOOK_EVERY = 1.0
 
 #: Seconds until the first and, as it doubles, the longest wait before connecting again.
 RETRY_FIRST, RETRY_CAP = 0.5, 30.0
@@ -101,18 +101,22 @@ class Listener:
         if self._silent:
             logger.info("action=notify_back worker=%s database=%s", self._worker.name, self._alias)
         self._silent = False
-        self._listens_since = since = clock.monotonic()
+        self._listens_since = quiet_since = clock.monotonic()
         self._wake({ANYWHERE})  # who knows what was said while nobody listened
         with selectors.DefaultSelector() as selector:
             selector.register(subscription, selectors.EVENT_READ)
             selector.register(self._bell, selectors.EVENT_READ)
-            while not self._worker.exited.is_set() and clock.monotonic() - since < RENEW_AFTER:
-                if selector.select(ANSWER_IN if subscription.asked else ASK_AFTER):
+            while not self._worker.exited.is_set() and not is_old(self.connection):
+                left = quiet_since + (ANSWER_IN if subscription.asked else ASK_AFTER) - clock.monotonic()
+                if selector.select(min(left, LOOK_EVERY)):
                     self._wake(subscription.heard())
+                elif left > LOOK_EVERY:
+                    continue
                 elif subscription.asked:
                     raise TimeoutError(f"the server has not answered for {ANSWER_IN:g} seconds")
                 else:
                     subscription.ask()
+                quiet_since = clock.monotonic()
 
     def _wake(self, payloads: set[str]) -> None:
         for payload in payloads:
@@ -121,6 +125,7 @@ class Listener:
     def _fell_silent(self, error: Exception) -> None:
         """Say once that the worker only polls, and wait before the next try."""
         if not self._silent:
+            trouble.met(error, self._alias)
             logger.warning(
                 "action=notify_unavailable worker=%s database=%s error=%s: %s: the worker only polls for now",
                 self._worker.name,

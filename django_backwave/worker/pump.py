@@ -44,7 +44,7 @@ from django_backwave.store.retention import LOOKS as PRUNE_LOOKS
 from django_backwave.store.retention import SLICE as PRUNE_SLICE
 from django_backwave.store.retention import forget, prune, prune_operations, prune_workers
 from django_backwave.store.settle import settle, settle_and_take
-from django_backwave.worker import clock
+from django_backwave.worker import clock, trouble
 from django_backwave.worker.connections import drop_connection, tidy
 from django_backwave.worker.courtesy import Courtesy
 from django_backwave.worker.sessions import own_connection
@@ -72,6 +72,7 @@ class Pump:
         self._one_statement = is_postgres(worker.using)  # for a settle and the claim that follows it
         self._troubled: set[type] = set()  # what has failed lately
         self._pruned: dict[JobState, datetime] = {}  # how far prunes have come
+        self.failover = trouble.Failover(worker)
         self.round_at = clock.monotonic()
         self.connection: Any = None  # over which the thread talks, for whoever cuts it
 
@@ -100,6 +101,7 @@ class Pump:
         rest = 0.0 if self._errands else min(LONGEST_REST, self._worker.rest())
         for event in self.events(rest):
             self._worker.feed(event)
+        tidy(self._worker.using)
         if self._errands and not self._worker.exited.is_set():
             self.connection = connections[self._worker.using]
             with self._worker.turn.taken(), self._courtesy.writing():
@@ -107,7 +109,9 @@ class Pump:
             for event in events:
                 self._worker.feed(event)
             self._worker.exited.wait(self._courtesy.rest())
-        tidy(self._worker.using)
+        if self._troubled and not self._errands and self._worker.backs_off():
+            # Whoever ends sessions would end this one meanwhile, and the next try would fail for that alone.
+            drop_connection(self._worker.using)
         self.round_at = clock.monotonic()
 
     def events(self, rest: float) -> list[Event]:
@@ -139,6 +143,7 @@ class Pump:
             claim = self._errands.popleft()
         sent_at = clock.monotonic()
         try:
+            self.failover.follow(connections[self._worker.using])
             if isinstance(command, Settle) and isinstance(claim, Claim):
                 events = self._settle_and_claim(command, claim, sent_at)
             else:
@@ -236,6 +241,7 @@ class Pump:
 
     def _trouble(self, command: StoreCommand, error: Exception) -> None:
         self._troubled.add(type(command))
+        trouble.met(error, self._worker.using)
         drop_connection(self._worker.using)
         self._worker.notifier.log(
             logging.WARNING,

@@ -37,7 +37,7 @@ from django_backwave.core.protocol import (
 )
 from django_backwave.store import clock as database_clock
 from django_backwave.store.locking import has_row_locks
-from django_backwave.worker import clock, memory, signals
+from django_backwave.worker import clock, memory, pools, signals
 from django_backwave.worker.connections import cut, part_at_forks
 from django_backwave.worker.courtesy import Turn
 from django_backwave.worker.execution import Execution
@@ -168,6 +168,11 @@ class Worker:
             now = clock.monotonic()
             return self._driver.wake_at(now) - now
 
+    def backs_off(self) -> bool:
+        """Return whether the pump is to leave the database alone for now, after an error."""
+        with self._lock:
+            return self._driver.backs_off(clock.monotonic())
+
     def beating(self) -> dict[AttemptKey, datetime | None]:
         """Return the attempts whose leases are to be renewed, with their handlers' starts."""
         with self._lock:
@@ -269,6 +274,10 @@ class Worker:
             for key, verdict in verdicts.items()
             if verdict is not Verdict.LOCKED and key in self._executions
         ]
+        for execution, verdict in reversed(ended):
+            if verdict is Verdict.APPLIED and execution.started_at is not None:
+                self.pump.failover.recorded = execution.job.key, clock.monotonic()
+                break
         self.notifier.settled(ended, grace=self.grace)
 
     def _ended(self, report: Report) -> None:
@@ -326,6 +335,7 @@ class Worker:
         """Work until drained, stopped, stuck or broken; return 0, or 1 if stuck or a thread died."""
         threads = self._threads()
         part_at_forks()
+        pools.prepare(self.options.concurrency)
         with signals.caught(self._on_signal):
             if self._line is not None:
                 self._line.started(self.name)

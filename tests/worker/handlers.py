@@ -18,6 +18,7 @@ from typing import Any
 from django.db import connection
 
 from django_backwave import GiveUp, Snooze, job
+from tests.app.models import Entry
 from tests.processes import append
 from tests.processes import journal as lines_of
 
@@ -127,6 +128,33 @@ def terminate_a_child() -> int | None:
     code = child.exitcode
     child.kill()
     return code
+
+
+@job
+def look_up(key: str) -> bool:
+    """Return whether this handler sees a row."""
+    return Entry.objects.filter(key=key).exists()
+
+
+@job(takes_context=True)
+def hold_a_connection(context, folder: str) -> None:
+    """Use the database, and go on once the file `go` exists."""
+    Entry.objects.count()
+    _wait(context, folder, obedient=False)
+
+
+@job
+def write_elsewhere_then_look_up() -> bool:
+    """Send a first query to the other database."""
+    Entry.objects.using("other").create(key="first")
+    return look_up.func("first")
+
+
+@job(atomic=True)
+def write_and_enqueue(key: str) -> None:
+    """Write a row, and leave a job that looks for it."""
+    Entry.objects.create(key=key)
+    look_up.enqueue(key)
 
 
 def _read(number: int) -> bool:

@@ -14,7 +14,7 @@ class Proxy:
     """Forwards to a port of this machine; use it as a context manager."""
 
     def __init__(self, target: int) -> None:
-        self._target = target
+        self.target = target  # of the connections to come
         self.port = free_port()
         self._flowing = threading.Event()
         self._flowing.set()
@@ -89,7 +89,7 @@ class Proxy:
                 _close(client)
                 continue
             try:
-                server = socket.create_connection(("127.0.0.1", self._target))
+                server = socket.create_connection(("127.0.0.1", self.target))
             except OSError:  # it is down
                 _close(client)
                 continue

@@ -6,8 +6,10 @@ BACKWAVE_TEST_AROUND    what surrounds each handler, as dotted paths
 BACKWAVE_TEST_DEBUG     `yes` for a project in development
 BACKWAVE_TEST_USE_TZ    `no` for a project without time zones, five hours from UTC
 BACKWAVE_TEST_DIRECT    `yes` for an alias "direct" that leads to the jobs' database as well
+BACKWAVE_TEST_OPTIONS   more OPTIONS of the jobs' database, as JSON
 """
 
+import json
 import os
 
 from django_backwave.core import driver, holding, policy, upkeep
@@ -21,6 +23,8 @@ BACKWAVE = {
 
 if os.environ.get("BACKWAVE_TEST_DIRECT") == "yes":
     DATABASES["direct"] = {**DATABASES["default"]}  # noqa: F405
+
+DATABASES["default"]["OPTIONS"] |= json.loads(os.environ.get("BACKWAVE_TEST_OPTIONS", "{}"))  # noqa: F405
 
 DEBUG = os.environ.get("BACKWAVE_TEST_DEBUG") == "yes"
 

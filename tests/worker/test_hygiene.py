@@ -11,7 +11,7 @@ import socket
 
 import pytest
 from django.core.cache import cache
-from django.db import OperationalError, connection, connections, transaction
+from django.db import IntegrityError, OperationalError, connection, connections, transaction
 from django.db.backends.signals import connection_created
 from django.utils import timezone, translation
 
@@ -21,6 +21,7 @@ from django_backwave.core.outcome import Failed, Released, Succeeded
 from django_backwave.jobs import BackWaveTask
 from django_backwave.store import locking
 from django_backwave.worker import connections as module
+from django_backwave.worker import trouble
 from django_backwave.worker.coroutines import _Threads
 from django_backwave.worker.execution import Execution
 from django_backwave.worker.handlers import HandlerThreads
@@ -28,8 +29,10 @@ from django_backwave.worker.sessions import own_connection
 from tests.app.models import Entry
 from tests.core.bench import claimed
 from tests.factories import second_connection
+from tests.postgres import free_port
 from tests.processes import PATIENCE
 from tests.report import NEEDS_LINUX
+from tests.worker.servers import ask
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -239,6 +242,47 @@ def test_a_slot_that_gets_no_connection_runs_no_job_before_it_does(
 
     thread.run(lambda: ran.append("after"))
     assert ran == ["after"]
+
+
+@pytest.mark.only_on("postgres", "mysql")
+def test_an_atomic_job_whose_connection_is_dead_and_gets_no_new_one_is_put_off(thread, monkeypatch):
+    monkeypatch.setattr(module, "ASK_AFTER", PATIENCE)
+    postgres, sessions = connection.vendor == "postgresql", []
+    who = "SELECT pg_backend_pid()" if postgres else "SELECT CONNECTION_ID()"
+    thread.run(lambda: sessions.extend(ask("default", who)))
+    ask("default", ("SELECT pg_terminate_backend({}, 60000)" if postgres else "KILL {}").format(*sessions))
+
+    with monkeypatch.context() as patch:
+        patch.setitem(connections.settings["default"], "PORT", free_port())
+        assert thread.outcome(lambda: None, atomic=True) == Released(1.0)
+
+
+@pytest.mark.only_on("postgres", "mysql")
+@pytest.mark.parametrize(
+    ("error", "kept"), [(OperationalError("connection lost"), False), (IntegrityError("twice"), True)]
+)
+def test_another_threads_trouble_with_the_server_replaces_the_connection(thread, error, kept):
+    seen = []
+    thread.run(remember(seen, raw_connection))
+    trouble.met_by_handler(error, "default")
+    thread.run(remember(seen, raw_connection))
+    thread.run(remember(seen, raw_connection))
+
+    assert (seen[0] is seen[1], seen[1] is seen[2]) == (kept, True)
+
+
+@pytest.mark.only_on("postgres", "mysql")
+def test_handlers_follow_the_pump_to_a_new_connection(thread):
+    seen, pump = [], connections["default"]
+    pump.close()
+    failover = trouble.Failover(worker=None)
+    for reconnects in (False, False, True):
+        if reconnects:
+            pump.close()
+        failover.follow(pump)
+        thread.run(remember(seen, raw_connection))
+
+    assert seen[0] is seen[1] is not seen[2]
 
 
 def test_a_connection_makes_way_for_another_after_a_while(thread, monkeypatch):

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-import pytest
+from unittest.mock import Mock
 
-from django_backwave.core.protocol import Scan, Withdrawn
+import pytest
+from django.db import OperationalError, connection
+
+from django_backwave.core.protocol import Scan, Sweep, Withdrawn
+from django_backwave.worker import clock
 from tests.worker.support import idle_worker
 
 
@@ -33,3 +37,25 @@ def test_answers_that_order_errands_without_end_do_not_keep_it_from_its_rounds(m
 
             assert heard[-1] == Withdrawn(float(number), [])
             assert pump.round_at > 0
+
+
+@pytest.mark.django_db(transaction=True)
+def test_no_connection_rests_through_a_back_off(monkeypatch):
+    """An errand that follows a failed one opens a connection, which may be ended before the next try."""
+    now = clock.monotonic() - 10
+    monkeypatch.setattr(clock, "monotonic", lambda: now)
+    monkeypatch.setattr("django_backwave.worker.pump.scan", Mock(side_effect=OperationalError("ended")))
+    with idle_worker() as worker:
+
+        def do(*errands):
+            for errand in errands:
+                worker.pump.order(errand)
+            while worker.pump._errands:
+                worker.pump._round()
+
+        do(Scan(None), Sweep())
+        assert connection.connection is None
+
+        monkeypatch.setattr(clock, "monotonic", lambda: now + 10)
+        do(Sweep())
+        assert connection.connection is not None

@@ -88,7 +88,7 @@ class Command(AnsweringCommand):
     def _show(self, results: list[Result], verbosity: int) -> None:
         styles = {Severity.ERROR: self.style.ERROR, Severity.WARNING: self.style.WARNING}
         for result in results:
-            if result.severity in styles or verbosity > 1:
+            if result.severity in styles or verbosity > (0 if result.severity is Severity.NOTE else 1):
                 line = f"{result.severity}: {result.check}: {result.text} {result.remedy}".strip()
                 self.stdout.write(styles.get(result.severity, str)(line))
         if verbosity == 1:

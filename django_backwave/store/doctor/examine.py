@@ -84,6 +84,8 @@ def _groups(
     yield _Group(("dead-rows",), partial(server.check_dead_rows, limits, using=using))
     yield _Group(("open-transactions",), partial(server.check_transactions, limits, using=using))
     yield _Group(("clock",), partial(server.check_clock, limits, using=using))
+    yield _Group(("notify-queue",), partial(server.check_notifications, limits, using=using))
+    yield _Group(("standbys",), partial(server.check_standbys, using=using))
 
 
 def _answers(group: _Group, limits: Limits, using: str) -> Iterator[Result]:

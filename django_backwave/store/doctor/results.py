@@ -11,6 +11,7 @@ class Severity(StrEnum):
 
     OK = "ok"
     UNAVAILABLE = "not available"  # this database, or this user's rights, cannot answer
+    NOTE = "note"  # a risk that may have been chosen on purpose
     WARNING = "warning"
     ERROR = "error"
 
@@ -41,6 +42,7 @@ class Limits:
     dead_rows: int = 10_000
     dead_share: float = 0.5
     clock: float = 5.0
+    notify_share: float = 0.25
 
 
 class Unavailable(Exception):

@@ -1,4 +1,4 @@
-"""What the database itself is busy with: dead rows, old transactions, and its clock."""
+"""What the database itself is busy with: dead rows, old transactions, its clock, notifications, standbys."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from django.db import connections
 
 from django_backwave.models import Job
-from django_backwave.store import clock
+from django_backwave.store import clock, notify
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable, counted
 
 if TYPE_CHECKING:
@@ -33,6 +33,14 @@ _INNODB_TRANSACTIONS = """
 """
 _INNODB_HISTORY = "SELECT count FROM information_schema.innodb_metrics WHERE name = 'trx_rseg_history_len'"
 _MARIADB_HISTORY = "SHOW GLOBAL STATUS LIKE 'Innodb_history_list_length'"
+
+# Backups and logical subscribers stream too, and are never promoted. A user without rights sees no state.
+_STANDBYS = """
+    SELECT count(*) FILTER (WHERE sync_state IN ('async', 'potential') AND state <> 'backup'),
+           count(*) FILTER (WHERE sync_state IS NULL)
+      FROM pg_stat_replication
+     WHERE NOT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = pid AND slot_type = 'logical')
+"""
 
 
 def check_dead_rows(limits: Limits, *, using: str) -> Iterator[Result]:
@@ -109,6 +117,39 @@ def check_clock(limits: Limits, *, using: str) -> Iterator[Result]:
             remedy="Let both follow NTP: what this host enqueues for a certain time is due by the database's"
             " clock.",
         )
+
+
+def check_notifications(limits: Limits, *, using: str) -> Iterator[Result]:
+    """Tell of a NOTIFY queue that fills up; the question frees what all listeners have read."""
+    if connections[using].vendor != "postgresql" or not notify.tells():
+        return
+    share = notify.queue_usage(using)
+    if share >= limits.notify_share:
+        yield Result(
+            check="notify-queue",
+            severity=Severity.WARNING,
+            text=f"The server's NOTIFY queue is {share:.0%} full. When it is full, enqueues cannot commit.",
+            remedy="End the session that listens and does not read; the server's log names it from 50% on."
+            " Then run the doctor again, which frees the queue.",
+        )
+
+
+def check_standbys(*, using: str) -> Iterator[Result]:
+    """Tell of standbys that may lack the latest commits when they are promoted."""
+    vendor = connections[using].vendor
+    if vendor == "mysql":
+        raise Unavailable("only PostgreSQL is asked for its standbys")
+    behind, hidden = (_row(using, _STANDBYS) if vendor == "postgresql" else None) or (0, 0)
+    if behind:
+        yield Result(
+            check="standbys",
+            severity=Severity.NOTE,
+            text=f"{counted(behind, 'standby streams', 'standbys stream')} asynchronously: a failover may"
+            " lose the latest jobs, and run finished ones again.",
+            remedy="If that must not happen, promote only a standby in synchronous_standby_names.",
+        )
+    elif hidden:
+        raise Unavailable(f"the state of {counted(hidden, 'standby')} is hidden; GRANT pg_read_all_stats")
 
 
 def _row(using: str, sql: str, params: Sequence[Any] = ()) -> tuple[Any, ...] | None:
