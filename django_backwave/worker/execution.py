@@ -40,6 +40,7 @@ from django_backwave.store.monitor import attempts_before
 from django_backwave.worker import clock, pools, trouble
 from django_backwave.worker.connections import in_transaction
 from django_backwave.worker.once import OnceBlock
+from django_backwave.worker.shards import writing_only_to
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -349,7 +350,8 @@ class Execution:
             with completing(gate, self.job, worker=self.worker, report=report, using=using, waits=waits):
                 self.switch.safe = not has_row_locks(using)
                 try:
-                    yield
+                    with writing_only_to(using):
+                        yield
                 finally:
                     self.switch.safe = False
         finally:

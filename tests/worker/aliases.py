@@ -5,6 +5,8 @@ Load with BACKWAVE_TEST_MODULES.
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from django.db import transaction
 
 from django_backwave import job
@@ -44,3 +46,22 @@ def once(context) -> str:
                 return "begun"
         except NotOnce:
             return "refused"
+
+
+@job(name="aliases.careless", atomic=True)
+def careless() -> None:
+    """Take no notice of a write that fails."""
+    with suppress(Exception):
+        Entry.objects.create(key="careless")
+
+
+@job(name="aliases.child", atomic=True)
+def child() -> None:
+    """Only enqueue."""
+    later.enqueue()
+
+
+@job(name="aliases.explicit", atomic=True)
+def explicit() -> None:
+    """Read one database, and name the other for the write."""
+    Entry.objects.using("other").create(key=f"beside {Entry.objects.count()}")

@@ -7,11 +7,14 @@ from django.core.management.base import CommandError
 from django.db import connections
 
 from django_backwave.core.states import JobState
+from django_backwave.exceptions import NotAtomic
 from django_backwave.management.database import handlers_database
 from django_backwave.models import Job, Mark, Worker
+from django_backwave.worker.shards import writing_only_to
 from tests.app.models import Entry
 from tests.factories import ready
-from tests.worker.support import outcomes, read, run_worker
+from tests.worker.servers import ask
+from tests.worker.support import enqueue, outcomes, read, run_worker
 
 DIRECT = {"BACKWAVE_TEST_DIRECT": "yes", "BACKWAVE_TEST_MODULES": "tests.worker.aliases"}
 
@@ -95,3 +98,43 @@ def test_a_worker_of_another_database_says_so():
 
     assert process.code == 0, str(process)
     assert process.said("WARNING", "action=other_database", "database=other", "enqueued_to=default")
+
+
+@pytest.mark.process
+@pytest.mark.sample
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_an_atomic_job_on_a_shard_writes_there_or_not_at_all():
+    *astray, child, explicit = (
+        ready(now=None, name=f"aliases.{handler}", using="other", max_attempts=1)
+        for handler in ("write", "block", "careless", "child", "explicit")
+    )
+
+    run_worker("--drain", "--database", "other", "--concurrency", "1", **DIRECT)
+
+    for job in astray:
+        assert "is in database 'other', but its handler writes to 'default'" in read(job).cause
+    assert {read(job).job_state for job in (*astray, child)} == {JobState.DEAD_LETTERED}
+    assert (Entry.objects.count(), Job.objects.count()) == (0, 0)
+    assert outcomes(explicit) == [(1, "succeeded")]
+    assert Entry.objects.using("other").get().key == "beside 0"
+
+
+@pytest.mark.process
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_a_router_that_is_told_of_the_shard_keeps_everything_there():
+    enqueue("write_and_enqueue", "order", using="other")
+
+    process = run_worker("--drain", DJANGO_SETTINGS_MODULE="tests.worker.sharded", SHARD="other")
+
+    assert not process.said("action=other_database")
+    assert Job.objects.using("other").get(name__endswith="look_up").output is True
+    assert (Entry.objects.count(), Job.objects.count()) == (0, 0)
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("start", ["", "\n ", "/* why */ ", "-- why\n", "WITH one AS (SELECT 1) "])
+def test_a_write_is_told_from_a_read_however_it_begins(start):
+    with writing_only_to("other"):
+        assert ask("default", f"{start}SELECT 'update it'") == ["update it"]
+    with pytest.raises(NotAtomic), writing_only_to("other"):
+        ask("default", f"{start}delete from app_entry")

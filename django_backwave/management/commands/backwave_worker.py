@@ -188,8 +188,9 @@ class Command(BaseCommand):
             connections[alias].close()  # the worker's threads open their own
         if jobs_database() not in (using, handlers_using):
             logger.warning(
-                "action=other_database database=%s enqueued_to=%s: these are two databases, so this worker "
-                "runs no job that this project enqueues",
+                "action=other_database database=%s enqueued_to=%s: these are two databases. Handlers read, "
+                "write and enqueue in the second one unless they name the first, and atomic jobs that write "
+                "there fail. For a shard, let this process's router send jobs and data to it",
                 using,
                 jobs_database(),
             )
