@@ -58,7 +58,9 @@ HANGING = 30.0
 class Notifier:
     """Runs what it is given, in order, in its own thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, before: Callable[[], None] = lambda: None) -> None:
+        """Take what to call before each thing that is told."""
+        self._before = before
         self._queue: queue.SimpleQueue[Item | None] = queue.SimpleQueue()
         self._untold = 0  # what was left out since the last time that this was told of
         self.hears_starts: bool | None = None  # not known: ask at each
@@ -154,6 +156,7 @@ class Notifier:
                 tell, context = item
                 self._busy_since = clock.monotonic()
                 try:
+                    self._before()
                     (base.copy() if context is None else context).run(tell, signaller)
                 except DatabaseError as error:
                     logger.warning("action=notify_failed error=%s: a signal is lost", type(error).__name__)

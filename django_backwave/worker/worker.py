@@ -10,6 +10,7 @@ import signal
 import socket
 import sys
 import threading
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -43,6 +44,7 @@ from django_backwave.worker.courtesy import Turn
 from django_backwave.worker.execution import Execution
 from django_backwave.worker.heart import Heart
 from django_backwave.worker.listener import Listener, listening_alias
+from django_backwave.worker.loggers import Loggers
 from django_backwave.worker.notifier import Notifier
 from django_backwave.worker.probe import HeartbeatFile
 from django_backwave.worker.pump import Pump
@@ -136,7 +138,8 @@ class Worker:
         self._max_memory = max_memory
         self._weighed_at = clock.monotonic()
         self._outgrown = False
-        self.notifier = Notifier()
+        self._restore_loggers = partial(Loggers().restore, self._begun_names)
+        self.notifier = Notifier(before=self._restore_loggers)
         self.pump = Pump(self)
         self.heart = Heart(self)
         self._listener: Listener | None = None
@@ -317,7 +320,13 @@ class Worker:
         """Take note, in the handler's thread, that its atomic block has recorded the success."""
         self.feed(Completed(clock.monotonic(), key))
 
+    def _begun_names(self) -> list[str]:
+        """Return the names of the jobs whose handlers run, or have just ended."""
+        with self._lock:
+            return [each.job.name for each in self._executions.values() if each.started_at is not None]
+
     def _finished(self, report: Report) -> None:
+        self._restore_loggers()
         if report.job.timeout_seconds is None:
             self.pump.put(report)
         else:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import logging.config
 import multiprocessing
 import os
 import signal
@@ -110,6 +111,19 @@ def snooze(context, journal: str) -> None:
 def fail(message: str) -> None:
     """Fail."""
     raise ValueError(message)
+
+
+@job
+def configure_logging() -> None:
+    """Do what many a library does."""
+    logging.config.dictConfig({"version": 1})
+
+
+@job(takes_context=True)
+def configure_logging_and_hold(context, folder: str) -> None:
+    """Do so, and go on once the file `go` exists."""
+    configure_logging.func()
+    _wait(context, folder, obedient=False)
 
 
 @job

@@ -20,6 +20,7 @@ from django_backwave.management.arguments import seconds, whole
 from django_backwave.management.database import handlers_database, workers_database
 from django_backwave.worker import memory, signals
 from django_backwave.worker.child import Line, own_command_line
+from django_backwave.worker.loggers import Loggers
 from django_backwave.worker.sessions import route_of
 from django_backwave.worker.supervisor import Supervisor
 from django_backwave.worker.worker import Worker, end_process, new_name
@@ -120,6 +121,7 @@ class Command(BaseCommand):
     def execute(self, *args: Any, **options: Any) -> str | None:
         """Leave the system checks, for which all of the project is imported, to the children, if any."""
         self._line = Line.inherited()
+        self._loggers = Loggers()
         if self._supervises(**options):
             options["skip_checks"] = True
         return super().execute(*args, **options)
@@ -166,7 +168,7 @@ class Command(BaseCommand):
                 "work only from a command line of its own: manage.py backwave_worker --processes N."
             )
         if options["reload"]:
-            discover()  # the reloader watches what this process has imported
+            self._discover()  # the reloader watches what this process has imported
         using = workers_database(options["database"])
         connections[using].close()
         return Supervisor(
@@ -181,7 +183,7 @@ class Command(BaseCommand):
         )
 
     def _worker(self, parent: int | None, **options: Any) -> Worker:
-        discover()
+        self._discover()
         using, name = workers_database(options["database"]), new_name()
         handlers_using = handlers_database(using, name=name)
         for alias in {using, handlers_using}:
@@ -220,6 +222,10 @@ class Command(BaseCommand):
             line=self._line,
             max_memory=_enough_memory(options["max_memory"]),
         )
+
+    def _discover(self) -> None:
+        discover()
+        self._loggers.restore(lambda: ["import"])
 
     def _reload(self, **options: Any) -> None:
         if not settings.DEBUG:

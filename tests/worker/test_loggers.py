@@ -1,0 +1,52 @@
+"""Code that configures logging does not silence the worker."""
+
+from __future__ import annotations
+
+import logging
+import signal
+
+import pytest
+
+from django_backwave.worker.loggers import Loggers
+from tests.worker.support import HANDLERS, enqueue, run_worker, started, worker
+
+pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
+
+
+@pytest.mark.sample
+def test_it_is_undone_after_each_job_and_told_once():
+    for _ in range(2):
+        enqueue("configure_logging")
+    enqueue("give_up", "no such order")
+
+    process = run_worker("--drain", "--concurrency", "1")
+
+    [line] = process.said("action=loggers_restored")
+    assert f"by={HANDLERS}.configure_logging:" in line
+    assert len(process.said("outcome=succeeded")) == 2
+    assert process.said("ERROR", "next=dead-lettered")
+
+
+def test_the_worker_is_heard_while_that_handler_still_runs(tmp_path):
+    with worker("--poll", "0.1") as process:
+        started(tmp_path / "job", "configure_logging_and_hold")
+        process.send(signal.SIGTERM)
+
+        assert process.wait_for("action=worker_stopping")
+
+
+def test_a_module_that_does_it_at_its_import(tmp_path):
+    (tmp_path / "loud.py").write_text("import logging.config\nlogging.config.dictConfig({'version': 1})\n")
+
+    process = run_worker("--drain", BACKWAVE_TEST_MODULES="loud", PYTHONPATH=str(tmp_path))
+
+    assert process.said("action=loggers_restored by=import")
+    assert process.said("action=worker_started")
+
+
+def test_a_logger_that_was_disabled_from_the_start_stays_so(monkeypatch):
+    monkeypatch.setattr(logging.getLogger("django.tasks"), "disabled", True)
+
+    Loggers().restore(list)
+
+    assert logging.getLogger("django.tasks").disabled
