@@ -17,6 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
+from django.db import connections
 
 from django_backwave.core.outcome import Failed
 from django_backwave.worker import clock
@@ -102,6 +103,20 @@ class _Threads(ThreadPoolExecutor):
             future.add_done_callback(offspring.calls.discard)
         return future
 
+    def close(self) -> None:
+        """Have each thread close its connections, and wait for its end."""
+        count = len(self._threads)
+        together = threading.Barrier(max(1, count))  # so that no thread takes two of these calls
+
+        def leave() -> None:
+            connections.close_all()
+            together.wait()
+
+        self._max_workers = count  # nor a new one any
+        for _ in range(count):
+            super().submit(leave)
+        self.shutdown()
+
 
 class Coroutines:
     """Runs async handlers, as many at once as are submitted, each in a slot that is used again."""
@@ -111,8 +126,10 @@ class Coroutines:
         self._ended = ended
         self._loop = asyncio.new_event_loop()
         self._loop.set_task_factory(_task_factory)
-        self._loop.set_default_executor(_Threads())
-        self._idle: list[asyncio.Queue[Execution]] = []
+        self._threads = _Threads()
+        self._loop.set_default_executor(self._threads)
+        self._stopping = False
+        self._idle: list[asyncio.Queue[Execution | None]] = []
         self._slots: set[asyncio.Task[None]] = set()
         self._broken: BaseException | None = None
         self._yield_at = 0.0
@@ -126,6 +143,11 @@ class Coroutines:
         """Run an attempt. Safe from any thread."""
         self._loop.call_soon_threadsafe(self._place, execution)
 
+    def stop(self) -> None:
+        """Have the slots close their connections and end, once they have nothing to run; then the loop."""
+        self._stopping = True
+        self._loop.call_soon_threadsafe(self._loop.stop)
+
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)
         while self._broken is None:
@@ -134,7 +156,19 @@ class Coroutines:
             except BaseException:
                 # SystemExit in a task that a handler began, and left alone, ends `run_forever`.
                 logger.exception("action=loop_interrupted: a handler's own task raised")
+            if self._stopping:
+                self._close()
+                return
         logger.critical("action=slot_broken", exc_info=self._broken)
+
+    def _close(self) -> None:
+        for inbox in self._idle:
+            inbox.put_nowait(None)
+        for slot in self._slots:
+            slot.remove_done_callback(self._slot_broke)
+        self._loop.run_until_complete(asyncio.gather(*self._slots, return_exceptions=True))
+        self._threads.close()
+        self._loop.close()
 
     def _place(self, execution: Execution) -> None:
         if self._idle:
@@ -151,14 +185,14 @@ class Coroutines:
         self._broken = (None if slot.cancelled() else slot.exception()) or RuntimeError("a slot ended")
         self._loop.stop()
 
-    async def _serve(self, inbox: asyncio.Queue[Execution]) -> None:
+    async def _serve(self, inbox: asyncio.Queue[Execution | None]) -> None:
         async with ThreadSensitiveContext() as mine:
             hygiene = Hygiene()
             touch_shared()
             base = contextvars.copy_context()
             following: Execution | None = None
             has_thread = False
-            while True:
+            while not self._stopping:
                 execution = following or await self._undisturbed(inbox.get())
                 if execution is None:
                     continue
@@ -178,6 +212,8 @@ class Coroutines:
                     # Handlers that never wait would keep the others from going on.
                     await self._undisturbed(asyncio.sleep(0))
                     self._yield_at = clock.monotonic() + YIELD_EVERY
+            if has_thread:
+                await _in_thread(connections.close_all)
 
     async def _attempt(self, execution: Execution, context: contextvars.Context) -> Report:
         offspring = _Offspring()

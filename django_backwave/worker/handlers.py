@@ -9,6 +9,7 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from django.core.cache import caches
+from django.db import connections
 
 from django_backwave.compat import task_backends
 from django_backwave.core.outcome import Failed, Released
@@ -30,16 +31,16 @@ class Work:
     """
 
     def __init__(self) -> None:
-        self._items: deque[Execution] = deque()
+        self._items: deque[Execution | None] = deque()
         self._bell = threading.Condition()
         self._rung = False  # and whoever it was for has not come yet
 
-    def put(self, execution: Execution) -> None:
-        """Add an attempt. Safe from any thread."""
+    def put(self, execution: Execution | None) -> None:
+        """Add an attempt, or None for a thread that is to end. Safe from any thread."""
         self._items.append(execution)
         self._wake_another()
 
-    def get(self, *, after: Execution | None = None) -> Execution:
+    def get(self, *, after: Execution | None = None) -> Execution | None:
         """Return the next attempt; sleep until there is one. ``after``: what to add first, as the last."""
         if after is not None:
             self._items.append(after)
@@ -91,13 +92,17 @@ class HandlerThreads:
         """Run an attempt in a free thread, after those that were submitted before."""
         self._work.put(execution)
 
+    def stop(self) -> None:
+        """Have each thread close its connections and end, once it has nothing to run."""
+        for _ in self.threads:
+            self._work.put(None)
+
     def _serve(self) -> None:
         process = os.getpid()
         hygiene = Hygiene()
         base = _base_context()
         following: Execution | None = None
-        while True:
-            execution = self._work.get(after=following)
+        while (execution := self._work.get(after=following)) is not None:
             run = execution.run if hygiene.before() else execution.put_off
             # A copy for each job: what one activates (language, time zone) the next never sees.
             report = base.copy().run(run)
@@ -107,6 +112,7 @@ class HandlerThreads:
             in_vain = isinstance(report.outcome, (Failed, Released))
             hygiene.after(failed_on=execution.using if in_vain else None)
             following = self._ended(report)
+        connections.close_all()
 
 
 def _base_context() -> contextvars.Context:

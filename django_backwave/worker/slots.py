@@ -39,6 +39,11 @@ class Slots:
         self._coroutines.start()
         return [*self._handlers.threads, self._coroutines.thread]
 
+    def stop(self) -> None:
+        """Let the threads end, each once its handler has."""
+        self._handlers.stop()
+        self._coroutines.stop()
+
     def submit(self, execution: Execution) -> None:
         """Run an attempt when a slot is free. Safe from any thread."""
         with self._lock:

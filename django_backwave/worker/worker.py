@@ -76,6 +76,9 @@ HELD_FOR = 15.0
 #: Seconds that the functions registered with ``atexit`` have at the end.
 EXIT_GRACE = 5.0
 
+#: Seconds that the threads have to end in, where the process goes on.
+CLOSE_WITHIN = 30.0
+
 #: Seconds beyond its longest statements after which a thread's connection counts as silent.
 SILENCE = 10.0
 
@@ -127,6 +130,7 @@ class Worker:
         self._one_writer = not has_row_locks(using)
         self.turn = Turn(using)
         self._failed = False
+        self._started: list[threading.Thread] = []
         self._signals: list[int] = []
         self._signalled_at: float | None = None
         self._line = line
@@ -353,8 +357,16 @@ class Worker:
             handlers = self._slots.start()
             for thread in threads:
                 thread.start()
-            broken = self._watch([*threads, *handlers, self.notifier.thread])
-            return self._end(threads, broken)
+            self._started = [*threads, *handlers, self.notifier.thread]
+            return self._end(threads, self._watch(self._started))
+
+    def close(self) -> None:
+        """End the threads and their connections after ``run``, for a process that goes on."""
+        self._slots.stop()
+        # A handler that has not stopped by now may never.
+        end = clock.monotonic() + (1.0 if self._stuck or self._failed else CLOSE_WITHIN)
+        for thread in self._started:
+            thread.join(max(0.0, end - clock.monotonic()))
 
     def _threads(self) -> list[threading.Thread]:
         threads = [

@@ -1,5 +1,9 @@
 """Each way in which a handler hands over a value; tests replace `work`."""
 
+import asyncio
+
+from asgiref.sync import sync_to_async
+
 from django_backwave import job
 
 
@@ -32,3 +36,9 @@ def block(context):
 def marked(context):
     with context.once("charge") as once:
         once.result = work()
+
+
+@job
+async def in_threads():
+    await sync_to_async(work)()
+    await asyncio.to_thread(work)

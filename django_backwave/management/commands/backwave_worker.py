@@ -158,6 +158,8 @@ class Command(BaseCommand):
             self._line.ended(recycled=running.recycled)
         if self._ends_process and (running.orphaned or parent is None):
             end_process(code)
+        if isinstance(running, Worker):
+            running.close()
         if code:
             raise CommandError("The worker broke or was stuck; see the log.", returncode=code)
 
