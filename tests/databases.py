@@ -6,6 +6,7 @@ BACKWAVE_TEST_DATABASE        what `default` is in this run: `sqlite`, `postgres
 BACKWAVE_TEST_POSTGRES_URL    a server to use instead of starting one,
                               `postgres://user:password@host:port/name`
 BACKWAVE_TEST_MYSQL_URL       the same for MySQL and MariaDB, of which none is ever started
+BACKWAVE_TEST_MYSQL_DRIVER    `pymysql`, or `mysqlclient` if the extra `mysql` is installed
 BACKWAVE_TEST_FOLDER          where the SQLite files of this run lie
 
 A process that a test starts must meet the very database of that test. `child_environment()` tells
@@ -66,7 +67,7 @@ def default_database() -> dict[str, Any]:
         raise ValueError(f"Set {server} to a server's URL; only pytest can do without it.")
     database = parse_url(url)
     if chosen() == "mysql":
-        _use_pymysql(database)
+        _set_up_mysql(database)
     if name:
         database["NAME"] = name
     return database
@@ -95,11 +96,15 @@ def child_environment(**changes: str) -> dict[str, str]:
     }
 
 
-def _use_pymysql(database: dict[str, Any]) -> None:
-    """Let the pure-Python driver stand in for mysqlclient, which needs a compiler to install."""
-    import pymysql
+def _set_up_mysql(database: dict[str, Any]) -> None:
+    """Choose driver and character set. PyMySQL is the default, because mysqlclient needs a compiler."""
+    driver = os.environ.get("BACKWAVE_TEST_MYSQL_DRIVER", "pymysql")
+    if driver == "pymysql":
+        import pymysql
 
-    pymysql.install_as_MySQLdb()
+        pymysql.install_as_MySQLdb()
+    elif driver != "mysqlclient":
+        raise ValueError(f"BACKWAVE_TEST_MYSQL_DRIVER must be pymysql or mysqlclient, got {driver!r}.")
     database["OPTIONS"] |= {"charset": "utf8mb4"}
     database["TEST"] = {"CHARSET": "utf8mb4"}
 

@@ -324,7 +324,7 @@ def in_transaction(using: str) -> bool:
         return bool(connection.in_atomic_block)
     if connection.in_atomic_block or not connection.autocommit:
         return True
-    return mysql_in_transaction(using) if _is_silent(connection) else _ask_driver(connection)
+    return _left_open(connection)
 
 
 def _lost(connection: Any) -> bool:
@@ -341,10 +341,7 @@ def _lost(connection: Any) -> bool:
 
 def _left_open(connection: Any) -> bool:
     """Whether a transaction was begun behind Django's back, and not ended."""
-    if not _is_silent(connection):
-        return _ask_driver(connection)
-    connection.connection.rollback()  # in case there is one: a round trip costs less than a lost write
-    return False
+    return mysql_in_transaction(connection.alias) if _is_silent(connection) else _ask_driver(connection)
 
 
 def _is_silent(connection: Any) -> bool:
