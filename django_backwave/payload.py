@@ -36,9 +36,9 @@ _REMEDY = (
     "str() of a Decimal, a UUID or a lazy string."
 )
 _OUTPUT_REMEDY = (
-    "Return JSON, which may hold dates, times, durations, Decimals, UUIDs and lazy strings: for example a model "
-    "instance's primary key, or a list in place of a set. The job is not retried, because that would repeat "
-    "its work."
+    "Return JSON, which may hold dates, times, durations, Decimals, UUIDs and lazy strings: for example a "
+    "model instance's primary key, or a list in place of a set. The job is not retried, because that would "
+    "repeat its work."
 )
 
 #: What Django's JSON encoder turns into a string.

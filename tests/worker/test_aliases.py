@@ -137,4 +137,4 @@ def test_a_write_is_told_from_a_read_however_it_begins(start):
     with writing_only_to("other"):
         assert ask("default", f"{start}SELECT 'update it'") == ["update it"]
     with pytest.raises(NotAtomic), writing_only_to("other"):
-        ask("default", f"{start}delete from app_entry")
+        ask("default", f"{start}delete from app_entry")  # noqa: S608
