@@ -108,9 +108,10 @@ def test_what_is_not_json_is_refused(value, told):
             payload.encode_arguments(WHERE, args, kwargs)
 
         assert str(caught.value) == (
-            f"{told} in {place} of {WHERE}. Jobs take and return JSON: None, booleans, numbers, strings, "
+            f"{told} in {place} of {WHERE}. Jobs take JSON: None, booleans, numbers, strings, "
             "lists, dicts with string keys. Pass a model instance's primary key, a date's isoformat(), "
-            "a Decimal's str()."
+            ""
+            "a timedelta's total_seconds(), str() of a Decimal, a UUID or a lazy string."
         )
         assert isinstance(caught.value, TypeError)
         assert isinstance(caught.value, ValueError)
