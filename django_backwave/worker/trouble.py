@@ -18,6 +18,10 @@ if TYPE_CHECKING:
     from django_backwave.core.protocol import AttemptKey
     from django_backwave.worker.worker import Worker
 
+#: Seconds after trouble in which handlers' errors count as the same: they may be of another database, and
+#: come by the thousand.
+SAME_TROUBLE = 5.0
+
 #: When a thread last had trouble.
 _met_at = -math.inf
 
@@ -34,7 +38,10 @@ def met(error: BaseException, using: str) -> None:
 
 def met_by_handler(error: BaseException, using: str) -> None:
     """Do what ``met`` does, if a handler's error is about the server and not about its own query."""
-    if is_of_database(error) and (is_read_only(error) or in_doubt(error) or notify_queue_full(error)):
+    if not is_of_database(error):
+        return
+    new = clock.monotonic() - _met_at >= SAME_TROUBLE
+    if notify_queue_full(error) or (new and (is_read_only(error) or in_doubt(error))):
         met(error, using)
 
 

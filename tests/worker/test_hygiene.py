@@ -261,12 +261,16 @@ def test_an_atomic_job_whose_connection_is_dead_and_gets_no_new_one_is_put_off(t
 @pytest.mark.parametrize(
     ("error", "kept"), [(OperationalError("connection lost"), False), (IntegrityError("twice"), True)]
 )
-def test_another_threads_trouble_with_the_server_replaces_the_connection(thread, error, kept):
+def test_another_threads_trouble_with_the_server_replaces_the_connection_once(
+    thread, monkeypatch, error, kept
+):
+    monkeypatch.setattr(trouble, "_met_at", float("-inf"))
+    monkeypatch.setattr(trouble, "SAME_TROUBLE", PATIENCE)
     seen = []
     thread.run(remember(seen, raw_connection))
-    trouble.met_by_handler(error, "default")
-    thread.run(remember(seen, raw_connection))
-    thread.run(remember(seen, raw_connection))
+    for _ in range(2):
+        trouble.met_by_handler(error, "default")
+        thread.run(remember(seen, raw_connection))
 
     assert (seen[0] is seen[1], seen[1] is seen[2]) == (kept, True)
 
