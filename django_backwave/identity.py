@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from inspect import iscoroutinefunction
@@ -22,6 +23,10 @@ _FORMS = (
     'A key is a format of the arguments, key="receipt:{order_id}", or a module-level function that takes '
     "them and returns a string."
 )
+
+#: What an f-string would have filled in: a name, perhaps with attributes, items, a call or a format.
+_PLACEHOLDER = re.compile(r"\{\s*[^\W\d]\w*\s*(?:[.\[(!:=][^{}]*)?\}")
+_JSON_STRING = re.compile(r'"(?:[^"\\]|\\.)*"')
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,6 +197,18 @@ def as_key(value: Any, what: str) -> KeyMaker | None:
     raise InvalidJob(f"{what} must be a string or a function, got {shown(value)}. {_FORMS}")
 
 
-def as_fixed_key(value: Any) -> Any:
-    """Return the ``key`` of ``using()``, where a string is the key itself."""
-    return FixedKey(value) if isinstance(value, str) else value
+def as_fixed_key(value: Any, where: str) -> Any:
+    """Return the ``key`` of ``using()``, where a string is the key itself.
+
+    Raises InvalidJob for one with a placeholder: all enqueues with it would be one job.
+    """
+    if not isinstance(value, str):
+        return value
+    check_key(value, f"key of {where}")
+    has_json = '{"' in value or '["' in value
+    if found := _PLACEHOLDER.search(_JSON_STRING.sub('""', value) if has_json else value):
+        raise InvalidJob(
+            f"key of {where} has the placeholder {found[0]}, in {shown(value)}. Is the f of an f-string "
+            "missing? using() takes a key as it stands. If the braces are meant, let a function make the key."
+        )
+    return FixedKey(value)

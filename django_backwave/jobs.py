@@ -156,7 +156,7 @@ class BackWaveTask(AnyTask):
 
         ``expires``: a datetime, aware under USE_TZ; or seconds, or a timedelta, from the enqueue on, by the
         database's clock. ``tags``: labels, and pairs of key and value, ``["vip", ("customer", "7")]``.
-        ``key``: the key itself, or a function of the arguments; braces in it mean nothing here.
+        ``key``: the key itself, or a function of the arguments; a placeholder in it is refused.
         """
         given = {
             "priority": priority,
@@ -169,7 +169,7 @@ class BackWaveTask(AnyTask):
             "timeout": timeout,
             "expires": expires,
             "tags": tags,
-            "key": identity.as_fixed_key(key),
+            "key": identity.as_fixed_key(key, self.module_path),
             "on_conflict": on_conflict,
             "unique_for": unique_for,
             "deadline": deadline,

@@ -84,7 +84,7 @@ def test_a_function_of_the_arguments():
 
 
 def test_a_key_for_one_enqueue_is_taken_as_it_stands():
-    assert key_of(keyed.receipt.using(key="{order_id}"), 7) == "{order_id}"
+    assert key_of(keyed.receipt.using(key="{7}"), 7) == "{7}"
     assert key_of(keyed.receipt.using(key=keyed.key_of_report), "7") == keyed.key_of_report("7")
     assert key_of(keyed.keyless.using(key="k"), 7) == "k"
     assert key_of(keyed.keyless, 7) is None
@@ -598,3 +598,20 @@ def test_what_is_said_of_a_key_that_there_is_not_is_refused(said):
             enqueue()
     assert Job.objects.count() == 0
     assert task.using(key="k").enqueue(7).created
+
+
+@pytest.mark.parametrize(
+    "placeholder",
+    ["{order.pk}", "{pk}", "{ pk }", "{pk:06d}", "{pk!r}", '{row["id"]}', "{date.today()}", "{größe}"],
+)
+def test_an_f_string_without_its_f_is_refused(placeholder):
+    with pytest.raises(InvalidJob, match="Is the f of an f-string missing"):
+        keyed.receipt.using(key=f"receipt:{placeholder}")
+
+
+@pytest.mark.parametrize(
+    "key",
+    ['r:{"order": 7}', 'r:{"text": "Dear {name}"}', '["{a}"]', "r:{}", "r:{'a': 1}", "{a1b2c3d4-0000-7000}"],
+)
+def test_json_and_other_braces_in_a_key_stay(key):
+    assert key_of(keyed.receipt.using(key=key), 7) == key
