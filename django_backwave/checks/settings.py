@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
-from django.core.checks import CheckMessage, Error, register
+from django.core.checks import CheckMessage, Error, Warning, register
 from django.db import connections
 from django.utils.module_loading import import_string
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @register()
 def check_settings(**_: Any) -> list[CheckMessage]:
-    """Report unknown keys of ``BACKWAVE`` (E001) and values that cannot be used (E002)."""
+    """Report unknown keys of ``BACKWAVE`` (E001), unusable values (E002) and doubtful ones (W008)."""
     given = getattr(settings, "BACKWAVE", {})
     if not isinstance(given, dict):
         return [
@@ -31,7 +31,7 @@ def check_settings(**_: Any) -> list[CheckMessage]:
                 id="django_backwave.E002",
             )
         ]
-    return [*_unknown_keys(given), *_wrong_values(given)]
+    return [*_unknown_keys(given), *_wrong_values(given), *_short_histories(given)]
 
 
 @register()
@@ -83,6 +83,17 @@ def _wrong_values(given: dict[str, Any]) -> Iterator[CheckMessage]:
                 f"BACKWAVE[{key!r}] must be {rule}, got {given[key]!r}.",
                 hint=f"The default is {conf.DEFAULTS[key]!r}.",
                 id="django_backwave.E002",
+            )
+
+
+def _short_histories(given: dict[str, Any]) -> Iterator[CheckMessage]:
+    for key in ("KEEP_DONE", "KEEP_DEAD"):
+        seconds = duration(given.get(key))
+        if seconds and seconds < 3600:
+            yield Warning(
+                f"BACKWAVE[{key!r}] is {seconds:g} seconds: workers delete jobs that soon after their end.",
+                hint=f"A number means seconds. For days write timedelta(days={seconds:g}).",
+                id="django_backwave.W008",
             )
 
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import argparse
 import math
+import re
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 LONGEST = 10**7  # seconds
+MOST_DAYS = 100_000
 
 
 def whole(least: int, most: int) -> Callable[[str], int]:
@@ -28,6 +30,17 @@ def whole(least: int, most: int) -> Callable[[str], int]:
 def seconds(least: float) -> Callable[[str], float]:
     """Return a parser of durations in seconds, with a least one."""
     return number(least, LONGEST, "seconds")
+
+
+def days(text: str) -> float:
+    """Parse an age in days. A misread one deletes too much, so a point before three digits is refused."""
+    if re.fullmatch(r"\+?[1-9]\d{0,2}\.\d{3}", text.strip()):
+        thousands, fraction = text.strip().replace(".", ""), f"{text.strip()}0"
+        raise argparse.ArgumentTypeError(
+            f"{text!r} can be read in two ways. Write {thousands} for that many days, or {fraction} if the "
+            "point is a decimal point."
+        )
+    return number(0, MOST_DAYS, "days")(text)
 
 
 def number(least: float, most: float, unit: str) -> Callable[[str], float]:

@@ -210,3 +210,14 @@ def test_a_module_without_source_is_no_obstacle(settings, module):
     registry.register(BackWaveTask.unchecked(func=namespace["pay"], job_name="shell"))
 
     assert [message.id for message in check_handlers()] == ["django_backwave.W001"]
+
+
+@pytest.mark.parametrize("key", ["KEEP_DONE", "KEEP_DEAD"])
+def test_a_history_of_less_than_an_hour_is_warned_of(settings, key):
+    settings.BACKWAVE = {key: 7}
+    [message] = check_settings()
+    assert message.id == "django_backwave.W008"
+    assert "timedelta(days=7)" in message.hint
+
+    settings.BACKWAVE = {key: 3600}
+    assert check_settings() == []

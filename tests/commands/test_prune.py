@@ -10,6 +10,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from django_backwave.core.states import JobState
+from django_backwave.management.arguments import days
 from django_backwave.models import Attempt, Job
 from django_backwave.store import retention
 from tests.factories import ready
@@ -76,3 +77,11 @@ def test_it_goes_on_until_nothing_old_is_left(monkeypatch):
 def test_a_wrong_age_is_refused():
     with pytest.raises(CommandError, match="must be a number of days between 0 and 100,000, got '-1'"):
         prune("--done-days=-1")
+
+
+@pytest.mark.parametrize("option", ["--done-days", "--dead-days", "--keys-idle-for"])
+def test_a_point_that_may_separate_thousands_is_refused(option):
+    with pytest.raises(CommandError, match="Write 1000 for that many days"):
+        call_command("backwave_prune", option, "1.000")
+
+    assert [days(text) for text in ("1000", "1.0000", "0.125", "1.5")] == [1000, 1, 0.125, 1.5]

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from django.core.management.base import BaseCommand, CommandParser
 
 from django_backwave import conf
-from django_backwave.management.arguments import number
+from django_backwave.management import arguments
 from django_backwave.management.database import usable_database
 from django_backwave.store import retention
 from django_backwave.store.doctor.results import counted
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 DAY = 24 * 3600.0  # seconds
-MOST_DAYS = 100_000
 
 
 class Command(BaseCommand):
@@ -34,13 +33,13 @@ class Command(BaseCommand):
         ):
             add(
                 option,
-                type=number(0, MOST_DAYS, "days"),
+                type=arguments.days,
                 metavar="D",
                 help=f"Delete {states} jobs that ended longer ago. Default: BACKWAVE {setting}.",
             )
         add(
             "--keys-idle-for",
-            type=number(0, MOST_DAYS, "days"),
+            type=arguments.days,
             metavar="D",
             help="Forget keys, too, that nobody has asked for in so long and of which no job is left, also "
             "those that are unique for ever. A later enqueue with such a key begins anew. Default: none.",
