@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import io
+import sys
 from typing import Any
 
 from django.core.management.base import BaseCommand
@@ -10,7 +12,13 @@ from django.core.management.base import BaseCommand
 class AnsweringCommand(BaseCommand):
     """Leaves the system checks: what they find would end it with 1, which has a meaning of its own here."""
 
+    def run_from_argv(self, argv: list[str]) -> None:
+        """Escape what the terminal cannot show: an error would end the command with 1, too."""
+        if isinstance(sys.stdout, io.TextIOWrapper):
+            sys.stdout.reconfigure(errors="backslashreplace")
+        super().run_from_argv(argv)
+
     def execute(self, *args: Any, **options: Any) -> str | None:
-        """Do what any command does, without them."""
+        """Do what any command does, without the system checks."""
         options["skip_checks"] = True
         return super().execute(*args, **options)

@@ -17,6 +17,7 @@ from django_backwave.models import Job
 from django_backwave.store.heartbeat import announce
 from django_backwave.store.overview import overview
 from tests.factories import claimed, ready
+from tests.processes import run_command
 
 pytestmark = pytest.mark.django_db
 
@@ -183,3 +184,13 @@ def test_an_unknown_database_is_refused():
         CommandError, match="There is no database 'nope' in DATABASES; there are: default, other"
     ):
         call_command("backwave_status", database="nope")
+
+
+@pytest.mark.process
+@pytest.mark.django_db(transaction=True)
+def test_a_terminal_that_cannot_show_a_name_changes_no_exit_code():
+    ready(now=None, queue="größe")
+
+    process = run_command("backwave_status", PYTHONIOENCODING="ascii")
+
+    assert (process.code, process.lines) == (0, [])

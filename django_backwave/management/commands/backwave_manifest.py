@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -74,13 +75,17 @@ class Command(BaseCommand):
 
 def _read(file: Path) -> Manifest:
     try:
-        return manifest.loads(file.read_text(encoding="utf-8"))
+        saved = file.read_bytes()  # editors add a byte order mark, and PowerShell writes UTF-16
+        return manifest.loads(saved.decode(json.detect_encoding(saved)))
     except OSError as error:
         raise CommandError(
             f"{file} cannot be read: {error.strerror}. For a first one run: {_WRITE} {file}"
         ) from error
     except ValueError as error:
-        raise CommandError(f"{file} is no manifest: {error}. Run: {_WRITE} {file}") from error
+        raise CommandError(
+            f"{file} is no manifest: {error}. Restore it from version control: "
+            "a new one would forget what stored jobs depend on."
+        ) from error
 
 
 def _jobs(code: Manifest) -> str:
