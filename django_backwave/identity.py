@@ -61,7 +61,13 @@ class KeyFormat:
 
     def __call__(self, task: BackWaveTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Return the key of a call with these arguments."""
-        values = registry.bound(task, args, kwargs)
+        try:
+            values = registry.bound(task, args, kwargs)
+        except TypeError as error:
+            raise InvalidArguments(
+                f"The key of {task.module_path} cannot be made: {error}. If a decorator hands arguments in, "
+                "let key be a function."
+            ) from None
         names = self._names(f"key of {task.module_path}")
         for name in names:
             if not isinstance(values[name], str | int | float):

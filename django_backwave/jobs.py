@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass, fields
 from datetime import datetime, timedelta
-from inspect import iscoroutinefunction
+from inspect import iscoroutinefunction, isfunction, unwrap
+from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, Self, Unpack, cast, overload
 
 from asgiref.sync import sync_to_async
-from django.utils.module_loading import import_string
 
 from django_backwave import identity, payload, registry
 from django_backwave.compat import (
@@ -41,6 +42,9 @@ if TYPE_CHECKING:
 #: The backend of a job that names none: the first in TASKS that is ours, else one that needs no
 #: entry there and allows every queue.
 OURS = "(backwave)"
+
+#: What a function has for its module if it was typed into a shell.
+_SHELLS = (None, "__console__", "django.core.management.commands.shell")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, init=False)
@@ -277,6 +281,7 @@ def job(
         ):
             if option in options:
                 raise TypeError(f"@job of {_path_of(function)} takes no option {option!r}. Write {instead}.")
+        _refuse_unreachable(function, named="name" in options)
         return BackWaveTask(func=function, **{"backend": OURS, **options})
 
     return define if function is None else define(function)
@@ -346,8 +351,9 @@ def _of_wrapped(func: Any) -> dict[str, Any]:
 
 def _from_pickle(path: str, changed: dict[str, Any]) -> BackWaveTask:
     try:
-        task = import_string(path)
-    except ImportError as error:
+        owner, _, name = path.rpartition(".")
+        task = getattr(resolve_name(owner), name)  # the owner of a static method is a class
+    except (ImportError, AttributeError, ValueError) as error:
         raise ValueError(f"Expected {path!r} to point to a Task instance.") from error
     if not isinstance(task, Task):
         raise ValueError(f"Expected {path!r} to point to a Task instance, got {shown(task)}.")
@@ -358,6 +364,26 @@ def _path_of(func: Any) -> str:
     if isinstance(func, Task) or not hasattr(func, "__qualname__"):
         raise TypeError(f"A job is made of a function, got {shown(func)}.")
     return f"{func.__module__}.{func.__qualname__}"
+
+
+def _refuse_unreachable(func: Callable[..., Any], *, named: bool) -> None:
+    """Raise InvalidJob for what no worker can call. With a name, a shell's function stands for a worker's."""
+    where = _path_of(func)
+    if not isfunction(func):
+        return  # Django refuses it
+    code = getattr(unwrap(func), "__code__", func.__code__)
+    if "." in func.__qualname__ and code.co_argcount and code.co_varnames[0] in ("self", "cls"):
+        raise InvalidJob(
+            f"{where} is a method, and a job cannot store its {code.co_varnames[0]}. Write a module-level "
+            "function that takes a primary key."
+        )
+    module = func.__module__
+    in_shell = module in _SHELLS or (module == "__main__" and not hasattr(sys.modules[module], "__file__"))
+    if in_shell and not named:
+        raise InvalidJob(
+            f"{func.__qualname__} is defined in a shell, so no worker can run it. Define it in an app's "
+            "jobs.py, and import it here."
+        )
 
 
 def _refuse_unknown(options: Mapping[str, Any], where: str) -> None:

@@ -82,8 +82,22 @@ def binds(task: AnyTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str 
     try:
         _signature(task.func).bind(*context, *args, **kwargs)
     except TypeError as error:
-        return str(error)
+        return None if _fits_wrapper(task.func, (*context, *args), kwargs) else str(error)
     return None
+
+
+def _fits_wrapper(func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    """Whether a call fits a decorator under ``functools.wraps``, which may hand arguments in."""
+    if not hasattr(func, "__wrapped__"):
+        return False
+    own = _inspect(func, follow_wrapped=False)
+    try:
+        own.bind(*args, **kwargs)
+        if all(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in own.parameters.values()):
+            _signature(func).bind_partial(*args, **kwargs)  # it passes everything on
+    except TypeError:
+        return False
+    return True
 
 
 def is_async(task: AnyTask) -> bool:
