@@ -54,7 +54,12 @@ if TYPE_CHECKING:
 
 
 class BackWaveError(Exception):
-    """Base of this package's errors. All of them can be pickled, with what they carry."""
+    """Base of this package's errors. All of them can be pickled, with what they carry.
+
+    ``code``: a word for programs and alerts that stays when a class or a message changes.
+    """
+
+    code = "error"
 
     def __reduce__(self) -> tuple[Any, ...]:
         return copyreg.__newobj__, (type(self),), {**vars(self), "args": self.args}  # type: ignore[attr-defined]
@@ -63,19 +68,26 @@ class BackWaveError(Exception):
 class InvalidJob(BackWaveError, ValueError):
     """A job's definition or its enqueue was refused before any SQL; nothing was written."""
 
+    code = "invalid_job"
     disposition = Disposition.KNOWN_NOT_APPLIED
 
 
 class InvalidArguments(InvalidJob, TypeError):
     """The arguments do not fit the handler's signature, or are not JSON."""
 
+    code = "invalid_arguments"
+
 
 class InvalidOutput(InvalidJob, TypeError):
     """A handler's output, or a mark's result, cannot be stored. The job is dead-lettered at once."""
 
+    code = "invalid_output"
+
 
 class ForeignTransaction(InvalidJob):
     """The caller's open transaction is on another database than the jobs (G1)."""
+
+    code = "foreign_transaction"
 
 
 class KeyConflict(BackWaveError):
@@ -85,6 +97,7 @@ class KeyConflict(BackWaveError):
     ``enqueue_many``, of which nothing is left.
     """
 
+    code = "key_conflict"
     disposition = Disposition.KNOWN_NOT_APPLIED
 
     def __init__(self, message: str, result: JobResult | None) -> None:
@@ -95,9 +108,13 @@ class KeyConflict(BackWaveError):
 class DuplicateKey(KeyConflict):
     """The key has a generation already, or belongs to another job name."""
 
+    code = "duplicate_key"
+
 
 class KeyBusy(KeyConflict):
     """The key has a generation that is unfinished."""
+
+    code = "key_busy"
 
 
 class EnqueueOutcomeUnknown(BackWaveError):
@@ -108,6 +125,7 @@ class EnqueueOutcomeUnknown(BackWaveError):
     error.
     """
 
+    code = "outcome_unknown"
     disposition = Disposition.UNKNOWN
 
     def __init__(self, message: str, prepared: list[PreparedEnqueue]) -> None:
@@ -118,6 +136,7 @@ class EnqueueOutcomeUnknown(BackWaveError):
 class OperationMismatch(BackWaveError):
     """A prepared enqueue's id was recorded with other work; nothing was written."""
 
+    code = "operation_mismatch"
     disposition = Disposition.KNOWN_NOT_APPLIED
 
 
@@ -127,6 +146,8 @@ class OperationExpired(BackWaveError):
     ``disposition``: whether an earlier call may have applied it nevertheless.
     """
 
+    code = "operation_expired"
+
     def __init__(self, message: str, disposition: Disposition) -> None:
         super().__init__(message)
         self.disposition = disposition
@@ -135,12 +156,16 @@ class OperationExpired(BackWaveError):
 class CannotResolve(BackWaveError, RuntimeError):
     """``resolve()`` was called inside a transaction, whose rollback would take its answer back."""
 
+    code = "cannot_resolve"
+
 
 class SchemaMismatch(BackWaveError):
     """The reader does not accept the stored job's schema; nothing of the job was handed out.
 
     ``schema``: the job's own, None if it was stored without one. ``expected``: those that the reader takes.
     """
+
+    code = "schema_mismatch"
 
     def __init__(self, message: str, schema: str | None, expected: tuple[str | None, ...]) -> None:
         super().__init__(message)
@@ -151,9 +176,13 @@ class SchemaMismatch(BackWaveError):
 class InvalidHandle(BackWaveError, ValueError):
     """A text is no handle of a job that this project has written, or one of a version unknown here."""
 
+    code = "invalid_handle"
+
 
 class CannotWait(BackWaveError, RuntimeError):
     """A wait was refused before it began, for it would never end, or hold locks until it does."""
+
+    code = "cannot_wait"
 
 
 class WaitError(BackWaveError):
@@ -161,6 +190,8 @@ class WaitError(BackWaveError):
 
     ``handle``: of the job that was waited for.
     """
+
+    code = "wait_error"
 
     def __init__(self, message: str, handle: JobHandle) -> None:
         super().__init__(message)
@@ -173,6 +204,8 @@ class JobFailed(WaitError):
     ``result``: the job with its state, cause and errors.
     """
 
+    code = "job_failed"
+
     def __init__(self, message: str, handle: JobHandle, result: JobResult) -> None:
         super().__init__(message, handle)
         self.result = result
@@ -183,6 +216,8 @@ class JobCancelled(WaitError):
 
     ``result``: the job; its cause says which.
     """
+
+    code = "job_cancelled"
 
     def __init__(self, message: str, handle: JobHandle, result: JobResult) -> None:
         super().__init__(message, handle)
@@ -195,6 +230,8 @@ class JobPruned(WaitError):
     ``latest``: the latest generation of its key, None without a key, or if the key has been forgotten.
     ``settled_as``: the state in which the job ended, if that is still known.
     """
+
+    code = "job_pruned"
 
     def __init__(
         self, message: str, handle: JobHandle, latest: JobHandle | None, settled_as: JobState | None
@@ -210,6 +247,8 @@ class WaitTimeout(WaitError, TimeoutError):
     ``state``: how the job stood when it was last seen.
     """
 
+    code = "wait_timeout"
+
     def __init__(self, message: str, handle: JobHandle, state: JobState) -> None:
         super().__init__(message, handle)
         self.state = state
@@ -218,21 +257,31 @@ class WaitTimeout(WaitError, TimeoutError):
 class DuplicateJobName(BackWaveError, ValueError):
     """Two handlers claim the same stored name."""
 
+    code = "duplicate_job_name"
+
 
 class NotAtomic(BackWaveError, RuntimeError):
     """An atomic job or block cannot keep its promise as it is used; nothing was written."""
+
+    code = "not_atomic"
 
 
 class NotOnce(BackWaveError, RuntimeError):
     """``context.once()`` was used where its mark could not be kept; nothing was written."""
 
+    code = "not_once"
+
 
 class AttemptAbandoned(BackWaveError):
     """An attempt ended because its lease lapsed: its worker crashed, froze or lost the database."""
 
+    code = "attempt_abandoned"
+
 
 class TimedOut(BackWaveError):
     """An attempt ran for longer than its job's time-out, and was told to stop."""
+
+    code = "timed_out"
 
 
 class Snooze(Exception):

@@ -171,3 +171,13 @@ def test_pages_use_no_word_that_the_glossary_rules_out(name: str) -> None:
     text = page(name).lower()
 
     assert [word for word in avoided() if re.search(rf"\b{word}s?\b", text)] == []
+
+
+def test_every_error_has_the_code_that_is_promised() -> None:
+    promised = dict(re.findall(r"^\| `(\w+)` \| `(\w+)` \|", section("api", "Exceptions"), re.MULTILINE))
+    classes = [value for value in vars(exceptions).values() if isinstance(value, type)]
+
+    assert {
+        each.__name__: each.code for each in classes if issubclass(each, exceptions.BackWaveError)
+    } == promised
+    assert len(set(promised.values())) == len(promised)
