@@ -26,6 +26,7 @@ from django_backwave.testing import clock
 from django_backwave.testing.attempt import Attempt
 from django_backwave.testing.autocommit import roll_back_what_is_open
 from django_backwave.testing.runs import Run, RunError, raise_if_meant_for_others, raise_if_wrong
+from django_backwave.worker.handlers import usable
 from django_backwave.worker.notifier import Notifier
 from django_backwave.worker.signalling import Signaller
 from django_backwave.worker.worker import new_name
@@ -230,7 +231,7 @@ def _base_context() -> contextvars.Context:
             handler[alias] = shared
 
     handlers: tuple[Any, ...] = (caches, task_backends)
-    held = [(handler, alias, handler[alias]) for handler in handlers for alias in handler.settings]
+    held = [(handler, *opened) for handler in handlers for opened in usable(handler).items()]
     context = contextvars.Context()
     context.run(share)
     return context

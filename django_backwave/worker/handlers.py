@@ -6,9 +6,11 @@ import contextvars
 import os
 import threading
 from collections import deque
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
 
 from django.core.cache import caches
+from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
 from django_backwave.compat import task_backends
@@ -130,7 +132,14 @@ def touch_shared() -> None:
 
     Otherwise each job would open new cache clients and task backends.
     """
-    for alias in caches.settings:
-        caches[alias]
-    for alias in task_backends.settings:
-        task_backends[alias]
+    usable(caches)
+    usable(task_backends)
+
+
+def usable(handler: Any) -> dict[str, Any]:
+    """Open the aliases of CACHES or TASKS, and return those that can be: a broken one fails who uses it."""
+    opened = {}
+    for alias in handler.settings:
+        with suppress(ImproperlyConfigured, ImportError):
+            opened[alias] = handler[alias]
+    return opened

@@ -18,6 +18,7 @@ from django_backwave.signals import job_abandoned, job_retrying, job_stale
 from django_backwave.store import clock as database_clock
 from django_backwave.worker import clock
 from django_backwave.worker.connections import Hygiene
+from django_backwave.worker.handlers import usable
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -41,7 +42,7 @@ class Signaller:
     """
 
     def __init__(self) -> None:
-        self._caches = {alias: caches[alias] for alias in caches.settings}
+        self._caches = usable(caches)
         self._hygiene = Hygiene()
 
     def started(self, execution: Execution) -> None:

@@ -746,3 +746,12 @@ def test_a_handler_goes_on_after_its_atomic_block(caplog):
     assert (run.outcome, run.result.output, run.error) == ("succeeded", 7, None)
     assert Entry.objects.get(key="after").value == "lease lost: False"
     assert "action=after_completion" not in caplog.text
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("setting", ["CACHES", "TASKS"])
+def test_an_alias_that_cannot_be_imported_stops_no_job_that_does_without(settings, setting):
+    setattr(settings, setting, {**getattr(settings, setting, {}), "absent": {"BACKEND": "not_installed.It"}})
+    handlers.block.enqueue()
+
+    assert [run.outcome for run in run_jobs()] == ["succeeded"]
