@@ -48,7 +48,7 @@ def check_row_locks(databases: Iterable[str] | None = None, **_: Any) -> list[Ch
     return [
         Error(
             f"The database {alias!r} does not know SKIP LOCKED, and workers would wait for each other.",
-            hint="Use MariaDB 10.6, MySQL 8.0.17, PostgreSQL, or newer.",
+            hint="Use MariaDB 10.11, MySQL 8.4, PostgreSQL 15, or newer.",
             id="django_backwave.E007",
         )
     ]
