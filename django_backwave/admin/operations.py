@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, cast
 
 from django import forms
 from django.contrib import messages
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.core.exceptions import ValidationError
+from django.utils import timezone
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
@@ -28,8 +30,8 @@ from django_backwave.core.actions import (
 )
 from django_backwave.core.limits import HIGHEST, LOWEST, QUEUE_LENGTH
 from django_backwave.models import Job
-from django_backwave.payload import checked_instant
-from django_backwave.store import adjust, operate
+from django_backwave.payload import checked_instant, shown
+from django_backwave.store import adjust, clock, operate
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -67,26 +69,56 @@ def _requeue_options(form: QueryDict, _job: Job) -> dict[str, Any]:
     return {"reset_failures": "keep_failures" not in form}
 
 
-def _due_at(form: QueryDict, _job: Job) -> dict[str, Any]:
-    # What browsers send of an <input type="datetime-local">, in the current time zone.
-    due_at = forms.DateTimeField(input_formats=["%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S"])
+def _cleaned(kind: forms.Field, typed: str | None, label: str, example: str) -> Any:
+    """Return a field's value; its error names the field, what was typed, and a value that works."""
     try:
-        return {"due_at": checked_instant(due_at.clean(form.get("due_at")), "due_at")}
+        return kind.clean(typed)
+    except ValidationError as error:
+        raise _refusal(label, typed, " ".join(error.messages), example) from error
+
+
+def _refusal(label: str, typed: str | None, reason: str, example: str) -> ValidationError:
+    return ValidationError(
+        _("%(label)s cannot be %(typed)s. %(reason)s For example: %(example)s"),
+        params={"label": label, "typed": shown(typed or ""), "reason": reason, "example": example},
+    )
+
+
+def _due_at(form: QueryDict, _job: Job) -> dict[str, Any]:
+    now, zone = clock.read(jobs_database()), timezone.get_current_timezone()
+    label, typed = _("Due"), form.get("due_at")
+    example = f"{(now + timedelta(days=1)).astimezone(zone):%Y-%m-%d} 12:00"
+    # What browsers send of an <input type="datetime-local">, in the current time zone.
+    read = _cleaned(
+        forms.DateTimeField(input_formats=["%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S"]), typed, label, example
+    )
+    try:
+        due_at = checked_instant(read, label)
     except ValueError as error:
-        raise ValidationError(str(error)) from error
+        raise _refusal(label, typed, str(error), example) from error
+    if due_at < now:  # a browser sends 12/31/26 as the year 26
+        reason = _("That is %(instant)s, which is past. Check the year, or press Run now.")
+        raise _refusal(label, typed, reason % {"instant": read.isoformat(" ", "seconds")}, example)
+    return {"due_at": due_at}
 
 
 def _changes(form: QueryDict, job: Job) -> dict[str, Any]:
     # What stands in the form as it was shown stays as it is by now: somebody else may have changed it.
-    shown = {
+    before = {
         "priority": form.get("shown_priority", str(job.priority)),
         "queue": form.get("shown_queue", job.queue),
     }
-    priority = forms.IntegerField(min_value=LOWEST, max_value=HIGHEST).clean(form.get("priority"))
-    typed = form.get("queue") != shown["queue"]  # or pasted, with spaces that nobody sees
-    queue = forms.CharField(max_length=QUEUE_LENGTH, strip=typed).clean(form.get("queue"))
+    priority = _cleaned(
+        forms.IntegerField(min_value=LOWEST, max_value=HIGHEST), form.get("priority"), _("Priority"), "10"
+    )
+    typed = form.get("queue") != before["queue"]  # or pasted, with spaces that nobody sees
+    queue = _cleaned(
+        forms.CharField(max_length=QUEUE_LENGTH, strip=typed), form.get("queue"), _("Queue"), "default"
+    )
     options = {
-        name: value for name, value in (("priority", priority), ("queue", queue)) if str(value) != shown[name]
+        name: value
+        for name, value in (("priority", priority), ("queue", queue))
+        if str(value) != before[name]
     }
     if not options:
         raise ValidationError(_("Nothing was changed: it has this priority and this queue."))

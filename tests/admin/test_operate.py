@@ -28,12 +28,12 @@ from tests.factories import after, claimed, contents, ready, row
 pytestmark = pytest.mark.django_db
 
 FORMS = {
-    "reschedule": {"due_at": "2030-01-01T10:30"},
+    "reschedule": {"due_at": "2130-01-01T10:30"},
     "run_now": {},
     "move": {"priority": "7", "queue": "mail"},
 }
 every_form = pytest.mark.parametrize("verb", FORMS)
-LATER = datetime(2030, 1, 1, 16, 30, tzinfo=UTC)  # the tests run in Chicago's time
+LATER = datetime(2130, 1, 1, 16, 30, tzinfo=UTC)  # the tests run in Chicago's time
 
 
 @pytest.fixture
@@ -68,7 +68,7 @@ def test_a_job_that_waits_is_moved(operator, state):
 
     assert [action.verb for action in Action.objects.order_by("pk")] == ["reschedule", "run_now", "change"]
     shown = page.content.decode()
-    for text in ("rescheduled to 2030-01-01 16:30:00 UTC", "due now", "to the queue mail", "operator</td>"):
+    for text in ("rescheduled to 2130-01-01 16:30:00 UTC", "due now", "to the queue mail", "operator</td>"):
         assert text in shown
     assert [entry.change_message for entry in LogEntry.objects.order_by("pk")] == [
         "Rescheduled.",
@@ -113,6 +113,40 @@ def test_what_makes_no_sense_is_said_and_changes_nothing(operator, verb, form):
     assert everything() == before
 
 
+@pytest.mark.parametrize("year", ["0026", "2025"])
+def test_a_due_time_that_is_past_is_refused_as_it_was_read(operator, year):
+    job = ready(due_at=LATER)
+
+    [message] = told(press(operator, "reschedule", job, due_at=f"{year}-12-31T10:30"))
+
+    assert f"That is {year}-12-31 10:30:00" in message
+    assert row(job).due_at == LATER
+
+
+@pytest.mark.parametrize("language", ["en", "de", "ar"])
+@pytest.mark.parametrize(
+    ("verb", "field", "label", "typed"),
+    [
+        ("reschedule", "due_at", "Due", "<b>100%"),
+        ("move", "priority", "Priority", "1,5"),
+        ("move", "queue", "Queue", ""),
+    ],
+)
+def test_an_error_names_field_and_value_and_an_example_that_works(
+    operator, settings, language, verb, field, label, typed
+):
+    settings.LANGUAGE_CODE = language
+    job = ready(queue="bulk")
+
+    page = press(operator, verb, job, **{field: typed})
+
+    [message] = told(page)
+    assert message.startswith(f"{label} cannot be {typed!r}.")
+    assert "<b>100%" not in page.content.decode()
+    press(operator, verb, job, **{field: message.rpartition("For example: ")[2]})
+    assert Action.objects.count() == 1
+
+
 def test_what_somebody_else_has_changed_meanwhile_stays(operator):
     job = ready(queue="mail")
     Job.objects.filter(pk=job.pk).update(queue="bulk")
@@ -131,15 +165,15 @@ def test_only_what_was_changed_is_recorded(operator):
 
 
 def test_times_are_typed_in_the_project_s_zone(operator):
-    job = ready(due_at=datetime(2030, 7, 1, 10, 0, tzinfo=UTC))
+    job = ready(due_at=datetime(2130, 7, 1, 10, 0, tzinfo=UTC))
 
     for use_tz in (True, False):
         with override_settings(USE_TZ=use_tz, TIME_ZONE="Europe/Berlin"):
             page = operator.get(url("job", "change", job.pk)).content.decode()
-            assert 'value="2030-07-01T12:00:00"' in page
+            assert 'value="2130-07-01T12:00:00"' in page
             assert "Europe/Berlin" in page or "CET" in page
-            press(operator, "reschedule", job, due_at="2030-07-01T12:00:00")
-        assert row(job).due_at == datetime(2030, 7, 1, 10, 0, tzinfo=UTC)
+            press(operator, "reschedule", job, due_at="2130-07-01T12:00:00")
+        assert row(job).due_at == datetime(2130, 7, 1, 10, 0, tzinfo=UTC)
 
 
 def test_requeue_may_keep_the_failures(superuser):
