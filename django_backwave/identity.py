@@ -184,6 +184,12 @@ def expect_schema(task: BackWaveTask, job_id: str, schema: str | None) -> None:
         raise SchemaMismatch(f"Job {job_id}: {reason}.", schema, (task.schema, *task.accepts))
 
 
+def expect_schema_of(name: str, job_id: str, schema: str | None) -> None:
+    """Do what ``expect_schema`` does for the task of a job name, if this process defines one."""
+    if (task := registry.resolve(name)) is not None:
+        expect_schema(task, job_id, schema)
+
+
 def with_schema(schema: str | None) -> str:
     """Return a schema for a sentence about jobs that were stored."""
     return "without a schema" if schema is None else f"with schema {schema!r}"

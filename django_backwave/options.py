@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta
+from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
-from django_backwave import identity, notes, payload
+from django_backwave import identity, notes, payload, registry
 from django_backwave.compat import InvalidTaskBackend
 from django_backwave.core.identity import OnConflict, Window
 from django_backwave.core.limits import LONGEST, MOST_FAILURES, SHORTEST
@@ -39,6 +40,9 @@ PER_ENQUEUE = (
 #: What OPTIONS of an alias in TASKS may set for those of its jobs that do not say otherwise.
 PER_ALIAS = ("max_attempts", "backoff", "lease", "timeout")
 
+#: Takes the exception and the job's result; returns the delay until the next try, or None to give up.
+type BackoffFunction = Callable[[Any, Any], float | timedelta | None]
+
 type ErrorClasses = type[BaseException] | Sequence[type[BaseException]]
 
 
@@ -51,7 +55,7 @@ class PlainOptions(TypedDict, total=False):
     name: str
     aliases: Sequence[str]
     max_attempts: int
-    backoff: Backoff
+    backoff: Backoff | BackoffFunction
     retry_on: ErrorClasses
     give_up_on: ErrorClasses
     lease: float | timedelta | None
@@ -105,12 +109,21 @@ def _max_attempts(value: Any, what: str) -> int:
     return value
 
 
-def _backoff(value: Any, what: str) -> Backoff:
-    if not isinstance(value, Backoff):
+def _backoff(value: Any, what: str) -> Any:
+    if not isinstance(value, Backoff) and not _is_backoff_function(value):
         raise InvalidJob(
-            f"{what} must be a Backoff, got {shown(value)}. For example: Backoff(base=2, cap=300)."
+            f"{what} must be a Backoff, or a plain function of (exception, task_result), got {shown(value)}. "
+            "For example: Backoff(base=2, cap=300)."
         )
     return value
+
+
+def _is_backoff_function(value: Any) -> bool:
+    try:
+        registry.signature_of(value).bind(None, None)
+    except (TypeError, ValueError):
+        return False
+    return not iscoroutinefunction(value)
 
 
 def _error_classes(value: Any, what: str) -> tuple[type[BaseException], ...]:

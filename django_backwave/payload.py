@@ -168,6 +168,17 @@ def check_queue(name: Any, where: str) -> str:
     return _checked_word(name, f"The queue name of {where}", QUEUE_LENGTH, "Choose another queue_name.")
 
 
+def check_new_queue(name: Any, where: str) -> str:
+    """Return a queue name that a job can be put in: one that ``--queue`` can name. Raises InvalidJob."""
+    queue = check_queue(name, where)
+    if queue != queue.strip() or "," in queue or len(queue.splitlines()) > 1:
+        raise InvalidJob(
+            f"The queue name of {where} must have no commas, line breaks or outer spaces, got "
+            f"{shown(name)}. Remove them: --queue could not name this queue."
+        )
+    return queue
+
+
 def instant_of(run_after: datetime | None, where: str) -> datetime | None:
     """Return a run_after as an aware instant in UTC.
 
@@ -263,7 +274,7 @@ def _text_of(value: Any, what: str, limit: str, refusal: type[InvalidJob], most:
         kind = InvalidArguments if refusal is InvalidJob else refusal
         raise kind(f"{what} is not JSON: {error}.") from None
     size = len(text) if text.isascii() else len(text.encode())
-    if size > (most := conf.value(limit) if most is None else most):
+    if size > (most := conf.size(limit) if most is None else most):
         raise refusal(
             f"{what} is {size:,} bytes of JSON, more than {most:,}. Store the data elsewhere and "
             f"hand over its key, or raise BACKWAVE[{limit!r}]."

@@ -90,7 +90,7 @@ def _fits_wrapper(func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping
     """Whether a call fits a decorator under ``functools.wraps``, which may hand arguments in."""
     if not hasattr(func, "__wrapped__"):
         return False
-    own = _inspect(func, follow_wrapped=False)
+    own = signature_of(func, follow_wrapped=False)
     try:
         own.bind(*args, **kwargs)
         if all(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in own.parameters.values()):
@@ -132,9 +132,9 @@ if sys.version_info >= (3, 14):
     import annotationlib
 
     # Annotations may name what is imported for type checkers only.
-    _inspect = partial(inspect.signature, annotation_format=annotationlib.Format.FORWARDREF)
+    signature_of = partial(inspect.signature, annotation_format=annotationlib.Format.FORWARDREF)
 else:
-    _inspect = inspect.signature
+    signature_of = inspect.signature
 
 
 # For each job these are asked, and `inspect` takes longer for each than we for all the rest.
@@ -158,4 +158,4 @@ def _arity(func: Callable[..., Any]) -> tuple[int, float]:
 
 @lru_cache(maxsize=512)
 def _signature(func: Callable[..., Any]) -> inspect.Signature:
-    return _inspect(func)
+    return signature_of(func)

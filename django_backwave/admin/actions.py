@@ -27,7 +27,7 @@ class ActionAdmin(ListedAdmin):
     list_display = ("when", "who", "what", "job", "result_column")
     list_display_links = None
     search_fields = ("job_id__exact",)
-    search_help_text = _("A job's whole id.")
+    search_help_text = _("Paste job ids, full or short, or a log line.")
     search_column = "job_id"
 
     def prepare(self, request: HttpRequest, rows: Sequence[Any]) -> None:

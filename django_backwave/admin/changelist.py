@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from django.contrib.admin.options import IncorrectLookupParameters
+from django.contrib import messages
 from django.contrib.admin.views.main import ChangeList
+from django.db.models import Q
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave.admin.filters import StateFilter, TypedFilter
+from django_backwave.admin import display
+from django_backwave.admin.filters import TypedFilter
 from django_backwave.admin.paging import WINDOW, Page, Position, Walk, read_page
+from django_backwave.core.typed import read_name
 from django_backwave.store.unreadable import only_sound, sound_rows
 
 if TYPE_CHECKING:
@@ -46,11 +50,7 @@ class KeysetChangeList(ChangeList):
 
     def get_results(self, request: HttpRequest) -> None:
         """Read one page."""
-        if self.query.strip():
-            rows = self.queryset.defer(*self.model_admin.list_defer)
-            page = Page(rows=sound_rows(rows, self.list_per_page))
-        else:
-            page = self._page(request)
+        page = self._read(request)
         self.model_admin.prepare(request, page.rows)
         self.result_list = page.rows
         # Equal numbers: Django's templates then offer neither a total nor "select all".
@@ -66,18 +66,43 @@ class KeysetChangeList(ChangeList):
         return None
 
     @property
-    def typed_forms(self) -> dict[str, dict[str, Any]]:
-        """What the form of each typed filter sends along: the other filters, which are to stay."""
-        names = [str(spec.parameter_name) for spec in self.filter_specs if isinstance(spec, TypedFilter)]
-        return {
-            name: {other: value for other, value in self.params.items() if other != name} for name in names
-        }
+    def other_params(self) -> dict[str, Any]:
+        """What the filter form sends besides its fields: the search, and a project's own filters."""
+        fields = {spec.parameter_name for spec in self._typed}
+        return {name: value for name, value in self.params.items() if name not in fields}
 
-    def _page(self, request: HttpRequest) -> Page:
+    @property
+    def _typed(self) -> list[TypedFilter]:
+        return [spec for spec in self.filter_specs if isinstance(spec, TypedFilter)]
+
+    def _read(self, request: HttpRequest) -> Page:
+        if problems := [spec.problem for spec in self._typed if spec.problem]:
+            messages.error(request, " ".join(problems))
+            return Page()
+        search = self.model_admin.slow_search(self.query) if self.query.strip() else Q()
+        if search is None:
+            rows = self.queryset.defer(*self.model_admin.list_defer)
+            return Page(rows=sound_rows(rows, self.list_per_page))
+        page = self._page(request, search)
+        for spec in () if page.rows else self._typed:
+            value = spec.value() or ""
+            if spec.lookup == "exact" or not any(value in each for each in spec.known):
+                name = read_name(value, spec.known)
+                if name.nearest:
+                    messages.warning(request, display.unknown(name))
+        return page
+
+    def _page(self, request: HttpRequest, search: Q) -> Page:
         values = {str(spec.parameter_name): spec.value() for spec in self.filter_specs}  # type: ignore[attr-defined]
         walk = self.model_admin.get_walk(values)
+        walk = replace(walk, rest=walk.rest & search)
         forward = BEFORE not in self._positions
-        rows, start = self._filtered(request), self._start(walk)
+        rows = self._filtered(request)
+        try:
+            start = self._start(walk)
+        except ValueError:  # Django's own answer would be the list without any filter
+            messages.warning(request, _("The address names no page of this list. This is the first page."))
+            start, forward = None, True
 
         def read(these: QuerySet[Any]) -> Page:
             if these is not rows:
@@ -92,17 +117,14 @@ class KeysetChangeList(ChangeList):
         """Return the rows that a project's own filters keep: no walk knows of those."""
         rows = self.root_queryset.defer(*self.model_admin.list_defer)
         for spec in self.filter_specs:
-            if not isinstance(spec, StateFilter | TypedFilter):
+            if not isinstance(spec, TypedFilter):
                 kept = spec.queryset(request, rows)
                 rows = rows if kept is None else kept
         return rows
 
     def _start(self, walk: Walk) -> Position | None:
         for token in self._positions.values():
-            try:
-                return Position.parse(token, self.model, timed=walk.key is not None)
-            except ValueError as error:
-                raise IncorrectLookupParameters(error) from error
+            return Position.parse(token, self.model, timed=walk.key is not None)
         return None
 
     def _link(self, page: Page, walk: Walk) -> None:

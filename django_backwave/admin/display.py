@@ -13,6 +13,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_backwave.core.states import JobState
+from django_backwave.core.typed import SHORT_ID, Name
 from django_backwave.instants import to_utc
 from django_backwave.models.job import STATE_LABELS
 from django_backwave.notes import Progress
@@ -104,7 +105,7 @@ def two_lines(first: Any, second: Any) -> SafeString:
 
 def short_id(job_id: Any) -> SafeString:
     """Return an id's end, which is chance: jobs of one minute begin alike."""
-    return format_html('<code title="{}">…{}</code>', job_id, str(job_id)[-8:])
+    return format_html('<code title="{}">…{}</code>', job_id, str(job_id)[-SHORT_ID:])
 
 
 def job_name(name: str) -> SafeString:
@@ -234,3 +235,16 @@ def listed(values: Iterable[str], *, most: int = 5) -> SafeString | str:
         return shown or NOTHING
     more = ngettext("and %(count)d more", "and %(count)d more", rest) % {"count": rest}
     return format_html("{} {}", shown, more)
+
+
+def unknown(name: Name) -> str:
+    """Return the warning about a name that nothing seems to use."""
+    if name.nearest is None:
+        return _("“%(name)s” is not a known name. Check the spelling.") % {"name": name.text}
+    text = _("“%(name)s” is not a known name. Did you mean “%(nearest)s”?")
+    return text % {"name": name.text, "nearest": name.nearest}
+
+
+def name_and_queue(job: Job) -> SafeString:
+    """Return a job's name with its queue below, which saves the lists a column."""
+    return two_lines(job_name(job.name), _("queue %(queue)s") % {"queue": job.queue})

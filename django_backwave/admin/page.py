@@ -150,7 +150,7 @@ def _obstacle(job: Job, workers: Sequence[Worker]) -> str:
     """Return why no worker will take a job, as far as their rows tell."""
     if not workers:
         return _("No worker is alive.")
-    here = [worker for worker in workers if worker.queues is None or job.queue in worker.queues]
+    here = [worker for worker in workers if worker.serves(job.queue)]
     if not here:
         return _("No live worker serves the queue %(queue)s.") % {"queue": job.queue}
     if not any(job.name in worker.names for worker in here):

@@ -14,7 +14,7 @@ from django_backwave.admin.base import ReadOnlyAdmin
 from django_backwave.admin.links import address, linked
 from django_backwave.admin.paging import Walk
 from django_backwave.models import Worker
-from django_backwave.store.overview import SILENCE
+from django_backwave.store.monitor import SILENCE
 
 if TYPE_CHECKING:
     from django.http import HttpRequest
@@ -75,12 +75,12 @@ class WorkerAdmin(ReadOnlyAdmin):
     @admin.display(description=gettext_lazy("queues"))
     def serves(self, worker: Worker) -> SafeString | str:
         """The first queues that it serves."""
-        return _("all") if worker.queues is None else display.listed(worker.queues, most=3)
+        return _queues(worker, most=3)
 
     @admin.display(description=gettext_lazy("queues"))
     def queues_list(self, worker: Worker) -> SafeString | str:
         """The queues that it serves."""
-        return _("all") if worker.queues is None else display.listed(worker.queues, most=1000)
+        return _queues(worker, most=1000)
 
     @admin.display(description=gettext_lazy("job names"))
     def names_count(self, worker: Worker) -> str:
@@ -108,3 +108,9 @@ class WorkerAdmin(ReadOnlyAdmin):
         """A link to what it holds."""
         url = address("lease_changelist", site=self.admin_site.name, query={"worker": worker.name})
         return linked(url, _("What it holds"))
+
+
+def _queues(worker: Worker, *, most: int) -> SafeString | str:
+    if worker.excluded_queues:
+        return format_html(_("all except {queues}"), queues=display.listed(worker.excluded_queues, most=most))
+    return _("all") if worker.queues is None else display.listed(worker.queues, most=most)

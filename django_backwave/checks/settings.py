@@ -78,7 +78,7 @@ def _unknown_keys(given: dict[str, Any]) -> Iterator[CheckMessage]:
 
 def _wrong_values(given: dict[str, Any]) -> Iterator[CheckMessage]:
     for key, (holds, rule) in RULES.items():
-        if key in given and not holds(given[key]):
+        if key in given and not holds(conf.value(key)):
             yield Error(
                 f"BACKWAVE[{key!r}] must be {rule}, got {given[key]!r}.",
                 hint=f"The default is {conf.DEFAULTS[key]!r}.",

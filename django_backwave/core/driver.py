@@ -88,12 +88,17 @@ class Options:
     """What a worker is told at its start. Durations are seconds; ``queues`` None means all."""
 
     queues: tuple[str, ...] | None = None
+    excluded: frozenset[str] = frozenset()
     concurrency: int = 10
     lease: float = 60.0
     poll: float = 1.0
     drain: bool = False
     max_jobs: int | None = None
     shutdown_timeout: float = 25.0
+
+    def serves(self, queue: str) -> bool:
+        """Whether the worker takes jobs of this queue."""
+        return (self.queues is None or queue in self.queues) and queue not in self.excluded
 
 
 class Driver:
@@ -341,7 +346,7 @@ class Driver:
 
     def _scanned(self, event: Scanned) -> None:
         self._well()
-        closed = self._pauses.queues
+        closed = self._pauses.queues | self.options.excluded
         due = self._lookout.answered(event, closed=closed, busy=bool(self._rotation))
         if len(due) > 1 + MORE_QUEUES:
             # Workers that see the same queues begin at different ones, or each would meet the others' locks.
@@ -353,9 +358,7 @@ class Driver:
         if queue is None:
             self._stirred(now)
             self._lookout.by(now)
-        elif queue not in self._pauses.queues and (
-            self.options.queues is None or queue in self.options.queues
-        ):
+        elif queue not in self._pauses.queues and self.options.serves(queue):
             self._rotation.add([queue])
             self._lookout.told(queue)
 

@@ -234,6 +234,14 @@ def timed_out(seconds: float, *, still_running: bool = False, traceback: str = "
     )
 
 
+def short_class(path: str) -> str:
+    """Return a class's name without its module, but with outer classes: ``Order.DoesNotExist``."""
+    *outer, name = path.split(".")
+    while outer and "A" <= outer[-1][:1] <= "Z":
+        name = f"{outer.pop()}.{name}"
+    return name
+
+
 def _failure(
     numbers: HasNumbers,
     error: ErrorInfo,
@@ -246,7 +254,7 @@ def _failure(
     failures = _one_more(numbers)
     dead = final or failures >= numbers.max_attempts
     cause = error.message.strip().split("\n", 1)[0][:200]
-    cause = f"{error.class_path.rsplit('.', 1)[-1]}: {cause}" if cause else error.class_path
+    cause = short_class(error.class_path) + (f": {cause}" if cause else "")
     return Decision(
         state=JobState.DEAD_LETTERED if dead else JobState.READY,
         outcome=outcome,

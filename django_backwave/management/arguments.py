@@ -7,8 +7,15 @@ import math
 import re
 from typing import TYPE_CHECKING
 
+from django.core.management.base import CommandError
+
+from django_backwave.core.limits import QUEUE_LENGTH
+from django_backwave.core.typed import cleaned, read_name
+from django_backwave.names import known_queues, warn_if_unknown
+from django_backwave.payload import shown
+
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable, Sequence
 
 LONGEST = 10**7  # seconds
 MOST_DAYS = 100_000
@@ -58,3 +65,23 @@ def number(least: float, most: float, unit: str) -> Callable[[str], float]:
         return value
 
     return parse
+
+
+def queues(given: Iterable[str] | None, option: str) -> list[str]:
+    """Return the queues of a repeated option; commas separate them, too. Raises CommandError."""
+    names = []
+    for text in given or ():
+        for name in text.split(","):
+            if not 0 < len(cleaned(name)) <= QUEUE_LENGTH or "\0" in name:
+                raise CommandError(
+                    f"{option} needs queue names of 1 to {QUEUE_LENGTH} characters, got {shown(text)}. "
+                    f"Is a variable not set? For example: {option} mail,default"
+                )
+            names.append(name.strip())
+    return names
+
+
+def looked_up(typed: Sequence[str], using: str) -> tuple[str, ...]:
+    """Return queues cleaned, each once, and warn about the unknown ones."""
+    known = known_queues(using) if typed else ()
+    return tuple(dict.fromkeys(warn_if_unknown(read_name(each, known), "queue") for each in typed))

@@ -24,6 +24,7 @@ class Worker(models.Model):
     started_at = InstantField(_("started at"))
     seen_at = InstantField(_("seen at"), db_index=True)
     queues = JSONTextField(_("queues"), null=True)
+    excluded_queues = JSONTextField(_("excluded queues"), null=True)
     names = JSONTextField(_("job names served"))
     concurrency = models.PositiveIntegerField(_("concurrency"))
     version = ExactCharField(_("version"), max_length=50)
@@ -41,9 +42,13 @@ class Worker(models.Model):
     def from_db(cls, *args: Any, **options: Any) -> Worker:
         """Read lists of names as such: what somebody has written by hand in their place serves nothing."""
         worker: Worker = super().from_db(*args, **options)
-        for field in ("queues", "names"):
+        for field in ("queues", "excluded_queues", "names"):
             if not _are_names(vars(worker).get(field, [])) and (
-                field == "names" or worker.queues is not None
+                field == "names" or getattr(worker, field) is not None
             ):
                 setattr(worker, field, [])
         return worker
+
+    def serves(self, queue: str) -> bool:
+        """Whether the worker takes jobs of this queue."""
+        return (self.queues is None or queue in self.queues) and queue not in (self.excluded_queues or ())

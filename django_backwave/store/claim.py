@@ -113,7 +113,7 @@ def look(order: Order, *, using: str, now: datetime | None = None) -> Order:
     """Find where the claim looks past the names that it leaves alone, if there are any."""
     if not order.without:
         return order
-    jobs, levels = _ready(using).filter(queue=order.queue), _priorities(order.queue, using)
+    jobs, levels = _ready(using).filter(queue=order.queue), priorities(order.queue, using)
     among = aside.look(jobs, levels, order.without, order.past, using=using, now=now)
     return order._replace(among=among)
 
@@ -237,7 +237,7 @@ def _pick(order: Order, at: datetime, using: str) -> list[_Pick]:
 
 def _due(queue: str, at: datetime, using: str, among: Aside | None) -> Iterator[QuerySet[Job]]:
     """Yield a queue's due jobs, priority by priority, or in smaller parts while names are paused."""
-    for priority in among.windows if among else _priorities(queue, using):
+    for priority in among.windows if among else priorities(queue, using):
         due = _ready(using).filter(queue=queue, priority=priority, due_at__lte=at, attempt__lt=LAST_ATTEMPT)
         yield from among.parts(due, priority) if among else (due,)
 
@@ -334,7 +334,7 @@ def _scan_portable(queues: Sequence[str] | None, *, using: str, now: datetime | 
     at = clock.read(using, now)
     return {
         name: (to_utc(earliest) - at).total_seconds()
-        for name in _ready_queues(queues, using)
+        for name in ready_queues(queues, using)
         if (earliest := _earliest(name, using)) is not None
     }
 
@@ -343,7 +343,7 @@ def _ready(using: str) -> QuerySet[Job]:
     return Job.objects.using(using).filter(state=READY)
 
 
-def _priorities(queue: str, using: str) -> Iterator[int]:
+def priorities(queue: str, using: str) -> Iterator[int]:
     """Yield the distinct priorities of a queue's ready jobs, highest first, one index step each."""
     jobs = _ready(using).filter(queue=queue).order_by("-priority").values_list("priority", flat=True)
     priority = jobs.first()
@@ -353,7 +353,8 @@ def _priorities(queue: str, using: str) -> Iterator[int]:
         priority = jobs.filter(priority__lt=priority).first()
 
 
-def _ready_queues(queues: Sequence[str] | None, using: str) -> Iterator[str]:
+def ready_queues(queues: Sequence[str] | None, using: str) -> Iterator[str]:
+    """Yield these queues, or all that have ready jobs, one index step each."""
     if queues is not None:
         yield from queues
         return
@@ -367,7 +368,7 @@ def _ready_queues(queues: Sequence[str] | None, using: str) -> Iterator[str]:
 
 def _earliest(queue: str, using: str) -> datetime | None:
     return min(
-        chain.from_iterable(_first(queue, level, using) for level in _priorities(queue, using)), default=None
+        chain.from_iterable(_first(queue, level, using) for level in priorities(queue, using)), default=None
     )
 
 

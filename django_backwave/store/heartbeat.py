@@ -164,6 +164,7 @@ def announce(
     pid: int,
     started_at: datetime,
     queues: Sequence[str] | None,
+    excluded: Sequence[str] = (),
     names: Sequence[str],
     concurrency: int,
     version: str,
@@ -174,6 +175,7 @@ def announce(
     values: dict[str, Any] = {
         "seen_at": clock.read(using, now),
         "queues": None if queues is None else list(queues),
+        "excluded_queues": list(excluded) or None,
         "names": list(names),
         "concurrency": concurrency,
     }

@@ -14,7 +14,6 @@ from django_backwave.core.protocol import AttemptKey
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Attempt, Job, Pause, Tag, Worker
 from django_backwave.store import clock
-from django_backwave.store.overview import SILENCE
 from django_backwave.store.retention import KEPT_ATTEMPTS
 from django_backwave.store.unreadable import only_sound, sound_rows
 
@@ -27,6 +26,9 @@ if TYPE_CHECKING:
 
 #: How many live workers are asked about what they serve. What they do not tell is taken for served by nobody.
 MOST_WORKERS = 5_000
+
+#: Seconds of silence after which a worker no longer counts as alive: three of its announcements.
+SILENCE = 30.0
 
 
 def find(job_id: UUID, *, using: str) -> Job | None:

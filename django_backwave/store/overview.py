@@ -2,29 +2,31 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from django.db.models import Count, Min, Q
+from django.db.models import Count, Min, Q, QuerySet
 
 from django_backwave.core.states import JobState
 from django_backwave.instants import to_utc
 from django_backwave.models import Job, Worker
-from django_backwave.store import clock
+from django_backwave.store import clock, monitor
+from django_backwave.store.claim import priorities, ready_queues
 from django_backwave.store.pause import pauses
-from django_backwave.store.unreadable import sound_rows
+from django_backwave.store.queues import MOST, backlogs, count
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from datetime import datetime
 
-#: Seconds of silence after which a worker no longer counts as alive: three of its announcements.
-SILENCE = 30.0
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QueueStatus:
-    """One queue's numbers. ``oldest_due_age`` is in seconds, None if nothing is due."""
+    """One queue's numbers. ``oldest_due_age`` is in seconds, None if nothing is due.
+
+    ``at_least`` names the numbers whose count ended at its bound. Dead jobs are None if not counted.
+    """
 
     queue: str
     ready: int = 0
@@ -32,8 +34,9 @@ class QueueStatus:
     oldest_due_age: float | None = None
     running: int = 0
     waiting: int = 0
-    dead_lettered: int = 0
-    quarantined: int = 0
+    dead_lettered: int | None = 0
+    quarantined: int | None = 0
+    at_least: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,6 +45,7 @@ class WorkerStatus:
 
     name: str
     queues: list[str] | None
+    excluded_queues: list[str]
     names: list[str] = field(repr=False)
     concurrency: int
     seen_ago: float
@@ -58,76 +62,125 @@ class Overview:
     unserved_names: list[str]
     paused_queues: list[str]
     paused_names: list[str]
+    dead_counted: bool
 
 
-def overview(*, using: str, now: datetime | None = None) -> Overview:
+def overview(
+    *,
+    most: int = MOST,
+    all_dead: bool = False,
+    all_names: bool = False,
+    using: str,
+    now: datetime | None = None,
+) -> Overview:
     """Count what stands in each queue, and find the queues and job names that no live worker serves.
 
-    Jobs that succeeded or were cancelled are not counted: there may be millions of them.
+    No read looks at more than ``most`` jobs, unless ``all_dead`` or ``all_names`` asks for all. Jobs that
+    succeeded or were cancelled are not counted: there may be millions of them.
     """
     at = clock.read(using, now)
-    workers = _workers(at, using)
-    queues = _queues(at, using)
-    pending = [status.queue for status in queues if status.ready or status.running]
+    workers = sorted(monitor.live_workers(using=using, now=at), key=lambda worker: worker.name)
+    ready = _jobs(JobState.READY, using).order_by("queue", "priority")
+    few = not count(ready, most).more
+    numbers = _all_ready(ready, at) if few else _first_ready(most, at, using)
+    looked_at = [ready] if few or all_names else [ready.filter(queue=queue)[:most] for queue in numbers]
+    names = {name for jobs in looked_at for name in _names(jobs)}
+    others = _others(most, all_dead=all_dead, using=using)
+    queues = [
+        QueueStatus(
+            queue=queue,
+            **numbers.get(queue, {})
+            | {name: None if by is None else by[queue] for name, by in others.items()},
+        )
+        for queue in sorted(set(numbers).union(*filter(None, others.values())))
+    ]
     paused = pauses(using=using)
     return Overview(
         at=at,
         queues=queues,
-        workers=workers,
-        unserved_queues=unserved_queues(pending, workers),
-        unserved_names=_unserved_names(workers, using),
+        workers=[_status(worker, at) for worker in workers],
+        unserved_queues=unserved_queues(
+            (each.queue for each in queues if each.ready or each.running), workers
+        ),
+        unserved_names=sorted(names - {name for worker in workers for name in worker.names}),
         paused_queues=sorted(paused.queues),
         paused_names=sorted(paused.names),
+        dead_counted=None not in others.values(),
     )
 
 
-def _queues(at: datetime, using: str) -> list[QueueStatus]:
-    numbers: dict[str, dict[str, Any]] = {}
-    counted = (
-        JobState.READY,
-        JobState.RUNNING,
-        JobState.WAITING,
-        JobState.DEAD_LETTERED,
-        JobState.QUARANTINED,
-    )
-    for state in counted:
-        rows = Job.objects.using(using).filter(state=state.value).values("queue").order_by()
-        for row in rows.annotate(count=Count("pk")):
-            numbers.setdefault(row["queue"], {})[state.name.lower()] = row["count"]
-    due = Q(state=JobState.READY.value, due_at__lte=at)
-    rows = Job.objects.using(using).filter(due).values("queue").order_by()
-    for row in rows.annotate(count=Count("pk"), oldest=Min("due_at")):
-        # A queue that came up since the count above is shown with what is due in it.
-        known = numbers.setdefault(row["queue"], {"ready": row["count"]})
-        known["due"] = row["count"]
-        if row["oldest"] is not None:  # else somebody has written by hand something that is no instant
-            known["oldest_due_age"] = (at - to_utc(row["oldest"])).total_seconds()
-    return [QueueStatus(queue=queue, **numbers[queue]) for queue in sorted(numbers)]
+def _jobs(state: JobState, using: str) -> QuerySet[Job]:
+    return Job.objects.using(using).filter(state=state.value)
 
 
-def _workers(at: datetime, using: str) -> list[WorkerStatus]:
-    alive = Worker.objects.using(using).filter(seen_at__gt=clock.after(at, -SILENCE)).order_by("name")
-    return [
-        WorkerStatus(
-            name=worker.name,
-            queues=worker.queues,
-            names=worker.names,
-            concurrency=worker.concurrency,
-            seen_ago=max(0.0, (at - to_utc(worker.seen_at)).total_seconds()),
+def _names(jobs: QuerySet[Job]) -> Iterable[str]:
+    return (jobs if jobs.query.is_sliced else jobs.order_by().distinct()).values_list("name", flat=True)
+
+
+def _all_ready(ready: QuerySet[Job], at: datetime) -> dict[str, dict[str, Any]]:
+    """Count all ready jobs in one statement, however many queues there are."""
+    due = Q(due_at__lte=at)
+    rows = ready.order_by().values("queue")
+    return {
+        row["queue"]: {"ready": row["ready"], "due": row["due"], "oldest_due_age": _age(row["oldest"], at)}
+        for row in rows.annotate(
+            ready=Count("pk"), due=Count("pk", filter=due), oldest=Min("due_at", filter=due)
         )
-        for worker in sound_rows(alive)
+    }
+
+
+def _first_ready(most: int, at: datetime, using: str) -> dict[str, dict[str, Any]]:
+    """Count the ready jobs of every queue and priority up to a bound."""
+    lanes = [
+        (queue, priority) for queue in ready_queues(None, using) for priority in priorities(queue, using)
     ]
+    return {
+        queue: {
+            "ready": backlog.ready.value,
+            "due": backlog.due.value,
+            "oldest_due_age": _age(backlog.oldest_due, at),
+            "at_least": tuple(name for name in ("ready", "due") if getattr(backlog, name).more),
+        }
+        for queue, backlog in backlogs(lanes, most=most, at=at, using=using).items()
+    }
 
 
-def unserved_queues(queues: Iterable[str], workers: Sequence[Worker | WorkerStatus]) -> list[str]:
+def _age(since: datetime | None, at: datetime) -> float | None:
+    return None if since is None else (at - to_utc(since)).total_seconds()
+
+
+def _others(most: int, *, all_dead: bool, using: str) -> dict[str, Counter[str] | None]:
+    """Count the jobs of the other states by queue.
+
+    Too many dead jobs are not counted at all: a part of them would show 0 for a queue that has thousands.
+    """
+    # PostgreSQL has no index of waiting jobs.
+    edge = Job.objects.using(using).order_by("-pk").values_list("pk", flat=True)[most : most + 1]
+    counts: dict[str, Counter[str] | None] = {
+        "running": _by_queue(_jobs(JobState.RUNNING, using)),
+        "waiting": _by_queue(_jobs(JobState.WAITING, using).filter(*(Q(pk__gt=pk) for pk in edge))),
+    }
+    for state in (JobState.DEAD_LETTERED, JobState.QUARANTINED):
+        dead = _jobs(state, using).order_by("finished_at")
+        counts[state.name.lower()] = _by_queue(dead) if all_dead or not count(dead, most).more else None
+    return counts
+
+
+def _by_queue(jobs: QuerySet[Job]) -> Counter[str]:
+    return Counter(dict(jobs.order_by().values_list("queue").annotate(Count("pk"))))
+
+
+def _status(worker: Worker, at: datetime) -> WorkerStatus:
+    return WorkerStatus(
+        name=worker.name,
+        queues=worker.queues,
+        excluded_queues=worker.excluded_queues or [],
+        names=worker.names,
+        concurrency=worker.concurrency,
+        seen_ago=max(0.0, (at - to_utc(worker.seen_at)).total_seconds()),
+    )
+
+
+def unserved_queues(queues: Iterable[str], workers: Sequence[Worker]) -> list[str]:
     """Return those of the queues that none of the workers serves, in order."""
-    if any(worker.queues is None for worker in workers):
-        return []
-    served = {queue for worker in workers for queue in worker.queues or ()}
-    return sorted(set(queues) - served)
-
-
-def _unserved_names(workers: list[WorkerStatus], using: str) -> list[str]:
-    served = {name for worker in workers for name in worker.names}
-    ready = Job.objects.using(using).filter(state=JobState.READY.value)
-    return sorted(set(ready.order_by().values_list("name", flat=True).distinct()) - served)
+    return sorted({queue for queue in queues if not any(worker.serves(queue) for worker in workers)})

@@ -257,6 +257,14 @@ def resolve(command: Command, *, timeout: float, using: str, now: datetime | Non
         raise
 
 
+def is_applied(id: UUID, *, using: str) -> bool:
+    """Whether the enqueue with this id has left its job, or a record of what it did. Only reads."""
+    return (
+        Job.objects.using(using).filter(pk=id, attempt__lt=LAST_ATTEMPT).exists()
+        or Operation.objects.using(using).filter(pk=id, job_id__isnull=False).exists()
+    )
+
+
 def _traces(command: Command, using: str) -> Resolution:
     """Return what can still be told: that nothing is there says nothing any more."""
     row = _rows(command, using).first()

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Lease, Pause
+from django_backwave.models.fields import by_instant
 from django_backwave.store import clock, monitor
 from django_backwave.store.unreadable import sound_rows
 
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
     from django.db.models import QuerySet
 
 #: Numbers end here, for each pair of queue and priority; so do the lists of such pairs and of pauses.
-MOST, MOST_LANES, MOST_PAUSES = 1000, 300, 500
+MOST, MOST_LANES, MOST_PAUSES = 100_000, 300, 500
 
 #: Running jobs that are looked at, of all queues together.
 MOST_RUNNING = 10_000
@@ -42,6 +43,7 @@ class QueueLine:
     queue: str
     ready: Number
     due: Number
+    oldest_due: datetime | None
     running: Number
     pause: Pause | None
 
@@ -54,14 +56,17 @@ def paused(kind: Pause.Kind, *, using: str) -> list[Pause]:
 def queue_lines(others: Iterable[str] = (), *, using: str, now: datetime | None = None) -> list[QueueLine]:
     """Return the queues that have ready or running jobs, those that are paused, and these others."""
     pauses = {pause.target: pause for pause in paused(Pause.Kind.QUEUE, using=using)}
-    ready, due, rest = _waiting(using, now)
+    lanes = monitor.ready_lanes(limit=MOST_LANES + 1, using=using)
+    ready = backlogs(lanes[:MOST_LANES], most=MOST, at=clock.read(using, now), using=using)
+    rest = Number(more=len(lanes) > MOST_LANES)
     running = _running(using)
     queues = sorted({*ready, *running, *pauses, *others})
     return [
         QueueLine(
             queue=queue,
-            ready=ready.get(queue, Number()) + rest,
-            due=due.get(queue, Number()) + rest,
+            ready=ready[queue].ready + rest,
+            due=ready[queue].due + rest,
+            oldest_due=ready[queue].oldest_due,
             running=running.get(queue, Number()),
             pause=pauses.get(queue),
         )
@@ -69,22 +74,34 @@ def queue_lines(others: Iterable[str] = (), *, using: str, now: datetime | None 
     ]
 
 
-def _waiting(using: str, now: datetime | None) -> tuple[dict[str, Number], dict[str, Number], Number]:
-    """Count ready and due jobs of each queue; what any queue may have besides comes last."""
-    ready: dict[str, Number] = {}
-    due: dict[str, Number] = {}
-    lanes = monitor.ready_lanes(limit=MOST_LANES + 1, using=using)
-    for queue, priority in lanes[:MOST_LANES]:
+class Backlog(NamedTuple):
+    """A queue's ready jobs, those of them that are due, and since when the oldest is."""
+
+    ready: Number = Number()
+    due: Number = Number()
+    oldest_due: datetime | None = None
+
+
+def backlogs(
+    lanes: Iterable[tuple[str, int]], *, most: int, at: datetime, using: str
+) -> defaultdict[str, Backlog]:
+    """Count up to ``most`` jobs of each pair of queue and priority; return the sums by queue."""
+    found: defaultdict[str, Backlog] = defaultdict(Backlog)
+    for queue, priority in lanes:
         jobs = Job.objects.using(using).filter(state=JobState.READY.value, queue=queue, priority=priority)
-        ready[queue] = ready.get(queue, Number()) + _count(jobs)
-        due_now = jobs.filter(due_at__lte=clock.statement(using, now))
-        due[queue] = due.get(queue, Number()) + _count(due_now)
-    return ready, due, Number(more=len(lanes) > MOST_LANES)
+        jobs = jobs.order_by(by_instant("due_at"))  # or PostgreSQL may read the table and not the index
+        due, before = jobs.filter(due_at__lte=at), found[queue]
+        dues = filter(None, (before.oldest_due, *due.values_list("due_at", flat=True)[:1]))
+        found[queue] = Backlog(
+            before.ready + count(jobs, most), before.due + count(due, most), min(dues, default=None)
+        )
+    return found
 
 
-def _count(jobs: QuerySet[Job]) -> Number:
-    number = jobs[: MOST + 1].count()
-    return Number(value=min(number, MOST), more=number > MOST)
+def count(jobs: QuerySet[Job], most: int) -> Number:
+    """Count jobs up to a bound."""
+    number = jobs[: most + 1].count()
+    return Number(value=min(number, most), more=number > most)
 
 
 def _running(using: str) -> dict[str, Number]:

@@ -103,6 +103,7 @@ def prune(
     limit: int = SLICE,
     past: dict[JobState, datetime] | None = None,
     looks: int | None = None,
+    queues: Collection[str] = (),
     using: str,
     now: datetime | None = None,
 ) -> int:
@@ -118,7 +119,7 @@ def prune(
     """
     past = {} if past is None else past
     at, count, vain = clock.read(using, now), 0, _Vain(None if looks is None else MOST_REFUSALS)
-    free = _unprotected(at, using)
+    free = _unprotected(at, using) & _of(queues)
     for state, end in _ends(keep_done, keep_dead, at):
         if count < limit and not vain.is_enough:
             count += _prune_state(state, end, free, limit - count, past, looks, vain, using)
@@ -168,11 +169,21 @@ def _reach(old: Q, using: str) -> datetime | None:
 
 
 def prunable(
-    *, keep_done: float | None, keep_dead: float | None, using: str, now: datetime | None = None
+    *,
+    keep_done: float | None,
+    keep_dead: float | None,
+    queues: Collection[str] = (),
+    using: str,
+    now: datetime | None = None,
 ) -> int:
     """Return how many jobs ``prune`` would delete by and by."""
-    jobs = Job.objects.using(using)
+    jobs = Job.objects.using(using).filter(_of(queues))
     return sum(jobs.filter(old).count() for old in _old(keep_done, keep_dead, clock.read(using, now), using))
+
+
+def _of(queues: Collection[str]) -> Q:
+    """Return the condition that a job or key is in one of these queues; none means any."""
+    return Q(queue__in=queues) if queues else Q()
 
 
 def _old(keep_done: float | None, keep_dead: float | None, at: datetime, using: str) -> Iterator[Q]:
@@ -290,24 +301,28 @@ def prune_operations(*, limit: int = SLICE, using: str, now: datetime | None = N
 # Keys.
 
 
-def forget(*, limit: int = SLICE, using: str, now: datetime | None = None) -> int:
+def forget(
+    *, limit: int = SLICE, queues: Collection[str] = (), using: str, now: datetime | None = None
+) -> int:
     """Delete up to ``limit`` keys of which no job is left and whose window is over; return how many."""
     at = clock.read(using, now)
     count = 0
     # One state at a time: so the index gives those whose windows ended first without a sort.
     for state in sorted(TERMINAL):
         if count < limit:
-            over = Q(settled_as=state.value, forget_at__lte=at)
+            over = Q(settled_as=state.value, forget_at__lte=at) & _of(queues)
             count += len(_forget(over, "forget_at", limit - count, using))
     return count
 
 
-def forget_idle(idle_for: float, *, using: str, now: datetime | None = None) -> int:
+def forget_idle(
+    idle_for: float, *, queues: Collection[str] = (), using: str, now: datetime | None = None
+) -> int:
     """Delete all keys, slice by slice, that nobody has asked for in so many seconds; return how many.
 
     Of these, too, no job must be left, and a window that has an end must be over.
     """
-    idle = _idle(idle_for, clock.read(using, now))
+    idle = _idle(idle_for, clock.read(using, now)) & _of(queues)
     count, rest = 0, Q()
     # From one id to the next: an index on the last use would have to be written at each enqueue.
     while slice := _forget(idle & rest, "pk", SLICE, using):
@@ -315,13 +330,15 @@ def forget_idle(idle_for: float, *, using: str, now: datetime | None = None) -> 
     return count
 
 
-def forgettable(*, idle_for: float | None = None, using: str, now: datetime | None = None) -> int:
+def forgettable(
+    *, idle_for: float | None = None, queues: Collection[str] = (), using: str, now: datetime | None = None
+) -> int:
     """Return how many keys ``forget``, and ``forget_idle`` if a time is given, would delete."""
     at = clock.read(using, now)
     old = Q(settled_as__isnull=False, forget_at__lte=at)
     if idle_for is not None:
         old |= _idle(idle_for, at)
-    return _without_jobs(old, using).count()
+    return _without_jobs(old & _of(queues), using).count()
 
 
 def _idle(idle_for: float, at: datetime) -> Q:

@@ -10,7 +10,6 @@ that every page and command can show the job, and an operator may requeue it.
 
 from __future__ import annotations
 
-import logging
 from dataclasses import dataclass
 from datetime import datetime
 from functools import wraps
@@ -22,6 +21,7 @@ from django.db.models import BooleanField, Max
 from django.db.models.expressions import RawSQL
 
 from django_backwave.core.states import JobState
+from django_backwave.logs import get_logger
 from django_backwave.models import Attempt, Job
 from django_backwave.models.fields import EncodedJSON, InstantField, JSONTextField, readable
 from django_backwave.store import clock
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from django.db.models import QuerySet
 
-logger = logging.getLogger("django_backwave.store")
+logger = get_logger("store")
 
 #: How many rows are set aside before a read begins again.
 SLICE = 100

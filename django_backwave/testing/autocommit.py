@@ -9,16 +9,17 @@ mode, and does with savepoints of the test's transaction what it does with trans
 
 from __future__ import annotations
 
-import logging
 from contextlib import ExitStack, closing, contextmanager
 from typing import TYPE_CHECKING, Any
 
 from django.db import connections
 
+from django_backwave.logs import get_logger
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-logger = logging.getLogger("django_backwave.testing")
+logger = get_logger("testing")
 
 #: What a connection in autocommit mode says of itself. Lists are made anew each time.
 _AUTOCOMMIT: dict[str, Callable[[], Any]] = {

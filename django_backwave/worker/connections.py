@@ -6,7 +6,6 @@ Handlers keep the connections that the project's settings describe; ``sessions``
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 import os
 import socket
@@ -23,13 +22,14 @@ from django.db.backends.signals import connection_created
 from django.dispatch import receiver
 from django.utils.connection import ConnectionDoesNotExist
 
+from django_backwave.logs import get_logger
 from django_backwave.store.locking import mysql_in_transaction
 from django_backwave.worker import clock, pools
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-logger = logging.getLogger("django_backwave.worker")
+logger = get_logger("worker")
 
 #: Seconds after which a connection is replaced, between two jobs or two rounds.
 LONGEST_LIFE = 600.0

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import logging
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
@@ -20,6 +19,7 @@ from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django.db import connections
 
 from django_backwave.core.outcome import Failed
+from django_backwave.logs import get_logger
 from django_backwave.worker import clock
 from django_backwave.worker.connections import Hygiene
 from django_backwave.worker.handlers import touch_shared
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from django_backwave.core.protocol import Report
     from django_backwave.worker.execution import Execution
 
-logger = logging.getLogger("django_backwave.worker")
+logger = get_logger("worker")
 
 #: Seconds for which one slot may go from handler to handler while the loop's other tasks wait.
 YIELD_EVERY = 0.002

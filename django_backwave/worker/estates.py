@@ -8,7 +8,6 @@ other.
 
 from __future__ import annotations
 
-import logging
 import threading
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from django.db import connections
 
+from django_backwave.logs import get_logger
 from django_backwave.store.errors import one_line
 from django_backwave.store.expire import SLICE, Expired, expire_dead
 from django_backwave.store.heartbeat import withdraw
@@ -28,7 +28,7 @@ from django_backwave.worker.sessions import own_connection
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-logger = logging.getLogger("django_backwave.worker")
+logger = get_logger("worker")
 
 #: The first wait, in seconds, before leases are looked for again; it doubles. The wait after an error.
 WAIT_FIRST, WAIT_TROUBLE = 0.25, 1.0

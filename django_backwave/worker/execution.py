@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextvars
-import logging
 import traceback
 from asyncio import CancelledError
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
@@ -11,6 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from asgiref.sync import sync_to_async
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import DatabaseError, InterfaceError
 
@@ -31,6 +31,7 @@ from django_backwave.core.outcome import (
 )
 from django_backwave.core.protocol import Claimed, Report, StopReason
 from django_backwave.exceptions import NotAtomic, NotOnce, Retry, Snooze, Stopped
+from django_backwave.logs import get_logger
 from django_backwave.notes import Notes
 from django_backwave.payload import encode_output, plain_output
 from django_backwave.store import clock as database_clock
@@ -38,6 +39,7 @@ from django_backwave.store.atomic import DatabaseBusy, Gate, LeaseGone, completi
 from django_backwave.store.locking import has_row_locks
 from django_backwave.store.monitor import attempts_before
 from django_backwave.worker import clock, pools, trouble
+from django_backwave.worker.backoff import with_own_backoff
 from django_backwave.worker.connections import in_transaction
 from django_backwave.worker.once import OnceBlock
 from django_backwave.worker.shards import writing_only_to
@@ -51,7 +53,7 @@ if TYPE_CHECKING:
     from django_backwave.models import Attempt
     from django_backwave.notes import Progress
 
-logger = logging.getLogger("django_backwave.worker")
+logger = get_logger("worker")
 
 #: Characters of a message and of a traceback that are kept; of a traceback the end says most.
 MESSAGE_LENGTH, TRACEBACK_LENGTH = 4_000, 30_000
@@ -246,13 +248,17 @@ class Execution:
                 self._log_after_completion("the value that it returned")
             return _succeeded(call.task, None if self.landed else value)
         except BaseException as error:
-            return self._raised(call.task, error)
+            return with_own_backoff(self._raised(call.task, error), call.task, self)
 
     async def _aoutcome(self, call: _Call) -> Outcome:
         try:
             return _succeeded(call.task, await call.function())
         except BaseException as error:
-            return self._raised(call.task, error)
+            outcome = self._raised(call.task, error)
+        if isinstance(outcome, Failed) and callable(call.task.backoff):
+            with suppress(CancelledError):  # the failure still counts if the job is stopped meanwhile
+                return await sync_to_async(with_own_backoff)(outcome, call.task, self)
+        return outcome
 
     def _atomic(self, call: _Call) -> Outcome:
         """Run a handler whose writes and whose success are one transaction."""
@@ -265,7 +271,7 @@ class Execution:
         except (_NotItsTurn, LeaseGone):
             return Released()  # which the fence refuses, too, if it was the lease
         except BaseException as error:
-            return self._raised(call.task, error)
+            return with_own_backoff(self._raised(call.task, error), call.task, self)
         return output
 
     def _stop_if_told(self) -> None:

@@ -16,6 +16,7 @@ from django.db import DatabaseError, connections
 
 from django_backwave import __version__, registry
 from django_backwave.core.protocol import Paused, Renewed
+from django_backwave.logs import get_logger
 from django_backwave.store import clock as database_clock
 from django_backwave.store.errors import one_line
 from django_backwave.store.heartbeat import announce, renew, withdraw
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 
     from django_backwave.worker.worker import Worker
 
-logger = logging.getLogger("django_backwave.worker")
+logger = get_logger("worker")
 
 #: Seconds between two writes of the worker's own row.
 ANNOUNCE_EVERY = 10.0
@@ -155,6 +156,7 @@ class Heart:
                     pid=os.getpid(),
                     started_at=self._started_at,
                     queues=worker.options.queues,
+                    excluded=sorted(worker.options.excluded),
                     names=registry.names(),
                     concurrency=worker.options.concurrency,
                     version=__version__,

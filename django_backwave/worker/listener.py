@@ -6,7 +6,6 @@ worker works without. So whatever happens here ends no worker.
 
 from __future__ import annotations
 
-import logging
 import selectors
 import socket
 from typing import TYPE_CHECKING, Any
@@ -15,6 +14,7 @@ from django.db import connections
 
 from django_backwave.core.holding import NEVER
 from django_backwave.core.protocol import Woken
+from django_backwave.logs import get_logger
 from django_backwave.store.errors import one_line
 from django_backwave.store.notify import ANYWHERE, Subscription, alias_to_listen, cannot_listen
 from django_backwave.worker import clock, trouble
@@ -24,7 +24,7 @@ from django_backwave.worker.sessions import own_connection, route_of
 if TYPE_CHECKING:
     from django_backwave.worker.worker import Worker
 
-logger = logging.getLogger("django_backwave.worker")
+logger = get_logger("worker")
 
 #: Seconds of silence after which the server is asked whether it is still there, and then has to answer.
 ASK_AFTER, ANSWER_IN = 15.0, 10.0

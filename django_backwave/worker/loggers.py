@@ -6,10 +6,12 @@ import logging
 import threading
 from typing import TYPE_CHECKING
 
+from django_backwave.logs import get_logger
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-logger = logging.getLogger("django_backwave.worker")
+logger = get_logger("worker")
 
 #: Ours, and those by which Django tells of a failed job and of a broken receiver.
 _NAMES = ("django_backwave", "django.tasks", "django_tasks", "django.dispatch")

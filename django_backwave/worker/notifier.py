@@ -27,6 +27,7 @@ from django_backwave.core.outcome import (
 )
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import AttemptOutcome, JobState
+from django_backwave.logs import get_logger, quoted
 from django_backwave.worker import clock
 from django_backwave.worker.signalling import Signaller
 
@@ -42,7 +43,7 @@ if TYPE_CHECKING:
     #: What to tell, and the context to tell it in; None for the thread's own.
     type Item = tuple[Callable[[Signaller], None], contextvars.Context | None]
 
-logger = logging.getLogger("django_backwave.worker")
+logger = get_logger("worker")
 
 #: What may wait to be told of at most. Starts and successes, of which most is told, give way at half of it.
 MOST_UNTOLD = 20_000
@@ -219,7 +220,7 @@ def _log_end(execution: Execution, report: Report, verdict: Verdict, decision: D
     elif isinstance(outcome, Unroutable):
         quarantined = decision.state is JobState.QUARANTINED
         level = logging.ERROR if quarantined else logging.WARNING
-        note = f" next={'quarantined' if quarantined else 'released'} cause={outcome.reason!r}"
+        note = f" next={'quarantined' if quarantined else 'released'} cause={quoted(outcome.reason)}"
     elif isinstance(outcome, Snoozed):
         note = f" next={_next(decision.due_in, dead=False)}"
     logger.log(
@@ -267,7 +268,7 @@ def _log_late(jobs: list[Late]) -> None:
 
 
 def _next(due_in: float | None, dead: bool) -> str:
-    return "dead-lettered" if dead or due_in is None else f"in {due_in:.1f} s"
+    return "dead-lettered" if dead or due_in is None else f'"in {due_in:.1f} s"'
 
 
 def _log_expired(leases: list[Expired]) -> None:

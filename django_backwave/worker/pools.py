@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import contextvars
-import logging
 from typing import TYPE_CHECKING, Any
 
 from django.db import OperationalError, connections
 from django.db.backends.signals import connection_created
 
 from django_backwave import registry
+from django_backwave.logs import get_logger
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-logger = logging.getLogger("django_backwave.worker")
+logger = get_logger("worker")
 
 #: Aliases whose pool cannot give each thread a connection to keep: it goes back after each job.
 too_small: set[str] = set()

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import logging
 from typing import TYPE_CHECKING
+
+from django_backwave.logs import get_logger
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-logger = logging.getLogger("django_backwave.worker")
+logger = get_logger("worker")
 
 
 class HeartbeatFile:

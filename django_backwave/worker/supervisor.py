@@ -11,7 +11,6 @@ What the dead have left is settled at once; see `estates.py`.
 
 from __future__ import annotations
 
-import logging
 import os
 import signal
 import threading
@@ -20,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from django_backwave.core.driver import FLUSH_GRACE, STOP_GRACE
 from django_backwave.core.policy import Backoff
+from django_backwave.logs import get_logger
 from django_backwave.worker import clock, signals
 from django_backwave.worker.child import Child, End
 from django_backwave.worker.estates import Estates
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-logger = logging.getLogger("django_backwave.worker")
+logger = get_logger("worker")
 
 #: Seconds between two looks at the children, and between two touches of the heartbeat file.
 WATCH_EVERY, TOUCH_EVERY = 0.1, 1.0

@@ -36,6 +36,7 @@ from django_backwave.core.protocol import (
     Withdraw,
     Withdrawn,
 )
+from django_backwave.logs import get_logger
 from django_backwave.store import clock as database_clock
 from django_backwave.store.locking import has_row_locks
 from django_backwave.worker import clock, memory, pools, signals
@@ -59,7 +60,7 @@ if TYPE_CHECKING:
     from django_backwave.notes import Progress
     from django_backwave.worker.child import Line
 
-logger = logging.getLogger("django_backwave.worker")
+logger = get_logger("worker")
 
 #: Seconds between two looks at the threads, the signals and the clock.
 WATCH_EVERY = 0.1
@@ -382,12 +383,13 @@ class Worker:
     def _log_start(self) -> None:
         queues = "all" if self.options.queues is None else ",".join(self.options.queues)
         logger.info(
-            "action=worker_started worker=%s database=%s queues=%s concurrency=%s names=%s",
+            "action=worker_started worker=%s database=%s queues=%s concurrency=%s names=%s excluded=%s",
             self.name,
             self.using,
             queues,
             self.options.concurrency,
             ",".join(registry.names()) or "none",
+            ",".join(sorted(self.options.excluded)) or "none",
         )
 
     def _on_signal(self, number: int, _frame: object) -> None:

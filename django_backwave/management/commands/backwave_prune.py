@@ -44,26 +44,35 @@ class Command(BaseCommand):
             help="Forget keys, too, that nobody has asked for in so long and of which no job is left, also "
             "those that are unique for ever. A later enqueue with such a key begins anew. Default: none.",
         )
+        add(
+            "--queue",
+            action="append",
+            dest="queues",
+            metavar="NAME",
+            help="Prune only these queues: repeat the option, or separate names by commas. Default: all.",
+        )
         add("--dry-run", action="store_true", help="Say how many would be deleted, and delete none.")
         add("--database", metavar="ALIAS", help="Where the jobs are. Default: where they are enqueued.")
 
     def handle(self, **options: Any) -> None:
         """Delete slice by slice until nothing old is left."""
         using = usable_database(options["database"])
+        queues = arguments.looked_up(arguments.queues(options["queues"], "--queue"), using)
         keep_done = _age(options["done_days"], "KEEP_DONE")
         keep_dead = _age(options["dead_days"], "KEEP_DEAD")
         days = options["keys_idle_for"]
         idle_for = None if days is None else days * DAY
         if options["dry_run"]:
-            jobs = prunable(keep_done=keep_done, keep_dead=keep_dead, using=using)
-            self._tell("Would delete", jobs, "Would forget", forgettable(idle_for=idle_for, using=using))
+            jobs = prunable(keep_done=keep_done, keep_dead=keep_dead, queues=queues, using=using)
+            keys = forgettable(idle_for=idle_for, queues=queues, using=using)
+            self._tell("Would delete", jobs, "Would forget", keys)
             return
         _in_slices(retention.prune_operations, using=using)  # they keep their jobs
         keep: dict[str, Any] = {"keep_done": keep_done, "keep_dead": keep_dead, "past": {}}
-        total = _in_slices(retention.prune, **keep, using=using)
-        keys = _in_slices(retention.forget, using=using)
+        total = _in_slices(retention.prune, **keep, queues=queues, using=using)
+        keys = _in_slices(retention.forget, queues=queues, using=using)
         if idle_for is not None:
-            keys += forget_idle(idle_for, using=using)
+            keys += forget_idle(idle_for, queues=queues, using=using)
         retention.prune_workers(using=using)
         self._tell("Deleted", total, "Forgot", keys)
 

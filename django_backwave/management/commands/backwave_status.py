@@ -11,7 +11,8 @@ from django.core.management.base import CommandParser
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.arguments import seconds, whole
 from django_backwave.management.database import usable_database
-from django_backwave.store.overview import Overview, overview
+from django_backwave.store.overview import Overview, QueueStatus, WorkerStatus, overview
+from django_backwave.store.queues import MOST
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -28,6 +29,7 @@ class Command(AnsweringCommand):
         """Declare the options; all durations are seconds."""
         add = parser.add_argument
         add("--json", action="store_true", help="Print one JSON object.")
+        add("--exact", action="store_true", help=f"Count all jobs. Default: stop at {MOST:,}.")
         add("--database", metavar="ALIAS", help="Where the jobs are. Default: where they are enqueued.")
         add(
             "--max-due-age",
@@ -50,7 +52,13 @@ class Command(AnsweringCommand):
 
     def handle(self, **options: Any) -> None:
         """Print, then judge."""
-        found = overview(using=usable_database(options["database"]))
+        # A bound must never hide an alarm, and programs get a number for every queue.
+        found = overview(
+            most=10**15 if options["exact"] else max(MOST, (options["max_due"] or 0) + 1),
+            all_dead=options["json"] or options["max_dead"] is not None,
+            all_names=options["require_served"],
+            using=usable_database(options["database"]),
+        )
         problems = list(_problems(found, options))
         if options["json"]:
             self.stdout.write(json.dumps({**asdict(found), "problems": problems}, default=str, indent=2))
@@ -61,13 +69,16 @@ class Command(AnsweringCommand):
 
     def _show(self, found: Overview, problems: list[str], *, served: bool) -> None:
         """Print it all. ``served``: the problems name what nobody serves."""
-        rows = [[_cell(getattr(status, column)) for column in _COLUMNS] for status in found.queues]
-        self.stdout.write(_table([column.replace("_", " ") for column in _COLUMNS], rows, "No jobs."))
+        rows = [[_cell(status, column) for column in _COLUMNS] for status in found.queues]
+        empty = "No jobs." if found.dead_counted else "No unfinished jobs."
+        self.stdout.write(_table([column.replace("_", " ") for column in _COLUMNS], rows, empty))
+        if not found.dead_counted:
+            self.stdout.write(f"More than {MOST:,} jobs were given up. Use --exact to count them by queue.")
         self.stdout.write("")
         rows = [
             [
                 worker.name,
-                "all" if worker.queues is None else ", ".join(worker.queues),
+                _served(worker),
                 str(worker.concurrency),
                 f"{worker.seen_ago:.0f} s ago",
             ]
@@ -86,11 +97,11 @@ class Command(AnsweringCommand):
 
 def _problems(found: Overview, options: dict[str, Any]) -> Iterator[str]:
     for status in found.queues:
-        age, dead = status.oldest_due_age or 0.0, status.dead_lettered + status.quarantined
+        age, dead = status.oldest_due_age or 0.0, (status.dead_lettered or 0) + (status.quarantined or 0)
         if options["max_due_age"] is not None and age > options["max_due_age"]:
             yield f"Queue {status.queue}: a job has been due for {age:.0f} s."
         if options["max_due"] is not None and status.due > options["max_due"]:
-            yield f"Queue {status.queue}: jobs due: {status.due:,}."
+            yield f"Queue {status.queue}: jobs due: {status.due:,}{'+' * ('due' in status.at_least)}."
         if options["max_dead"] is not None and dead > options["max_dead"]:
             yield f"Queue {status.queue}: jobs dead-lettered or quarantined: {dead:,}."
     if options["require_served"]:
@@ -100,12 +111,23 @@ def _problems(found: Overview, options: dict[str, Any]) -> Iterator[str]:
             yield f"Job name {name}: no live worker serves it."
 
 
-def _cell(value: Any) -> str:
+def _served(worker: WorkerStatus) -> str:
+    if worker.excluded_queues:
+        return f"all except {', '.join(worker.excluded_queues)}"
+    return "all" if worker.queues is None else ", ".join(worker.queues)
+
+
+def _cell(status: QueueStatus, column: str) -> str:
+    value = getattr(status, column)
+    if column in status.at_least:
+        return f"{value}+"
     if isinstance(value, float):
         return f"{value:.1f} s"
-    if isinstance(value, str) and value != value.strip():
+    if isinstance(value, str) and (value != value.strip() or not value.isprintable()):
         return repr(value)  # or its spaces would not be seen
-    return "-" if value is None else str(value)
+    if value is None:
+        return "-" if column == "oldest_due_age" else "?"
+    return str(value)
 
 
 def _table(head: Sequence[str], rows: Sequence[Sequence[str]], empty: str) -> str:

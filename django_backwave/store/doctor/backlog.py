@@ -9,7 +9,8 @@ from django_backwave.instants import to_utc
 from django_backwave.models import Pause, Worker
 from django_backwave.store import clock, monitor
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable, counted, listed
-from django_backwave.store.overview import SILENCE, unserved_queues
+from django_backwave.store.monitor import SILENCE
+from django_backwave.store.overview import unserved_queues
 from django_backwave.store.pause import pauses
 from django_backwave.store.unreadable import sound_rows
 

@@ -1,0 +1,56 @@
+"""Reads names and job ids as people type and paste them."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Collection
+from difflib import get_close_matches
+from typing import NamedTuple
+from uuid import UUID
+
+#: The number of characters at the end of an id that lists show.
+SHORT_ID = 8
+
+_QUOTES = "\"'`\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb\u2039\u203a"
+
+#: Invisible, but part of the spelling inside a Persian word or an emoji.
+_JOINERS = "\u200c\u200d"
+
+_ID = re.compile(r"(?<![0-9a-f])[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}(?![0-9a-f])")
+
+#: Not after a colon: a worker's name in a log line ends like a short id.
+_SHORT_ID = re.compile(rf"(?<![\w:-])[0-9a-f]{{{SHORT_ID}}}(?![\w:-])")
+
+
+class Name(NamedTuple):
+    """A queue or job name that somebody typed. An unknown one has the ``nearest`` known one, if any."""
+
+    text: str
+    known: bool
+    nearest: str | None = None
+
+
+def read_name(typed: str, known: Collection[str]) -> Name:
+    """Clean a name and look it up. A name that is known exactly as typed is not cleaned."""
+    text = typed if typed in known else cleaned(typed)
+    return Name(text, True) if text in known else Name(text, False, _nearest(text, known))
+
+
+def cleaned(typed: str) -> str:
+    """Remove invisible characters, and the spaces and quotes around a text."""
+    text = "".join(each for each in typed if each in _JOINERS or unicodedata.category(each) != "Cf")
+    return text.strip(_QUOTES + _JOINERS + "".join(filter(str.isspace, set(text))))
+
+
+def _nearest(text: str, known: Collection[str]) -> str | None:
+    # People often leave out the module of a job name.
+    spellings = {each.rpartition(".")[2].casefold(): each for each in sorted(known)}
+    spellings |= {each.casefold(): each for each in sorted(known)}
+    return next((spellings[each] for each in get_close_matches(text.casefold(), spellings, n=1)), None)
+
+
+def ids_in(pasted: str) -> tuple[set[UUID], set[str]]:
+    """Return the full job ids in a text, and the short ones."""
+    text = cleaned(pasted).lower()
+    return set(map(UUID, _ID.findall(text))), set(_SHORT_ID.findall(_ID.sub(" ", text)))
