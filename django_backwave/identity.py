@@ -42,15 +42,17 @@ class KeyFormat:
         for name in self._names(what):
             if name not in known:
                 raise InvalidJob(
-                    f"{what} names {name!r}, which is no parameter of the function. The parameters are: "
-                    f"{', '.join(known) or 'none'}. Write a brace of the key itself twice."
+                    f"{what} names {name!r}, which is not a parameter of the function. The parameters are: "
+                    f"{', '.join(known) or 'none'}. Write a literal brace twice."
                 )
 
     def _names(self, what: str) -> list[str]:
         try:
             fields = [field[1:] for field in Formatter().parse(self.text) if field[1] is not None]
         except ValueError as error:
-            raise InvalidJob(f"{what} is no format: {error}, in {shown(self.text)}. {_FORMS}") from None
+            raise InvalidJob(
+                f"{what} is not a valid format: {error}, in {shown(self.text)}. {_FORMS}"
+            ) from None
         for name, spec, conversion in fields:
             if not str(name).isidentifier() or conversion or "{" in str(spec):
                 raise InvalidJob(
@@ -72,8 +74,8 @@ class KeyFormat:
         for name in names:
             if not isinstance(values[name], str | int | float):
                 raise InvalidArguments(
-                    f"The key of {task.module_path} is made of {name!r}, which must be a string or a number, "
-                    f"got {shown(values[name])}. For anything else let key be a function."
+                    f"The key of {task.module_path} is made of {name!r}, which must be a string or a "
+                    f"number, got {shown(values[name])}. For other values, use a function as the key."
                 )
         try:
             return self.text.format(**{name: _as_stored(values[name]) for name in names})

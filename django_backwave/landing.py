@@ -68,25 +68,24 @@ def conflict(
     asked = "" if job.intent is None else job.intent.on_conflict.value
     if refused.earlier is not None:
         kind = KeyBusy if landed.admission is Admission.BUSY else DuplicateKey
-        told = f"is that of number {refused.earlier}, too, and on_conflict={asked!r} admits one of them."
+        told = f"is also used by call {refused.earlier}, and on_conflict={asked!r} allows only one of them."
         return kind(f"{where} {told} Nothing was enqueued.", None)
     [result] = results_of(backend, task, [job], [landed], using=using)
     if landed.admission is Admission.TAKEN:
         return DuplicateKey(
-            f"{where} belongs to jobs named {landed.name!r}, and one named {job.name!r} was to be "
-            "enqueued. Give it another key, or another queue.",
+            f"{where} is already used by jobs named {landed.name!r}, so {job.name!r} can't use it. Choose "
+            "another key or another queue.",
             result,
         )
     there = f"{where} has generation {landed.generation}, {result.state.label}: job {landed.job_id}"
     if landed.admission is Admission.BUSY:
         return KeyBusy(
-            f"{there}. on_conflict={asked!r} needs one that {_ADMITTED[asked]}. The error's result is "
-            "that job's.",
+            f"{there}. on_conflict={asked!r} needs one that {_ADMITTED[asked]}. error.result is that job.",
             result,
         )
     return DuplicateKey(
-        f"{there}. on_conflict={asked!r} admits no second one. The error's result is that job's; "
-        "another run of the same work is on_conflict='new_generation'.",
+        f"{there}. on_conflict={asked!r} allows no second one. error.result is that job. To run the work "
+        "again, use on_conflict='new_generation'.",
         result,
     )
 

@@ -116,7 +116,7 @@ def _of_job(name: str, before: Entry, targets: Mapping[str, Entry]) -> Iterator[
 def _of_entry(before: Entry, after: Entry) -> Iterator[str]:
     for schema in (schema for schema in before.schemas if schema not in after.schemas):
         yield (
-            f"jobs stored {identity.with_schema(schema)} are not taken any more, and would be quarantined. "
+            f"jobs stored {identity.with_schema(schema)} are no longer accepted, and would be quarantined. "
             f"Put {schema!r} into accepts until none is left."
         )
     if set(before.schemas) & set(after.schemas):
@@ -138,8 +138,8 @@ def _of_logical_work(before: Entry, after: Entry) -> Iterator[str]:
         )
     if before.key is not None and (before.queue, before.key) != (after.queue, after.key):
         yield (
-            f"the key changes from {_place(before)} to {_place(after)}. Enqueues do not meet the generations "
-            "that exist, so their work may be done twice."
+            f"the key changes from {_place(before)} to {_place(after)}. Enqueues will not find the existing "
+            "generations, so their work may be done twice."
         )
 
 

@@ -112,8 +112,8 @@ def _max_attempts(value: Any, what: str) -> int:
 def _backoff(value: Any, what: str) -> Any:
     if not isinstance(value, Backoff) and not _is_backoff_function(value):
         raise InvalidJob(
-            f"{what} must be a Backoff, or a plain function of (exception, task_result), got {shown(value)}. "
-            "For example: Backoff(base=2, cap=300)."
+            f"{what} must be a Backoff, got {shown(value)}. For example: Backoff(base=2, cap=300). "
+            "A plain function of (exception, task_result) works too."
         )
     return value
 

@@ -154,7 +154,7 @@ def check_mark(name: Any) -> str:
 
 def check_key(key: Any, what: str) -> str:
     """Return a key that its column can hold; raise InvalidJob for any other."""
-    remedy = "Let it name the work; a long one can be hashed by a function of your own."
+    remedy = "If it is too long, hash it in a key function."
     return _checked_word(key, what, KEY_LENGTH, remedy)
 
 
@@ -298,7 +298,7 @@ def _checked_number(value: float) -> float:
         if value.bit_length() > LARGEST_INTEGER_BITS:
             raise ValueError(f"Integer of {value.bit_length():,} bits (at most {LARGEST_INTEGER_BITS:,})")
     elif not math.isfinite(value):
-        raise ValueError(f"Number that JSON does not have ({shown(value)})")
+        raise ValueError(f"Number that is not valid JSON ({shown(value)})")
     return value
 
 

@@ -139,5 +139,5 @@ class KeysetChangeList(ChangeList):
 
 def _searched(rows: Sequence[Any], end: Position) -> str:
     found = ngettext("%(count)d found", "%(count)d found", len(rows)) % {"count": len(rows)}
-    text = _("Searched %(window)s jobs, %(found)s. The search can go on from here.")
+    text = _("Searched %(window)s jobs, %(found)s. You can search further.")
     return text % {"window": f"{WINDOW:,}", "found": found}

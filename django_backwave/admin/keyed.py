@@ -59,10 +59,10 @@ def key_part(job: Job, *, now: datetime, may_run: bool, site: str, using: str) -
         (_("Key"), linked(every, format_html("<code>{}</code>", job.key))),
         (_("Generation"), job.generation),
         (_("Leads to"), _leads_to(job, row, unfinished, there, site)),
-        (_("Remembered"), _("not any more") if row is None else remembered(row, now)),
+        (_("Remembered"), _("no longer") if row is None else remembered(row, now)),
     ]
     if row is not None:
-        facts.append((_("Last asked for"), display.instant_and_relative(row.used_at, now)))
+        facts.append((_("Last used"), display.instant_and_relative(row.used_at, now)))
     return KeyPart(
         facts=facts,
         rows=[_row(each, job, now, site) for each in there[:MOST]],
@@ -91,9 +91,9 @@ def pruned(key: Key) -> SafeString:
 def remembered(key: Key, now: datetime) -> Any:
     """Return until when a key is remembered."""
     if key.forget_at is None:
-        return _("for ever")
+        return _("forever")
     if display.seconds_between(now, key.forget_at) <= 0:
-        return _("as long as a job of it is kept")
+        return _("as long as one of its jobs exists")
     return display.instant_and_relative(key.forget_at, now)
 
 
@@ -134,9 +134,9 @@ def prepared(job: Job, *, now: datetime, using: str) -> Facts:
     operation = generations.operation_of(job.pk, using=using)
     if operation is None:
         return []
-    never = _("nothing, and it never will: it was resolved as not applied")
+    never = _("no job: it was resolved as not applied")
     return [
-        (_("Came to"), never if operation.job_id is None else _("this job")),
+        (_("Result"), never if operation.job_id is None else _("this job")),
         (_("Recorded"), display.instant_and_relative(operation.recorded_at, now)),
         (_("Deadline"), display.instant_and_relative(operation.deadline, now)),
     ]

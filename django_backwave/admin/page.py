@@ -118,14 +118,14 @@ def next_run(job: Job, now: datetime, workers: Sequence[Worker], pauses: Sequenc
     if state is JobState.RUNNING:
         return _running(job, now)
     return {
-        None: _("None: there is no such state. Somebody has written it by hand."),
+        None: _("None: its state is invalid, and was probably edited by hand."),
         JobState.WAITING: _("When the jobs that it waits for have finished."),
         JobState.SUCCEEDED: _("None: it has succeeded."),
         JobState.CANCELLED: _("None: it was cancelled. It can be requeued."),
         JobState.DEAD_LETTERED: _("None: it was given up. It can be requeued."),
         JobState.QUARANTINED: _(
-            "None: for too long no worker knew its name or could take its arguments, or its row could not be"
-            " read. It can be requeued."
+            "None: no worker accepted its name or arguments in time, or its row could not be read. It can "
+            "be requeued."
         ),
     }[state]
 
@@ -156,13 +156,16 @@ def _obstacle(job: Job, workers: Sequence[Worker]) -> str:
     if not any(job.name in worker.names for worker in here):
         return _("No live worker of its queue knows the name %(name)s.") % {"name": job.name}
     if job.unroutable_since is not None:
-        return _("No worker could route it yet.")
+        return _("No worker has accepted its schema or arguments yet.")
     return ""
 
 
 def _running(job: Job, now: datetime) -> str:
     if display.seconds_between(now, job.lease_expires_at or now) <= 0:
-        return _("Its lease has lapsed; the next sweep of any worker decides whether it runs again.")
+        return _(
+            "Its lease has run out, so its worker has probably crashed or frozen. The next worker "
+            "that notices decides whether the job runs again."
+        )
     if job.cancel_requested_at is not None:
         return _("It is running and was asked to stop. Unless it succeeds first, it ends cancelled.")
     return _("It is running now.")
@@ -195,7 +198,7 @@ def _facts(job: Job, now: datetime) -> Facts:
     return [
         *facts,
         (_("Backoff"), display.backoff(job)),
-        (_("Lease"), _("as the worker has it") if lease is None else display.duration(lease)),
+        (_("Lease"), _("worker's default") if lease is None else display.duration(lease)),
         (_("Time-out"), _("none") if timeout is None else display.duration(timeout)),
     ]
 
@@ -207,8 +210,8 @@ def _progress(job: Job, now: datetime, *, secrets: bool) -> Facts:
         return []
     facts: Facts = [(_("Progress"), display.progress_bar(progress))]
     if progress.message:
-        facts.append((_("It says"), progress.message if secrets else display.hidden(VIEW_PAYLOAD)))
-    return [*facts, (_("As of"), display.instant_and_relative(progress.at, now))]
+        facts.append((_("Message"), progress.message if secrets else display.hidden(VIEW_PAYLOAD)))
+    return [*facts, (_("Updated"), display.instant_and_relative(progress.at, now))]
 
 
 def _words(job_id: UUID, using: str) -> list[Word]:

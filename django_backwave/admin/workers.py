@@ -93,7 +93,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         """The job names that it serves."""
         return display.listed(worker.names, most=1000)
 
-    @admin.display(description=gettext_lazy("at a time"))
+    @admin.display(description=gettext_lazy("concurrency"))
     def concurrency_column(self, worker: Worker) -> int:
         """How many jobs it runs at the same time."""
         return worker.concurrency
@@ -107,7 +107,7 @@ class WorkerAdmin(ReadOnlyAdmin):
     def leases_link(self, worker: Worker) -> SafeString:
         """A link to what it holds."""
         url = address("lease_changelist", site=self.admin_site.name, query={"worker": worker.name})
-        return linked(url, _("What it holds"))
+        return linked(url, _("Show its leases"))
 
 
 def _queues(worker: Worker, *, most: int) -> SafeString | str:

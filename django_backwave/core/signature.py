@@ -44,7 +44,7 @@ def from_text(text: str) -> Signature:
     match tree.body:
         case [ast.FunctionDef(args=arguments)]:
             return Signature(list(_parameters(arguments)))
-    raise ValueError(f"{text!r} is no signature such as '(order_id, copies=...)'")
+    raise ValueError(f"{text!r} is not a signature such as '(order_id, copies=...)'")
 
 
 def breach(before: Signature, after: Signature) -> str | None:
@@ -58,7 +58,7 @@ def breach(before: Signature, after: Signature) -> str | None:
             if reason is not None:
                 return reason
     if _moved(before, after):
-        return "what was given by position would be taken for another parameter"
+        return "positional arguments would go to another parameter"
     return None
 
 

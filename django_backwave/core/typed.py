@@ -33,7 +33,11 @@ class Name(NamedTuple):
 
 def read_name(typed: str, known: Collection[str]) -> Name:
     """Clean a name and look it up. A name that is known exactly as typed is not cleaned."""
-    text = typed if typed in known else cleaned(typed)
+    return exact_name(typed if typed in known else cleaned(typed), known)
+
+
+def exact_name(text: str, known: Collection[str]) -> Name:
+    """Look a name up as it is."""
     return Name(text, True) if text in known else Name(text, False, _nearest(text, known))
 
 

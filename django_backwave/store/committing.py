@@ -239,9 +239,9 @@ def outcome_unknown(prepared: list[PreparedEnqueue], using: str) -> EnqueueOutco
     """Return the error that has what may have been enqueued, or not."""
     jobs = "1 job was" if len(prepared) == 1 else f"{len(prepared):,} jobs were"
     return EnqueueOutcomeUnknown(
-        f"The connection to {using!r} was lost while {jobs} being enqueued: whether that was applied is not "
-        "known. Do not enqueue anew. The error's `prepared` has each of them: resolve() says whether it was "
-        "applied, and enqueue() applies it once.",
+        f"The connection to {using!r} was lost while {jobs} being enqueued, so the enqueue may or may not "
+        "have happened. Don't enqueue again. For each item in this error's `prepared`, call resolve() to "
+        "find out, or enqueue() to make sure that the job exists once.",
         prepared,
     )
 

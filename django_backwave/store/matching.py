@@ -80,7 +80,7 @@ def requeue_step(
     results: dict[UUID, Enum] = {}
     for batch in batched(ids, SLICE):
         results |= requeue(batch, matching=matching & REQUEUEABLES, actor=actor, using=using)
-    return Step(results=results, before=end and _bookmark(end))
+    return Step(results=results, before=None if end is None else _bookmark(end))
 
 
 def requeue_start(*, using: str) -> UUID:
@@ -176,4 +176,4 @@ def _bookmark(at: datetime) -> UUID:
 
 
 def _instant(bookmark: UUID | None) -> datetime | None:
-    return bookmark and _FIRST + min(bookmark, _bookmark(_LAST)).int * _MICROSECOND
+    return None if bookmark is None else _FIRST + min(bookmark, _bookmark(_LAST)).int * _MICROSECOND

@@ -223,7 +223,7 @@ def alias_to_listen(using: str) -> str | None:
 def cannot_listen(using: str) -> str | None:
     """Say why this process cannot listen on an alias, None if it can."""
     if not is_postgres(using):
-        return "it is no PostgreSQL"
+        return "it is not PostgreSQL"
     from django.db.backends.postgresql.psycopg_any import is_psycopg3  # which needs a driver
 
     return None if is_psycopg3 else "listening needs psycopg 3, and this is psycopg2"

@@ -86,14 +86,10 @@ def overview(
     looked_at = [ready] if few or all_names else [ready.filter(queue=queue)[:most] for queue in numbers]
     names = {name for jobs in looked_at for name in _names(jobs)}
     others = _others(most, all_dead=all_dead, using=using)
-    queues = [
-        QueueStatus(
-            queue=queue,
-            **numbers.get(queue, {})
-            | {name: None if by is None else by[queue] for name, by in others.items()},
-        )
-        for queue in sorted(set(numbers).union(*filter(None, others.values())))
-    ]
+    for queue in set(numbers).union(*filter(None, others.values())):
+        for name, by_queue in others.items():
+            numbers.setdefault(queue, {})[name] = None if by_queue is None else by_queue[queue]
+    queues = [QueueStatus(queue=queue, **numbers[queue]) for queue in sorted(numbers)]
     paused = pauses(using=using)
     return Overview(
         at=at,

@@ -119,8 +119,8 @@ def _too_late(command: Command, using: str) -> Carried:
     if (job := _job(command.job, using)) is not None:
         return Carried(_of_job(job))
     raise OperationExpired(
-        f"Operation {command.job.id} was to be enqueued until {command.deadline:%Y-%m-%d %H:%M:%S} UTC, by "
-        "the database's clock, and nothing is recorded of it. This call has enqueued nothing; resolve() says "
+        f"Operation {command.job.id} had the deadline {command.deadline:%Y-%m-%d %H:%M:%S} UTC, by the "
+        "database's clock, and there is no record of it. This call has enqueued nothing; resolve() says "
         "whether an earlier one did. To enqueue the work now, prepare it again.",
         Disposition.UNKNOWN,
     )
@@ -241,9 +241,8 @@ def resolve(command: Command, *, timeout: float, using: str, now: datetime | Non
     """
     if in_transaction(connections[using]):
         raise CannotResolve(
-            f"Operation {command.job.id} cannot be resolved while a transaction is open on {using!r}: what "
-            "resolve() writes, so that nothing is applied later, would go with its rollback. Call it after "
-            "the block."
+            f"Operation {command.job.id} cannot be resolved while a transaction is open on {using!r}: a "
+            "rollback would undo the answer. Call it after the block."
         )
     at = clock.read(using, now)
     if at > command.known_until:

@@ -58,7 +58,8 @@ def roll_back_what_is_open() -> None:
         if connection.connection is None or not left_open:
             continue
         logger.warning(
-            "action=transaction_left_open database=%s: rolled back; a handler must end what it begins",
+            "action=transaction_left_open database=%s: rolled back; a handler must commit or roll back its "
+            "transaction",
             connection.alias,
         )
         _become(connection, {name: make() for name, make in _AUTOCOMMIT.items() if name != "autocommit"})

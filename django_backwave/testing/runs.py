@@ -54,8 +54,8 @@ def raise_if_wrong(run: Run, reported: Outcome) -> None:
     match reported:
         case Unroutable(reason):
             raise RunError(
-                f"No worker could run {who}: {reason}. Workers know what `jobs` and `tasks` of the installed "
-                'apps define, and the modules in BACKWAVE["MODULES"].'
+                f"No worker could run {who}: {reason}. Workers import `jobs` and `tasks` of the installed "
+                'apps, and the modules in BACKWAVE["MODULES"].'
             )
         case TimedOut(info):
             raise RunError(f"{who} was timed out: {info.message}.") from run.error

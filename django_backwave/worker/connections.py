@@ -289,7 +289,8 @@ def _clean(connection: Any) -> bool:
         return False
     if connection.in_atomic_block or not connection.autocommit or _left_open(connection):
         logger.warning(
-            "action=transaction_left_open database=%s: rolled back; a handler must end what it begins",
+            "action=transaction_left_open database=%s: rolled back; a handler must commit or roll back its "
+            "transaction",
             connection.alias,
         )
         return False

@@ -167,7 +167,11 @@ class Execution:
         return self._ended(self._no_connection())
 
     def _no_connection(self) -> Outcome:
-        logger.warning("action=no_connection job=%s name=%s: put off", self.job.job_id, self.job.name)
+        logger.warning(
+            "action=no_connection job=%s name=%s: the job is put off for a second",
+            self.job.job_id,
+            self.job.name,
+        )
         return Released(BUSY_DELAY)
 
     def _route(self) -> _Call | Outcome:
@@ -300,7 +304,7 @@ class Execution:
 
     def _refuse_block(self, task: BackWaveTask) -> None:
         if task.atomic:
-            raise NotAtomic(f"{task.module_path} is atomic as a whole: write without context.atomic().")
+            raise NotAtomic(f"{task.module_path} is atomic as a whole: remove context.atomic().")
         if registry.is_async(task):
             raise NotAtomic(f"{task.module_path} is a coroutine function, which no transaction can span.")
         if self.gate is not None and self.gate.written:

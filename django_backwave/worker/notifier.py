@@ -133,7 +133,7 @@ class Notifier:
         if since is not None and clock.monotonic() - since > HANGING and since != self._told_of:
             self._told_of = since
             line = "action=notify_stuck: a receiver of a signal, or a log handler, does not return; log lines"
-            line += " and signals about jobs wait for it, and the jobs do not"
+            line += " and signals about jobs are delayed, but jobs keep running"
             threading.Thread(target=logger.error, args=[line], daemon=True).start()
 
     def _put(
@@ -173,8 +173,8 @@ class Notifier:
         if self._untold and self._queue.qsize() < MOST_UNTOLD // 4:
             untold, self._untold = self._untold, 0
             logger.warning(
-                "action=notify_behind untold=%s: log lines and signals are missing, for a receiver or a log "
-                "handler is slower than the jobs",
+                "action=notify_behind untold=%s: log lines and signals were dropped, because a signal "
+                "receiver or log handler is too slow",
                 untold,
             )
 
@@ -240,8 +240,8 @@ def _log_end(execution: Execution, report: Report, verdict: Verdict, decision: D
 def _log_overdue(execution: Execution) -> None:
     job = execution.job
     logger.error(
-        "action=handler_overdue job=%s name=%s attempt=%s timeout=%s: it does not stop; it keeps its "
-        "slot, and a retry may overlap it",
+        "action=handler_overdue job=%s name=%s attempt=%s timeout=%s: the handler ignored its time-out; it "
+        "keeps its slot, and a retry may overlap it",
         job.job_id,
         job.name,
         job.attempt,

@@ -98,4 +98,4 @@ def _refuse_event_loop(name: str) -> None:
         asyncio.get_running_loop()
     except RuntimeError:
         return
-    raise NotOnce(f"A coroutine writes `async with context.once({name!r})`: a mark takes a query.")
+    raise NotOnce(f"In a coroutine, use `async with context.once({name!r})`: a mark takes a query.")

@@ -26,7 +26,8 @@ class HeartbeatFile:
         except OSError as error:
             if not self._failed:
                 logger.error(
-                    "action=heartbeat_file_failed path=%s error=%s: it goes stale, and the work goes on",
+                    "action=heartbeat_file_failed path=%s error=%s: the worker continues, but its liveness "
+                    "probe will fail",
                     self._path,
                     error.strerror,
                 )

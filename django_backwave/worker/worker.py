@@ -236,8 +236,8 @@ class Worker:
                 self._failed = True
                 self.notifier.log(
                     logging.CRITICAL,
-                    "action=worker_stuck worker=%s overdue=%s concurrency=%s: too many handlers do not stop "
-                    "at their time-outs; it ends, so that a fresh process can take over",
+                    "action=worker_stuck worker=%s overdue=%s concurrency=%s: too many handlers ignored "
+                    "their time-outs; the worker is exiting, so that a new process can replace it",
                     self.name,
                     overdue,
                     self.options.concurrency,
@@ -479,8 +479,8 @@ class Worker:
             if execution.gate is not None and execution.gate.open and over >= HELD_FOR:
                 self._failed = True
                 logger.critical(
-                    "action=database_held worker=%s job=%s name=%s: this atomic handler does not stop at its "
-                    "time-out, and nobody else can write; the process ends, which frees the database",
+                    "action=database_held worker=%s job=%s name=%s: this atomic handler ignored its "
+                    "time-out and blocks all writers; the worker is exiting to free the database",
                     self.name,
                     execution.job.job_id,
                     execution.job.name,
@@ -508,8 +508,8 @@ class Worker:
             self._feed_at_once(StopRequested(now, patient=True))
             self.notifier.log(
                 logging.ERROR if self._failed else logging.INFO,
-                "action=memory_reached worker=%s megabytes=%s limit=%s running=%s: it claims nothing more, "
-                "and ends after what runs%s",
+                "action=memory_reached worker=%s megabytes=%s limit=%s running=%s: the worker finishes its "
+                "running jobs and exits%s",
                 self.name,
                 resident // memory.MEGABYTE,
                 self._max_memory // memory.MEGABYTE,
@@ -542,7 +542,9 @@ class Worker:
                 job.job_id,
                 job.name,
                 job.attempt,
-                "so its lease is left to lapse" if job.key in leased else "though it has no lease any more",
+                "so the job has to wait until its lease runs out"
+                if job.key in leased
+                else "though it has no lease any more",
             )
         if broken is not None:
             logger.critical("action=worker_broken thread=%s: it died; leases will lapse", broken)

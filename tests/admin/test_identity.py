@@ -119,10 +119,11 @@ def test_any_key_can_be_looked_for(superuser, key):
 
 
 @pytest.mark.parametrize("key", ["a\0b", "k" * 256])
-def test_what_is_no_key_leads_to_the_whole_list(superuser, key):
+def test_what_is_no_key_gives_a_message_and_no_job(superuser, key):
     response = superuser.get(url("job", "changelist"), {"key": key})
 
-    assert response.url == f"{url('job', 'changelist')}?e=1"
+    assert [message.level_tag for message in response.context["messages"]] == ["error"]
+    assert not response.context["cl"].result_list
     found = superuser.get(url("key", "changelist"), {"q": key})
     assert found.status_code == 200
     assert not found.context["cl"].result_list
@@ -148,9 +149,7 @@ def test_a_bound_is_told(superuser, monkeypatch):
     response, found = listed(superuser, key="receipt:7", queue="default")
 
     assert found == [third.pk, second.pk]
-    assert told(response) == [
-        "Only 2 jobs with this key are shown: the newest of one queue, if one is chosen."
-    ]
+    assert told(response) == ["Only 2 jobs with this key are shown. Choose a queue to see its newest ones."]
 
 
 def test_all_that_match_is_not_offered_by_key(superuser):
@@ -172,8 +171,8 @@ def test_the_page_shows_the_generations_of_its_key(superuser):
     assert facts["Generation"] == "1"
     assert url("job", "change", second.pk) in facts["Leads to"]
     assert "ready" in facts["Leads to"]
-    assert facts["Remembered"] == "for ever"
-    assert "Last asked for" in facts
+    assert facts["Remembered"] == "forever"
+    assert "Last used" in facts
     assert f"{url('job', 'changelist')}?queue=default&amp;key=receipt%3A7" in facts["Key"]
     assert [row.here for row in key.rows] == [False, True]
     assert url("job", "change", second.pk) in key.rows[0].cells[0]
@@ -205,7 +204,7 @@ def test_many_generations_are_listed_as_far_as_a_page_goes(superuser, monkeypatc
 
 @pytest.mark.parametrize(
     ("forget_at", "said"),
-    [(None, "for ever"), (NOW, "as long as a job of it is kept"), (after(9**9), "in ")],
+    [(None, "forever"), (NOW, "as long as one of its jobs exists"), (after(9**9), "in ")],
 )
 def test_until_when_a_key_is_remembered(superuser, forget_at, said):
     job = generation()
@@ -231,7 +230,7 @@ def test_a_key_that_is_gone_from_its_table(superuser):
     job = generation()
     Key.objects.all().delete()
 
-    assert dict(page_of(superuser, job)[0].facts)["Remembered"] == "not any more"
+    assert dict(page_of(superuser, job)[0].facts)["Remembered"] == "no longer"
 
 
 def test_an_older_generation_that_runs_again_is_the_one(superuser):
@@ -253,10 +252,10 @@ def test_a_prepared_enqueue_is_shown(superuser):
 
     response = superuser.get(url("job", "change", job.pk))
 
-    assert dict(response.context["prepared"])["Came to"] == "this job"
+    assert dict(response.context["prepared"])["Result"] == "this job"
     assert "Prepared enqueue" in response.content.decode()
     Operation.objects.update(job_id=None)
-    assert "it never will" in superuser.get(url("job", "change", job.pk)).content.decode()
+    assert "resolved as not applied" in superuser.get(url("job", "change", job.pk)).content.decode()
 
 
 def test_the_page_costs_the_same_however_many_generations_there_are(superuser):
@@ -336,8 +335,8 @@ def test_a_job_without_a_key_is_refused_with_a_remedy(superuser):
     before = everything()
 
     assert told(press(superuser, job)) == [
-        "Nothing was changed: the job has no key, and so there are no generations of it. Requeue it, or "
-        "enqueue the work again."
+        "Nothing was changed: the job has no key, so it has no generations. Requeue it, or enqueue the "
+        "work again."
     ]
     assert everything() == before
 
@@ -348,7 +347,7 @@ def test_a_key_of_other_jobs_by_now_is_named(superuser):
 
     [message] = told(press(superuser, old))
 
-    assert message.startswith("Nothing was changed: the job's key belongs to jobs of another name by now")
+    assert message.startswith("Nothing was changed: the job's key now belongs to jobs with another name")
 
 
 def test_the_list_runs_them_again_and_counts(superuser):
@@ -473,13 +472,13 @@ def test_the_form_says_beforehand_that_the_queue_stays(superuser):
 
     text = page_of(superuser, job)[1]
 
-    assert "Its queue stays: its key names work of that queue." in text
+    assert "A job with a key cannot change its queue." in text
     assert 'id="bw-queue"' not in text
     assert told(press(superuser, job, "move", priority="7", queue="default")) == [
         "The job's priority or queue was changed."
     ]
     assert told(press(superuser, job, "move", priority="7", queue="mail")) == [
-        "Nothing was changed: the job has a key, which names work of its queue, and so its queue stays."
+        "Nothing was changed: a job with a key can't change its queue."
     ]
     assert (row(job).priority, row(job).queue) == (7, "default")
     assert 'id="bw-queue"' in superuser.get(url("job", "change", ready().pk)).content.decode()
@@ -496,7 +495,7 @@ def test_the_keys_tell_what_blocks_an_enqueue(superuser):
     text = superuser.get(url("key", "changelist")).content.decode()
 
     assert url("job", "change", running.pk) in text
-    for word in ("running", "succeeded", "for ever", "backwave_prune --keys-idle-for", "mail"):
+    for word in ("running", "succeeded", "forever", "backwave_prune --keys-idle-for", "mail"):
         assert word in text
 
 

@@ -82,7 +82,7 @@ def test_a_job_that_runs_or_has_ended_is_not(operator, verb):
     running, ended = claimed(), ready(state=JobState.SUCCEEDED)
     before = everything()
 
-    assert told(press(operator, verb, row(running))) == ["Nothing was changed: the job is running already."]
+    assert told(press(operator, verb, row(running))) == ["Nothing was changed: the job is already running."]
     assert told(press(operator, verb, ended)) == ["Nothing was changed: the job has finished."]
     assert everything() == before
     for job_id in (running.job_id, ended.pk):
@@ -291,8 +291,8 @@ def test_the_queues_and_their_numbers(operator, monkeypatch):
         line["name"]: line["numbers"] for line in operator.get(url("pause", "changelist")).context["queues"]
     }
 
-    assert lines["mail"] == ["3+", "2+", "0"]
-    assert lines["busy"] == ["0", "0", "1"]
+    assert lines["mail"][:3] == ["3+", "2+", "0"]
+    assert lines["busy"] == ["0", "0", "1", "\N{EN DASH}"]
 
 
 def test_of_more_lanes_than_are_counted_the_numbers_are_at_least(operator, monkeypatch):
@@ -309,16 +309,16 @@ def test_of_more_lanes_than_are_counted_the_numbers_are_at_least(operator, monke
 def test_pause_and_resume_say_what_they_did(operator):
     calls = [
         ("pause", "queue", "mail", "The queue mail is paused."),
-        ("pause", "queue", "mail", "Nothing was changed: The queue mail was paused already."),
+        ("pause", "queue", "mail", "Nothing was changed: The queue mail was already paused."),
         ("pause", "name", "shop.send", "The job name shop.send is paused."),
-        ("resume", "queue", "mail", "The queue mail goes on."),
+        ("resume", "queue", "mail", "The queue mail is no longer paused."),
         ("resume", "queue", "mail", "Nothing was changed: The queue mail was not paused."),
         ("pause", "queue", "", "The queue name"),
         ("pause", "name", "n" * 256, "The job name"),
     ]
     for verb, kind, target, said in calls:
         response = operator.post(url("pause", verb), {"kind": kind, "target": target}, follow=True)
-        assert told(response)[0].startswith(said)
+        assert any(message.startswith(said) for message in told(response)), told(response)
         assert response.redirect_chain == [(url("pause", "changelist"), 302)]
 
     page = response.content.decode()

@@ -226,11 +226,11 @@ def test_every_state_says_when_it_runs_next(superuser, state):
     words = {
         JobState.WAITING: "When the jobs that it waits for have finished.",
         JobState.READY: "No worker is alive.",
-        JobState.RUNNING: "Its lease has lapsed",
+        JobState.RUNNING: "Its lease has run out",
         JobState.SUCCEEDED: "None: it has succeeded.",
         JobState.CANCELLED: "It can be requeued.",
         JobState.DEAD_LETTERED: "it was given up",
-        JobState.QUARANTINED: "no worker knew its name",
+        JobState.QUARANTINED: "no worker accepted its name",
     }
     assert words[state] in said
 
@@ -269,7 +269,7 @@ def test_leases_tell_who_holds_what_until_when(viewer, job):
     page = viewer.get(url("lease", "changelist")).content.decode()
 
     assert "gone:9:z" in page
-    assert "not known any more" in page
+    assert "no longer known" in page
     assert "lapsed 1 h 59 min ago" in page
     assert re.search(r"59 min \d+ s left", page)
     assert "asked to stop" in page

@@ -170,8 +170,8 @@ def test_a_short_page_says_that_it_goes_on(superuser, monkeypatch):
         ready()
 
     response = superuser.get(f"{JOBS}?name=rare")
-    assert "0 found. The search can go on from here." in response.content.decode()
-    assert "Search on" in response.content.decode()
+    assert "0 found. You can search further." in response.content.decode()
+    assert "Search further" in response.content.decode()
     assert flat(walk(superuser, "?name=rare")[0]) == [hit.pk]
 
 
@@ -187,9 +187,9 @@ def test_search_by_the_whole_id(superuser, crowd):
 
     for text in (str(job.pk), job.pk.hex, f" {job.pk} "):
         assert fetch(superuser, f"{JOBS}?q={text}")[0] == [job.pk]
-    response = superuser.get(f"{JOBS}?q={str(job.pk)[:8]}")
+    response = superuser.get(f"{JOBS}?q=receipts")
     assert list(response.context["cl"].result_list) == []
-    assert "takes a job&#x27;s whole id" in response.content.decode()
+    assert "takes job ids" in response.content.decode()
 
 
 @pytest.mark.parametrize(
@@ -206,10 +206,12 @@ def test_search_by_the_whole_id(superuser, crowd):
         "name=%00",
     ],
 )
-def test_an_address_that_means_nothing_leads_to_the_list(superuser, query):
+def test_an_address_that_means_nothing_is_refused(superuser, query):
     response = superuser.get(f"{JOBS}?{query}")
 
-    assert (response.status_code, response.url) == (302, f"{JOBS}?e=1")
+    assert [message.level_tag for message in response.context["messages"]] == [
+        "warning" if "after=" in query or "before=" in query else "error"
+    ]
 
 
 def test_unused_parameters_of_django_do_no_harm(superuser, crowd):
@@ -223,7 +225,7 @@ def test_queue_suggestions_come_from_ready_jobs_and_workers(superuser, crowd):
     page = superuser.get(JOBS).content.decode()
 
     assert '<option value="mail">' in page
-    assert "ended-only" not in re.sub("<td.*?</td>", "", page)
+    assert '<option value="ended-only"' not in re.sub("<td.*?</td>", "", page)
 
 
 def test_autocomplete_and_popups_count_nothing(superuser, crowd, django_assert_max_num_queries):

@@ -102,7 +102,8 @@ def test_each_filter_keeps_the_others(superuser, templates):
         page = superuser.get(url("job", "changelist") + "?state=ready&queue=mail").content.decode()
 
     sent = Forms(page).sent
-    assert sorted(sent["bw-by-queue"]) == [("queue", "mail"), ("state", "ready")]
-    assert sorted(sent["bw-by-name"]) == [("name", ""), ("queue", "mail"), ("state", "ready")]
+    assert sent["bw-filters"] == [("queue", "mail"), ("name", ""), ("error", ""), ("key", ""), ("tag", "")]
+    assert '<select form="bw-filters" name="state"' in page
+    assert '<option value="ready" selected>' in page
     if templates:
-        assert sent["theirs"] == [("queue", "mail"), ("q", "")]
+        assert sent["theirs"] == [("state", "ready"), ("queue", "mail"), ("q", "")]

@@ -85,7 +85,7 @@ def test_the_setting_must_be_a_dict(settings, value):
         ("LEASE", 0.5, "at least one second, or a timedelta"),
         ("LEASE", timedelta(milliseconds=5), "at least one second, or a timedelta"),
         ("POLL", 0, "a positive number of seconds or a timedelta"),
-        ("POLL", "1", "a positive number of seconds or a timedelta"),
+        ("POLL", "soon", "a positive number of seconds or a timedelta"),
         ("UNROUTABLE_GRACE", float("nan"), "a positive number of seconds or a timedelta"),
         ("UNROUTABLE_GRACE", None, "a positive number of seconds or a timedelta"),
         ("KEEP_DONE", timedelta(0), "a positive number of seconds, a timedelta, or None"),

@@ -140,7 +140,7 @@ def test_of_many_it_is_told_which():
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ("{order}", "names 'order', which is no parameter of the function. The parameters are: order_id."),
+        ("{order}", "names 'order', which is not a parameter of the function. The parameters are: order_id."),
         ("{order_id.real}", "may name arguments only"),
         ("{order_id.__class__}", "may name arguments only"),
         ("{order_id[0]}", "may name arguments only"),
@@ -148,8 +148,8 @@ def test_of_many_it_is_told_which():
         ("{order_id:{order_id}}", "may name arguments only"),
         ("{}", "may name arguments only"),
         ("{0}", "may name arguments only"),
-        ("{order_id", "is no format"),
-        ("}", "is no format"),
+        ("{order_id", "is not a valid format"),
+        ("}", "is not a valid format"),
     ],
 )
 def test_a_format_names_parameters_and_nothing_else(text, told):
@@ -239,7 +239,7 @@ def test_a_new_generation_once_the_last_is_settled():
     assert caught.value.result.id == first.id
     assert str(caught.value) == (
         f"Key 'k' of queue 'mail' has generation 1, ready: job {first.id}. on_conflict='new_generation' "
-        "needs one that is settled. The error's result is that job's."
+        "needs one that is settled. error.result is that job."
     )
     settle_next()
     second = task.enqueue(9)
@@ -289,8 +289,8 @@ def test_the_key_of_another_job_is_taken():
         send_receipt.using(key="k", queue_name="default").enqueue(7)
     assert caught.value.result.id == first.id
     assert str(caught.value) == (
-        "Key 'k' of queue 'default' belongs to jobs named 'tests.api.keyed.keyless', and one named "
-        "'send-receipt' was to be enqueued. Give it another key, or another queue."
+        "Key 'k' of queue 'default' is already used by jobs named 'tests.api.keyed.keyless', so "
+        "'send-receipt' can't use it. Choose another key or another queue."
     )
 
 
@@ -439,8 +439,8 @@ def test_two_of_many_may_be_in_each_others_way(on_conflict, error):
 
     assert caught.value.result is None
     assert str(caught.value) == (
-        f"Key 'receipt:1:1' of queue 'mail' is that of number 0, too, and on_conflict={on_conflict!r} admits "
-        "one of them. Nothing was enqueued."
+        f"Key 'receipt:1:1' of queue 'mail' is also used by call 0, and on_conflict={on_conflict!r} allows "
+        "only one of them. Nothing was enqueued."
     )
     assert caught.value.__notes__ == ["It is number 2 of the calls, counted from 0."]
     assert not Job.objects.exists()

@@ -148,7 +148,7 @@ def test_a_value_that_is_not_allowed_is_refused(options, told):
 @pytest.mark.parametrize(
     ("function", "options", "told"),
     [
-        (handlers.generator, {}, "is a generator function: a call of it would run nothing."),
+        (handlers.generator, {}, "is a generator function: calling it would run nothing."),
         (
             handlers.plain,
             {"priority": 101},
@@ -172,7 +172,7 @@ def test_djangos_rules_for_tasks_hold(function, options, told):
 
 @pytest.mark.parametrize("thing", [handlers.echo, 7])
 def test_a_job_is_made_of_a_function(thing):
-    with pytest.raises(TypeError, match="A job is made of a function, got "):
+    with pytest.raises(TypeError, match="@job must decorate a function, got "):
         job(thing)
 
 

@@ -237,7 +237,7 @@ def test_what_a_savepoint_took_back_is_not_in_doubt(line):
     thread.join(60)
 
     assert [each.id for each in caught.value.prepared] == [kept.id, also.id]
-    assert kept.receipt.confirmed == "in_transaction"
+    assert kept.receipt.confirmed == "committed"
 
 
 def test_a_server_that_cannot_be_reached_has_applied_nothing(line):

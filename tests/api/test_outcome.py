@@ -188,11 +188,11 @@ def test_every_way_to_enqueue_gives_one(options):
     assert [confirmed(result) for result in results] == ["committed"] * 3
 
 
-def test_djangos_own_block_does_not_tell_of_its_end():
+def test_after_djangos_own_block_the_receipt_looks_for_its_job():
     with transaction.atomic():
         result = handlers.send_receipt.enqueue(7)
         assert repr(result.receipt) == "<Receipt pending>"
-    assert result.receipt.confirmed == "in_transaction"
+    assert result.receipt.confirmed == "committed"
 
 
 def test_without_autocommit_the_commit_is_the_callers():
@@ -291,7 +291,7 @@ def test_inside_djangos_block_it_is_a_savepoint():
             result = handlers.send_receipt.enqueue(7)
         with pytest.raises(RuntimeError, match="durable"):
             django_backwave.atomic(durable=True).__enter__()
-    assert confirmed(result) == "in_transaction"
+        assert confirmed(result) == "in_transaction"
 
 
 def test_one_block_leaves_nothing_to_the_next():
@@ -299,7 +299,7 @@ def test_one_block_leaves_nothing_to_the_next():
         handlers.send_receipt.enqueue(7)
     with transaction.atomic():
         result = handlers.send_receipt.enqueue(7)
-    assert confirmed(result) == "in_transaction"
+        assert confirmed(result) == "in_transaction"
     assert connection.execute_wrappers == []
 
 
@@ -330,6 +330,7 @@ def test_threads_have_blocks_of_their_own():
             with transaction.atomic():
                 assert inside.wait(60)
                 results.append(handlers.send_receipt.enqueue(7))
+                transaction.set_rollback(True)
         finally:
             done.set()
             connections.close_all()
@@ -421,7 +422,7 @@ def test_a_lost_insert(landed):
     error = copied(caught.value)
 
     assert error.disposition is Disposition.UNKNOWN
-    assert str(error).startswith("The connection to 'default' was lost while 1 job was being enqueued: ")
+    assert str(error).startswith("The connection to 'default' was lost while 1 job was being enqueued, ")
     assert isinstance(caught.value.__cause__, OperationalError)
     [prepared] = error.prepared
     assert prepared.enqueue().created

@@ -153,7 +153,7 @@ def test_its_deadline_is_five_minutes_from_now():
         prepared = handlers.send_receipt.prepare(7)
         assert prepared.deadline == AT + timedelta(minutes=5)
         clock.advance(seconds=301)
-        with pytest.raises(OperationExpired, match="nothing is recorded of it") as caught:
+        with pytest.raises(OperationExpired, match="there is no record of it") as caught:
             prepared.enqueue()
         assert caught.value.disposition == "unknown"
         assert prepared.resolve() is Resolution.NOT_APPLIED
@@ -271,7 +271,7 @@ def test_its_repr_keeps_arguments_out_of_logs():
 
 @pytest.mark.parametrize("text", ["", "7", "null", "[]", "{}", '{"version":1}', "[" * 99_999, None, b"\xff"])
 def test_what_is_no_prepared_enqueue(text):
-    with pytest.raises(InvalidJob, match=r"is no prepared enqueue\. Give what dumps"):
+    with pytest.raises(InvalidJob, match=r"is not a prepared enqueue\. Pass the text that dumps"):
         PreparedEnqueue.loads(text)
 
 
@@ -279,12 +279,12 @@ def test_what_is_no_prepared_enqueue(text):
 def test_a_part_that_is_missing(missing):
     document = json.loads(handlers.send_receipt.prepare(7).dumps())
     del document[missing]
-    with pytest.raises(InvalidJob, match="is no prepared enqueue"):
+    with pytest.raises(InvalidJob, match="is not a prepared enqueue"):
         PreparedEnqueue.loads(json.dumps(document))
 
 
 def test_a_text_that_was_changed_is_refused():
     document = json.loads(handlers.send_receipt.prepare(7).dumps())
     for changed in ({"job": document["job"] | {"priority": 9}}, {"version": 2}):
-        with pytest.raises(InvalidJob, match="is not as dumps\\(\\) returned it, or not of version 1"):
+        with pytest.raises(InvalidJob, match="was changed after dumps\\(\\), or is not of version 1"):
             PreparedEnqueue.loads(json.dumps(document | changed))

@@ -85,7 +85,7 @@ def test_the_keys(browser: Browser, shop: RunningShop) -> None:
 
     open_in_admin(browser, shop, "django_backwave/key/")
     assert "k" * 255 in browser.text("#result_list")
-    assert "for ever" in browser.text("#result_list")
+    assert "forever" in browser.text("#result_list")
     browser.shoot("34-admin-keys")
     with browser.at_width(NARROWEST):
         assert browser.overflow() <= 0

@@ -156,8 +156,8 @@ def test_each_outcome_has_its_decision(outcome, given_numbers, expected):
 @pytest.mark.parametrize(
     ("message", "cause"),
     [
-        ("", "shop.errors.NoStock"),
-        ("  \n ", "shop.errors.NoStock"),
+        ("", "NoStock"),
+        ("  \n ", "NoStock"),
         ("\n\nno stock", "NoStock: no stock"),
         ("x" * 500, f"NoStock: {'x' * 200}"),
     ],

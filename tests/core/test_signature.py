@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from django_backwave.core.signature import as_text, breach, from_text
 
-MOVED = "what was given by position would be taken for another parameter"
+MOVED = "positional arguments would go to another parameter"
 
 
 def fits(made: Signature, number: int, names: set[str]) -> bool:
@@ -137,5 +137,5 @@ def test_what_some_stored_call_does_not(before: str, after: str, reason: str) ->
 
 @pytest.mark.parametrize("text", ["", "(", "a", "(a", "f()", "(a): pass\ndef f()", "(a a)", "(a=...)(b)"])
 def test_other_text_is_refused(text: str) -> None:
-    with pytest.raises(ValueError, match="is no signature such as"):
+    with pytest.raises(ValueError, match="is not a signature such as"):
         from_text(text)

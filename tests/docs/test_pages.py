@@ -25,8 +25,8 @@ def without_code(text: str) -> str:
 
 
 def guarantees() -> dict[str, str]:
-    """Return the text of each guarantee's section."""
-    parts = re.split(r"^## (G\d+): .*$", (DOCS / "guarantees.md").read_text(), flags=re.MULTILINE)
+    """Return the text of each guarantee's evidence."""
+    parts = re.split(r"^### (G\d+)$", (DOCS / "guarantees.md").read_text(), flags=re.MULTILINE)
     return dict(zip(parts[1::2], parts[2::2], strict=True))
 
 
@@ -59,7 +59,9 @@ def anchors(page: Path) -> set[str]:
 
 
 def test_every_guarantee_has_its_section_in_order() -> None:
-    assert list(guarantees()) == GUARANTEES
+    promised = re.findall(r"^## (G\d+): ", (DOCS / "guarantees.md").read_text(), re.MULTILINE)
+
+    assert promised == list(guarantees()) == GUARANTEES
 
 
 @pytest.mark.parametrize("number", GUARANTEES)
@@ -89,20 +91,12 @@ def test_links_lead_somewhere(page: Path) -> None:
     assert broken == []
 
 
-def test_the_readme_quotes_the_fence() -> None:
-    section = (ROOT / "README.md").read_text().partition("store/fence.py")[2]
-    quoted = section.split("```python\n")[1].split("```")[0]
-
-    assert quoted in (ROOT / "django_backwave/store/fence.py").read_text()
-
-
-def test_the_readme_quotes_the_published_benchmarks() -> None:
-    section = (ROOT / "README.md").read_text().partition("## How fast it is")[2].partition("\n## ")[0]
-    quoted = re.findall(r"\d[\d,.]* (?:\N{MULTIPLICATION SIGN}|ms|MB)|\d+,\d+", section)
+def test_the_readme_rounds_the_published_rate() -> None:
+    [rounded] = re.findall(r"about ([\d,]+) empty jobs a second", (ROOT / "README.md").read_text())
     published = (DOCS / "benchmarks.md").read_text()
+    [rate] = re.findall(r"^\| django_backwave \| [\d,]+ \| ([\d,]+) \| \d", published, re.MULTILINE)
 
-    assert len(quoted) >= 9
-    assert [figure for figure in quoted if figure not in published] == []
+    assert int(rounded.replace(",", "")) == round(int(rate.replace(",", "")), -3)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name_of)

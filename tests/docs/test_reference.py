@@ -105,7 +105,7 @@ def test_every_log_line_is_described() -> None:
     sources = (ROOT / "django_backwave").rglob("*.py")
     sent = {action for source in sources for action in re.findall(r'"action=(\w+)', source.read_text())}
 
-    assert sorted(action for action in sent - QUIET if f"`action={action}" not in page("commands")) == []
+    assert sorted(action for action in sent - QUIET if f"`action={action}" not in page("logs")) == []
 
 
 def test_every_state_and_outcome_is_described() -> None:
@@ -146,7 +146,8 @@ def section_of_word(word: str) -> str:
 
 def avoided() -> list[str]:
     """Return the glossary's words that we do not use at all, as a user would write them."""
-    cells = re.findall(r"^\|[^|]+\|[^|]+\|([^|]+)\|$", page("glossary"), re.MULTILINE)
+    table = (ROOT / "CONTRIBUTING.md").read_text().partition("## Words")[2].partition("\n## ")[0]
+    cells = re.findall(r"^\|[^|]+\|([^|]+)\|$", table, re.MULTILINE)
     words = {word.strip() for cell in cells[2:] for word in cell.split(",")}
     # These have an everyday meaning, too.
     everyday = {

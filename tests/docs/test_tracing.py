@@ -28,7 +28,7 @@ VISITOR = {
 @pytest.fixture
 def example(monkeypatch, settings):
     """Give the example's module, within the trace of a visitor's request."""
-    [code] = [block.code for block in blocks(DOCS / "annotations.md") if "# shop/tracing.py" in block.code]
+    [code] = [block.code for block in blocks(DOCS / "signals.md") if "# shop/tracing.py" in block.code]
     module = ModuleType("tracing")
     exec(code, vars(module))  # noqa: S102 - our own page
     monkeypatch.setitem(sys.modules, "tracing", module)

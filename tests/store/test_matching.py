@@ -11,7 +11,7 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job
 from django_backwave.store import adjust, matching, operate
 from django_backwave.store.enqueue import insert_many
-from tests.factories import NOW, claimed, contents, new_job, ready, row
+from tests.factories import NOW, after, claimed, contents, new_job, ready, row
 
 pytestmark = pytest.mark.django_db
 committing = pytest.mark.django_db(transaction=True)
@@ -202,3 +202,27 @@ def test_each_step_is_one_transaction_also_for_who_has_none():
 
     assert Job.objects.filter(state=JobState.READY).count() == 3
     assert not connection.in_atomic_block
+
+
+@pytest.mark.usefixtures("small")
+def test_a_requeue_goes_by_the_end_and_meets_no_job_again_that_fails_meanwhile():
+    states = [JobState.DEAD_LETTERED, JobState.CANCELLED, JobState.DEAD_LETTERED]
+    jobs = [
+        ready(queue="other" if 9 < n < 30 else "mail", state=states[n % 3], finished_at=after(-(n // 3)))
+        for n in range(40)
+    ]
+    met, before = [], matching.requeue_start(using="default")
+
+    while before is not None:
+        step = matching.requeue_step(MAIL, before=before, using="default")
+        assert len(step.results) <= 4, "a slice, and the jobs that ended together with its last one"
+        Job.objects.filter(pk__in=step.results).update(state=JobState.DEAD_LETTERED, finished_at=after(1))
+        met, before = [*met, *step.results], step.before
+
+    assert sorted(met) == [job.pk for job in jobs if job.queue == "mail"]
+
+
+def test_a_requeue_goes_on_from_a_job_id_that_an_earlier_release_returned():
+    older, newer = (ready(queue="mail", state=JobState.DEAD_LETTERED, finished_at=NOW) for _ in range(2))
+
+    assert list(matching.requeue_step(MAIL, before=newer.pk, using="default").results) == [older.pk]

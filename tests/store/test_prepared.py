@@ -122,7 +122,7 @@ def test_other_work_under_the_same_id_is_refused_and_harms_nothing():
 
 def test_after_the_deadline_nothing_is_begun():
     given = command()
-    with pytest.raises(OperationExpired, match="until 2026-03-01 12:05:00 UTC") as caught:
+    with pytest.raises(OperationExpired, match="deadline 2026-03-01 12:05:00 UTC") as caught:
         carried(given, now=after(301))
     assert caught.value.disposition is Disposition.UNKNOWN, "an earlier call may be on its way"
     assert (Job.objects.count(), Operation.objects.count()) == (0, 0)
@@ -275,6 +275,8 @@ def test_a_shorter_time_out_of_the_projects_own_says_unknown_too():
         "postgresql": "SET statement_timeout = {:.0f}",  # milliseconds
         "mysql": "SET max_statement_time = {:.0f} / 1000",
     }[connection.vendor]
+    if connection.vendor == "mysql" and not connection.mysql_is_mariadb:
+        bound = "SET max_execution_time = {:.0f}"  # only for reads: resolve() ends by its own time-out
     with second_connection() as other, transaction.atomic(using=other), connection.cursor() as cursor:
         open_insert(given)(other)
         cursor.execute(bound.format(200))
@@ -356,7 +358,7 @@ def test_the_doctor_finds_nothing_wrong_with_it():
 
 def test_inside_a_transaction_it_refuses():
     given = command()
-    with transaction.atomic(), pytest.raises(CannotResolve, match="would go with its rollback"):
+    with transaction.atomic(), pytest.raises(CannotResolve, match="a rollback would undo the answer"):
         resolved(given)
     assert Operation.objects.count() == 0
 

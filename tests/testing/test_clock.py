@@ -94,7 +94,9 @@ class TestTheClock:
 
     @pytest.mark.parametrize("step", [{}, {"hours": -1}])
     def test_never_back(self, clock: Clock, step: dict[str, int]) -> None:
-        with pytest.raises(ValueError, match=r"A clock only moves forward, got .*\. Write clock\.advance"):
+        with pytest.raises(
+            ValueError, match=r"A clock only moves forward, got .*\. For example: clock\.advance"
+        ):
             clock.advance(**step)
         back = "it is 2031-05-01 12:00:00+00:00, got 2031-05-01 11:00:00+00:00."
         with pytest.raises(ValueError, match=re.escape(f"A clock only moves forward: {back}")):

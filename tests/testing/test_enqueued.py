@@ -58,9 +58,7 @@ class TestEnqueuedJobs:
         assert [job.task.func for job in enqueued_jobs()] == [handlers.fail.func]
 
     def test_what_is_no_task(self) -> None:
-        with pytest.raises(
-            TypeError, match=r"Give a task, as @job and @task make them, or a job's name; got"
-        ):
+        with pytest.raises(TypeError, match=r"Pass a task from @job or @task, or a job name; got"):
             enqueued_jobs(add.func)  # type: ignore[arg-type]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
 
 import pytest
@@ -37,7 +38,7 @@ def attempt(monkeypatch, settings):
         hooks.LOG.clear()
         if told:
             switch.tell(told)
-        is_async = asyncio.iscoroutinefunction(handler)
+        is_async = inspect.iscoroutinefunction(handler)
         report = asyncio.run(execution.arun()) if is_async else execution.run()
         assert execution.report is report
         return report.outcome, list(hooks.LOG)

@@ -181,7 +181,7 @@ def test_only_some_exceptions_are_retried(attempt, error, options, final):
     [
         (object, "Unsupported type"),
         (lambda: {(1, 2): 3}, "Dict key that is not a string"),
-        (lambda: float("nan"), "Number that JSON does not have"),
+        (lambda: float("nan"), "Number that is not valid JSON"),
         (lambda: "a\0b", "NUL character"),
         (lambda: "\ud800", "Lone surrogate"),
         (lambda: "x" * 70_000, "more than 65,536"),

@@ -16,8 +16,8 @@ def test_a_file_that_cannot_be_touched_is_told_of_once(tmp_path, caplog):
     file.touch()
     [message] = caplog.messages
     assert message == (
-        f"action=heartbeat_file_failed path={folder}/alive error=No such file or directory: "
-        "it goes stale, and the work goes on"
+        f'action=heartbeat_file_failed path={folder}/alive error="No such file or directory": the worker '
+        "continues, but its liveness probe will fail"
     )
 
     folder.mkdir()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import json
 import signal
 
@@ -46,7 +47,7 @@ def attempt(monkeypatch):
         job = claimed(name=NAME, payload=payload, schema=of_job)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
         execution = Execution(job, "host:1:a", switch, claimed_at=0.0, using="default", completed=bool)
-        return asyncio.run(execution.arun()) if asyncio.iscoroutinefunction(function) else execution.run()
+        return asyncio.run(execution.arun()) if inspect.iscoroutinefunction(function) else execution.run()
 
     return run
 

@@ -485,7 +485,7 @@ def test_what_waits_for_a_slow_receiver_is_bounded(monkeypatch, notifier, caplog
         task_finished.disconnect(receive)
 
     assert heard == [TaskResultStatus.SUCCESSFUL] * 5 + [TaskResultStatus.FAILED] * 4
-    assert "action=notify_behind untold=32: log lines and signals are missing" in caplog.text
+    assert "action=notify_behind untold=32: log lines and signals were dropped" in caplog.text
 
 
 def test_what_a_failed_handler_held_is_freed_once_it_is_told_of(run, monkeypatch):

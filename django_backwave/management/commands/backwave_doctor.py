@@ -27,7 +27,7 @@ _LIMITS = Limits()
 class Command(AnsweringCommand):
     """Prints what the checks found; ends with 0, 1 (warnings), 2 (errors) or 3 (cannot tell)."""
 
-    help = "Check the invariants of the jobs' database. Reads only. Ends with 1 for warnings, 2 for errors."
+    help = "Check the invariants of the jobs' database. Reads only. Exits with 1 for warnings, 2 for errors."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Declare the options; all durations are seconds."""

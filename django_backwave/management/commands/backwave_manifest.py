@@ -22,7 +22,7 @@ class Command(BaseCommand):
 
     help = (
         "Print what stored jobs depend on in this code: names, schemas, signatures, queues, keys. With "
-        "--check, end with 1 if that differs from what a committed file says."
+        "--check, exit with 1 if that differs from what a committed file says."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -33,7 +33,7 @@ class Command(BaseCommand):
             "--check",
             metavar="FILE",
             type=Path,
-            help="Compare it with this file, and end with 1 if they differ.",
+            help="Compare it with this file, and exit with 1 if they differ.",
         )
 
     def handle(self, **options: Any) -> None:
@@ -67,8 +67,7 @@ class Command(BaseCommand):
             self.stderr.write(line)
         if breaches:
             raise CommandError(
-                f"{file} has what this code breaks. If no stored job depends on that any more, run: "
-                f"{_WRITE} {file}"
+                f"{file} lists jobs that this code breaks. If no stored job is affected, run: {_WRITE} {file}"
             )
         raise CommandError(f"{file} is out of date; stored jobs are safe. Run: {_WRITE} {file}")
 
@@ -79,12 +78,12 @@ def _read(file: Path) -> Manifest:
         return manifest.loads(saved.decode(json.detect_encoding(saved)))
     except OSError as error:
         raise CommandError(
-            f"{file} cannot be read: {error.strerror}. For a first one run: {_WRITE} {file}"
+            f"{file} cannot be read: {error.strerror}. To create it, run: {_WRITE} {file}"
         ) from error
     except ValueError as error:
         raise CommandError(
-            f"{file} is no manifest: {error}. Restore it from version control: "
-            "a new one would forget what stored jobs depend on."
+            f"{file} is not a manifest: {error}. Restore it from version control: a new one would forget "
+            "what stored jobs depend on."
         ) from error
 
 

@@ -41,8 +41,8 @@ class Command(BaseCommand):
             "--keys-idle-for",
             type=arguments.days,
             metavar="D",
-            help="Forget keys, too, that nobody has asked for in so long and of which no job is left, also "
-            "those that are unique for ever. A later enqueue with such a key begins anew. Default: none.",
+            help="Also delete keys without jobs that have not been used for this many days, even those "
+            "that are unique forever. Such a key starts again at generation 1. Default: none.",
         )
         add(
             "--queue",
@@ -51,7 +51,7 @@ class Command(BaseCommand):
             metavar="NAME",
             help="Prune only these queues: repeat the option, or separate names by commas. Default: all.",
         )
-        add("--dry-run", action="store_true", help="Say how many would be deleted, and delete none.")
+        add("--dry-run", action="store_true", help="Count, but delete nothing.")
         add("--database", metavar="ALIAS", help="Where the jobs are. Default: where they are enqueued.")
 
     def handle(self, **options: Any) -> None:

@@ -23,7 +23,7 @@ _COLUMNS = ("queue", "ready", "due", "oldest_due_age", "running", "waiting", "de
 class Command(AnsweringCommand):
     """Prints the overview; ends with 1 if a threshold given is exceeded."""
 
-    help = "Show queues, workers and what nobody serves. Ends with 1 if a threshold is exceeded."
+    help = "Show queues, workers and what nobody serves. Exits with 1 if a threshold is exceeded."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Declare the options; all durations are seconds."""
@@ -35,19 +35,19 @@ class Command(AnsweringCommand):
             "--max-due-age",
             type=seconds(0),
             metavar="S",
-            help="End with 1 if a job has been due for longer.",
+            help="Exit with 1 if a job has been due for longer.",
         )
-        add("--max-due", type=whole(0, 10**12), metavar="N", help="End with 1 if a queue has more jobs due.")
+        add("--max-due", type=whole(0, 10**12), metavar="N", help="Exit with 1 if a queue has more jobs due.")
         add(
             "--max-dead",
             type=whole(0, 10**12),
             metavar="N",
-            help="End with 1 if a queue has more dead-lettered and quarantined jobs.",
+            help="Exit with 1 if a queue has more dead-lettered and quarantined jobs.",
         )
         add(
             "--require-served",
             action="store_true",
-            help="End with 1 if a queue or job name with ready jobs is served by no live worker.",
+            help="Exit with 1 if a queue or job name with ready jobs is served by no live worker.",
         )
 
     def handle(self, **options: Any) -> None:

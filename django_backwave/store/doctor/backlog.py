@@ -96,7 +96,7 @@ def check_pauses(limits: Limits, *, using: str, now: datetime | None) -> Iterato
             severity=Severity.WARNING,
             text=f"{counted(len(held), 'pause', most=MOST)} of more than {limits.pause_age:g} s: "
             f"{listed(held)}.",
-            remedy="Resume what need not wait any more: a pause ends by a resume alone.",
+            remedy="Resume them if they are no longer needed: a pause never ends by itself.",
         )
 
 
@@ -110,7 +110,8 @@ def check_silent(limits: Limits, *, using: str, now: datetime | None) -> Iterato
         yield Result(
             check="silent-workers",
             severity=Severity.WARNING,
-            text=f"{counted(len(names), 'worker', most=MOST)} not heard of for more than {SILENCE:g} s: "
+            text=f"{counted(len(names), 'worker', most=MOST)} not seen for more than {SILENCE:g} s: "
             f"{listed(names)}.",
-            remedy="Look why they died or cannot reach the database; after an hour this is told no more.",
+            remedy="Find out why they died or can't reach the database. This warning disappears after an "
+            "hour.",
         )

@@ -115,7 +115,7 @@ def _unreadable(check: str) -> Result:
         check,
         Severity.WARNING,
         "could not be made: rows that it reads hold values that do not fit their columns",
-        "Somebody has written them by hand; correct them there.",
+        "They were edited by hand. Correct them in the database.",
     )
 
 

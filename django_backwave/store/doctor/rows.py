@@ -123,8 +123,8 @@ def check_readable(limits: Limits, *, using: str) -> Iterator[Result]:
             check="unreadable-rows",
             severity=Severity.ERROR,
             text=f"{number} with values that cannot be read, in {', '.join(columns)}.",
-            remedy="Somebody has written them by hand. A worker that comes across one quarantines it, and its"
-            " cause says what stood there; correct the others where they were written.",
+            remedy="Somebody has written them by hand. A worker that comes across one quarantines it, and "
+            "its cause shows the old values. Correct the others in the database.",
         )
 
 
@@ -170,8 +170,8 @@ _RULES: tuple[tuple[str, str, str, Callable[[Row], bool]], ...] = (
     ),
     (
         "finish-times",
-        "finished without the time of it, or with one although not finished",
-        "Retention never finds what has no time. Set finished_at, or take it away.",
+        "finished without a finish time, or unfinished with one",
+        "A job without a finish time is never pruned. Set or clear finished_at.",
         lambda row: (row.state in TERMINAL) != (row.finished_at is not None),
     ),
     (
@@ -197,15 +197,15 @@ def check_rows(rows: list[Row]) -> Iterator[Result]:
 _HISTORY_RULES: tuple[tuple[str, str, str, Callable[[Row, History], bool]], ...] = (
     (
         "failures",
-        "with more failures than their history can have had",
-        "Something but the store has changed failures, or deleted attempts. Requeue the job to begin at 0.",
+        "with more failures than their history allows",
+        "Other code has changed failures, or deleted attempts. Requeue the job to begin at 0.",
         lambda row, history: row.failures > history.most_failures,
     ),
     (
         "attempt-numbers",
         "with an attempt recorded that has not begun",
-        "The number is the fence's epoch and never falls. Find out who lowered it; set attempt to the"
-        " highest number of the job's attempts.",
+        "The fence needs the attempt number never to fall. Find out who lowered it; set attempt to the "
+        "highest number of the job's attempts.",
         lambda row, history: history.highest > row.attempt,
     ),
     (

@@ -63,8 +63,8 @@ def _dead_tuples(limits: Limits, using: str) -> Iterator[Result]:
             check="dead-rows",
             severity=Severity.WARNING,
             text=f"{share:.0%} of the jobs' table are dead rows ({dead:,} of {dead + live:,}).",
-            remedy="Look for an old transaction that keeps vacuum from its work; make autovacuum of this"
-            f" table more eager, or run VACUUM {table}.",
+            remedy="Look for an old transaction that blocks vacuum; make autovacuum of this table more "
+            f"eager, or run VACUUM {table}.",
         )
 
 
@@ -79,7 +79,7 @@ def _undo_history(limits: Limits, using: str) -> Iterator[Result]:
             check="dead-rows",
             severity=Severity.WARNING,
             text=f"InnoDB's history list is {length:,} records long.",
-            remedy="Look for an old transaction that keeps the purge from its work.",
+            remedy="Look for an old transaction that blocks the purge.",
         )
 
 
@@ -87,7 +87,7 @@ def check_transactions(limits: Limits, *, using: str) -> Iterator[Result]:
     """Tell of a transaction that is open for so long that dead rows gather behind it."""
     vendor = connections[using].vendor
     if vendor == "sqlite":
-        raise Unavailable("SQLite does not tell of other connections' transactions")
+        raise Unavailable("SQLite does not report other connections' transactions")
     row = _row(using, _TRANSACTIONS if vendor == "postgresql" else _INNODB_TRANSACTIONS)
     oldest, *hidden = row or (None,)
     if oldest is not None and oldest > limits.transaction_age:
@@ -114,8 +114,7 @@ def check_clock(limits: Limits, *, using: str) -> Iterator[Result]:
             check="clock",
             severity=Severity.WARNING,
             text=f"This host's clock is {abs(off):,.1f} s {side} the database's.",
-            remedy="Let both follow NTP: what this host enqueues for a certain time is due by the database's"
-            " clock.",
+            remedy="Synchronise both with NTP: the database's clock decides when a job is due.",
         )
 
 

@@ -1,0 +1,62 @@
+"""What only a browser shows of the admin: one filter form, widths, colours and text direction."""
+
+import pytest
+
+from tests.browser.test_shop import log_in, open_in_admin, place, receipt, wait_for_state
+
+pytestmark = [pytest.mark.browser, pytest.mark.process, pytest.mark.only_on("sqlite")]
+
+
+def style(browser, css, name):
+    return browser.one(css).value_of_css_property(name)
+
+
+def test_several_filters_are_sent_together(browser, shop):
+    open_in_admin(browser, shop, "django_backwave/job/")
+    for name, text in {"state": "ready", "queue": "mail", "name": "receipt"}.items():
+        browser.one(f".bw-typed [name={name}]").send_keys(text)
+
+    with browser.another_page():
+        browser.click(".bw-typed button")
+
+    assert "state=ready&queue=mail&name=receipt" in browser.driver.current_url
+
+
+def test_the_lists_fit_beside_their_filters(browser, shop):
+    with shop.slow_gateway():
+        wait_for_state(browser, receipt(place(browser, shop)), "running")
+        for page in ("job", "lease"):
+            open_in_admin(browser, shop, f"django_backwave/{page}/")
+            browser.shoot(f"40-admin-{page}s")
+            with browser.at_width(1300):
+                table = browser.one(".results")
+                assert table.get_property("scrollWidth") <= table.get_property("clientWidth"), page
+
+
+def test_our_own_pages_look_like_djangos(browser, shop):
+    looks = set()
+    for page in ("job/", "job/matching/cancel/", "pause/"):
+        open_in_admin(browser, shop, f"django_backwave/{page}")
+        looks.add(
+            (style(browser, ".breadcrumbs", "background-color"), style(browser, ".breadcrumbs a", "color"))
+        )
+
+    assert len(looks) == 1
+    assert style(browser, ".bw-scroll td:last-child", "display") == "table-cell"
+    browser.shoot("41-admin-queues")
+
+
+def test_json_and_dates_are_not_mirrored(browser, shop):
+    order = place(browser, shop)
+    wait_for_state(browser, receipt(order), "succeeded")
+    browser.open(browser.one(f"{receipt(order)} .more a").get_attribute("href"))
+    log_in(browser, shop)
+    browser.shoot("42-admin-job")
+
+    browser.script("document.dir = 'rtl'")
+
+    assert [style(browser, css, "direction") for css in (".bw-next", ".bw-pre", "time")] == [
+        "rtl",
+        "ltr",
+        "ltr",
+    ]

@@ -1,0 +1,96 @@
+"""Queues on the command line, and the status of very full ones."""
+
+import json
+from contextlib import suppress
+from datetime import UTC, datetime
+from io import StringIO
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from django_backwave import JobState
+from django_backwave.management.commands import backwave_status
+from django_backwave.models import Job, Key, Worker
+from tests.api.handlers import echo
+from tests.factories import ready
+from tests.processes import wait_until
+from tests.worker.support import enqueue, read, run_worker, wait_for_state, worker
+
+pytestmark = pytest.mark.django_db
+LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
+
+
+def printed(*arguments):
+    out = StringIO()
+    with suppress(SystemExit):
+        call_command(*arguments, stdout=out, stderr=out)
+    return out.getvalue()
+
+
+@pytest.mark.parametrize("typed", ["", " ", '""', "mail,", "x" * 101])
+@pytest.mark.parametrize("line", ["worker --queue", "worker --exclude-queue", "prune --queue"])
+def test_an_empty_queue_is_refused(line, typed, monkeypatch):
+    monkeypatch.setattr("django_backwave.management.commands.backwave_worker._log_to_console", id)
+    with pytest.raises(CommandError, match="needs queue names of 1 to 100 characters"):
+        call_command(*f"backwave_{line}".split(), typed)
+
+
+@pytest.mark.sample
+@pytest.mark.process
+@pytest.mark.django_db(transaction=True)
+def test_a_worker_reads_queues_as_they_are_typed():
+    jobs = [enqueue("collector", queue=queue) for queue in ("mail", "default", "parcels")]
+
+    process = run_worker("--drain", "--queue", "“mail”, default", "--queue", "Parcels")
+
+    assert [read(job).state for job in jobs] == [JobState.SUCCEEDED, JobState.SUCCEEDED, JobState.READY]
+    [warning] = process.said("action=unknown_name")
+    assert "value=Parcels: did you mean 'parcels'?" in warning
+
+
+@pytest.mark.process
+@pytest.mark.django_db(transaction=True)
+def test_an_excluded_queue_is_left_alone_and_counts_as_unserved():
+    before = enqueue("collector", queue="reports")
+    assert run_worker("--drain", "--exclude-queue", "reports").code == 0
+
+    with worker("--exclude-queue", "reports"):
+        wait_until(Worker.objects.exists)
+        notified = enqueue("collector", queue="reports")
+        wait_for_state(enqueue("collector", queue="brand-new"), JobState.SUCCEEDED)
+        status = printed("backwave_status")
+
+    assert (read(before).attempt, read(notified).attempt) == (0, 0)
+    assert "all except reports" in status
+    assert "No live worker serves the queue: reports" in status
+
+
+def test_prune_keeps_to_its_queues():
+    for queue in ("a", "b", "c"):
+        echo.using(queue_name=queue, key="k").enqueue(1).cancel()
+    Job.objects.update(finished_at=LONG_AGO)
+
+    assert printed("backwave_prune", "--queue=a, b", "--dry-run") == "Would delete 2 jobs.\n"
+    assert printed("backwave_prune", "--queue=a, b") == "Deleted 2 jobs.\n"
+    printed("backwave_prune", "--queue=a", "--keys-idle-for=0")
+    assert Job.objects.get().queue == "c"
+    assert {key.queue for key in Key.objects.all()} == {"b", "c"}
+
+
+def test_a_bound_of_the_status_hides_no_alarm(monkeypatch):
+    monkeypatch.setattr(backwave_status, "MOST", 3)
+    for queue in ["billing", *["mail"] * 6]:
+        ready(queue=queue, now=LONG_AGO)
+        ready(queue=queue, state=JobState.DEAD_LETTERED, finished_at=LONG_AGO)
+    ready(queue="mail", name="last.in.line", now=None)
+
+    mail = printed("backwave_status").splitlines()[2].split()
+    assert (mail[:3], mail[-2]) == (["mail", "3+", "3+"], "?")
+    assert "Queue mail: jobs due: 6+." in printed("backwave_status", "--max-due=5")
+    assert "jobs due" not in printed("backwave_status", "--max-due=7")
+    assert "billing: jobs dead-lettered or quarantined: 1." in printed("backwave_status", "--max-dead=0")
+    assert "Job name last.in.line" in printed("backwave_status", "--require-served")
+    for more, due, at_least in (([], 3, ["ready", "due"]), (["--exact"], 7, [])):
+        queues = json.loads(printed("backwave_status", "--json", *more))["queues"]
+        found = [(each["due"], each["at_least"], each["dead_lettered"]) for each in queues]
+        assert found == [(1, [], 1), (due, at_least, 6)]

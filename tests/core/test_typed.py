@@ -1,0 +1,44 @@
+"""Names and ids as people type and paste them."""
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from django_backwave.core.typed import cleaned, ids_in, read_name
+
+KNOWN = {"mail", "parcels", "shop.jobs.pack_parcel", " old "}
+seeded = settings(derandomize=True, deadline=None)
+
+
+@pytest.mark.parametrize(
+    ("typed", "read"),
+    [
+        ("“mail”", ("mail", True, None)),
+        ("\ufeff' ma\u200bil '\u00a0\r\n", ("mail", True, None)),
+        (" old ", (" old ", True, None)),
+        ("Parcels", ("Parcels", False, "parcels")),
+        ("mial", ("mial", False, "mail")),
+        ("pack_parcel", ("pack_parcel", False, "shop.jobs.pack_parcel")),
+        ("x\u200cy", ("x\u200cy", False, None)),
+    ],
+)
+def test_a_name_is_cleaned_and_compared(typed, read):
+    assert read_name(typed, KNOWN) == read
+
+
+@seeded
+@given(st.text())
+def test_quotes_and_a_second_cleaning_change_nothing(text):
+    assert cleaned(f' "{text}"\n') == cleaned(cleaned(text)) == cleaned(text)
+
+
+@seeded
+@given(
+    st.sets(st.uuids(), max_size=4),
+    st.sets(st.uuids().map(lambda id: id.hex[-8:]), max_size=4),
+    st.sampled_from(["{}", '"{}"', "job={} worker=web:12:9f2c01ab", "…{}", "/job/{}/change/", "UUID('{}')"]),
+    st.sampled_from([" ", ",", "\r\n", "\t"]),
+    st.sampled_from([str, str.upper, lambda text: text.replace("-", "")]),
+)
+def test_exactly_the_pasted_ids_are_found(full, short, form, separator, spell):
+    assert ids_in(spell(separator.join(form.format(each) for each in [*full, *short]))) == (full, short)
