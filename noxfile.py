@@ -6,12 +6,14 @@ More arguments are for pytest: `nox -- tests/contract -x`.
 
 from __future__ import annotations
 
+import os
+
 import nox
 
 nox.options.default_venv_backend = "uv|virtualenv"
 nox.options.sessions = ["tests"]
 
-PYTHONS = ["3.12", "3.13"]
+PYTHONS = ["3.12", "3.13", "3.14"]
 DJANGOS = ["5.2", "6.0", "6.1"]
 
 #: What a version of Django or Python could break: whatever touches their interfaces. Not among it are the
@@ -39,7 +41,26 @@ def tests(session: nox.Session, django: str) -> None:
         session.run("pytest", "-q", *(session.posargs or QUICK), env={"BACKWAVE_TEST_DATABASE": database})
 
 
-@nox.session(python=PYTHONS[-1])
+@nox.session
+def prerelease(session: nox.Session) -> None:
+    """Run the contract and API tests on Django's newest pre-release, or on what DJANGO names for pip."""
+    session.install(".[test]")
+    session.install("--pre", "--upgrade", os.environ.get("DJANGO", "Django"))
+    session.run("python", "-m", "django", "--version")
+    chosen = session.posargs or [
+        "-n",
+        "auto",
+        "-m",
+        "not slow",
+        "tests/contract",
+        "tests/api",
+        "tests/testing",
+    ]
+    for database in ("sqlite", "postgres"):
+        session.run("pytest", "-q", *chosen, env={"BACKWAVE_TEST_DATABASE": database})
+
+
+@nox.session(python="3.13")
 def third_parties(session: nox.Session) -> None:
     """Run packages that build on Django's tasks with our backend: schedule, enqueue, work, monitor."""
     session.install("-e", ".[test]", *THIRD_PARTIES)
