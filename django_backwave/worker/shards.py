@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from django_backwave.backend import jobs_database
+from django_backwave.conf import jobs_database
 from django_backwave.exceptions import NotAtomic
 
 if TYPE_CHECKING:

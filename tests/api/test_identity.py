@@ -26,7 +26,8 @@ from django_backwave.exceptions import (
     KeyBusy,
     KeyConflict,
 )
-from django_backwave.jobs import OURS, BackWaveTask, aenqueue_many
+from django_backwave.jobs import BackWaveTask, aenqueue_many
+from django_backwave.lookup import OURS
 from django_backwave.models import Job, Key
 from django_backwave.store.retention import prune
 from tests.api import handlers, keyed

@@ -14,7 +14,8 @@ import pytest
 from django_backwave import Backoff, BackWaveBackend, job, registry
 from django_backwave.compat import TASKS_PACKAGE, InvalidTask, task, task_backends
 from django_backwave.exceptions import InvalidJob
-from django_backwave.jobs import OURS, BackWaveTask, adopt
+from django_backwave.jobs import BackWaveTask, adopt
+from django_backwave.lookup import OURS
 from django_backwave.options import JobOptions
 from django_backwave.registry import resolve
 from tests.api import handlers
