@@ -11,42 +11,45 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from django_backwave.backend import BackWaveBackend
-    from django_backwave.context import JobContext
+    from django_backwave.client.backend import BackWaveBackend
+    from django_backwave.client.context import JobContext
+    from django_backwave.client.handles import JobHandle
+    from django_backwave.client.jobs import aenqueue_many, enqueue_many, job
+    from django_backwave.client.prepared import PreparedEnqueue
+    from django_backwave.client.receipts import Receipt, atomic
+    from django_backwave.client.results import JobResult
     from django_backwave.core.actions import CancelResult
     from django_backwave.core.operation import Disposition, Resolution
     from django_backwave.core.policy import Backoff
     from django_backwave.core.states import JobState
     from django_backwave.exceptions import EnqueueOutcomeUnknown, GiveUp, Retry, Snooze, Stopped
-    from django_backwave.handles import JobHandle
-    from django_backwave.jobs import aenqueue_many, enqueue_many, job
-    from django_backwave.outcome import Receipt, atomic
-    from django_backwave.prepared import PreparedEnqueue
-    from django_backwave.results import JobResult
 
 __version__ = "0.1.0"
 
+# Earlier pickles name modules by paths that have changed since; those are found in `former/`.
+__path__.append(f"{__path__[0]}/former")
+
 _HOMES = {
-    "BackWaveBackend": "django_backwave.backend",
+    "BackWaveBackend": "django_backwave.client.backend",
     "Backoff": "django_backwave.core.policy",
     "CancelResult": "django_backwave.core.actions",
     "Disposition": "django_backwave.core.operation",
     "EnqueueOutcomeUnknown": "django_backwave.exceptions",
     "GiveUp": "django_backwave.exceptions",
-    "JobContext": "django_backwave.context",
-    "JobHandle": "django_backwave.handles",
-    "JobResult": "django_backwave.results",
+    "JobContext": "django_backwave.client.context",
+    "JobHandle": "django_backwave.client.handles",
+    "JobResult": "django_backwave.client.results",
     "JobState": "django_backwave.core.states",
-    "PreparedEnqueue": "django_backwave.prepared",
-    "Receipt": "django_backwave.outcome",
+    "PreparedEnqueue": "django_backwave.client.prepared",
+    "Receipt": "django_backwave.client.receipts",
     "Resolution": "django_backwave.core.operation",
     "Retry": "django_backwave.exceptions",
     "Snooze": "django_backwave.exceptions",
     "Stopped": "django_backwave.exceptions",
-    "aenqueue_many": "django_backwave.jobs",
-    "atomic": "django_backwave.outcome",
-    "enqueue_many": "django_backwave.jobs",
-    "job": "django_backwave.jobs",
+    "aenqueue_many": "django_backwave.client.jobs",
+    "atomic": "django_backwave.client.receipts",
+    "enqueue_many": "django_backwave.client.jobs",
+    "job": "django_backwave.client.jobs",
 }
 
 __all__ = [

@@ -46,11 +46,11 @@ from django_backwave.core.policy import delay_seconds
 if TYPE_CHECKING:
     from datetime import timedelta
 
+    from django_backwave.client.handles import JobHandle
+    from django_backwave.client.prepared import PreparedEnqueue
+    from django_backwave.client.results import JobResult
     from django_backwave.core.protocol import StopReason
     from django_backwave.core.states import JobState
-    from django_backwave.handles import JobHandle
-    from django_backwave.prepared import PreparedEnqueue
-    from django_backwave.results import JobResult
 
 
 class BackWaveError(Exception):

@@ -20,7 +20,7 @@ from benchmarks.measures import drain, enqueue, flat, memory, pickup
 from benchmarks.paths import HERE, REQUIREMENTS
 from benchmarks.site import LOG, Place, Site
 from benchmarks.stamps import Recorder, Stamps
-from django_backwave.core import driver
+from django_backwave.core.driver import driver
 
 if TYPE_CHECKING:
     from benchmarks.processes import Workers

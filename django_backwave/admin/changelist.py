@@ -16,7 +16,7 @@ from django_backwave.admin import display
 from django_backwave.admin.filters import TypedFilter
 from django_backwave.admin.paging import WINDOW, Page, Position, Walk, read_page
 from django_backwave.core.typed import read_name
-from django_backwave.store.unreadable import only_sound, sound_rows
+from django_backwave.store.database.unreadable import only_sound, sound_rows
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

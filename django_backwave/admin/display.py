@@ -12,19 +12,19 @@ from django.utils.safestring import mark_safe
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_backwave.client.notes import Progress
 from django_backwave.core.states import JobState
 from django_backwave.core.typed import SHORT_ID, Name
 from django_backwave.instants import to_utc
 from django_backwave.models.job import STATE_LABELS
-from django_backwave.notes import Progress
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from django.utils.safestring import SafeString
 
+    from django_backwave.client.notes import Word
     from django_backwave.models import Job
-    from django_backwave.notes import Word
 
 NOTHING = "\N{EN DASH}"
 

@@ -11,7 +11,7 @@ from django.utils.translation import gettext as _
 from django_backwave.admin import display
 from django_backwave.admin.links import address, linked
 from django_backwave.core.states import TERMINAL
-from django_backwave.store import generations
+from django_backwave.store.reads import generations
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -10,11 +10,11 @@ from django.utils.translation import gettext as _
 
 from django_backwave.admin import display
 from django_backwave.admin.base import VIEW_PAYLOAD
+from django_backwave.client.notes import Progress, Word
 from django_backwave.core.states import FAILURES, PENDING, REQUEUEABLE, UNFINISHED, AttemptOutcome, JobState
 from django_backwave.models.action import Action
 from django_backwave.models.pause import Pause
-from django_backwave.notes import Progress, Word
-from django_backwave.store import monitor
+from django_backwave.store.reads import monitor
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

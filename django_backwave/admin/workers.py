@@ -14,7 +14,7 @@ from django_backwave.admin.base import ReadOnlyAdmin
 from django_backwave.admin.links import address, linked
 from django_backwave.admin.paging import Walk
 from django_backwave.models import Worker
-from django_backwave.store.monitor import SILENCE
+from django_backwave.store.reads.monitor import SILENCE
 
 if TYPE_CHECKING:
     from django.http import HttpRequest

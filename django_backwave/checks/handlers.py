@@ -16,8 +16,8 @@ from django.contrib.admin.apps import AdminConfig
 from django.core.checks import CheckMessage, Error, Warning, register
 from django.urls import get_resolver
 
-from django_backwave import discovery, registry
 from django_backwave.checks.settings import is_names
+from django_backwave.client import discovery, registry
 from django_backwave.exceptions import DuplicateJobName
 
 if TYPE_CHECKING:

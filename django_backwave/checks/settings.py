@@ -10,10 +10,10 @@ from django.db import connections
 from django.utils.module_loading import import_string
 
 from django_backwave import conf
-from django_backwave.backend import BackWaveBackend
+from django_backwave.client.backend import BackWaveBackend
+from django_backwave.client.options import alias_defaults
 from django_backwave.compat import InvalidTaskBackend, task_backends
 from django_backwave.core.policy import duration
-from django_backwave.options import alias_defaults
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

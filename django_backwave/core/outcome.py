@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from django_backwave.core.limits import MOST_FAILURES
+from django_backwave.core.bounds import MOST_FAILURES
 from django_backwave.core.policy import SHORTEST_DELAY, Backoff, routing_delay
 from django_backwave.core.states import AttemptOutcome, JobState
 

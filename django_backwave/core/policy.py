@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import timedelta
 
-from django_backwave.core.limits import LONGEST
+from django_backwave.core.bounds import LONGEST
 
 #: Nothing is ever due again sooner than this, in seconds: a failing job must not spin.
 SHORTEST_DELAY = 1.0

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 from django.core.management.base import CommandError
 
-from django_backwave.core.limits import QUEUE_LENGTH
+from django_backwave.client.names import known_queues, warn_if_unknown
+from django_backwave.client.payload import shown
+from django_backwave.core.bounds import QUEUE_LENGTH
 from django_backwave.core.typed import cleaned, read_name
-from django_backwave.names import known_queues, warn_if_unknown
-from django_backwave.payload import shown
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence

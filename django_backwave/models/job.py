@@ -5,7 +5,7 @@ from __future__ import annotations
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.core.limits import KEY_LENGTH, NAME_LENGTH, QUEUE_LENGTH, SCHEMA_LENGTH, WORKER_LENGTH
+from django_backwave.core.bounds import KEY_LENGTH, NAME_LENGTH, QUEUE_LENGTH, SCHEMA_LENGTH, WORKER_LENGTH
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import TERMINAL, UNFINISHED, JobState
 from django_backwave.ids import new_id

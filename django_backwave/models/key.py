@@ -8,7 +8,7 @@ from uuid import UUID
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.core.limits import KEY_LENGTH, NAME_LENGTH, QUEUE_LENGTH
+from django_backwave.core.bounds import KEY_LENGTH, NAME_LENGTH, QUEUE_LENGTH
 from django_backwave.models.fields import ExactCharField, InstantField
 from django_backwave.models.indexes import FilledIndex
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.core.limits import TAG_KEY_LENGTH, TAG_VALUE_LENGTH
+from django_backwave.core.bounds import TAG_KEY_LENGTH, TAG_VALUE_LENGTH
 from django_backwave.models.fields import ExactCharField
 from django_backwave.models.job import Job
 

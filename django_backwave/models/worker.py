@@ -7,7 +7,7 @@ from typing import Any
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.core.limits import WORKER_LENGTH
+from django_backwave.core.bounds import WORKER_LENGTH
 from django_backwave.models.fields import ExactCharField, InstantField, JSONTextField
 
 

@@ -16,10 +16,11 @@ from django.db import InterfaceError, OperationalError, connections
 from django_backwave.core.operation import Disposition
 from django_backwave.exceptions import NotAtomic
 from django_backwave.models import Lease
-from django_backwave.store import clock, fence
-from django_backwave.store.committing import committing
-from django_backwave.store.errors import lock_timed_out, lost_deadlock, notify_queue_full, one_line
-from django_backwave.store.locking import is_postgres, waiting
+from django_backwave.store import fence
+from django_backwave.store.database import clock
+from django_backwave.store.database.errors import lock_timed_out, lost_deadlock, notify_queue_full, one_line
+from django_backwave.store.database.locking import is_postgres, waiting
+from django_backwave.store.database.transactions import committing
 from django_backwave.store.settle import complete
 
 if TYPE_CHECKING:

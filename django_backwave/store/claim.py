@@ -17,18 +17,20 @@ from uuid import UUID
 from django.db import connections
 from django.db.models import ExpressionWrapper, F, TextField
 
-from django_backwave.core.limits import LAST_ATTEMPT
+from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.outcome import EXPIRED_CAUSE
 from django_backwave.core.protocol import Claimed, Place
 from django_backwave.core.states import PENDING, JobState
 from django_backwave.instants import to_utc
 from django_backwave.models import Job, Lease
 from django_backwave.models.fields import by_instant
-from django_backwave.store import arrays, aside, clock, notify, plans, postgres
-from django_backwave.store.aside import Aside
-from django_backwave.store.failpoint import passing
-from django_backwave.store.locking import is_postgres, unlocked, writing
-from django_backwave.store.unreadable import past_unreadable, require
+from django_backwave.store import paused_names
+from django_backwave.store.database import clock, notify
+from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.locking import is_postgres, unlocked, writing
+from django_backwave.store.database.unreadable import past_unreadable, require
+from django_backwave.store.paused_names import Aside
+from django_backwave.store.postgres import arrays, batch, plans
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -36,7 +38,7 @@ if TYPE_CHECKING:
     from django.db.models import QuerySet
 
     from django_backwave.core.protocol import Claim
-    from django_backwave.store.postgres import Answer
+    from django_backwave.store.postgres.batch import Answer
 
 READY, RUNNING = JobState.READY.value, JobState.RUNNING.value
 CANCELLED = JobState.CANCELLED.value
@@ -105,7 +107,7 @@ def take(order: Order, *, worker: str, using: str, now: datetime | None = None) 
     """
     order = look(order, using=using, now=now)
     if is_postgres(using):
-        return taken(order, postgres.run((), order, worker=worker, using=using, now=now))
+        return taken(order, batch.run((), order, worker=worker, using=using, now=now))
     return in_order(order, _claim_portable(order, worker=worker, using=using, now=now))
 
 
@@ -114,7 +116,7 @@ def look(order: Order, *, using: str, now: datetime | None = None) -> Order:
     if not order.without:
         return order
     jobs, levels = _ready(using).filter(queue=order.queue), priorities(order.queue, using)
-    among = aside.look(jobs, levels, order.without, order.past, using=using, now=now)
+    among = paused_names.look(jobs, levels, order.without, order.past, using=using, now=now)
     return order._replace(among=among)
 
 

@@ -14,10 +14,16 @@ from django_backwave.exceptions import ForeignTransaction, InvalidJob
 from django_backwave.instants import to_utc
 from django_backwave.models import Job
 from django_backwave.models.fields import EncodedJSON
-from django_backwave.store import arrays, clock, notify
-from django_backwave.store.committing import committing, dispose_statement, follows_commit, in_transaction
-from django_backwave.store.failpoint import passing
-from django_backwave.store.locking import is_postgres
+from django_backwave.store.database import clock, notify
+from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.locking import is_postgres
+from django_backwave.store.database.transactions import (
+    committing,
+    dispose_statement,
+    follows_commit,
+    in_transaction,
+)
+from django_backwave.store.postgres import arrays
 from django_backwave.store.tags import insert_tags
 
 if TYPE_CHECKING:
@@ -25,7 +31,7 @@ if TYPE_CHECKING:
     from datetime import datetime
     from uuid import UUID
 
-    from django_backwave.core.identity import Intent
+    from django_backwave.core.keys import Intent
     from django_backwave.core.policy import Backoff
 
 #: Rows per INSERT of ``insert_many``, and characters of payloads and headers; of one job it takes all.

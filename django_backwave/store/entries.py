@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django_backwave.core.outcome import Decision, Released, decide
 from django_backwave.models import Attempt
-from django_backwave.store import clock
+from django_backwave.store.database import clock
 
 if TYPE_CHECKING:
     from datetime import datetime

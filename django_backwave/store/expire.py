@@ -12,13 +12,13 @@ from django_backwave.core.outcome import CANCEL_CAUSE, Abandoned, Decision, Numb
 from django_backwave.core.protocol import AttemptKey
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.models import Attempt, Job, Lease
-from django_backwave.store import clock, notify
 from django_backwave.store.claim import cancel_late
+from django_backwave.store.database import clock, notify
+from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.locking import unlocked, writing
+from django_backwave.store.database.unreadable import is_sound, past_unreadable, require
 from django_backwave.store.entries import attempt_row, columns
-from django_backwave.store.failpoint import passing
-from django_backwave.store.locking import unlocked, writing
 from django_backwave.store.retention import trim_attempts
-from django_backwave.store.unreadable import is_sound, past_unreadable, require
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from django_backwave.core.protocol import AttemptKey
 from django_backwave.core.states import JobState
 from django_backwave.models import Lease
-from django_backwave.store import clock
+from django_backwave.store.database import clock
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence

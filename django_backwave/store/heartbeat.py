@@ -12,9 +12,11 @@ from django.db.models.functions import Coalesce
 from django_backwave.core.protocol import AttemptKey, Renewal
 from django_backwave.models import Job, Lease, Worker
 from django_backwave.models.fields import EncodedJSON
-from django_backwave.store import arrays, clock, fence, plans
-from django_backwave.store.expressions import InstantByKey
-from django_backwave.store.locking import is_postgres, unlocked, writing
+from django_backwave.store import fence
+from django_backwave.store.database import clock
+from django_backwave.store.database.expressions import InstantByKey
+from django_backwave.store.database.locking import is_postgres, unlocked, writing
+from django_backwave.store.postgres import arrays, plans
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

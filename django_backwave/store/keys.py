@@ -19,15 +19,15 @@ from uuid import UUID
 from django.db import OperationalError, connections, transaction
 from django.db.models import Exists, OuterRef, Q
 
-from django_backwave.core.identity import Admission, Current, OnConflict, Standing, Window, decide
+from django_backwave.core.keys import Admission, Current, OnConflict, Standing, Window, decide
 from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, AttemptOutcome, JobState
 from django_backwave.instants import to_utc
 from django_backwave.models import Attempt, Job, Key, Tag
-from django_backwave.store import clock
 from django_backwave.store.claim import cancel_late
+from django_backwave.store.database import clock
+from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.locking import unlocked, waiting, writing
 from django_backwave.store.enqueue import refuse_foreign_transaction, refuse_never_due, wake, work_of, write
-from django_backwave.store.failpoint import passing
-from django_backwave.store.locking import unlocked, waiting, writing
 from django_backwave.store.tags import insert_tags
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from django.db.models import QuerySet
 
-    from django_backwave.core.identity import Intent
+    from django_backwave.core.keys import Intent
     from django_backwave.store.enqueue import NewJob
 
 #: Keys per statement.

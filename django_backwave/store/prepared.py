@@ -18,19 +18,20 @@ from django.db import (
 from django.db.models.constants import OnConflict as Collision
 from django.db.models.sql import InsertQuery
 
-from django_backwave.core.identity import Admission, OnConflict
-from django_backwave.core.limits import LAST_ATTEMPT
+from django_backwave.core.bounds import LAST_ATTEMPT
+from django_backwave.core.keys import Admission, OnConflict
 from django_backwave.core.operation import RESOLVED_CAUSE, Disposition, Resolution
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import CannotResolve, OperationExpired, OperationMismatch
 from django_backwave.instants import to_utc
 from django_backwave.models import Job, Key, Operation
-from django_backwave.store import clock, keys
-from django_backwave.store.committing import committing, in_transaction
+from django_backwave.store import keys
+from django_backwave.store.database import clock
+from django_backwave.store.database.errors import lock_timed_out, took_too_long
+from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.locking import is_postgres, patience, waiting, writing
+from django_backwave.store.database.transactions import committing, in_transaction
 from django_backwave.store.enqueue import refuse_foreign_transaction, refuse_never_due, wake, work_of, write
-from django_backwave.store.errors import lock_timed_out, took_too_long
-from django_backwave.store.failpoint import passing
-from django_backwave.store.locking import is_postgres, patience, waiting, writing
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -9,10 +9,11 @@ from django.db.models import Q, Value
 from django_backwave.core.protocol import AttemptKey
 from django_backwave.core.states import JobState
 from django_backwave.models import Lease
-from django_backwave.store import clock, fence, notify
-from django_backwave.store.expressions import cancelling
-from django_backwave.store.failpoint import passing
-from django_backwave.store.locking import unlocked, writing
+from django_backwave.store import fence
+from django_backwave.store.database import clock, notify
+from django_backwave.store.database.expressions import cancelling
+from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.locking import unlocked, writing
 
 if TYPE_CHECKING:
     from collections.abc import Collection

@@ -15,12 +15,12 @@ from django_backwave.core.states import TERMINAL, JobState
 from django_backwave.instants import to_utc
 from django_backwave.models import Attempt, Job, Key, Operation, Worker
 from django_backwave.models.fields import by_instant
-from django_backwave.store import clock
-from django_backwave.store.errors import lock_timed_out
-from django_backwave.store.failpoint import passing
+from django_backwave.store.database import clock
+from django_backwave.store.database.errors import lock_timed_out
+from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.locking import has_row_locks, patience, unlocked, writing
+from django_backwave.store.database.unreadable import past_unreadable
 from django_backwave.store.keys import farewell
-from django_backwave.store.locking import has_row_locks, patience, unlocked, writing
-from django_backwave.store.unreadable import past_unreadable
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator

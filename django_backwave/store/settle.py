@@ -19,13 +19,15 @@ from django_backwave.core.protocol import AttemptKey, Report, Verdict
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.models import Attempt, Job, Lease
 from django_backwave.models.fields import EncodedJSON, InstantField
-from django_backwave.store import clock, fence, notify, postgres
+from django_backwave.store import fence
 from django_backwave.store.claim import look, take, taken
+from django_backwave.store.database import clock, notify
+from django_backwave.store.database.errors import refuses_data
+from django_backwave.store.database.expressions import InstantByKey
+from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.locking import by_primary_key, is_postgres, unlocked, writing
 from django_backwave.store.entries import Entry, attempt_row, columns, entry_of
-from django_backwave.store.errors import refuses_data
-from django_backwave.store.expressions import InstantByKey
-from django_backwave.store.failpoint import passing
-from django_backwave.store.locking import by_primary_key, is_postgres, unlocked, writing
+from django_backwave.store.postgres import batch
 from django_backwave.store.retention import trim_attempts
 from django_backwave.store.tags import insert_tags, trim_tags
 
@@ -82,7 +84,7 @@ def settle_and_take(
         entries = [entry_of(report, unroutable_grace=unroutable_grace) for report in _ordered(reports)]
         looked = look(order, using=using, now=now)
         try:
-            answer = postgres.run(entries, looked, worker=worker, using=using, now=now)
+            answer = batch.run(entries, looked, worker=worker, using=using, now=now)
         except Exception as error:
             if not refuses_data(error):
                 raise
@@ -271,7 +273,7 @@ def _verdict(*, cancelled: bool) -> Verdict:
 def _write_postgres(
     entries: list[Entry], *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, Verdict]:
-    verdicts = postgres.run(entries, None, worker=worker, using=using, now=now).verdicts
+    verdicts = batch.run(entries, None, worker=worker, using=using, now=now).verdicts
     _trim(entries, verdicts, using=using)
     return verdicts
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from django_backwave.core.limits import KEPT_TAGS
+from django_backwave.core.bounds import KEPT_TAGS
 from django_backwave.models import Tag
 
 if TYPE_CHECKING:

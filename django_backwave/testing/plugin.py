@@ -13,7 +13,7 @@ import pytest
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from django_backwave.results import JobResult
+    from django_backwave.client.results import JobResult
     from django_backwave.testing import Clock, Run
 
 

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 from django_backwave.core.outcome import Failed, TimedOut, Unroutable
 from django_backwave.exceptions import GiveUp, Retry, Stopped
-from django_backwave.worker.execution import alone
+from django_backwave.worker.running.execution import alone
 
 if TYPE_CHECKING:
+    from django_backwave.client.results import JobResult
     from django_backwave.core.outcome import Outcome
-    from django_backwave.results import JobResult
 
 #: Exceptions that are a handler's own affair, besides every Exception; others are for whoever runs the tests.
 _OF_HANDLERS = (Exception, BaseExceptionGroup, CancelledError, GeneratorExit, Stopped, SystemExit)

@@ -14,16 +14,18 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import DatabaseError, connections
 
-from django_backwave import __version__, registry
+from django_backwave import __version__
+from django_backwave.client import registry
 from django_backwave.core.protocol import Paused, Renewed
 from django_backwave.logs import get_logger
-from django_backwave.store import clock as database_clock
-from django_backwave.store.errors import one_line
+from django_backwave.store.database import clock as database_clock
+from django_backwave.store.database.errors import one_line
 from django_backwave.store.heartbeat import announce, renew, withdraw
-from django_backwave.store.pause import Pauses, pauses
-from django_backwave.worker import clock, trouble
-from django_backwave.worker.connections import drop_connection, tidy
-from django_backwave.worker.sessions import own_connection
+from django_backwave.store.operate.pause import Pauses, pauses
+from django_backwave.worker import clock
+from django_backwave.worker.database import trouble
+from django_backwave.worker.database.connections import drop_connection, tidy
+from django_backwave.worker.database.sessions import own_connection
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager

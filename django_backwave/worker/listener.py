@@ -12,14 +12,15 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import connections
 
-from django_backwave.core.holding import NEVER
+from django_backwave.core.driver.holding import NEVER
 from django_backwave.core.protocol import Woken
 from django_backwave.logs import get_logger
-from django_backwave.store.errors import one_line
-from django_backwave.store.notify import ANYWHERE, Subscription, alias_to_listen, cannot_listen
-from django_backwave.worker import clock, trouble
-from django_backwave.worker.connections import drop_connection, is_old
-from django_backwave.worker.sessions import own_connection, route_of
+from django_backwave.store.database.errors import one_line
+from django_backwave.store.database.notify import ANYWHERE, Subscription, alias_to_listen, cannot_listen
+from django_backwave.worker import clock
+from django_backwave.worker.database import trouble
+from django_backwave.worker.database.connections import drop_connection, is_old
+from django_backwave.worker.database.sessions import own_connection, route_of
 
 if TYPE_CHECKING:
     from django_backwave.worker.worker import Worker

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from django_backwave.core.protocol import Report
     from django_backwave.store.claim import Late
     from django_backwave.store.expire import Expired
-    from django_backwave.worker.execution import Execution
+    from django_backwave.worker.running.execution import Execution
 
     #: What to tell, and the context to tell it in; None for the thread's own.
     type Item = tuple[Callable[[Signaller], None], contextvars.Context | None]

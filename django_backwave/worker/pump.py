@@ -35,19 +35,20 @@ from django_backwave.core.protocol import (
     Woken,
 )
 from django_backwave.store.claim import Order, Taken, scan, take
-from django_backwave.store.errors import one_line
+from django_backwave.store.database.errors import one_line
+from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.expire import SLICE as SWEEP_SLICE
 from django_backwave.store.expire import expire, expire_waiting
-from django_backwave.store.locking import is_postgres
 from django_backwave.store.release import holds_unknown, release_unknown
 from django_backwave.store.retention import LOOKS as PRUNE_LOOKS
 from django_backwave.store.retention import SLICE as PRUNE_SLICE
 from django_backwave.store.retention import forget, prune, prune_operations, prune_workers
 from django_backwave.store.settle import settle, settle_and_take
-from django_backwave.worker import clock, trouble
-from django_backwave.worker.connections import drop_connection, tidy
-from django_backwave.worker.courtesy import Courtesy
-from django_backwave.worker.sessions import own_connection
+from django_backwave.worker import clock
+from django_backwave.worker.database import trouble
+from django_backwave.worker.database.connections import drop_connection, tidy
+from django_backwave.worker.database.courtesy import Courtesy
+from django_backwave.worker.database.sessions import own_connection
 
 if TYPE_CHECKING:
     from datetime import datetime

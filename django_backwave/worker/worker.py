@@ -14,9 +14,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from django_backwave import conf, hooks, registry
-from django_backwave.context import StopSwitch
-from django_backwave.core.driver import Driver, Options
+from django_backwave import conf
+from django_backwave.client import hooks, registry
+from django_backwave.client.context import StopSwitch
+from django_backwave.core.driver.driver import Driver, Options
 from django_backwave.core.protocol import (
     Began,
     ClaimAnswered,
@@ -37,28 +38,30 @@ from django_backwave.core.protocol import (
     Withdrawn,
 )
 from django_backwave.logs import get_logger
-from django_backwave.store import clock as database_clock
-from django_backwave.store.locking import has_row_locks
-from django_backwave.worker import clock, memory, pools, signals
-from django_backwave.worker.connections import cut, part_at_forks
-from django_backwave.worker.courtesy import Turn
-from django_backwave.worker.execution import Execution
+from django_backwave.store.database import clock as database_clock
+from django_backwave.store.database.locking import has_row_locks
+from django_backwave.worker import clock
+from django_backwave.worker.database import pools
+from django_backwave.worker.database.connections import cut, part_at_forks
+from django_backwave.worker.database.courtesy import Turn
+from django_backwave.worker.database.sessions import longest_statement
 from django_backwave.worker.heart import Heart
 from django_backwave.worker.listener import Listener, listening_alias
 from django_backwave.worker.loggers import Loggers
 from django_backwave.worker.notifier import Notifier
-from django_backwave.worker.probe import HeartbeatFile
+from django_backwave.worker.processes import memory, signals
+from django_backwave.worker.processes.probe import HeartbeatFile
 from django_backwave.worker.pump import Pump
-from django_backwave.worker.sessions import longest_statement
-from django_backwave.worker.slots import Slots
+from django_backwave.worker.running.execution import Execution
+from django_backwave.worker.running.slots import Slots
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from datetime import datetime
 
+    from django_backwave.client.notes import Progress
     from django_backwave.core.protocol import AttemptKey, Claimed, Command, Event, Report
-    from django_backwave.notes import Progress
-    from django_backwave.worker.child import Line
+    from django_backwave.worker.processes.child import Line
 
 logger = get_logger("worker")
 

@@ -23,7 +23,7 @@ from django.db import OperationalError, connection, transaction
 from django.db.models import Sum
 
 from django_backwave import JobState, enqueue_many
-from django_backwave.jobs import BackWaveTask
+from django_backwave.client.jobs import BackWaveTask
 from django_backwave.models import Attempt, Job
 from shop import middle
 from shop.demo.processes import WorkerProcess

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from django_backwave.admin import filters
+from django_backwave.client.notes import Progress
 from django_backwave.models import Job
-from django_backwave.notes import Progress
 from tests.admin.conftest import staff, told, url
 from tests.factories import NOW, claimed, ready, report, send
 

@@ -5,8 +5,8 @@ import pytest
 from django_backwave import JobState, operations
 from django_backwave.core.outcome import ErrorInfo, Failed
 from django_backwave.models import Job, Pause
-from django_backwave.store import matching
 from django_backwave.store.expire import expire
+from django_backwave.store.operate import matching
 from tests.admin.conftest import told, url
 from tests.factories import NOW, claimed, lapsed, ready, report, row, send
 

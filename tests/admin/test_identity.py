@@ -14,7 +14,8 @@ from django.test.utils import CaptureQueriesContext
 from django_backwave.admin import KeyAdmin, filters, keyed
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Key, Operation
-from django_backwave.store import keys, operate
+from django_backwave.store import keys
+from django_backwave.store.operate import actions
 from tests.admin.conftest import SECRETS, VIEWS, staff, told, url
 from tests.factories import LEASE, NOW, WORKER, after, claim, contents, ready, row
 from tests.store.test_again import keyed as generation
@@ -235,7 +236,7 @@ def test_a_key_that_is_gone_from_its_table(superuser):
 
 def test_an_older_generation_that_runs_again_is_the_one(superuser):
     old, newer = generation(state=JobState.DEAD_LETTERED), generation()
-    operate.requeue([old.pk], using="default")
+    actions.requeue([old.pk], using="default")
 
     key, text = page_of(superuser, newer)
 

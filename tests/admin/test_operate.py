@@ -21,7 +21,8 @@ from django_backwave.admin.operations import CANCEL
 from django_backwave.core.states import JobState
 from django_backwave.ids import new_id
 from django_backwave.models import Action, Job, Pause
-from django_backwave.store import matching, pause, queues
+from django_backwave.store.operate import matching, pause
+from django_backwave.store.reads import queues
 from tests.admin.conftest import VIEWS, staff, told, url
 from tests.factories import after, claimed, contents, ready, row
 

@@ -15,8 +15,8 @@ from django_backwave.core.policy import Backoff
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Worker
-from django_backwave.store import operate
 from django_backwave.store.heartbeat import announce
+from django_backwave.store.operate import actions
 from tests.admin.conftest import KINDS, SECRETS, secretive, url
 from tests.factories import ERROR, WORKER, claimed, contents, ready, send
 from tests.factories import report as report_of
@@ -41,7 +41,7 @@ def job():
     )
     claimed(now=now)
     job = ready(queue="mail")
-    operate.cancel([job.pk], actor="7 ann", using="default")
+    actions.cancel([job.pk], actor="7 ann", using="default")
     return job
 
 
@@ -148,7 +148,7 @@ def test_other_fields_cannot_be_referenced(superuser, job):
 def test_secrets_need_their_permission(viewer, canceller, superuser, kind):
     """No page, list, history or message shows what `view_payload` is for."""
     job = secretive(kind)
-    operate.cancel([job.pk], actor="7 ann", using="default")
+    actions.cancel([job.pk], actor="7 ann", using="default")
     addresses = [
         *pages(job)[:-1],
         f"{url('job', 'changelist')}?q={job.pk}",
@@ -264,7 +264,7 @@ def test_a_due_job_says_who_is_missing(superuser, queues, names, said):
 def test_leases_tell_who_holds_what_until_when(viewer, job):
     claimed(worker="gone:9:z", lease=60, now=datetime.now(UTC) - timedelta(hours=2))
     asked = claimed(worker=WORKER, lease=3600, now=datetime.now(UTC))
-    operate.cancel([asked.job_id], using="default")
+    actions.cancel([asked.job_id], using="default")
 
     page = viewer.get(url("lease", "changelist")).content.decode()
 
@@ -284,7 +284,7 @@ def test_links_lead_only_where_one_may_go(db):
     from tests.admin.conftest import staff
 
     lease = claimed(now=datetime.now(UTC))
-    operate.cancel([lease.job_id], actor="7 ann", using="default")
+    actions.cancel([lease.job_id], actor="7 ann", using="default")
     client = staff("lease-only", "view_lease", "view_action")
 
     for model in ("lease", "action"):

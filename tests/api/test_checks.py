@@ -9,10 +9,11 @@ from datetime import timedelta
 import pytest
 from django.core.checks import run_checks
 
-from django_backwave import conf, registry
+from django_backwave import conf
 from django_backwave.checks import check_handlers, check_settings
 from django_backwave.checks.settings import RULES
-from django_backwave.jobs import BackWaveTask
+from django_backwave.client import registry
+from django_backwave.client.jobs import BackWaveTask
 
 
 @pytest.fixture

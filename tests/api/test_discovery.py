@@ -9,7 +9,7 @@ import threading
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from django_backwave import discovery, registry
+from django_backwave.client import discovery, registry
 
 
 @pytest.fixture(autouse=True)
@@ -146,7 +146,7 @@ def test_discover_once_tries_again_after_a_failure(shop):
 
 
 def test_a_module_that_discovers_while_it_is_imported_does_not_hang(shop):
-    shop("jobs", f"from django_backwave import discovery\ndiscovery.discover_once(){JOB}")
+    shop("jobs", f"from django_backwave.client import discovery\ndiscovery.discover_once(){JOB}")
 
     discovery.discover_once()
 

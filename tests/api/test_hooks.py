@@ -6,8 +6,9 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.utils import translation
 
-from django_backwave import enqueue_many, hooks
+from django_backwave import enqueue_many
 from django_backwave.checks import check_settings
+from django_backwave.client import hooks
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job
 from tests.api import hooks as ours

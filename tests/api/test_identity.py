@@ -15,8 +15,10 @@ from django.test import Client
 from django.urls import path
 
 from django_backwave import JobState, enqueue_many, job
+from django_backwave.client.jobs import BackWaveTask, aenqueue_many
+from django_backwave.client.lookup import OURS
 from django_backwave.compat import task_enqueued
-from django_backwave.core.identity import OnConflict, Window
+from django_backwave.core.keys import OnConflict, Window
 from django_backwave.exceptions import (
     BackWaveError,
     DuplicateKey,
@@ -26,8 +28,6 @@ from django_backwave.exceptions import (
     KeyBusy,
     KeyConflict,
 )
-from django_backwave.jobs import BackWaveTask, aenqueue_many
-from django_backwave.lookup import OURS
 from django_backwave.models import Job, Key
 from django_backwave.store.retention import prune
 from tests.api import handlers, keyed
@@ -328,7 +328,7 @@ def test_a_pruned_generation_is_still_told():
 
 def test_a_job_that_is_pruned_while_it_is_looked_at_is_told_as_it_ended(monkeypatch):
     """Between the answer of the store and the reading of the row."""
-    from django_backwave.store import monitor
+    from django_backwave.store.reads import monitor
 
     first = send_receipt.using(key="k").enqueue(7)
     settle_next()

@@ -11,13 +11,14 @@ from datetime import UTC, datetime, timedelta
 import django
 import pytest
 
-from django_backwave import Backoff, BackWaveBackend, job, registry
+from django_backwave import Backoff, BackWaveBackend, job
+from django_backwave.client import registry
+from django_backwave.client.jobs import BackWaveTask, adopt
+from django_backwave.client.lookup import OURS
+from django_backwave.client.options import JobOptions
+from django_backwave.client.registry import resolve
 from django_backwave.compat import TASKS_PACKAGE, InvalidTask, task, task_backends
 from django_backwave.exceptions import InvalidJob
-from django_backwave.jobs import BackWaveTask, adopt
-from django_backwave.lookup import OURS
-from django_backwave.options import JobOptions
-from django_backwave.registry import resolve
 from tests.api import handlers
 
 OURS_PATH = "django_backwave.BackWaveBackend"

@@ -6,9 +6,9 @@ from datetime import UTC, datetime
 
 import pytest
 
+from django_backwave.client.notes import Notes, Progress, Word
+from django_backwave.core.bounds import MOST_TAGS
 from django_backwave.core.jsontext import decode_json
-from django_backwave.core.limits import MOST_TAGS
-from django_backwave.notes import Notes, Progress, Word
 from tests.api.test_context import context
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)

@@ -114,7 +114,7 @@ def test_by_a_filter():
 
 
 def test_some_slices_and_then_the_rest(monkeypatch):
-    from django_backwave.store import matching
+    from django_backwave.store.operate import matching
 
     monkeypatch.setattr(matching, "SLICE", 2)
     for _ in range(5):

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
-from django_backwave import payload
+from django_backwave.client import payload
 from django_backwave.core.jsontext import decode_json
 from django_backwave.exceptions import InvalidArguments, InvalidJob, InvalidOutput
 

@@ -7,7 +7,8 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.db import transaction
 
-from django_backwave import aenqueue_many, enqueue_many, hooks
+from django_backwave import aenqueue_many, enqueue_many
+from django_backwave.client import hooks
 from django_backwave.models import Job
 from django_backwave.store import enqueue
 from tests.api.handlers import echo

@@ -6,9 +6,9 @@ import types
 
 import pytest
 
+from django_backwave.client.jobs import BackWaveTask
+from django_backwave.client.registry import Registry, binds, resolve
 from django_backwave.exceptions import DuplicateJobName
-from django_backwave.jobs import BackWaveTask
-from django_backwave.registry import Registry, binds, resolve
 from tests.api import handlers
 
 

@@ -8,17 +8,18 @@ from datetime import timedelta
 import pytest
 from asgiref.sync import async_to_sync
 
-from django_backwave import JobState, registry
+from django_backwave import JobState
+from django_backwave.client import registry
+from django_backwave.client.results import STATUSES
 from django_backwave.compat import TaskResultDoesNotExist, TaskResultMismatch, TaskResultStatus
 from django_backwave.core.actions import CancelResult
 from django_backwave.core.outcome import ErrorInfo, Failed, Released, Snoozed, Succeeded
 from django_backwave.core.protocol import Report
 from django_backwave.exceptions import AttemptAbandoned
 from django_backwave.models import Job
-from django_backwave.results import STATUSES
-from django_backwave.store.clock import after, read
+from django_backwave.store.database.clock import after, read
 from django_backwave.store.expire import expire
-from django_backwave.store.operate import requeue
+from django_backwave.store.operate.actions import requeue
 from django_backwave.store.settle import settle
 from tests.api import handlers
 from tests.factories import claim, ready

@@ -8,9 +8,9 @@ from datetime import UTC, datetime
 import pytest
 
 from django_backwave import enqueue_many, job
+from django_backwave.client.notes import Progress
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Tag
-from django_backwave.notes import Progress
 from tests.api.handlers import echo, plain, send_receipt
 
 pytestmark = pytest.mark.django_db

@@ -9,8 +9,8 @@ import pytest
 from django.utils import timezone
 
 from django_backwave import Backoff, Retry, enqueue_many, job
+from django_backwave.client.jobs import BackWaveTask
 from django_backwave.exceptions import BackWaveError, InvalidJob, TimedOut
-from django_backwave.jobs import BackWaveTask
 from django_backwave.models import Job
 from tests.api import handlers
 

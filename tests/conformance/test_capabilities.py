@@ -8,7 +8,7 @@ import pytest
 from django.db import DatabaseError, connection, connections, transaction
 
 from django_backwave.models import Job
-from django_backwave.store import clock
+from django_backwave.store.database import clock
 from tests.conformance.capabilities import CAPABILITIES, may_skip, reason
 from tests.databases import chosen
 from tests.factories import ready, second_connection

@@ -8,7 +8,7 @@ from django_backwave.core.outcome import Released
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.expire import expire_waiting
-from django_backwave.store.operate import requeue
+from django_backwave.store.operate.actions import requeue
 from tests import factories
 from tests.factories import LEASE, NOW, WORKER, after, claimed, outcomes, ready, report, row, send
 from tests.processes import journal

@@ -11,7 +11,7 @@ from django_backwave.core.policy import Backoff
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.expire import expire
-from django_backwave.store.operate import cancel, requeue
+from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.release import release_unknown
 from tests.factories import (
     ERROR,

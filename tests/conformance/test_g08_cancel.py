@@ -12,7 +12,7 @@ from django_backwave.core.states import TERMINAL, JobState
 from django_backwave.models import Job
 from django_backwave.store.expire import expire
 from django_backwave.store.heartbeat import renew
-from django_backwave.store.operate import cancel, requeue
+from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.release import release_unknown
 from tests.factories import (
     ERROR,

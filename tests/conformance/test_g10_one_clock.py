@@ -11,8 +11,8 @@ from django.db import connection, transaction
 from django_backwave.core.protocol import Renewal, Verdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store import clock
 from django_backwave.store.claim import scan
+from django_backwave.store.database import clock
 from django_backwave.store.expire import expire
 from django_backwave.store.heartbeat import renew
 from tests.factories import LEASE, WORKER, claim, claimed, ready, report, row, second_connection, send

@@ -8,7 +8,7 @@ from django_backwave.core.outcome import Failed, Snoozed
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store.operate import requeue
+from django_backwave.store.operate.actions import requeue
 from django_backwave.store.retention import KEPT_ATTEMPTS
 from tests.factories import (
     ERROR,

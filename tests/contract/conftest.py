@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 from asgiref.sync import async_to_sync
 
-from django_backwave import registry
+from django_backwave.client import registry
+from django_backwave.client.context import StopSwitch
 from django_backwave.compat import (
     TASKS_PACKAGE,
     BaseTaskBackend,
@@ -20,11 +21,10 @@ from django_backwave.compat import (
     task_finished,
     task_started,
 )
-from django_backwave.context import StopSwitch
 from django_backwave.store.settle import settle
 from django_backwave.worker import clock
-from django_backwave.worker.execution import Execution
 from django_backwave.worker.notifier import Notifier
+from django_backwave.worker.running.execution import Execution
 from tests.contract import handlers
 from tests.factories import claim
 

@@ -24,9 +24,9 @@ from django_backwave.core.protocol import Report
 from django_backwave.exceptions import AttemptAbandoned
 from django_backwave.exceptions import TimedOut as TimedOutError
 from django_backwave.models import Job
-from django_backwave.store import operate
-from django_backwave.store.clock import after, read
+from django_backwave.store.database.clock import after, read
 from django_backwave.store.expire import expire
+from django_backwave.store.operate import actions
 from django_backwave.store.settle import settle
 from tests.factories import claim
 
@@ -247,7 +247,7 @@ def test_what_was_sent_back_has_not_finished(life):
     one = life(max_attempts=1)
     one.ends(BOOM)
 
-    operate.requeue([one.job.job_id], using="default", now=one.now)
+    actions.requeue([one.job.job_id], using="default", now=one.now)
     one.result.refresh()
 
     assert (one.result.status, one.result.finished_at, len(one.result.errors)) == (READY, None, 1)

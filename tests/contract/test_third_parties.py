@@ -19,8 +19,9 @@ import pytest
 from django.db import connections
 from django.utils.module_loading import import_string
 
-from django_backwave import job, registry
+from django_backwave import job
 from django_backwave.checks import check_handlers
+from django_backwave.client import registry
 from django_backwave.compat import Task, TaskResult, task_backends, task_enqueued
 from django_backwave.models import Job
 from tests.contract.conftest import FUNCTIONS, run_due

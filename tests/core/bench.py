@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Any
 from uuid import UUID
 
-from django_backwave.core.driver import Driver, Options
+from django_backwave.core.driver.driver import Driver, Options
 from django_backwave.core.outcome import Outcome, Succeeded
 from django_backwave.core.protocol import (
     Claim,

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from django_backwave.core import driver as module
-from django_backwave.core.ahead import MOST, PATIENCE, WITHIN, Ahead
-from django_backwave.core.driver import LINGER
-from django_backwave.core.holding import Held, Holding
+from django_backwave.core.driver import driver as module
+from django_backwave.core.driver.ahead import MOST, PATIENCE, WITHIN, Ahead
+from django_backwave.core.driver.driver import LINGER
+from django_backwave.core.driver.holding import Held, Holding
+from django_backwave.core.driver.watermarks import FROM_THE_HEAD_CAP, FROM_THE_HEAD_EVERY, SHARE, Watermarks
 from django_backwave.core.outcome import Released, Succeeded
 from django_backwave.core.protocol import (
     Claim,
@@ -27,7 +28,6 @@ from django_backwave.core.protocol import (
     Withdraw,
     Withdrawn,
 )
-from django_backwave.core.watermarks import FROM_THE_HEAD_CAP, FROM_THE_HEAD_EVERY, SHARE, Watermarks
 from tests.core.bench import START, Bench, claimed, of_kind, only, report
 
 QUICK, SLOW = 0.001, 5.0

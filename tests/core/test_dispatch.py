@@ -5,7 +5,7 @@ from collections import Counter
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from django_backwave.core.dispatch import Rotation
+from django_backwave.core.driver.dispatch import Rotation
 
 
 def rotation(*names):

@@ -4,11 +4,11 @@ from uuid import UUID
 
 import pytest
 
-from django_backwave.core import driver as module
-from django_backwave.core.driver import LINGER, LOCKED_RETRY, MORE_QUEUES, Driver, Options
-from django_backwave.core.lookout import SCAN_CAP, SCAN_SHARE
+from django_backwave.core.driver import driver as module
+from django_backwave.core.driver.driver import LINGER, LOCKED_RETRY, MORE_QUEUES, Driver, Options
+from django_backwave.core.driver.lookout import SCAN_CAP, SCAN_SHARE
+from django_backwave.core.driver.pauses import LOOK_AGAIN, LOOK_CAP, LOOK_SHARE, Pauses
 from django_backwave.core.outcome import Released
-from django_backwave.core.pauses import LOOK_AGAIN, LOOK_CAP, LOOK_SHARE, Pauses
 from django_backwave.core.protocol import (
     AttemptKey,
     Claim,

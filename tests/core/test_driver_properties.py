@@ -14,8 +14,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from django_backwave.core.ahead import MOST, PATIENCE, Ahead
-from django_backwave.core.driver import (
+from django_backwave.core.driver.ahead import MOST, PATIENCE, Ahead
+from django_backwave.core.driver.driver import (
     BATCH,
     FLUSH_GRACE,
     LINGER,
@@ -26,7 +26,8 @@ from django_backwave.core.driver import (
     Driver,
     Options,
 )
-from django_backwave.core.holding import TIMEOUT_GRACE
+from django_backwave.core.driver.holding import TIMEOUT_GRACE
+from django_backwave.core.driver.watermarks import FROM_THE_HEAD_EVERY
 from django_backwave.core.outcome import Released
 from django_backwave.core.protocol import (
     AttemptKey,
@@ -67,7 +68,6 @@ from django_backwave.core.protocol import (
     Withdrawn,
     Woken,
 )
-from django_backwave.core.watermarks import FROM_THE_HEAD_EVERY
 from tests.core.bench import EPOCH, START, STORE_COMMANDS, claimed, report
 
 QUEUES = ("mail", "reports", "thumbnails")

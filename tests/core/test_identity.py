@@ -6,7 +6,7 @@ from itertools import product
 
 import pytest
 
-from django_backwave.core.identity import Admission, Current, Intent, OnConflict, Standing, Window, decide
+from django_backwave.core.keys import Admission, Current, Intent, OnConflict, Standing, Window, decide
 
 NAMES = frozenset({"shop.send_receipt", "send-receipt"})
 PENDING, STARTED, SETTLED = Standing

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from django_backwave.core.patience import (
+from django_backwave.core.waits import (
     FIRST,
     LISTEN_AFTER,
     LISTENING,

@@ -9,9 +9,9 @@ from django.core.management import BaseCommand, get_commands, load_command_class
 
 import django_backwave
 from django_backwave import JobContext, JobResult, conf, exceptions
+from django_backwave.client.options import PER_ENQUEUE, JobOptions
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.models import Action, Attempt, Job, Mark, Worker
-from django_backwave.options import PER_ENQUEUE, JobOptions
 from tests.docs.blocks import DOCS, ROOT
 
 COMMANDS = sorted(name for name, app in get_commands().items() if app == "django_backwave")

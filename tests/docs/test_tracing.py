@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 from opentelemetry import context, propagate, trace
 
-from django_backwave import hooks
+from django_backwave.client import hooks
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.api import returning

@@ -22,8 +22,8 @@ from django.db import connections
 from django.db.migrations.executor import MigrationExecutor
 
 from django_backwave.models import Attempt, Job, Tag
-from django_backwave.store import clock as store_clock
-from django_backwave.store import notify
+from django_backwave.store.database import clock as store_clock
+from django_backwave.store.database import notify
 from tests.app.models import Entry, Export, Invoice
 from tests.databases import parse_url
 from tests.simulation.clock import BEGINNING, SECOND, Clock, micros_of

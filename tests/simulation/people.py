@@ -10,7 +10,8 @@ from uuid import UUID
 from django.db import transaction
 
 from django_backwave.models import Job, Pause
-from django_backwave.store import adjust, enqueue, operate, pause
+from django_backwave.store import enqueue
+from django_backwave.store.operate import actions, adjust, pause
 from tests.simulation.clock import SECOND, at
 from tests.simulation.database import ALIAS, Ended
 from tests.simulation.streams import Stream
@@ -103,8 +104,8 @@ class Operator(Person):
         when = at(self._world.clock.micros + round(draw.between(-2.0, 15.0) * SECOND))
         given: dict[str, Any] = {"actor": self.name, "using": ALIAS}
         acts: dict[str, Callable[[], Any]] = {
-            "cancel": lambda: operate.cancel(ids, **given),
-            "requeue": lambda: operate.requeue(ids, reset_failures=draw.chance(0.7), **given),
+            "cancel": lambda: actions.cancel(ids, **given),
+            "requeue": lambda: actions.requeue(ids, reset_failures=draw.chance(0.7), **given),
             "reschedule": lambda: adjust.reschedule(ids, when, **given),
             "run-now": lambda: adjust.run_now(ids, **given),
             "change": lambda: adjust.change(ids, priority=7, queue=draw.pick(QUEUES), **given),

@@ -14,24 +14,15 @@ from unittest import mock
 
 from django.db.models import QuerySet
 
-from django_backwave.core import driver, outcome
+from django_backwave.core import outcome
+from django_backwave.core.driver import driver
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job, Lease
 from django_backwave.models.lease import LeaseQuerySet
-from django_backwave.store import (
-    atomic,
-    claim,
-    enqueue,
-    entries,
-    expire,
-    fence,
-    heartbeat,
-    operate,
-    postgres,
-    retention,
-    settle,
-)
+from django_backwave.store import atomic, claim, enqueue, entries, expire, fence, heartbeat, retention, settle
+from django_backwave.store.operate import actions
+from django_backwave.store.postgres import batch
 
 type Broken = Callable[[], AbstractContextManager[Any]]
 
@@ -55,7 +46,7 @@ def _replaced(target: Any, name: str, new: Any) -> Broken:
 @contextmanager
 def _guard_without(*conditions: str) -> Iterator[None]:
     """Break the guard of PostgreSQL's own statements."""
-    caches, guard = (postgres._settle_sql, heartbeat._renew_sql), fence.GUARD
+    caches, guard = (batch._settle_sql, heartbeat._renew_sql), fence.GUARD
     for condition in conditions:
         assert condition in guard
         guard = guard.replace(condition, "")
@@ -71,10 +62,10 @@ def _guard_without(*conditions: str) -> Iterator[None]:
 def _settle_after_the_end() -> Iterator[None]:
     """Let PostgreSQL's settle write for leases that are over, and nothing else."""
     guard = fence.GUARD.replace("AND j.lease_expires_at > {instant}", "")
-    postgres._settle_sql.cache_clear()
-    with mock.patch.object(postgres, "fence", SimpleNamespace(GUARD=guard)):
+    batch._settle_sql.cache_clear()
+    with mock.patch.object(batch, "fence", SimpleNamespace(GUARD=guard)):
         yield
-    postgres._settle_sql.cache_clear()
+    batch._settle_sql.cache_clear()
 
 
 def _updates(change: Callable[[dict[str, Any]], dict[str, Any]]) -> Broken:
@@ -267,13 +258,13 @@ SABOTAGES = [
     Sabotage(
         "a success can be sent back",
         ("legal-moves",),
-        _replaced(operate, "_REQUEUEABLE", (*operate._REQUEUEABLE, JobState.SUCCEEDED.value)),
+        _replaced(actions, "_REQUEUEABLE", (*actions._REQUEUEABLE, JobState.SUCCEEDED.value)),
         first=(1, 6),
     ),
     Sabotage(
         "a cancel changes what has ended",
         ("terminal",),
-        _replaced(operate, "UNFINISHED", frozenset(JobState)),
+        _replaced(actions, "UNFINISHED", frozenset(JobState)),
         first=(0, 7),
     ),
     Sabotage("failures are free", ("failures",), _failures_are_free, first=(1, 6)),

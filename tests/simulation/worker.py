@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from django_backwave.context import StopSwitch
-from django_backwave.core.driver import Driver, Options
+from django_backwave.client.context import StopSwitch
+from django_backwave.core.driver.driver import Driver, Options
 from django_backwave.core.outcome import (
     Cancelled,
     ErrorInfo,
@@ -63,8 +63,9 @@ from django_backwave.core.protocol import (
     Withdrawn,
     Woken,
 )
-from django_backwave.store import atomic, claim, expire, heartbeat, pause, release, retention, settle
-from django_backwave.store import clock as store_clock
+from django_backwave.store import atomic, claim, expire, heartbeat, release, retention, settle
+from django_backwave.store.database import clock as store_clock
+from django_backwave.store.operate import pause
 from tests.app.models import Entry
 from tests.simulation.clock import OwnClock
 from tests.simulation.database import ALIAS, Ended

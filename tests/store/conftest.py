@@ -6,7 +6,7 @@ import pytest
 from django.db import connection
 
 from django_backwave.models import Job
-from django_backwave.store import plans
+from django_backwave.store.postgres import plans
 
 
 @pytest.fixture(params=["project", "worker"])

@@ -15,13 +15,15 @@ from typing import Any
 
 from django_backwave.core.outcome import Succeeded
 from django_backwave.models import Attempt, Job, Pause
-from django_backwave.store import failpoint, keys, mark, pause, prepared, retention
-from django_backwave.store.adjust import run_now
-from django_backwave.store.again import run_again
+from django_backwave.store import keys, marks, prepared, retention
 from django_backwave.store.atomic import Gate, completing
+from django_backwave.store.database import failpoint
 from django_backwave.store.enqueue import insert_one
 from django_backwave.store.expire import expire
-from django_backwave.store.operate import cancel, requeue
+from django_backwave.store.operate import pause
+from django_backwave.store.operate.actions import cancel, requeue
+from django_backwave.store.operate.adjust import run_now
+from django_backwave.store.operate.again import run_again
 from django_backwave.store.release import release_unknown
 from django_backwave.store.retention import prune
 from tests.app.models import Entry
@@ -77,7 +79,7 @@ def transactions() -> dict[str, Transaction]:
 
     def ended():
         job = claimed(now=after(-9))
-        mark.begin(job.key, "charge", worker=WORKER, using="default", now=after(-9))
+        marks.begin(job.key, "charge", worker=WORKER, using="default", now=after(-9))
         send(report(job), now=after(-9))
         return []
 
@@ -92,7 +94,7 @@ def transactions() -> dict[str, Transaction]:
 
     def marked():
         job = claimed()
-        mark.begin(job.key, "charge", worker=WORKER, using="default", now=NOW)
+        marks.begin(job.key, "charge", worker=WORKER, using="default", now=NOW)
         return job
 
     again = Transaction(one_to_run_again, lambda job: keys.enqueue([job], using="default", now=NOW))
@@ -115,7 +117,7 @@ def transactions() -> dict[str, Transaction]:
     by_operator = {"actor": "me", "using": "default", "now": NOW}
     finish = Transaction(
         marked,
-        lambda job: mark.finish(job.key, "charge", '"R-1"', worker=WORKER, using="default", now=NOW),
+        lambda job: marks.finish(job.key, "charge", '"R-1"', worker=WORKER, using="default", now=NOW),
     )
     return {
         "claim: group taken": take,
@@ -173,7 +175,7 @@ def transactions() -> dict[str, Transaction]:
             lambda _: retention.prune_operations(using="default", now=after(99_999)),
         ),
         "once: row locked": Transaction(
-            claimed, lambda job: mark.begin(job.key, "charge", worker=WORKER, using="default", now=NOW)
+            claimed, lambda job: marks.begin(job.key, "charge", worker=WORKER, using="default", now=NOW)
         ),
         "once: mark written": finish,
     }

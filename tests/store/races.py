@@ -13,7 +13,7 @@ from django.db import connection, connections, transaction
 
 from django_backwave.core.protocol import Claimed, Report, Verdict
 from django_backwave.models import Job
-from django_backwave.store.locking import has_row_locks
+from django_backwave.store.database.locking import has_row_locks
 from tests.factories import second_connection, send
 from tests.processes import wait_until
 from tests.report import only_on_reason

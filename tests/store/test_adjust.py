@@ -9,7 +9,7 @@ from django_backwave.core.actions import ChangeResult, RescheduleResult
 from django_backwave.core.states import JobState
 from django_backwave.ids import new_id
 from django_backwave.models import Action, Job
-from django_backwave.store import adjust
+from django_backwave.store.operate import adjust
 from tests.factories import NOW, WORKER, after, claim, claimed, contents, ready, row, second_connection
 from tests.store.races import behind, needs_row_locks, race
 

@@ -7,13 +7,14 @@ from django.db import transaction
 
 from django_backwave import operations
 from django_backwave.core.actions import RequeueResult, RunAgain, RunAgainResult
-from django_backwave.core.identity import Intent, OnConflict, Window
+from django_backwave.core.keys import Intent, OnConflict, Window
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import TERMINAL, JobState
 from django_backwave.ids import new_id
 from django_backwave.models import Action, Job, Key, Tag
-from django_backwave.store import keys, operate
-from django_backwave.store.again import run_again
+from django_backwave.store import keys
+from django_backwave.store.operate import actions
+from django_backwave.store.operate.again import run_again
 from tests.factories import (
     LEASE,
     NOW,
@@ -154,7 +155,7 @@ def test_a_running_generation_is_named():
 def test_an_older_generation_that_was_requeued_is_in_the_way():
     old = keyed(state=JobState.DEAD_LETTERED)
     newer = keyed()
-    assert operate.requeue([old.pk], using="default", now=NOW) == {old.pk: RequeueResult.REQUEUED}
+    assert actions.requeue([old.pk], using="default", now=NOW) == {old.pk: RequeueResult.REQUEUED}
 
     assert again(newer) == {newer.pk: RunAgain(BUSY, old.pk, 1)}
 
@@ -163,7 +164,7 @@ def test_what_was_run_again_holds_back_a_requeue():
     old = keyed(state=JobState.DEAD_LETTERED)
     again(old)
 
-    assert operate.requeue([old.pk], using="default", now=NOW) == {old.pk: RequeueResult.KEY_BUSY}
+    assert actions.requeue([old.pk], using="default", now=NOW) == {old.pk: RequeueResult.KEY_BUSY}
 
 
 def test_several_generations_at_once_are_one_more_run_of_the_newest():
@@ -330,7 +331,7 @@ def test_a_requeue_and_an_operator_leave_one_unfinished():
 
     requeued, run = race(
         ROUNDS,
-        lambda n: operate.requeue([olds[n].pk], using="default")[olds[n].pk],
+        lambda n: actions.requeue([olds[n].pk], using="default")[olds[n].pk],
         lambda n: again(olds[n], now=None)[olds[n].pk].result,
     )
 

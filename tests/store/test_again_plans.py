@@ -10,7 +10,8 @@ from django.db import connection
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store import again, generations
+from django_backwave.store.operate import again
+from django_backwave.store.reads import generations
 from tests.filled import TABLE, filled
 from tests.store.test_plans import sent_by
 

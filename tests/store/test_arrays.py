@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from hypothesis.extra.django import TestCase
 
 from django_backwave.ids import new_id
-from django_backwave.store import arrays
+from django_backwave.store.postgres import arrays
 
 on_postgres = pytest.mark.only_on("postgres")
 pytestmark = pytest.mark.django_db

@@ -26,7 +26,7 @@ from django_backwave.store import atomic
 from django_backwave.store.atomic import GAP, DatabaseBusy, Gate, LeaseGone, completing
 from django_backwave.store.expire import expire
 from django_backwave.store.heartbeat import renew
-from django_backwave.store.operate import cancel, requeue
+from django_backwave.store.operate.actions import cancel, requeue
 from tests.app.models import Entry
 from tests.factories import (
     ERROR,

@@ -13,14 +13,15 @@ from django_backwave.core.outcome import Snoozed, Succeeded, Unroutable
 from django_backwave.core.states import JobState
 from django_backwave.ids import new_id
 from django_backwave.models import Job
-from django_backwave.store import awaited, operate
+from django_backwave.store import waits
 from django_backwave.store.atomic import Gate, completing
-from django_backwave.store.awaited import MOST_EARS, Ear, mark
 from django_backwave.store.claim import Order, take
+from django_backwave.store.database.notify import ENDED, Subscription
 from django_backwave.store.expire import expire, expire_dead, expire_waiting
-from django_backwave.store.notify import ENDED, Subscription
+from django_backwave.store.operate import actions
 from django_backwave.store.release import release_unknown
 from django_backwave.store.settle import settle_and_take
+from django_backwave.store.waits import MOST_EARS, Ear, mark
 from tests.factories import (
     FAILED,
     GRACE,
@@ -79,7 +80,7 @@ def ident(job):
 
 def cancelled_while_running(**changes):
     job = claimed(**changes)
-    operate.cancel([job.job_id], using="default", now=NOW)
+    actions.cancel([job.job_id], using="default", now=NOW)
     return wanted(job)
 
 
@@ -112,7 +113,7 @@ ENDS = {
         lambda: claimed(unroutable_since=after(-2 * GRACE)),
         lambda job: send(report(job, Unroutable("who?"))),
     ),
-    "cancel of a waiting job": (ready, lambda job: operate.cancel([job.pk], using="default", now=NOW)),
+    "cancel of a waiting job": (ready, lambda job: actions.cancel([job.pk], using="default", now=NOW)),
     "cancel of a running job": (cancelled_while_running, lambda job: send(report(job, FAILED))),
     "late for a claim": (
         lambda: ready(queue="late", expires=1.0),
@@ -143,7 +144,7 @@ GOES_ON = {
         lambda _: take(Order("due", 1, 1, LEASE), worker=WORKER, using="default", now=NOW),
     ),
     "lost lease": (lapsed, swept),
-    "request to cancel": (claimed, lambda job: operate.cancel([job.job_id], using="default", now=NOW)),
+    "request to cancel": (claimed, lambda job: actions.cancel([job.job_id], using="default", now=NOW)),
     "hand-back": (claimed, lambda _: release_unknown([], worker=WORKER, using="default", now=NOW)),
     "stale success": (lapsed, succeeded),
 }
@@ -191,7 +192,7 @@ class TestWhatIsTold:
     def test_nothing_of_what_is_rolled_back(self, listening):
         job = wanted(ready())
         with transaction.atomic():
-            operate.cancel([job.pk], using="default", now=NOW)
+            actions.cancel([job.pk], using="default", now=NOW)
             transaction.set_rollback(True)
         assert listening.heard() == set()
         assert row(job).awaited is True
@@ -309,7 +310,7 @@ class TestEars:
         def refuse(*_, **__):
             raise OSError("no route to host")
 
-        monkeypatch.setattr(awaited.notify, "Subscription", refuse)
+        monkeypatch.setattr(waits.notify, "Subscription", refuse)
         for _ in range(MOST_EARS + 1):
             with pytest.raises(OSError, match="no route"):
                 Ear.lent("default")

@@ -8,7 +8,7 @@ import pytest
 from django.apps import apps
 from django.db import connection
 
-from django_backwave.store import failpoint
+from django_backwave.store.database import failpoint
 from tests.processes import run_command, wait_until
 from tests.report import only_on_reason
 from tests.store.crashes import packed, transactions

@@ -11,7 +11,7 @@ from django_backwave.core.states import TERMINAL, JobState
 from django_backwave.models import Job
 from django_backwave.store.expire import expire
 from django_backwave.store.heartbeat import renew
-from django_backwave.store.operate import requeue
+from django_backwave.store.operate.actions import requeue
 from django_backwave.store.release import release_unknown
 from tests.factories import (
     FAILED,

@@ -12,7 +12,7 @@ from django_backwave.models import Worker
 from django_backwave.store import heartbeat
 from django_backwave.store.expire import expire
 from django_backwave.store.heartbeat import announce, withdraw
-from django_backwave.store.operate import cancel
+from django_backwave.store.operate.actions import cancel
 from tests.factories import (
     LEASE,
     NOW,

@@ -12,16 +12,17 @@ from django.db import connection, transaction
 from django.db.models.signals import post_init
 
 from django_backwave.core.actions import ChangeResult, RequeueResult
-from django_backwave.core.identity import Admission
+from django_backwave.core.keys import Admission
 from django_backwave.core.outcome import Released, Snoozed, Unroutable
 from django_backwave.core.protocol import Prune
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import ForeignTransaction
 from django_backwave.models import Job, Key, Tag
-from django_backwave.store import clock, keys, retention
-from django_backwave.store.adjust import change
+from django_backwave.store import keys, retention
+from django_backwave.store.database import clock
 from django_backwave.store.expire import expire
-from django_backwave.store.operate import cancel, requeue
+from django_backwave.store.operate.actions import cancel, requeue
+from django_backwave.store.operate.adjust import change
 from django_backwave.store.retention import prune
 from django_backwave.worker import pump
 from tests.app.models import Invoice

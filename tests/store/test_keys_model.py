@@ -13,14 +13,14 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 from django_backwave.core.actions import RequeueResult
-from django_backwave.core.identity import OnConflict
+from django_backwave.core.keys import OnConflict
 from django_backwave.core.outcome import Failed, Released, Snoozed, Succeeded
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job, Key
 from django_backwave.store import keys as store
 from django_backwave.store.expire import expire
-from django_backwave.store.operate import cancel, requeue
+from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.retention import forget, forget_idle, forgettable, prune
 from tests.factories import ERROR, LEASE, NOW, report, send
 from tests.store.generations import keyed, take

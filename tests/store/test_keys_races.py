@@ -9,15 +9,15 @@ import pytest
 from django.db import OperationalError, connection, connections, transaction
 
 from django_backwave.core.actions import RequeueResult, RescheduleResult
-from django_backwave.core.identity import Admission
+from django_backwave.core.keys import Admission
 from django_backwave.core.protocol import Renewal
 from django_backwave.core.states import JobState
 from django_backwave.ids import new_id
 from django_backwave.models import Job, Key
 from django_backwave.store import keys, retention
-from django_backwave.store.adjust import run_now
 from django_backwave.store.heartbeat import renew
-from django_backwave.store.operate import cancel, requeue
+from django_backwave.store.operate.actions import cancel, requeue
+from django_backwave.store.operate.adjust import run_now
 from django_backwave.store.retention import prune
 from tests.app.models import Entry
 from tests.factories import LEASE, NOW, SUCCEEDED, WORKER, after, report, row, second_connection, send

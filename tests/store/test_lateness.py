@@ -16,7 +16,7 @@ from django_backwave.store import claim as claiming
 from django_backwave.store.claim import Order, Taken, take
 from django_backwave.store.enqueue import insert_many, insert_one
 from django_backwave.store.expire import expire_waiting
-from django_backwave.store.operate import cancel, requeue
+from django_backwave.store.operate.actions import cancel, requeue
 from tests.factories import (
     FAILED,
     NOW,

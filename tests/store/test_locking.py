@@ -9,8 +9,8 @@ from django.test.utils import CaptureQueriesContext
 from django_backwave.core.states import JobState
 from django_backwave.ids import new_id
 from django_backwave.models import Job, Key
-from django_backwave.store.locking import unlocked, waiting, writing
-from django_backwave.store.operate import cancel, requeue
+from django_backwave.store.database.locking import unlocked, waiting, writing
+from django_backwave.store.operate.actions import cancel, requeue
 from tests.factories import NOW, ready, second_connection
 from tests.store.generations import enqueue, keyed
 from tests.store.races import locked, needs_row_locks

@@ -6,10 +6,10 @@ import pytest
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Mark
-from django_backwave.store import mark
+from django_backwave.store import marks
 from django_backwave.store.expire import expire
-from django_backwave.store.mark import Marked
-from django_backwave.store.operate import cancel, requeue
+from django_backwave.store.marks import Marked
+from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.retention import prune
 from tests.factories import (
     LEASE,
@@ -30,11 +30,11 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def begin(job, name="charge", *, worker=WORKER, now=NOW):
-    return mark.begin(job.key, name, worker=worker, using="default", now=now)
+    return marks.begin(job.key, name, worker=worker, using="default", now=now)
 
 
 def finish(job, name="charge", result='"R-1"', *, worker=WORKER, now=NOW):
-    return mark.finish(job.key, name, result, worker=worker, using="default", now=now)
+    return marks.finish(job.key, name, result, worker=worker, using="default", now=now)
 
 
 def stored():

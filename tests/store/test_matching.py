@@ -9,8 +9,8 @@ from django.db.models import Q
 from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job
-from django_backwave.store import adjust, matching, operate
 from django_backwave.store.enqueue import insert_many
+from django_backwave.store.operate import actions, adjust, matching
 from tests.factories import NOW, after, claimed, contents, new_job, ready, row
 
 pytestmark = pytest.mark.django_db
@@ -115,13 +115,13 @@ def test_whoever_is_interrupted_begins_anew():
 def test_the_filter_is_checked_again_under_the_locks(monkeypatch):
     """Between the look and the lock an operator has moved one of the jobs to another queue."""
     moved, stays = fill(2, queue="mail")
-    cancel = operate.cancel
+    cancel = actions.cancel
 
     def late(job_ids, **options):
         adjust.change([moved], queue="other", using="default")
         return cancel(job_ids, **options)
 
-    monkeypatch.setattr(operate, "cancel", late)
+    monkeypatch.setattr(actions, "cancel", late)
 
     step = matching.cancel_step(MAIL, using="default")
 
@@ -132,13 +132,13 @@ def test_the_filter_is_checked_again_under_the_locks(monkeypatch):
 def test_a_state_is_checked_again_too(monkeypatch):
     """Who asks for what is ready does not stop what has begun to run since."""
     [job_id] = fill(1, queue="mail")
-    cancel = operate.cancel
+    cancel = actions.cancel
 
     def late(job_ids, **options):
         Job.objects.filter(pk=job_id).update(state=JobState.RUNNING, lease_expires_at=NOW)
         return cancel(job_ids, **options)
 
-    monkeypatch.setattr(operate, "cancel", late)
+    monkeypatch.setattr(actions, "cancel", late)
 
     step = matching.cancel_step(MAIL & Q(state=JobState.READY.value), using="default")
 
@@ -148,7 +148,7 @@ def test_a_state_is_checked_again_too(monkeypatch):
 
 @committing
 def test_a_slice_that_fails_has_done_nothing():
-    from django_backwave.store import failpoint
+    from django_backwave.store.database import failpoint
 
     fill(3, queue="mail")
     before = contents()

@@ -12,7 +12,8 @@ from django_backwave.core.protocol import Claimed, Renewal, Verdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Lease
 from django_backwave.models.lease import LeaseManager, LeaseQuerySet
-from django_backwave.store import fence, heartbeat, postgres, settle
+from django_backwave.store import fence, heartbeat, settle
+from django_backwave.store.postgres import batch
 from django_backwave.store.release import release_unknown
 from tests.factories import (
     LEASE,
@@ -146,7 +147,7 @@ def test_each_condition_of_the_batch_guard_counts(monkeypatch, condition, write,
 @contextmanager
 def fresh_sql() -> Iterator[None]:
     """Build the batches' statements anew, and again afterwards."""
-    caches = (postgres._settle_sql, heartbeat._renew_sql)
+    caches = (batch._settle_sql, heartbeat._renew_sql)
     for cached in caches:
         cached.cache_clear()
     try:

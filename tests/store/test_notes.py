@@ -8,16 +8,16 @@ from datetime import UTC, datetime
 import pytest
 from django.db import transaction
 
-from django_backwave.core.limits import KEPT_TAGS
+from django_backwave.client.notes import Progress
+from django_backwave.core.bounds import KEPT_TAGS
 from django_backwave.core.outcome import Cancelled, Released, Snoozed, Succeeded
 from django_backwave.core.protocol import Renewal, Verdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job, Tag
-from django_backwave.notes import Progress
 from django_backwave.store import heartbeat
 from django_backwave.store.atomic import Gate, LeaseGone, completing
 from django_backwave.store.enqueue import insert_many, insert_one
-from django_backwave.store.operate import cancel, requeue
+from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.retention import prune
 from django_backwave.store.tags import tagged
 from tests.app.models import Entry

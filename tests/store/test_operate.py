@@ -11,8 +11,8 @@ from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import MOVES, REQUEUEABLE, TERMINAL, JobState
 from django_backwave.ids import new_id
 from django_backwave.models import Action, Job
-from django_backwave.store import operate
 from django_backwave.store.expire import expire
+from django_backwave.store.operate import actions
 from django_backwave.store.release import release_unknown
 from tests.factories import (
     FAILED,
@@ -43,12 +43,12 @@ ROUNDS = 40
 
 
 def cancel(*job_ids, using="default", now=NOW):
-    results = operate.cancel(job_ids, using=using, now=now)
+    results = actions.cancel(job_ids, using=using, now=now)
     return [results.get(job_id) for job_id in job_ids]
 
 
 def requeue(*job_ids, now=NOW, **options):
-    results = operate.requeue(job_ids, using="default", now=now, **options)
+    results = actions.requeue(job_ids, using="default", now=now, **options)
     return [results.get(job_id) for job_id in job_ids]
 
 
@@ -134,8 +134,8 @@ def test_each_effect_is_recorded_under_the_operators_name():
     pending, running, dead = ready(), claimed(), ready(state=JobState.DEAD_LETTERED)
     everything = [pending.pk, running.job_id, dead.pk]
 
-    operate.cancel(everything, actor="7 anna", using="default", now=NOW)
-    operate.requeue(everything, actor="8 ben", using="default", now=after(1))
+    actions.cancel(everything, actor="7 anna", using="default", now=NOW)
+    actions.requeue(everything, actor="8 ben", using="default", now=after(1))
     cancel(dead.pk)  # by nobody in particular
 
     assert set(Action.objects.values_list("actor", "verb", "job_id", "result", "at")) == {
@@ -287,7 +287,7 @@ def test_requeue_behind_an_open_requeue():
     job = ready(state=JobState.DEAD_LETTERED)
 
     def requeue_and_claim(other):
-        operate.requeue([job.pk], using=other, now=NOW)
+        actions.requeue([job.pk], using=other, now=NOW)
         assert claim("default", 1, worker=WORKER, lease=9, using=other, now=NOW)
 
     told = behind(requeue_and_claim, lambda: requeue(job.pk))

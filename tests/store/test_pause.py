@@ -8,8 +8,9 @@ from django.db import transaction
 from django_backwave.core.actions import PauseResult, ResumeResult
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Pause
-from django_backwave.store import aside, pause
+from django_backwave.store import paused_names
 from django_backwave.store.claim import Order, take
+from django_backwave.store.operate import pause
 from tests.factories import NOW, WORKER, after, ready, row, second_connection
 from tests.store.races import needs_row_locks, race, together
 
@@ -31,7 +32,7 @@ def claim(names, limit=9, past=(), queue="default", now=NOW):
 @pytest.fixture
 def small(monkeypatch):
     """Let a claim look at three jobs of each priority."""
-    monkeypatch.setattr(aside, "WINDOW", 3)
+    monkeypatch.setattr(paused_names, "WINDOW", 3)
 
 
 def test_pause_and_resume_say_what_they_did_and_are_recorded_each_time():

@@ -11,10 +11,10 @@ from django.db import connection, transaction
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store import plans
 from django_backwave.store.claim import Order, scan, take
 from django_backwave.store.expire import expire, expire_dead, expire_waiting
 from django_backwave.store.heartbeat import renew
+from django_backwave.store.postgres import plans
 from django_backwave.store.release import release_unknown
 from django_backwave.store.retention import prune
 from tests.factories import NOW, WORKER, after, claim, lapsed, ready, report, send

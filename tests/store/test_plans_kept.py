@@ -8,14 +8,14 @@ import psycopg
 import pytest
 from django.db import DatabaseError, connection, connections, transaction
 
-from django_backwave.core.limits import NAME_LENGTH
+from django_backwave.core.bounds import NAME_LENGTH
 from django_backwave.core.protocol import Place, Renewal, Verdict
 from django_backwave.core.states import JobState
-from django_backwave.store import plans
 from django_backwave.store.claim import Order, scan, take
 from django_backwave.store.heartbeat import renew
+from django_backwave.store.postgres import plans
 from django_backwave.store.settle import settle_and_take
-from django_backwave.worker.sessions import own_connection
+from django_backwave.worker.database.sessions import own_connection
 from tests.factories import GRACE, WORKER, claim, ready, report, second_connection
 from tests.store.test_plans import TABLE, assert_indexed, buffers
 

@@ -11,7 +11,7 @@ from django_backwave.core.states import JobState
 from django_backwave.ids import new_id
 from django_backwave.models import Attempt, Job, Key
 from django_backwave.store import keys, retention
-from django_backwave.store.operate import cancel, requeue
+from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.prepared import Command, carry_out
 from django_backwave.store.retention import prune
 from tests.factories import NOW, after

@@ -6,7 +6,7 @@ import pytest
 from django.db import connection
 
 from django_backwave.core.states import JobState
-from django_backwave.store import aside
+from django_backwave.store import paused_names
 from django_backwave.store.claim import Order, take
 from tests.factories import WORKER, ready
 from tests.store.test_plans import TABLE, assert_indexed, buffers, nodes, plan, statements
@@ -45,10 +45,10 @@ def test_a_claim_without_paused_names_at_the_head_of_its_queue():
 
     for statement in calls:
         root = plan(*statement)
-        assert buffers(root) < 2 * aside.WINDOW + 200
+        assert buffers(root) < 2 * paused_names.WINDOW + 200
         for node in nodes(root):
-            assert node["Actual Rows"] <= aside.WINDOW
-            assert node.get("Rows Removed by Filter", 0) <= aside.WINDOW
+            assert node["Actual Rows"] <= paused_names.WINDOW
+            assert node.get("Rows Removed by Filter", 0) <= paused_names.WINDOW
         assert_indexed(root)
     assert_indexed(plan(*calls[-1]), "backwave_claim")
 
@@ -60,6 +60,6 @@ def test_a_claim_without_paused_names_at_the_head_of_its_queue():
         looks, taken, past = looks + 1, found.jobs, found.past
         assert taken or past != before
     assert [job.name for job in taken] == ["other"]
-    assert looks == 100_000 // aside.WINDOW + 1
+    assert looks == 100_000 // paused_names.WINDOW + 1
     deep = statements(take, order(past), worker=WORKER)
     assert sum(buffers(plan(*statement)) for statement in deep) < 100, "the next look is cheap"

@@ -13,7 +13,7 @@ from django.db import IntegrityError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave.core.actions import RequeueResult
-from django_backwave.core.identity import Admission, Intent, OnConflict, Window
+from django_backwave.core.keys import Admission, Intent, OnConflict, Window
 from django_backwave.core.operation import Disposition, Resolution
 from django_backwave.core.protocol import Prune
 from django_backwave.core.states import JobState
@@ -22,7 +22,7 @@ from django_backwave.models import Job, Key, Operation
 from django_backwave.store import keys, prepared, retention
 from django_backwave.store.doctor import Limits, Severity, examine
 from django_backwave.store.enqueue import insert_many, insert_one
-from django_backwave.store.operate import requeue
+from django_backwave.store.operate.actions import requeue
 from django_backwave.store.prepared import Command, carry_out, resolve
 from django_backwave.store.retention import prune_operations
 from django_backwave.worker import pump

@@ -12,7 +12,7 @@ from django.db.models.signals import post_delete, pre_delete
 from django_backwave.core.states import TERMINAL, JobState
 from django_backwave.models import Attempt, Job, Worker
 from django_backwave.store import retention
-from django_backwave.store.locking import patience
+from django_backwave.store.database.locking import patience
 from django_backwave.store.retention import WORKER_SILENCE, prunable, prune_workers
 from tests.app.models import Export, Invoice
 from tests.factories import NOW, WORKER, after, claimed, new_job, outcomes, ready, second_connection

@@ -6,11 +6,11 @@ import pytest
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
-from django_backwave.store import operate
 from django_backwave.store.claim import scan
+from django_backwave.store.database.unreadable import set_aside
 from django_backwave.store.doctor import Severity, examine
 from django_backwave.store.expire import expire, expire_dead
-from django_backwave.store.unreadable import set_aside
+from django_backwave.store.operate import actions
 from tests.factories import FAILED, NOW, WORKER, after, claim, claimed, contents, ready, report, row, send
 from tests.fuzz.garbage import write
 
@@ -50,7 +50,7 @@ def test_it_can_be_requeued():
     write(Job, bad.pk, "priority", "'high'")
     assert take() == []
 
-    operate.requeue([bad.pk], reset_failures=True, actor="ann", using="default", now=NOW)
+    actions.requeue([bad.pk], reset_failures=True, actor="ann", using="default", now=NOW)
 
     assert take() == [bad.pk]
 

@@ -13,9 +13,9 @@ from django.test import TestCase, override_settings
 from django.utils import timezone
 
 from django_backwave import JobState, operations
-from django_backwave.jobs import enqueue_many
+from django_backwave.client.jobs import enqueue_many
 from django_backwave.models import Attempt, Job
-from django_backwave.store import clock as store_clock
+from django_backwave.store.database import clock as store_clock
 from django_backwave.testing import Clock, RunError, run_jobs, virtual_clock
 from tests.app.models import Entry
 from tests.testing import handlers

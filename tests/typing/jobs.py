@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, assert_type
 from django_backwave import Backoff, JobContext, JobHandle, JobResult, job
 
 if TYPE_CHECKING:
-    from django_backwave.jobs import BackWaveTask
+    from django_backwave.client.jobs import BackWaveTask
 
 
 @job

@@ -5,7 +5,7 @@ BACKWAVE_TEST_PATIENCE   seconds after which what waits is handed back all the s
 
 import os
 
-from django_backwave.core import ahead, driver
+from django_backwave.core.driver import ahead, driver
 from tests.worker.settings import *  # noqa: F403
 
 ahead.WITHIN = 10.0

@@ -12,7 +12,8 @@ BACKWAVE_TEST_OPTIONS   more OPTIONS of the jobs' database, as JSON
 import json
 import os
 
-from django_backwave.core import driver, holding, policy, upkeep
+from django_backwave.core import policy
+from django_backwave.core.driver import chores, driver, holding
 from tests.settings import *  # noqa: F403
 
 BACKWAVE = {
@@ -33,7 +34,7 @@ if os.environ.get("BACKWAVE_TEST_USE_TZ") == "no":
     TIME_ZONE = "America/New_York"
 
 # Nobody should have to wait for these in a test.
-upkeep.SWEEP_EVERY = 0.5
+chores.SWEEP_EVERY = 0.5
 driver.BEAT_EVERY = 1.0
 holding.TIMEOUT_GRACE = 0.7
 policy.UNROUTABLE_FIRST = 0.2

@@ -8,13 +8,14 @@ import threading
 
 import pytest
 
-from django_backwave import Stopped, registry
-from django_backwave.context import StopSwitch
+from django_backwave import Stopped
+from django_backwave.client import registry
+from django_backwave.client.context import StopSwitch
+from django_backwave.client.hooks import around
+from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.outcome import Cancelled, Failed, Succeeded
 from django_backwave.core.protocol import StopReason
-from django_backwave.hooks import around
-from django_backwave.jobs import BackWaveTask
-from django_backwave.worker.execution import Execution
+from django_backwave.worker.running.execution import Execution
 from tests.api import hooks
 from tests.core.bench import claimed
 

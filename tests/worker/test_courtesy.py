@@ -10,9 +10,10 @@ import pytest
 from django.db import connection, connections, transaction
 
 from django_backwave.core.protocol import Scan
-from django_backwave.store.locking import has_row_locks
-from django_backwave.worker import courtesy, heart
-from django_backwave.worker.courtesy import PER_WAIT, Courtesy, Turn
+from django_backwave.store.database.locking import has_row_locks
+from django_backwave.worker import heart
+from django_backwave.worker.database import courtesy
+from django_backwave.worker.database.courtesy import PER_WAIT, Courtesy, Turn
 from tests.worker.support import idle_worker
 
 #: Seconds until what must happen has happened.

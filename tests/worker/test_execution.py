@@ -6,8 +6,10 @@ import asyncio
 
 import pytest
 
-from django_backwave import GiveUp, Retry, Snooze, Stopped, registry
-from django_backwave.context import JobContext, StopSwitch
+from django_backwave import GiveUp, Retry, Snooze, Stopped
+from django_backwave.client import registry
+from django_backwave.client.context import JobContext, StopSwitch
+from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.outcome import (
     TIMED_OUT_CLASS,
     Cancelled,
@@ -19,8 +21,7 @@ from django_backwave.core.outcome import (
     Unroutable,
 )
 from django_backwave.core.protocol import StopReason
-from django_backwave.jobs import BackWaveTask
-from django_backwave.worker.execution import MESSAGE_LENGTH, TRACEBACK_LENGTH, Execution
+from django_backwave.worker.running.execution import MESSAGE_LENGTH, TRACEBACK_LENGTH, Execution
 from tests.core.bench import claimed
 
 NAME = "shop.send_receipt"

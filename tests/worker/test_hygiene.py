@@ -15,17 +15,17 @@ from django.db import IntegrityError, OperationalError, connection, connections,
 from django.db.backends.signals import connection_created
 from django.utils import timezone, translation
 
-from django_backwave import registry
-from django_backwave.context import StopSwitch
+from django_backwave.client import registry
+from django_backwave.client.context import StopSwitch
+from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.outcome import Failed, Released, Succeeded
-from django_backwave.jobs import BackWaveTask
-from django_backwave.store import locking
-from django_backwave.worker import connections as module
-from django_backwave.worker import trouble
-from django_backwave.worker.coroutines import _Threads
-from django_backwave.worker.execution import Execution
-from django_backwave.worker.handlers import HandlerThreads
-from django_backwave.worker.sessions import own_connection
+from django_backwave.store.database import locking
+from django_backwave.worker.database import connections as module
+from django_backwave.worker.database import trouble
+from django_backwave.worker.database.sessions import own_connection
+from django_backwave.worker.running.coroutines import _Threads
+from django_backwave.worker.running.execution import Execution
+from django_backwave.worker.running.threads import HandlerThreads
 from tests.app.models import Entry
 from tests.core.bench import claimed
 from tests.factories import second_connection

@@ -6,7 +6,7 @@ import gc
 
 import pytest
 
-from django_backwave.worker.memory import COLLECT_AFTER, collect_less_often
+from django_backwave.worker.processes.memory import COLLECT_AFTER, collect_less_often
 from tests.worker.support import enqueue, read, run_worker
 
 

@@ -9,13 +9,13 @@ import signal
 
 import pytest
 
-from django_backwave import registry
-from django_backwave.context import StopSwitch
+from django_backwave.client import registry
+from django_backwave.client.context import StopSwitch
+from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.outcome import Succeeded, Unroutable
 from django_backwave.core.states import JobState
-from django_backwave.jobs import BackWaveTask
-from django_backwave.store.operate import requeue
-from django_backwave.worker.execution import Execution
+from django_backwave.store.operate.actions import requeue
+from django_backwave.worker.running.execution import Execution
 from tests.core.bench import claimed
 from tests.factories import ready
 from tests.processes import journal

@@ -16,18 +16,19 @@ from django.core.cache import caches
 from django.db import transaction
 from django.utils.log import RequireDebugTrue
 
-from django_backwave import BackWaveBackend, JobState, Snooze, registry
+from django_backwave import BackWaveBackend, JobState, Snooze
+from django_backwave.client import registry
+from django_backwave.client.context import StopSwitch
+from django_backwave.client.jobs import BackWaveTask
 from django_backwave.compat import TaskResultStatus, task_finished, task_started, tasks_logger
-from django_backwave.context import StopSwitch
 from django_backwave.core.outcome import timed_out
 from django_backwave.core.protocol import Report, Verdict
-from django_backwave.jobs import BackWaveTask
 from django_backwave.signals import job_abandoned, job_retrying, job_stale
 from django_backwave.store.expire import expire
 from django_backwave.worker import clock, signalling
 from django_backwave.worker import notifier as notifier_module
-from django_backwave.worker.execution import Execution
 from django_backwave.worker.notifier import Notifier
+from django_backwave.worker.running.execution import Execution
 from tests.app.models import Entry
 from tests.core.bench import claimed
 from tests.factories import NOW, WORKER, lapsed, row

@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from django_backwave.management.commands.backwave_worker import Command
-from django_backwave.worker import signals
+from django_backwave.worker.processes import signals
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ import signal
 from pathlib import Path
 
 from django_backwave import job
-from django_backwave.store import failpoint
+from django_backwave.store.database import failpoint
 
 if Path(os.environ.get("BACKWAVE_TEST_UNFIT", "/nowhere/unfit")).exists():
     raise RuntimeError("unfit for work")

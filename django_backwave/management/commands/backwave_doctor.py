@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.core.management.base import CommandError, CommandParser
 
-from django_backwave import discovery, registry
+from django_backwave.client import discovery, registry
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.arguments import number, seconds, whole
 from django_backwave.management.database import usable_database

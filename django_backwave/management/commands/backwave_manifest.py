@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from django_backwave import manifest
-from django_backwave.discovery import discover
+from django_backwave.client.discovery import discover
+from django_backwave.management import manifest
 
 if TYPE_CHECKING:
-    from django_backwave.manifest import Manifest
+    from django_backwave.management.manifest import Manifest
 
 _WRITE = "manage.py backwave_manifest --write"
 

@@ -11,8 +11,8 @@ from django.core.management.base import CommandParser
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.arguments import seconds, whole
 from django_backwave.management.database import usable_database
-from django_backwave.store.overview import Overview, QueueStatus, WorkerStatus, overview
-from django_backwave.store.queues import MOST
+from django_backwave.store.reads.overview import Overview, QueueStatus, WorkerStatus, overview
+from django_backwave.store.reads.queues import MOST
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

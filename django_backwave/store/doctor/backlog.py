@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING
 
 from django_backwave.instants import to_utc
 from django_backwave.models import Pause, Worker
-from django_backwave.store import clock, monitor
+from django_backwave.store.database import clock
+from django_backwave.store.database.unreadable import sound_rows
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable, counted, listed
-from django_backwave.store.monitor import SILENCE
-from django_backwave.store.overview import unserved_queues
-from django_backwave.store.pause import pauses
-from django_backwave.store.unreadable import sound_rows
+from django_backwave.store.operate.pause import pauses
+from django_backwave.store.reads import monitor
+from django_backwave.store.reads.monitor import SILENCE
+from django_backwave.store.reads.overview import unserved_queues
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db import DatabaseError, connections, transaction
 
 from django_backwave.core.states import TERMINAL
+from django_backwave.store.database.unreadable import is_unreadable
 from django_backwave.store.doctor import backlog, rows, schema, server
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable
-from django_backwave.store.unreadable import is_unreadable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator

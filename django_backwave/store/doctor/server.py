@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from django.db import connections
 
 from django_backwave.models import Job
-from django_backwave.store import clock, notify
+from django_backwave.store.database import clock, notify
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable, counted
 
 if TYPE_CHECKING:

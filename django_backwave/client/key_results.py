@@ -1,0 +1,103 @@
+"""What an enqueue with a key came to, as users see it: the results of generations, and what is in the way."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from django_backwave.client import results
+from django_backwave.client.payload import shown
+from django_backwave.core.keys import Admission
+from django_backwave.exceptions import DuplicateKey, KeyBusy
+from django_backwave.store.reads import generations, monitor
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from django_backwave.client.backend import BackWaveBackend
+    from django_backwave.client.receipts import Receipt
+    from django_backwave.client.results import JobResult
+    from django_backwave.compat import AnyTask
+    from django_backwave.exceptions import KeyConflict
+    from django_backwave.store.enqueue import NewJob
+    from django_backwave.store.keys import Landed, Refused
+
+#: Of these an enqueue is told: it has written what is to be done.
+WRITTEN = (Admission.NEW, Admission.REPLACE)
+
+#: What a generation must be like that does not admit an enqueue, by its on_conflict.
+_ADMITTED = {"new_generation": "is settled", "replace": "has never started"}
+
+
+def results_of(
+    backend: BackWaveBackend,
+    task: AnyTask,
+    new: Sequence[NewJob],
+    landed: Sequence[Landed],
+    receipt: Receipt | None = None,
+    *,
+    read: bool = False,
+    using: str,
+) -> list[JobResult]:
+    """Return the result of the generation to which each enqueue has led.
+
+    ``read``: also those that are new may have come further already.
+    """
+    # What one call has begun, a later one of the same batch may have replaced.
+    existing = {end.job_id for end in landed if read or end.admission is not Admission.NEW}
+    rows = monitor.find_all(existing, using=using) if existing else {}
+    found = []
+    for job, end in zip(new, landed, strict=True):
+        created = end.admission is Admission.NEW
+        if end.job_id in rows:
+            found.append(results.of_row(rows[end.job_id], backend, created=created))
+        elif created and not read:
+            own = job._replace(generation=end.generation)
+            found.append(results.Enqueued(task, [own], end.enqueued_at, backend=backend.alias)[0])
+        else:
+            found.append(results.of_pruned(job, end, backend=backend.alias))
+        results.give_receipt(found[-1], receipt)
+    return found
+
+
+def conflict(
+    backend: BackWaveBackend, task: AnyTask, new: Sequence[NewJob], refused: Refused, *, using: str
+) -> KeyConflict:
+    """Return why a key does not admit an enqueue."""
+    job, landed = new[refused.number], refused.landed
+    where = f"Key {shown(job.key)} of queue {job.queue!r}"
+    asked = "" if job.intent is None else job.intent.on_conflict.value
+    if refused.earlier is not None:
+        kind = KeyBusy if landed.admission is Admission.BUSY else DuplicateKey
+        told = f"is also used by call {refused.earlier}, and on_conflict={asked!r} allows only one of them."
+        return kind(f"{where} {told} Nothing was enqueued.", None)
+    [result] = results_of(backend, task, [job], [landed], using=using)
+    if landed.admission is Admission.TAKEN:
+        return DuplicateKey(
+            f"{where} is already used by jobs named {landed.name!r}, so {job.name!r} can't use it. Choose "
+            "another key or another queue.",
+            result,
+        )
+    there = f"{where} has generation {landed.generation}, {result.state.label}: job {landed.job_id}"
+    if landed.admission is Admission.BUSY:
+        return KeyBusy(
+            f"{there}. on_conflict={asked!r} needs one that {_ADMITTED[asked]}. error.result is that job.",
+            result,
+        )
+    return DuplicateKey(
+        f"{there}. on_conflict={asked!r} allows no second one. error.result is that job. To run the work "
+        "again, use on_conflict='new_generation'.",
+        result,
+    )
+
+
+def busy(backend: BackWaveBackend, job_id: str, *, using: str) -> KeyBusy:
+    """Return why a job cannot be sent back. Raises TaskResultDoesNotExist if it has been pruned meanwhile."""
+    job = backend.get_result(job_id)
+    row = generations.unfinished(job.task.queue_name, job.key or "", using=using)
+    other = job if row is None else backend.get_result(str(row.pk))
+    return KeyBusy(
+        f"Job {job.id} is generation {job.generation} of key {shown(job.key)} of queue "
+        f"{job.task.queue_name!r}, and generation {other.generation} of it is {other.state.label}. Wait "
+        "for that one, or cancel it, before you requeue another.",
+        other,
+    )

@@ -1,0 +1,228 @@
+"""What names a job's logical work: keys made of arguments, and what an enqueue asks of them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from inspect import iscoroutinefunction
+from string import Formatter
+from typing import TYPE_CHECKING, Any
+
+from django_backwave.client import registry
+from django_backwave.client.payload import check_key, shown
+from django_backwave.core.keys import Intent, OnConflict, Window
+from django_backwave.exceptions import InvalidArguments, InvalidJob, SchemaMismatch
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from django_backwave.client.jobs import BackWaveTask
+
+_FORMS = (
+    'A key is a format of the arguments, key="receipt:{order_id}", or a module-level function that takes '
+    "them and returns a string."
+)
+
+#: What an f-string would have filled in: a name, perhaps with attributes, items, a call or a format.
+_PLACEHOLDER = re.compile(r"\{\s*[^\W\d]\w*\s*(?:[.\[(!:=][^{}]*)?\}")
+_JSON_STRING = re.compile(r'"(?:[^"\\]|\\.)*"')
+
+
+@dataclass(frozen=True, slots=True)
+class KeyFormat:
+    """A key as a format of the arguments: ``"receipt:{order_id}"``. Names only, no attributes, no items."""
+
+    text: str
+
+    def check(self, task: BackWaveTask) -> None:
+        """Raise InvalidJob for a malformed name, and for one that is no parameter of the function."""
+        what = f"key of {task.module_path}"
+        known = registry.parameters(task)
+        for name in self._names(what):
+            if name not in known:
+                raise InvalidJob(
+                    f"{what} names {name!r}, which is not a parameter of the function. The parameters are: "
+                    f"{', '.join(known) or 'none'}. Write a literal brace twice."
+                )
+
+    def _names(self, what: str) -> list[str]:
+        try:
+            fields = [field[1:] for field in Formatter().parse(self.text) if field[1] is not None]
+        except ValueError as error:
+            raise InvalidJob(
+                f"{what} is not a valid format: {error}, in {shown(self.text)}. {_FORMS}"
+            ) from None
+        for name, spec, conversion in fields:
+            if not str(name).isidentifier() or conversion or "{" in str(spec):
+                raise InvalidJob(
+                    f"{what} may name arguments only, as in {{order_id}} or {{number:06d}}, got "
+                    f"{shown(self.text)}. For anything else write a module-level function."
+                )
+        return [str(name) for name, _, _ in fields]
+
+    def __call__(self, task: BackWaveTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Return the key of a call with these arguments."""
+        try:
+            values = registry.bound(task, args, kwargs)
+        except TypeError as error:
+            raise InvalidArguments(
+                f"The key of {task.module_path} cannot be made: {error}. If a decorator hands arguments in, "
+                "let key be a function."
+            ) from None
+        names = self._names(f"key of {task.module_path}")
+        for name in names:
+            if not isinstance(values[name], str | int | float):
+                raise InvalidArguments(
+                    f"The key of {task.module_path} is made of {name!r}, which must be a string or a "
+                    f"number, got {shown(values[name])}. For other values, use a function as the key."
+                )
+        try:
+            return self.text.format(**{name: _as_stored(values[name]) for name in names})
+        except (ValueError, OverflowError) as error:
+            raise InvalidArguments(f"The key of {task.module_path} cannot be made: {error}.") from None
+
+
+def _as_stored(value: str | float) -> str | float:
+    """Return a value as it will come out of the payload: a member of an enum is its value there."""
+    if isinstance(value, str):
+        return str.__str__(value)
+    if isinstance(value, bool):
+        return value
+    return int.__int__(value) if isinstance(value, int) else float.__float__(value)
+
+
+@dataclass(frozen=True, slots=True)
+class KeyFunction:
+    """A key as a function of the arguments."""
+
+    function: Callable[..., Any]
+
+    def check(self, task: BackWaveTask) -> None:
+        """Raise InvalidJob for a function that no other process could find, and for a coroutine."""
+        name = getattr(self.function, "__qualname__", "<")
+        if "<" in name or not hasattr(self.function, "__module__") or iscoroutinefunction(self.function):
+            raise InvalidJob(
+                f"key of {task.module_path} must be a plain module-level function, got "
+                f"{shown(self.function)}. "
+                f"{_FORMS}"
+            )
+
+    def __call__(self, task: BackWaveTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Return the key of a call with these arguments."""
+        try:
+            return self.function(*args, **kwargs)
+        except Exception as error:
+            raise InvalidArguments(
+                f"The key of {task.module_path} cannot be made: {type(error).__name__}: {error}, raised by "
+                f"{getattr(self.function, '__qualname__', self.function)}. Nothing was enqueued."
+            ) from error
+
+
+@dataclass(frozen=True, slots=True)
+class FixedKey:
+    """A key as ``using(key=...)`` gives it: this very text."""
+
+    text: str
+
+    def check(self, task: BackWaveTask) -> None:
+        """Raise InvalidJob for a text that cannot be a key."""
+        check_key(self.text, f"key of {task.module_path}")
+
+    def __call__(self, task: BackWaveTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+        """Return the key of a call with these arguments."""
+        return self.text
+
+
+type KeyMaker = KeyFormat | KeyFunction | FixedKey
+
+
+def intent_of(task: BackWaveTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Intent | None:
+    """Return what an enqueue says of its key, None for a task without one.
+
+    Raises InvalidArguments where the arguments make no key, and InvalidJob for what cannot be one, and where
+    something is said of a key that there is not: the caller relies on what would not be.
+    """
+    if task.key is None:
+        if task.on_conflict is not OnConflict.RETURN or task.unique_for is not Window.FOREVER:
+            raise InvalidJob(
+                f"{task.module_path} has no key, so its on_conflict and unique_for would do nothing. Give it "
+                "one, in @job(key=...) or using(key=...), or leave them out."
+            )
+        return None
+    key = check_key(task.key(task, args, kwargs), f"The key of {task.module_path}")
+    names = frozenset((task.job_name, *task.aliases))
+    return Intent(key, task.on_conflict, task.unique_for, names)
+
+
+def key_text(key: KeyMaker | None) -> str | None:
+    """Return what makes a task's keys, as text; None for a task without one."""
+    match key:
+        case KeyFormat(text) | FixedKey(text):
+            return text
+        case KeyFunction(function):
+            return f"{function.__module__}.{function.__qualname__}()"
+    return None
+
+
+# What stored arguments and outputs mean.
+
+
+def misread(task: BackWaveTask, schema: str | None) -> str | None:
+    """Return why a task must not read a job that was stored with this schema, or None if it may."""
+    if schema == task.schema or schema in task.accepts:
+        return None
+    takes = " or ".join(dict.fromkeys(with_schema(each) for each in (task.schema, *task.accepts)))
+    return (
+        f"the job was stored {with_schema(schema)}, but {task.module_path} takes only jobs stored {takes}; "
+        f"use code that takes it, for example with accepts=({schema!r},)"
+    )
+
+
+def expect_schema(task: BackWaveTask, job_id: str, schema: str | None) -> None:
+    """Raise SchemaMismatch if a task must not read a job that was stored with this schema."""
+    reason = misread(task, schema)
+    if reason is not None:
+        raise SchemaMismatch(f"Job {job_id}: {reason}.", schema, (task.schema, *task.accepts))
+
+
+def expect_schema_of(name: str, job_id: str, schema: str | None) -> None:
+    """Do what ``expect_schema`` does for the task of a job name, if this process defines one."""
+    if (task := registry.resolve(name)) is not None:
+        expect_schema(task, job_id, schema)
+
+
+def with_schema(schema: str | None) -> str:
+    """Return a schema for a sentence about jobs that were stored."""
+    return "without a schema" if schema is None else f"with schema {schema!r}"
+
+
+# What options may be.
+
+
+def as_key(value: Any, what: str) -> KeyMaker | None:
+    """Return the ``key`` of ``@job``. Raises InvalidJob."""
+    if value is None or isinstance(value, KeyFormat | KeyFunction | FixedKey):
+        return value
+    if isinstance(value, str):
+        return KeyFormat(value)
+    if callable(value):
+        return KeyFunction(value)
+    raise InvalidJob(f"{what} must be a string or a function, got {shown(value)}. {_FORMS}")
+
+
+def as_fixed_key(value: Any, where: str) -> Any:
+    """Return the ``key`` of ``using()``, where a string is the key itself.
+
+    Raises InvalidJob for one with a placeholder: all enqueues with it would be one job.
+    """
+    if not isinstance(value, str):
+        return value
+    check_key(value, f"key of {where}")
+    has_json = '{"' in value or '["' in value
+    if found := _PLACEHOLDER.search(_JSON_STRING.sub('""', value) if has_json else value):
+        raise InvalidJob(
+            f"key of {where} has the placeholder {found[0]}, in {shown(value)}. Is the f of an f-string "
+            "missing? using() takes a key as it stands. If the braces are meant, let a function make the key."
+        )
+    return FixedKey(value)

@@ -1,0 +1,47 @@
+"""The queues and job names that exist, to compare with what somebody typed."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from django_backwave.client import discovery, registry
+from django_backwave.compat import task_backends
+from django_backwave.core.typed import Name
+from django_backwave.logs import get_logger
+from django_backwave.store.reads import monitor
+
+logger = get_logger("names")
+
+#: The most pairs of queue and priority with ready jobs that are read. MySQL ends a recursion at 1,000.
+MOST_LANES = 900
+
+
+def known_queues(using: str) -> set[str]:
+    """Return the queues that have ready jobs, and those that workers, code or settings name."""
+    _discover()
+    return {
+        *(queue for queue, _ in monitor.ready_lanes(limit=MOST_LANES, using=using)),
+        *(queue for worker in monitor.live_workers(using=using) for queue in worker.queues or ()),
+        *(task.queue_name for task in registry.tasks()),
+        *(queue for alias in task_backends.settings.values() for queue in alias.get("QUEUES") or ()),
+    }
+
+
+def known_names(using: str) -> set[str]:
+    """Return the job names that this code or a live worker defines."""
+    _discover()
+    workers = monitor.live_workers(using=using)
+    return {*registry.names(), *(name for worker in workers for name in worker.names)}
+
+
+def warn_if_unknown(name: Name, kind: str) -> str:
+    """Log a warning about an unknown queue or job name, and return the name."""
+    if not name.known:
+        advice = f"did you mean {name.nearest!r}?" if name.nearest else "check the spelling"
+        logger.warning("action=unknown_name kind=%s value=%s: %s", kind, name.text, advice)
+    return name.text
+
+
+def _discover() -> None:
+    with suppress(ImportError):  # the system checks report it
+        discovery.discover_once()

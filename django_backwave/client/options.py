@@ -1,0 +1,238 @@
+"""The options of a job: what there is, what may be given where, and what each may be."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime, timedelta
+from inspect import iscoroutinefunction
+from typing import TYPE_CHECKING, Any, Literal, TypedDict
+
+from django_backwave.client import keys, notes, payload, registry
+from django_backwave.client.payload import shown
+from django_backwave.compat import InvalidTaskBackend
+from django_backwave.core.bounds import LONGEST, MOST_FAILURES, SHORTEST
+from django_backwave.core.keys import OnConflict, Window
+from django_backwave.core.operation import DEADLINE
+from django_backwave.core.policy import Backoff, duration
+from django_backwave.exceptions import InvalidJob
+
+if TYPE_CHECKING:
+    from django_backwave.client.notes import Tag
+
+#: What ``using()`` may change for one enqueue.
+PER_ENQUEUE = (
+    "priority",
+    "queue_name",
+    "run_after",
+    "backend",
+    "max_attempts",
+    "backoff",
+    "lease",
+    "timeout",
+    "expires",
+    "tags",
+    "key",
+    "on_conflict",
+    "unique_for",
+    "deadline",
+)
+
+#: What OPTIONS of an alias in TASKS may set for those of its jobs that do not say otherwise.
+PER_ALIAS = ("max_attempts", "backoff", "lease", "timeout")
+
+#: Takes the exception and the job's result; returns the delay until the next try, or None to give up.
+type BackoffFunction = Callable[[Any, Any], float | timedelta | None]
+
+type ErrorClasses = type[BaseException] | Sequence[type[BaseException]]
+
+
+class PlainOptions(TypedDict, total=False):
+    """The options of ``@job`` that leave the handler's parameters as they are."""
+
+    priority: int
+    queue_name: str
+    backend: str
+    name: str
+    aliases: Sequence[str]
+    max_attempts: int
+    backoff: Backoff | BackoffFunction
+    retry_on: ErrorClasses
+    give_up_on: ErrorClasses
+    lease: float | timedelta | None
+    timeout: float | timedelta | None
+    atomic: bool
+    key: str | Callable[..., str]
+    on_conflict: Literal["return", "new_generation", "reject", "replace"]
+    unique_for: Literal["forever", "unfinished", "pending"] | float | timedelta
+    schema: str
+    accepts: Sequence[str | None]
+
+
+class JobOptions(PlainOptions, total=False):
+    """The options of ``@job``: those of Django's ``@task``, and ours."""
+
+    takes_context: bool
+
+
+def checked(options: Mapping[str, Any], where: str) -> dict[str, Any]:
+    """Return options as a job keeps them. Raises InvalidJob, which names the option and ``where`` it stands.
+
+    What Django's own may be is for the backend to say.
+    """
+    ours = {
+        option: _CHECKS[option](value, f"{option} of {where}")
+        for option, value in options.items()
+        if option in _CHECKS
+    }
+    return {**options, **ours}
+
+
+def alias_defaults(alias: str, options: Any) -> dict[str, Any]:
+    """Return options of an alias in TASKS as its jobs take them. Raises InvalidTaskBackend."""
+    where = f"TASKS[{alias!r}]['OPTIONS']"
+    if not isinstance(options, dict):
+        raise InvalidTaskBackend(f"{where} must be a dict, got {shown(options)}.")
+    for option in options:
+        if option not in PER_ALIAS:
+            raise InvalidTaskBackend(
+                f"{where} has the unknown option {option!r}. The options are: {', '.join(PER_ALIAS)}."
+            )
+    try:
+        return checked(options, where)
+    except InvalidJob as error:
+        raise InvalidTaskBackend(str(error)) from None
+
+
+def _max_attempts(value: Any, what: str) -> int:
+    if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= MOST_FAILURES:
+        raise InvalidJob(f"{what} must be a whole number from 1 to {MOST_FAILURES:,}, got {shown(value)}.")
+    return value
+
+
+def _backoff(value: Any, what: str) -> Any:
+    if not isinstance(value, Backoff) and not _is_backoff_function(value):
+        raise InvalidJob(
+            f"{what} must be a Backoff, got {shown(value)}. For example: Backoff(base=2, cap=300). "
+            "A plain function of (exception, task_result) works too."
+        )
+    return value
+
+
+def _is_backoff_function(value: Any) -> bool:
+    try:
+        registry.signature_of(value).bind(None, None)
+    except (TypeError, ValueError):
+        return False
+    return not iscoroutinefunction(value)
+
+
+def _error_classes(value: Any, what: str) -> tuple[type[BaseException], ...]:
+    classes = (value,) if isinstance(value, type) else value
+    if not isinstance(classes, tuple | list) or not all(
+        isinstance(one, type) and issubclass(one, BaseException) for one in classes
+    ):
+        raise InvalidJob(
+            f"{what} must be exception classes, got {shown(value)}. For example: (OSError, TimeoutError)."
+        )
+    return tuple(classes)
+
+
+def _aliases(value: Any, what: str) -> tuple[str, ...]:
+    if not isinstance(value, tuple | list):
+        raise InvalidJob(
+            f"{what} must be a list or tuple of former names, got {shown(value)}. "
+            'For example: ("shop.tasks.send_receipt",).'
+        )
+    return tuple(payload.check_name(name, what) for name in value)
+
+
+def _expires(value: Any, what: str) -> datetime | float | None:
+    return payload.check_expires(value, what) if isinstance(value, datetime) else _seconds(value, what)
+
+
+def _seconds(value: Any, what: str) -> float | None:
+    if value is None:
+        return None
+    seconds = duration(value, least=SHORTEST, below=LONGEST)
+    if seconds is None:
+        raise InvalidJob(
+            f"{what} must be from {SHORTEST} to {LONGEST:,} seconds or a timedelta, got {shown(value)}."
+        )
+    return seconds
+
+
+def _deadline(value: Any, what: str) -> float:
+    return _seconds(value, what) or DEADLINE
+
+
+def _tags(value: Any, what: str) -> tuple[Tag, ...]:
+    try:
+        return tuple(word.tag for word in notes.words(value))
+    except (TypeError, ValueError) as error:
+        raise InvalidJob(f"{what} cannot be stored: {error}") from None
+
+
+def _boolean(value: Any, what: str) -> bool:
+    if not isinstance(value, bool):
+        raise InvalidJob(f"{what} must be True or False, got {shown(value)}.")
+    return value
+
+
+def _on_conflict(value: Any, what: str) -> OnConflict:
+    """Return what to do about a generation that exists. Raises InvalidJob."""
+    try:
+        return OnConflict(value)
+    except ValueError:
+        raise InvalidJob(f"{what} must be one of {_listed(OnConflict)}, got {shown(value)}.") from None
+
+
+def _window(value: Any, what: str) -> Window | float:
+    """Return for how long a key leads to the generation that exists. Raises InvalidJob."""
+    if isinstance(value, str) and value in list(Window):
+        return Window(value)
+    seconds = duration(value, least=SHORTEST, below=LONGEST)
+    if seconds is None:
+        raise InvalidJob(
+            f"{what} must be one of {_listed(Window)}, or from {SHORTEST} to {LONGEST:,} seconds or a "
+            f"timedelta, got {shown(value)}."
+        )
+    return seconds
+
+
+def _schema(value: Any, what: str) -> str | None:
+    """Return a schema's name. Raises InvalidJob."""
+    return None if value is None else payload.check_schema(value, what)
+
+
+def _schemas(value: Any, what: str) -> tuple[str | None, ...]:
+    """Return the schemas that a handler takes besides its own; None: jobs without one. Raises InvalidJob."""
+    if not isinstance(value, tuple | list):
+        raise InvalidJob(
+            f'{what} must be a list or tuple of schemas, got {shown(value)}. For example: ("receipt/1",); '
+            "None in it stands for jobs that were enqueued before there was a schema."
+        )
+    return tuple(_schema(schema, what) for schema in value)
+
+
+def _listed(words: Any) -> str:
+    return ", ".join(repr(str(word)) for word in words)
+
+
+_CHECKS: dict[str, Callable[[Any, str], Any]] = {
+    "accepts": _schemas,
+    "aliases": _aliases,
+    "atomic": _boolean,
+    "backoff": _backoff,
+    "deadline": _deadline,
+    "give_up_on": _error_classes,
+    "expires": _expires,
+    "key": keys.as_key,
+    "lease": _seconds,
+    "max_attempts": _max_attempts,
+    "on_conflict": _on_conflict,
+    "retry_on": _error_classes,
+    "schema": _schema,
+    "tags": _tags,
+    "timeout": _seconds,
+    "unique_for": _window,
+}

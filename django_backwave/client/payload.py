@@ -1,0 +1,328 @@
+"""What an enqueue refuses before any SQL: the caller's transaction must not be broken by us.
+
+Every message says what was wrong, shows the value, and says what is allowed or what to do.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+from django.conf import settings
+from django.core.serializers.json import DjangoJSONEncoder
+from django.utils import timezone
+from django.utils.datastructures import MultiValueDict
+from django.utils.functional import LazyObject, Promise
+
+from django_backwave import conf
+from django_backwave.core.bounds import KEY_LENGTH, MARK_LENGTH, NAME_LENGTH, QUEUE_LENGTH, SCHEMA_LENGTH
+from django_backwave.core.jsontext import encode_json
+from django_backwave.exceptions import InvalidArguments, InvalidJob, InvalidOutput
+from django_backwave.instants import to_utc
+
+#: Levels of lists and dicts inside one argument.
+DEEPEST = 100
+
+#: An integer of more bits has more than 4,300 digits, and Python refuses to read it back.
+LARGEST_INTEGER_BITS = 14_284
+
+_REMEDY = (
+    "Jobs take JSON: None, booleans, numbers, strings, lists, dicts with string keys. "
+    "Pass a model instance's primary key, a date's isoformat(), a timedelta's total_seconds(), "
+    "str() of a Decimal, a UUID or a lazy string."
+)
+_OUTPUT_REMEDY = (
+    "Return JSON, which may hold dates, times, durations, Decimals, UUIDs and lazy strings: for example a "
+    "model instance's primary key, or a list in place of a set. The job is not retried, because that would "
+    "repeat its work."
+)
+
+#: What Django's JSON encoder turns into a string.
+_SPELLED = (date, time, timedelta, Decimal, UUID, Promise)
+
+
+def encode_arguments(
+    where: str, args: Sequence[Any], kwargs: Mapping[str, Any], *, most: int | None = None
+) -> str:
+    """Return the payload text of a call of the function ``where``.
+
+    ``most``: the bytes that it may have, as far as the caller has read the setting already.
+
+    Raises InvalidArguments if a value is not JSON or would be changed by it (but tuples become
+    lists and UTF-8 bytes become strings, as everywhere in Django's tasks), and InvalidJob if the
+    text is longer than ``BACKWAVE["MAX_PAYLOAD"]`` bytes.
+    """
+    plain = {
+        "args": [_argument(where, f"args[{i}]", value) for i, value in enumerate(args)],
+        "kwargs": {
+            _argument(where, "an argument's name", name): _argument(where, f"kwargs[{shown(name)}]", value)
+            for name, value in kwargs.items()
+        },
+    }
+    return _text_of(plain, f"The payload of {where}", "MAX_PAYLOAD", InvalidJob, most)
+
+
+def encode_output(where: str, value: Any) -> str:
+    """Return the text of the value that the function ``where`` returned.
+
+    Raises InvalidOutput as ``plain_output`` does, and above ``BACKWAVE["MAX_OUTPUT"]`` bytes.
+    """
+    return _text_of(plain_output(where, value), f"The output of {where}", "MAX_OUTPUT", InvalidOutput)
+
+
+def encode_result(where: str, value: Any) -> str:
+    """Return the text of the result that a mark keeps; converted, bounded and refused as an output is."""
+    plain = plain_output(where, value, "the result")
+    return _text_of(plain, f"The result of {where}", "MAX_OUTPUT", InvalidOutput)
+
+
+def plain_output(where: str, value: Any, label: str = "the output") -> Any:
+    """Return an output as JSON's own types, converted as Django's encoder does; raise InvalidOutput."""
+    try:
+        return plain_json(value, convert=True)
+    except Exception as error:  # a lazy value runs code that may raise anything
+        raise InvalidOutput(f"{error} in {label} of {where}. {_OUTPUT_REMEDY}") from error
+
+
+def plain_json(value: Any, depth: int = 0, *, convert: bool = False) -> Any:
+    """Return a value as JSON's own types: containers copied, scalars as they are.
+
+    ``convert``: also take what Django's JSON encoder takes.
+    Raises ValueError or TypeError, with a noun phrase for its message, for what is not JSON.
+    """
+    kind = type(value)  # and not isinstance, to which a lazy object passes for what it wraps
+    if value is None or kind is bool:
+        return value
+    if issubclass(kind, str):
+        return _checked_text(value)
+    if issubclass(kind, int | float):
+        return _checked_number(value)
+    if issubclass(kind, bytes):
+        return _checked_text(_decoded(value))
+    if isinstance(value, Mapping | Sequence) and not isinstance(value, str | bytes):
+        return _plain_container(value, depth, convert=convert)
+    if convert and isinstance(value, _SPELLED):
+        return _checked_text(_spelled(value))
+    if convert and issubclass(kind, LazyObject):
+        return plain_json(value._wrapped, depth, convert=True)  # isinstance has evaluated it
+    raise TypeError(f"Unsupported type {kind.__qualname__} ({shown(value)})")
+
+
+def _plain_container(value: Mapping[Any, Any] | Sequence[Any], depth: int, *, convert: bool) -> Any:
+    if isinstance(value, MultiValueDict | bytearray | memoryview):
+        why = (
+            "only the last value of each key would be kept: use dict(value.lists()), or value.dict()"
+            if isinstance(value, MultiValueDict)
+            else "it would become a list of numbers: decode it, or use base64"
+        )
+        raise TypeError(f"Unsupported type {type(value).__qualname__} ({shown(value)}; {why})")
+    if depth == DEEPEST:
+        raise ValueError(f"Lists or dicts nested deeper than {DEEPEST} levels")
+    if not isinstance(value, Mapping):
+        return [plain_json(item, depth + 1, convert=convert) for item in value]
+    name = _converted_key if convert else _checked_key
+    plain = {name(key): plain_json(item, depth + 1, convert=convert) for key, item in value.items()}
+    if len(plain) < len(value):
+        raise ValueError(f"Dict keys that become the same string ({shown(value)})")
+    return plain
+
+
+def _spelled(value: Any) -> str:
+    if isinstance(value, time) and value.utcoffset() is not None:
+        raise ValueError(f"Time of day with a time zone ({shown(value)})")
+    return str(DjangoJSONEncoder().default(value))
+
+
+def _converted_key(key: Any) -> str:
+    plain = plain_json(key, convert=True)
+    return encode_json(plain) if plain is None or isinstance(plain, int | float) else _checked_key(plain)
+
+
+def check_name(name: Any, where: str) -> str:
+    """Return a job name that its column can hold; raise InvalidJob for any other."""
+    return _checked_word(name, f"The job name of {where}", NAME_LENGTH, "Choose one with @job(name=...).")
+
+
+def check_mark(name: Any) -> str:
+    """Return a mark's name that its column can hold; raise InvalidJob for any other."""
+    return _checked_word(name, "The name in context.once(name)", MARK_LENGTH, "Choose a short fixed word.")
+
+
+def check_key(key: Any, what: str) -> str:
+    """Return a key that its column can hold; raise InvalidJob for any other."""
+    remedy = "If it is too long, hash it in a key function."
+    return _checked_word(key, what, KEY_LENGTH, remedy)
+
+
+def check_schema(name: Any, what: str) -> str:
+    """Return a schema's name that its column can hold; raise InvalidJob for any other."""
+    return _checked_word(name, what, SCHEMA_LENGTH, 'For example: "receipt/2".')
+
+
+def check_queue(name: Any, where: str) -> str:
+    """Return a queue name that its column can hold; raise InvalidJob for any other."""
+    return _checked_word(name, f"The queue name of {where}", QUEUE_LENGTH, "Choose another queue_name.")
+
+
+def check_new_queue(name: Any, where: str) -> str:
+    """Return a queue name that a job can be put in: one that ``--queue`` can name. Raises InvalidJob."""
+    queue = check_queue(name, where)
+    if queue != queue.strip() or "," in queue or len(queue.splitlines()) > 1:
+        raise InvalidJob(
+            f"The queue name of {where} must have no commas, line breaks or outer spaces, got "
+            f"{shown(name)}. Remove them: --queue could not name this queue."
+        )
+    return queue
+
+
+def instant_of(run_after: datetime | None, where: str) -> datetime | None:
+    """Return a run_after as an aware instant in UTC.
+
+    Under USE_TZ=False it must be naive, in TIME_ZONE. (That it must be aware otherwise is Django's
+    own rule for tasks, and checked there.) Raises InvalidJob.
+    """
+    return None if run_after is None else _in_utc(run_after, f"run_after of {where}")
+
+
+def expiry_of(
+    expires: datetime | float | None, run_after: datetime | None, where: str
+) -> datetime | float | None:
+    """Return an instant of expiry in UTC, and seconds from the enqueue on as they are.
+
+    Raises InvalidJob if a job would expire before it is due; of seconds ``store.enqueue`` finds that out.
+    """
+    if not isinstance(expires, datetime):
+        return expires
+    at = _in_utc(expires, f"expires of {where}")
+    if run_after is not None and at <= run_after:
+        raise InvalidJob(
+            f"expires of {where} must be later than run_after, or the job never runs; got {shown(expires)}."
+        )
+    return at
+
+
+def check_run_after(run_after: Any, where: str) -> None:
+    """Raise InvalidJob if a run_after is neither None nor a datetime."""
+    if run_after is not None and not isinstance(run_after, datetime):
+        raise InvalidJob(
+            f"run_after of {where} must be a datetime, got {shown(run_after)}. For a delay add a "
+            "timedelta to django.utils.timezone.now()."
+        )
+
+
+def check_expires(value: datetime, what: str) -> datetime:
+    """Return a datetime that says when a job expires; raise InvalidJob for one that says no instant."""
+    if settings.USE_TZ and timezone.is_naive(value):
+        raise InvalidJob(
+            f"{what} must be an aware datetime, because USE_TZ is True; got {shown(value)}. "
+            "Start from django.utils.timezone.now(), or give seconds or a timedelta."
+        )
+    _in_utc(value, what)
+    return value
+
+
+def checked_instant(value: object, what: str) -> datetime:
+    """Return a datetime as an aware one in UTC. Raises TypeError or ValueError."""
+    if not isinstance(value, datetime):
+        raise TypeError(f"{what} must be a datetime, got {shown(value)}.")
+    if settings.USE_TZ and timezone.is_naive(value):
+        raise ValueError(f"{what} must be an aware datetime, because USE_TZ is True; got {shown(value)}.")
+    try:
+        return to_utc(value)
+    except (OverflowError, ValueError):
+        raise ValueError(f"{what} must be an instant that exists in UTC, got {shown(value)}.") from None
+
+
+def shown(value: Any) -> str:
+    """Return a value's repr for a message: short, and never an error of its own."""
+    try:
+        text = repr(value)
+    except Exception:
+        return f"<{type(value).__qualname__}>"
+    return text if len(text) <= 80 else f"{text[:77]}..."
+
+
+def _in_utc(value: datetime, what: str) -> datetime:
+    if not settings.USE_TZ and timezone.is_aware(value):
+        raise InvalidJob(
+            f"{what} must be a naive datetime in TIME_ZONE, because USE_TZ is False; "
+            f"got {shown(value)}. Convert it with django.utils.timezone.make_naive()."
+        )
+    try:
+        return to_utc(value)
+    except (OverflowError, ValueError):
+        raise InvalidJob(
+            f"{what} must be an instant that exists in UTC, between the years 1 and 9999; got {shown(value)}."
+        ) from None
+
+
+def _argument(where: str, label: str, value: Any) -> Any:
+    try:
+        return plain_json(value)
+    except (TypeError, ValueError) as error:
+        raise InvalidArguments(f"{error} in {label} of {where}. {_REMEDY}") from None
+
+
+def _text_of(value: Any, what: str, limit: str, refusal: type[InvalidJob], most: int | None = None) -> str:
+    try:
+        text = encode_json(value)
+    except ValueError as error:  # this process limits the digits of integers further
+        kind = InvalidArguments if refusal is InvalidJob else refusal
+        raise kind(f"{what} is not JSON: {error}.") from None
+    size = len(text) if text.isascii() else len(text.encode())
+    if size > (most := conf.size(limit) if most is None else most):
+        raise refusal(
+            f"{what} is {size:,} bytes of JSON, more than {most:,}. Store the data elsewhere and "
+            f"hand over its key, or raise BACKWAVE[{limit!r}]."
+        )
+    return text
+
+
+def _checked_text(value: str) -> str:
+    if "\0" in value:
+        raise ValueError(f"NUL character ({shown(value)})")
+    if not value.isascii():
+        try:
+            value.encode()
+        except UnicodeEncodeError:
+            raise ValueError(f"Lone surrogate ({shown(value)})") from None
+    return value
+
+
+def _checked_number(value: float) -> float:
+    if isinstance(value, int):
+        if value.bit_length() > LARGEST_INTEGER_BITS:
+            raise ValueError(f"Integer of {value.bit_length():,} bits (at most {LARGEST_INTEGER_BITS:,})")
+    elif not math.isfinite(value):
+        raise ValueError(f"Number that is not valid JSON ({shown(value)})")
+    return value
+
+
+def _checked_key(key: Any) -> str:
+    if not issubclass(type(key), str):
+        raise TypeError(f"Dict key that is not a string ({shown(key)})")
+    return _checked_text(key)
+
+
+def _decoded(value: bytes) -> str:
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        raise ValueError(f"Bytes that are not UTF-8 ({shown(value)})") from None
+
+
+def _checked_word(value: Any, what: str, longest: int, remedy: str) -> str:
+    if not issubclass(type(value), str):
+        raise InvalidJob(f"{what} must be a string, got {shown(value)}. {remedy}")
+    if not 0 < len(value) <= longest:
+        raise InvalidJob(
+            f"{what} must have 1 to {longest} characters, got {len(value)}: {shown(value)}. {remedy}"
+        )
+    try:
+        return _checked_text(value)
+    except ValueError as error:
+        raise InvalidJob(f"{what} must be plain text, got: {error}. {remedy}") from None

@@ -1,0 +1,225 @@
+"""What became of an enqueue: receipts, what its errors say, and a block that knows its enqueues."""
+
+from __future__ import annotations
+
+import threading
+from asyncio import CancelledError
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Self, overload
+from uuid import UUID
+
+from asgiref.sync import sync_to_async
+from django.core.exceptions import SynchronousOnlyOperation
+from django.db import connections
+from django.db.transaction import TransactionManagementError
+
+from django_backwave.conf import jobs_database
+from django_backwave.core.operation import Confirmed, Disposition
+from django_backwave.store.database.errors import in_doubt, is_of_database
+from django_backwave.store.database.transactions import (
+    dispose,
+    drop_lost,
+    in_transaction,
+    is_durable,
+    is_pending,
+    knowing,
+    note,
+    outcome_unknown,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from types import TracebackType
+
+    from django_backwave.store.database.transactions import Note, Prepared
+
+
+class Receipt:
+    """What is known of the commit of an enqueue."""
+
+    __slots__ = ("_confirmed", "_note", "_using", "_written")
+
+    def __init__(self, using: str, note: Note | None, written: UUID | None = None) -> None:
+        """Take the database, the note of an enqueue in an open transaction, and an id that it wrote."""
+        self._using, self._note, self._written = using, note, written
+        self._confirmed: Confirmed | None = None
+
+    def __repr__(self) -> str:
+        """Say whether it is pending; that asks nobody."""
+        return f"<Receipt {'pending' if self._is_pending else 'committed'}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle what is known: the copy learns of no commit that is pending now."""
+        return _copy, (self._using, Confirmed.IN_TRANSACTION if self._is_pending else self._confirmed)
+
+    @property
+    def _is_pending(self) -> bool:
+        return self._confirmed is Confirmed.IN_TRANSACTION or (
+            self._note is not None and not self._note.committed
+        )
+
+    @property
+    def confirmed(self) -> Confirmed:
+        """Whether the enqueue is committed, and durably so.
+
+        "in_transaction": no commit is known. Outside a transaction, the receipt looks for the job first.
+        "committed_durable": with the database's settings, not even a power loss undoes the commit.
+        """
+        if self._is_pending and not self._finds_commit():
+            return Confirmed.IN_TRANSACTION
+        if self._confirmed is None:
+            durable = is_durable(self._using)
+            self._confirmed = Confirmed.COMMITTED_DURABLE if durable else Confirmed.COMMITTED
+        return self._confirmed
+
+    def _finds_commit(self) -> bool:
+        from django_backwave.store.prepared import is_applied
+
+        if self._note is None or self._written is None or in_transaction(connections[self._using]):
+            return False
+        with suppress(SynchronousOnlyOperation):  # a coroutine has aconfirmed()
+            self._note.committed |= is_applied(self._written, using=self._using)
+        return self._note.committed
+
+    async def aconfirmed(self) -> Confirmed:
+        """Return what ``confirmed`` says, in a coroutine, which must not ask a database itself."""
+        return await sync_to_async(lambda: self.confirmed, thread_sensitive=True)()
+
+
+def _copy(using: str, confirmed: Confirmed | None) -> Receipt:
+    receipt = Receipt(using, None)
+    receipt._confirmed = confirmed
+    return receipt
+
+
+class Enqueuing:
+    """A block around an enqueue: each error that leaves it has a ``disposition``.
+
+    One that may have been applied, for the connection was lost, is raised as EnqueueOutcomeUnknown.
+    """
+
+    __slots__ = ("_call", "_connection", "_pending", "_prepared", "_written")
+
+    def __init__(self) -> None:
+        """Begin with nothing sent: whatever goes wrong now, nothing is applied."""
+        self._pending, self._written = False, False
+        self._connection: Any = None
+        self._prepared: Prepared = list
+        self._call = _async_call.get()
+        if self._call is not None:
+            _async_call.set(None)  # hooks and receivers may enqueue, too
+
+    def sends(self, using: str, prepared: Prepared) -> None:
+        """Say what is now sent, and where to."""
+        if self._call is not None:
+            self._call.sends(prepared)
+        self._connection, self._prepared = connections[using], prepared
+        # Now: a transaction that is lost leaves nothing behind that tells.
+        self._pending = is_pending(self._connection)
+
+    def receipt(self, written: UUID) -> Receipt:
+        """Return the receipt of what was sent. ``written``: a job or operation that proves the commit."""
+        self._written = True
+        pending = self._pending and in_transaction(self._connection)
+        noted = note(self._connection, self._prepared) if pending else None
+        return Receipt(self._connection.alias, noted, written)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        """Let an error say what became of the enqueue."""
+        if error is None:
+            return
+        if self._connection is not None:
+            drop_lost(error, self._connection)
+        if not self._is_in_doubt(error):
+            dispose(error, Disposition.KNOWN_NOT_APPLIED)
+        elif self._connection is not None and is_of_database(error) and not self._pending:
+            raise outcome_unknown(self._prepared(), self._connection.alias) from error
+        else:
+            dispose(error, Disposition.UNKNOWN)
+
+    def _is_in_doubt(self, error: BaseException) -> bool:
+        if self._pending and is_of_database(error) and in_doubt(error):
+            return False  # a transaction whose connection is lost is never committed
+        if self._pending and isinstance(error, TransactionManagementError):
+            return False  # neither is one that a receiver has broken
+        return self._written or getattr(error, "disposition", None) is Disposition.UNKNOWN
+
+
+class _AsyncCall:
+    """An enqueue that a thread does for a coroutine. Either it is sent first, or it is cancelled first."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._cancelled = False
+        self._sent: Prepared = list
+
+    def sends(self, prepared: Prepared) -> None:
+        with self._lock:
+            if self._cancelled:
+                raise CancelledError
+            self._sent = prepared
+
+    def cancel(self, error: Any) -> None:
+        """Stop the thread from sending, and put what it has already sent on the error."""
+        with self._lock:
+            self._cancelled = True
+        error.prepared = self._sent()
+        error.code = "cancelled_after_send" if error.prepared else "cancelled_before_send"
+        error.disposition = Disposition.UNKNOWN if error.prepared else Disposition.KNOWN_NOT_APPLIED
+
+
+_async_call: ContextVar[_AsyncCall | None] = ContextVar("backwave_async_call", default=None)
+
+
+async def in_thread[**P, R](function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
+    """Enqueue from a coroutine. If that is cancelled, the error's ``prepared`` lists what was sent."""
+    call = _AsyncCall()
+
+    def enqueue() -> R:
+        token = _async_call.set(call)
+        try:
+            return function(*args, **kwargs)
+        finally:
+            _async_call.reset(token)
+
+    try:
+        return await sync_to_async(enqueue, thread_sensitive=True)()
+    except CancelledError as error:
+        call.cancel(error)
+        raise
+
+
+class _Atomic(knowing):
+    """What ``atomic`` returns."""
+
+    @property
+    def using(self) -> str:
+        """The alias that was given, else the one of the jobs: as the settings say it when it is needed."""
+        return self._alias or jobs_database()
+
+    @using.setter
+    def using(self, alias: str | None) -> None:
+        self._alias = alias
+
+
+@overload
+def atomic[F: Callable[..., Any]](using: F) -> F: ...
+@overload
+def atomic(using: str | None = None, savepoint: bool = True, durable: bool = False) -> _Atomic: ...
+def atomic(using: Any = None, savepoint: bool = True, durable: bool = False) -> Any:
+    """Open a transaction on the jobs' database, as Django's ``atomic`` does, that knows its enqueues.
+
+    A context manager, and a decorator. When its COMMIT has succeeded, their receipts say so. When the
+    connection is lost in it, EnqueueOutcomeUnknown has all of them, prepared. Any other error of COMMIT has
+    the ``disposition`` "known_not_applied". Inside another block it is a savepoint, and the outermost one
+    decides: if that is Django's own, nothing is known of its end.
+    """
+    if callable(using):
+        return _Atomic(None, savepoint, durable)(using)
+    return _Atomic(using, savepoint, durable)

@@ -1,0 +1,1 @@
+"""Paths that only pickles of earlier releases name: ``django_backwave`` looks here, too."""

@@ -1,0 +1,1 @@
+"""What all statements need of a database: its clock, locks, transactions and errors."""

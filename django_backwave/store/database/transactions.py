@@ -1,0 +1,270 @@
+"""Transactions whose end is known: what an error of COMMIT says, and of which enqueues it says it.
+
+Needs no models, so that a block can be used as a decorator before the app registry is ready.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager, suppress
+from functools import partial
+from traceback import walk_stack
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
+
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from django_backwave.core.operation import Disposition
+from django_backwave.exceptions import EnqueueOutcomeUnknown
+from django_backwave.store.database.errors import in_doubt, is_of_database
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from types import TracebackType
+
+    from django_backwave.client.prepared import PreparedEnqueue
+
+    #: What is being enqueued, made only if somebody has to know.
+    type Prepared = Callable[[], list[PreparedEnqueue]]
+
+
+def in_transaction(connection: BaseDatabaseWrapper) -> bool:
+    """Whether the caller has a transaction open: one that a TestCase wraps around a test does not count."""
+    if connection.in_atomic_block:
+        return not all(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
+    return connection.connection is not None and not connection.autocommit
+
+
+#: What calls the callbacks of a transaction that has committed.
+_CALLBACKS = BaseDatabaseWrapper.run_and_clear_commit_hooks.__code__
+
+
+def follows_commit(connection: BaseDatabaseWrapper) -> bool:
+    """Whether the caller is a callback of a transaction that has just committed on this connection.
+
+    The stack tells: the connection's own flag stays up after a callback that has failed.
+    """
+    frames = (frame for frame, _ in walk_stack(None) if frame.f_code is _CALLBACKS)
+    return any(frame.f_locals["self"] is connection for frame in frames)
+
+
+def is_pending(connection: BaseDatabaseWrapper) -> bool:
+    """Whether what is written now is not committed by itself."""
+    if connection.connection is None:  # it will be opened as its settings say
+        return connection.in_atomic_block or not connection.settings_dict["AUTOCOMMIT"]
+    return connection.in_atomic_block or not connection.autocommit
+
+
+def dispose(error: BaseException, disposition: Disposition) -> None:
+    """Let an error say what became of the enqueue that it leaves."""
+    with suppress(AttributeError, TypeError):  # it takes no attributes
+        error.disposition = disposition  # type: ignore[attr-defined]
+
+
+def dispose_statement(error: BaseException, using: str) -> None:
+    """Do so for the one statement of an enqueue without a transaction."""
+    connection = connections[using]
+    # Without a connection nothing was sent; inside a transaction nothing was committed.
+    if connection.connection is not None and not is_pending(connection) and in_doubt(error):
+        dispose(error, Disposition.UNKNOWN)
+
+
+def drop_lost(error: BaseException, connection: BaseDatabaseWrapper) -> None:
+    """Close a connection that was lost outside of a transaction, so that what follows opens another one.
+
+    Django would keep it until the request ends, and a command has no request.
+    """
+    if is_pending(connection) or not is_of_database(error) or not in_doubt(error):
+        return
+    if connection.connection is not None and not connection.is_usable():
+        connection.close()
+
+
+@contextmanager
+def dropping_lost(using: str) -> Iterator[None]:
+    """Let an error of a lost connection leave none behind, so that to try again is of use."""
+    try:
+        yield
+    except Exception as error:
+        drop_lost(error, connections[using])
+        raise
+
+
+class committing(transaction.Atomic):  # noqa: N801 - it is used as Django's function is
+    """Django's ``atomic``; an error that the end of the transaction raises has a ``disposition``."""
+
+    def __init__(self, using: str | None, savepoint: bool = True, durable: bool = False) -> None:
+        super().__init__(using, savepoint, durable)
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        with _ending(connections[self.using or DEFAULT_DB_ALIAS], kind):
+            try:
+                super().__exit__(kind, error, traceback)
+            except Exception as failure:
+                # Django connects anew at the end of a block whose connection was lost. If that fails too,
+                # it must not hide what has ended the block.
+                if error is None or not is_of_database(failure):
+                    raise
+
+
+@contextmanager
+def _ending(connection: BaseDatabaseWrapper, kind: type[BaseException] | None) -> Iterator[list[bool]]:
+    """Surround the end of a block; give a list that has an item once its COMMIT has succeeded.
+
+    If the transaction ends with the block, an error gets its ``disposition`` here. That is unknown where the
+    connection was lost in COMMIT before the answer came, and where something has failed after COMMIT.
+    """
+    landed: list[bool] = []
+    ends = connection.in_atomic_block and not connection.savepoint_ids
+    commits = ends and kind is None and _is_sound(connection)
+    if commits:
+        # A callback that failed earlier may have left it up: then they are called after a failed COMMIT, too.
+        connection.run_commit_hooks_on_set_autocommit_on = False
+        # Before all others, for each of them may fail, and open transactions of its own.
+        connection.run_on_commit.insert(0, (set(), partial(landed.append, True), False))
+    try:
+        yield landed
+    except BaseException as failure:
+        if ends:
+            unknown = commits and (bool(landed) or in_doubt(failure))
+            dispose(failure, Disposition.UNKNOWN if unknown else Disposition.KNOWN_NOT_APPLIED)
+        raise
+
+
+def _is_sound(connection: BaseDatabaseWrapper) -> bool:
+    """Whether the end of a block keeps what was written in it."""
+    return connection.in_atomic_block and not (connection.needs_rollback or connection.closed_in_transaction)
+
+
+class Note:
+    """What one call has enqueued within a transaction. ``committed``: whether that is known to be."""
+
+    def __init__(self, enqueued: Prepared) -> None:
+        """Keep how to say what it was."""
+        self.enqueued, self.committed = enqueued, False
+
+
+#: How Django begins these statements, before the savepoint's name.
+_SAVEPOINT, _ROLLBACK_TO = "SAVEPOINT ", "ROLLBACK TO SAVEPOINT "
+
+
+class _Block:
+    """An open block that knows its enqueues."""
+
+    def __init__(self) -> None:
+        self.notes: list[Note] = []
+        self._savepoints: dict[str, int] = {}  # with how many notes there were when they were made
+
+    def watch(
+        self, execute: Callable[..., Any], sql: str, params: Any, many: bool, context: dict[str, Any]
+    ) -> Any:
+        """Drop what was enqueued since a savepoint to which the transaction is rolled back."""
+        done = execute(sql, params, many, context)
+        if isinstance(sql, str):  # it may be bytes, or an object of the driver's
+            if sql.startswith(_SAVEPOINT):
+                self._savepoints[sql.removeprefix(_SAVEPOINT)] = len(self.notes)
+            elif sql.startswith(_ROLLBACK_TO):
+                del self.notes[self._savepoints.get(sql.removeprefix(_ROLLBACK_TO), len(self.notes)) :]
+        return done
+
+
+#: The open blocks of each connection, None for one inside of another. A connection belongs to one thread.
+_blocks: WeakKeyDictionary[BaseDatabaseWrapper, list[_Block | None]] = WeakKeyDictionary()
+
+
+def note(connection: BaseDatabaseWrapper, enqueued: Prepared) -> Note:
+    """Take note of an enqueue in an open transaction; the block that commits it will know."""
+    made = Note(enqueued)
+    block = next((block for block in reversed(_blocks.get(connection, ())) if block), None)
+    if block is not None:
+        block.notes.append(made)
+    return made
+
+
+class knowing(transaction.Atomic):  # noqa: N801 - it is used as Django's function is
+    """A block that knows its enqueues: they are committed, or its COMMIT raises EnqueueOutcomeUnknown.
+
+    It keeps nothing of its own, so that it serves as a decorator, in any thread. A block inside of it, ours
+    or Django's, is a part of it.
+    """
+
+    def __enter__(self) -> None:
+        connection = connections[self.using or DEFAULT_DB_ALIAS]
+        block = None if in_transaction(connection) else _Block()
+        super().__enter__()
+        _blocks.setdefault(connection, []).append(block)
+        if block is not None:
+            connection.execute_wrappers.append(block.watch)
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        """End the block, and tell its enqueues whether they were committed."""
+        connection = connections[self.using or DEFAULT_DB_ALIAS]
+        block = _blocks[connection].pop()
+        if block is None:
+            super().__exit__(kind, error, traceback)
+            return
+        connection.execute_wrappers.remove(block.watch)
+        keeps = kind is None and _is_sound(connection)
+        try:
+            with _ending(connection, kind) as landed:
+                super().__exit__(kind, error, traceback)
+        except BaseException as failure:
+            if landed:
+                _confirm(block.notes)
+                vars(failure).pop("disposition", None)  # it is of what came after
+            elif keeps and block.notes and getattr(failure, "disposition", None) is Disposition.UNKNOWN:
+                prepared = [one for each in block.notes for one in each.enqueued()]
+                raise outcome_unknown(prepared, connection.alias) from failure
+            raise
+        if keeps:
+            _confirm(block.notes)
+
+
+def _confirm(notes: list[Note]) -> None:
+    for each in notes:
+        each.committed = True
+
+
+def outcome_unknown(prepared: list[PreparedEnqueue], using: str) -> EnqueueOutcomeUnknown:
+    """Return the error that has what may have been enqueued, or not."""
+    jobs = "1 job was" if len(prepared) == 1 else f"{len(prepared):,} jobs were"
+    return EnqueueOutcomeUnknown(
+        f"The connection to {using!r} was lost while {jobs} being enqueued, so the enqueue may or may not "
+        "have happened. Don't enqueue again. For each item in this error's `prepared`, call resolve() to "
+        "find out, or enqueue() to make sure that the job exists once.",
+        prepared,
+    )
+
+
+def is_durable(using: str) -> bool:
+    """Whether a commit on this connection is on disk when it returns, by the database's settings.
+
+    What the disk, a replica or a file system does with it is not asked.
+    """
+    connection = connections[using]
+    with connection.cursor() as cursor:
+
+        def ask(sql: str) -> Any:
+            cursor.execute(sql)
+            return cursor.fetchone()[0]
+
+        match connection.vendor:
+            case "postgresql":
+                return bool(ask("SHOW fsync") == "on" and ask("SHOW synchronous_commit") != "off")
+            case "sqlite":
+                journal = ask("PRAGMA journal_mode")
+                return journal not in ("memory", "off") and int(ask("PRAGMA synchronous")) >= _SQLITE_FULL
+        return int(ask("SELECT @@innodb_flush_log_at_trx_commit")) == 1
+
+
+_SQLITE_FULL = 2

@@ -1,0 +1,1 @@
+"""What operators do to jobs, queues and names, each recorded with its effect."""

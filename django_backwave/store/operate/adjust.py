@@ -1,0 +1,105 @@
+"""What operators change of jobs that wait to run: when, how urgent, where. Recorded with its effect."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from django_backwave.core.actions import ChangeResult, RescheduleResult
+from django_backwave.core.states import PENDING, JobState
+from django_backwave.instants import to_utc
+from django_backwave.models import Job
+from django_backwave.store.database import clock, notify
+from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.locking import writing
+from django_backwave.store.operate.actions import locked_states, record
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from datetime import datetime
+    from enum import Enum
+    from uuid import UUID
+
+
+def reschedule(
+    job_ids: Iterable[UUID], due_at: datetime, *, actor: str = "", using: str, now: datetime | None = None
+) -> dict[UUID, RescheduleResult]:
+    """Let READY and WAITING jobs come due at another time; return what that did to each that exists.
+
+    A job that has been claimed keeps its time. Joins the caller's transaction. What was done is recorded
+    under ``actor``, if that is given.
+    """
+    when = f"rescheduled to {to_utc(due_at):%Y-%m-%d %H:%M:%S} UTC"
+    with writing(using):
+        values = {"due_at": to_utc(due_at)}
+        states = _adjust("reschedule", job_ids, values, when, actor=actor, using=using, now=now)
+    return {job_id: _result(RescheduleResult, "RESCHEDULED", state) for job_id, state in states.items()}
+
+
+def run_now(
+    job_ids: Iterable[UUID], *, actor: str = "", using: str, now: datetime | None = None
+) -> dict[UUID, RescheduleResult]:
+    """Let READY and WAITING jobs be due now; else as ``reschedule``."""
+    with writing(using):
+        values = {"due_at": clock.instant(using, now)}
+        states = _adjust("run_now", job_ids, values, "due now", actor=actor, using=using, now=now)
+    return {job_id: _result(RescheduleResult, "RESCHEDULED", state) for job_id, state in states.items()}
+
+
+def change(
+    job_ids: Iterable[UUID],
+    *,
+    priority: int | None = None,
+    queue: str | None = None,
+    actor: str = "",
+    using: str,
+    now: datetime | None = None,
+) -> dict[UUID, ChangeResult]:
+    """Give READY and WAITING jobs another priority, another queue, or both; else as ``reschedule``.
+
+    The queue of a job with a key stays, for the key names work of that queue: such a job is left as it is.
+    """
+    values = {name: value for name, value in (("priority", priority), ("queue", queue)) if value is not None}
+    if not values:
+        raise ValueError("change() takes a priority, a queue, or both.")
+    with writing(using):
+        ids = list(job_ids)
+        keyed = set() if queue is None else _keyed(ids, queue, using)
+        free = [job_id for job_id in ids if job_id not in keyed]
+        told = "changed" if priority is None else f"changed to priority {priority}"
+        states = _adjust("change", free, values, told, queue=queue or "", actor=actor, using=using, now=now)
+    results = {job_id: _result(ChangeResult, "CHANGED", state) for job_id, state in states.items()}
+    return results | dict.fromkeys(keyed, ChangeResult.KEYED)
+
+
+def _adjust(
+    verb: str,
+    job_ids: Iterable[UUID],
+    values: dict[str, Any],
+    told: str,
+    *,
+    queue: str = "",
+    actor: str,
+    using: str,
+    now: datetime | None,
+) -> dict[UUID, int]:
+    """Write these values where a job waits to run, and record it; return the state of each before."""
+    states = locked_states(job_ids, using)
+    Job.objects.using(using).filter(pk__in=states, state__in=PENDING).update(**values)
+    passing("adjust: rows written")
+    done = {job_id: told for job_id, state in states.items() if state in PENDING}
+    if done:
+        notify.wake({notify.ANYWHERE}, using=using)
+    record(verb, done, queue=queue, actor=actor, at=clock.instant(using, now), using=using)
+    return states
+
+
+def _keyed(job_ids: list[UUID], queue: str, using: str) -> set[UUID]:
+    """Return those of the jobs that have a key and are of another queue."""
+    jobs = Job.objects.using(using).filter(pk__in=job_ids, key__isnull=False).exclude(queue=queue)
+    return set(jobs.values_list("pk", flat=True))
+
+
+def _result[Result: Enum](kind: type[Result], done: str, state: int) -> Result:
+    if state in PENDING:
+        return kind[done]
+    return kind["RUNNING" if state == JobState.RUNNING else "ALREADY_FINISHED"]

@@ -1,0 +1,180 @@
+"""Cancel and requeue everything that a filter matches, a slice at a time.
+
+A cancel walks from the newest job to the oldest by id. A requeue walks from the last end to the first, so
+unfinished and succeeded jobs are never in its way. Either meets a job once, and leaves alone what is enqueued
+or ends meanwhile. Each step looks at a bounded number of rows. Each transaction changes at most ``SLICE``
+jobs, and checks the filter again under their locks.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from itertools import batched
+from typing import TYPE_CHECKING
+from uuid import UUID
+
+from django.db.models import Q
+
+from django_backwave.core.states import REQUEUEABLE, UNFINISHED, JobState
+from django_backwave.instants import to_utc
+from django_backwave.models import Job
+from django_backwave.models.fields import by_instant
+from django_backwave.store.database import clock
+from django_backwave.store.database.locking import writing
+from django_backwave.store.operate import actions
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+    from enum import Enum
+
+    from django.db.models import QuerySet
+
+#: How many jobs one step changes, and how many rows it looks at, at most.
+SLICE, WINDOW = 1000, 20_000
+
+#: How far a count goes: so many jobs, in so many windows.
+MOST_COUNTED, MOST_WINDOWS = 10_000, 25
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Step:
+    """What one step did to each job that it met, and where the next one goes on; None: nowhere."""
+
+    results: Mapping[UUID, Enum]
+    before: UUID | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Count:
+    """How many jobs match; ``exact`` is false if there may be more, for counting ended at its bound."""
+
+    number: int
+    exact: bool
+
+
+def cancel_step(matching: Q, *, before: UUID | None = None, actor: str = "", using: str) -> Step:
+    """Cancel a slice of the jobs that match and have not finished, beginning below an id."""
+    return _step(actions.cancel, matching & CANCELLABLE, before, actor=actor, using=using)
+
+
+def requeue_step(
+    matching: Q,
+    *,
+    state: JobState | None = None,
+    before: UUID | None = None,
+    reset_failures: bool = True,
+    actor: str = "",
+    using: str,
+) -> Step:
+    """Requeue a slice of the jobs that match and may be requeued. ``state``: look only at this one."""
+    requeue = partial(actions.requeue, reset_failures=reset_failures)
+    if before is not None and before.version is not None:  # a job's id, as release 0.1 returned
+        return _step(requeue, matching & REQUEUEABLES, before, actor=actor, using=using)
+    parts, end = next(_ended_windows(state, _instant(before), using))
+    parts = [part.filter(matching) for part in parts]
+    # Jobs that ended at the same instant belong to one step: the bookmark could not tell them apart.
+    if (full := _nth_end(parts, SLICE)) is not None:
+        parts, end = [part.filter(finished_at__gte=full) for part in parts], full
+    ids = sorted((pk for part in parts for pk in part.values_list("pk", flat=True)), reverse=True)
+    results: dict[UUID, Enum] = {}
+    for batch in batched(ids, SLICE):
+        results |= requeue(batch, matching=matching & REQUEUEABLES, actor=actor, using=using)
+    return Step(results=results, before=None if end is None else _bookmark(end))
+
+
+def requeue_start(*, using: str) -> UUID:
+    """Return the ``before`` that takes in all jobs that have ended by now, and no later ones."""
+    last = _nth_end(_ended(None, using), 1) or clock.read(using)
+    return _bookmark(last + _MICROSECOND)
+
+
+CANCELLABLE = Q(state__in=sorted(UNFINISHED))
+REQUEUEABLES = Q(state__in=sorted(state.value for state in REQUEUEABLE))
+
+
+def count(matching: Q, *, using: str) -> Count:
+    """Count the jobs that match, from the newest on, as far as the bounds let it."""
+    return _count(matching, (([window], end) for window, end in _windows(None, using)))
+
+
+def count_requeueable(matching: Q, *, state: JobState | None = None, using: str) -> Count:
+    """Count the jobs that match and may be requeued, as far as the bounds let it."""
+    return _count(matching, _ended_windows(state, None, using))
+
+
+def _count(matching: Q, windows: Iterator[tuple[list[QuerySet[Job]], object]]) -> Count:
+    number = 0
+    for seen, (parts, end) in enumerate(windows, start=1):
+        room = MOST_COUNTED + 1 - number
+        number += sum(part.filter(matching)[:room].count() for part in parts)
+        if number > MOST_COUNTED:
+            return Count(number=MOST_COUNTED, exact=False)
+        if seen == MOST_WINDOWS and end is not None:
+            return Count(number=number, exact=False)
+    return Count(number=number, exact=True)
+
+
+def _step(
+    operation: Callable[..., Mapping[UUID, Enum]], matching: Q, before: UUID | None, *, actor: str, using: str
+) -> Step:
+    window, end = next(_windows(before, using))
+    with writing(using):
+        ids = list(window.filter(matching).order_by("-pk").values_list("pk", flat=True)[:SLICE])
+        results = operation(ids, matching=matching, actor=actor, using=using) if ids else {}
+    return Step(results=results, before=ids[-1] if len(ids) == SLICE else end)
+
+
+def _windows(before: UUID | None, using: str) -> Iterator[tuple[QuerySet[Job], UUID | None]]:
+    """Yield the jobs below an id in windows, each with its lowest id if there may be more below."""
+    while True:
+        jobs = Job.objects.using(using)
+        rest = jobs.all() if before is None else jobs.filter(pk__lt=before)
+        ends = rest.order_by("-pk").values_list("pk", flat=True)[WINDOW - 1 : WINDOW]
+        end = next(iter(ends), None)
+        yield (rest if end is None else rest.filter(pk__gte=end)), end
+        if end is None:
+            return
+        before = end
+
+
+def _ended(state: JobState | None, using: str) -> list[QuerySet[Job]]:
+    """Return the jobs of each state that can be requeued, in the order of the index of finished jobs."""
+    jobs = Job.objects.using(using).order_by(by_instant("finished_at", descending=True))
+    return [jobs.filter(state=each.value) for each in sorted(REQUEUEABLE) if state in (None, each)]
+
+
+def _ended_windows(
+    state: JobState | None, before: datetime | None, using: str
+) -> Iterator[tuple[list[QuerySet[Job]], datetime | None]]:
+    """Yield the jobs that ended before an instant in windows, each with its earliest end if more follow."""
+    ended = _ended(state, using)
+    while True:
+        earlier = Q(finished_at__isnull=False) if before is None else Q(finished_at__lt=before)
+        rest = [jobs.filter(earlier) for jobs in ended]
+        ends = [jobs.values_list("finished_at", flat=True)[WINDOW - 1 : WINDOW] for jobs in rest]
+        before = max((to_utc(at) for each in ends for at in each if at), default=None)
+        if before is None:
+            yield [*rest, *(jobs.filter(finished_at=None) for jobs in ended)], None  # ended by hand
+            return
+        yield [jobs.filter(finished_at__gte=before) for jobs in rest], before
+
+
+def _nth_end(parts: list[QuerySet[Job]], nth: int) -> datetime | None:
+    """Return the nth latest end of all these jobs together; None if there are fewer."""
+    ends = [to_utc(at) for jobs in parts for at in jobs.values_list("finished_at", flat=True)[:nth] if at]
+    return sorted(ends)[-nth] if len(ends) >= nth else None
+
+
+_FIRST, _LAST = datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC)
+_MICROSECOND = timedelta(microseconds=1)
+
+
+def _bookmark(at: datetime) -> UUID:
+    """Return an instant as a UUID, the type that callers keep for ``before``. It has no version."""
+    return UUID(int=(at - _FIRST) // _MICROSECOND)
+
+
+def _instant(bookmark: UUID | None) -> datetime | None:
+    return None if bookmark is None else _FIRST + min(bookmark, _bookmark(_LAST)).int * _MICROSECOND

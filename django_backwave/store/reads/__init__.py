@@ -1,0 +1,1 @@
+"""Reads for people: no writes, no locks."""

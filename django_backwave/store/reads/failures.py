@@ -1,0 +1,51 @@
+"""Reads the error class of a job's last attempt. Unlike the message after it, the class is no secret."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from uuid import UUID
+
+from django.db.models import Case, F, OuterRef, Q, Subquery, Value, When
+from django.db.models.lookups import Regex
+
+from django_backwave.core.bounds import NAME_LENGTH
+from django_backwave.core.outcome import short_class
+from django_backwave.core.states import AttemptOutcome
+from django_backwave.exceptions import AttemptAbandoned
+from django_backwave.models import Attempt, Job
+from django_backwave.models.fields import ExactTextField
+from django_backwave.store.database.unreadable import sound_rows
+
+_ABANDONED = AttemptAbandoned.__name__
+
+
+def last_errors(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:
+    """Return the short error class of each job's last attempt; empty if that had no error."""
+    last = Q(pk__in=())
+    for job in jobs:
+        last |= Q(job_id=job.pk, number=job.attempt)
+    attempts = Attempt.objects.using(using).filter(last).only("job_id", "outcome", "error_class")
+    return {
+        each.job_id: _ABANDONED if each.outcome == AttemptOutcome.ABANDONED else short_class(each.error_class)
+        for each in sound_rows(attempts)
+    }
+
+
+def is_class_name(text: object) -> bool:
+    """Whether a text can be a class's short name or its dotted path."""
+    return isinstance(text, str) and len(text) <= NAME_LENGTH and all(map(str.isidentifier, text.split(".")))
+
+
+def failed_with(error: str) -> Q:
+    """Return the condition that a job's last attempt ended with this class. Raises ValueError."""
+    if not is_class_name(error):
+        raise ValueError(f"error must be a class name such as 'Order.DoesNotExist', got {error!r:.80}.")
+    path = Case(
+        When(outcome=AttemptOutcome.ABANDONED.value, then=Value(_ABANDONED)),
+        default=F("error_class"),
+        output_field=ExactTextField(),
+    )
+    # A scalar subquery: PostgreSQL may answer an EXISTS by reading all attempts.
+    last = Attempt.objects.filter(job_id=OuterRef("pk"), number=OuterRef("attempt")).values(path=path)
+    return Q(Regex(Subquery(last), rf"(^|(^|\.)[^A-Z.][^.]*\.){re.escape(error)}$"))

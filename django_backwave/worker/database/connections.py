@@ -1,0 +1,363 @@
+"""The life of a worker's database connections: when they are cleaned, replaced, cut, or left to a parent.
+
+Handlers keep the connections that the project's settings describe; ``sessions`` has the worker's own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import socket
+import sys
+import threading
+import time
+from contextlib import contextmanager
+from functools import cache
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
+
+from django.db import connections
+from django.db.backends.signals import connection_created
+from django.dispatch import receiver
+from django.utils.connection import ConnectionDoesNotExist
+
+from django_backwave.logs import get_logger
+from django_backwave.store.database.locking import mysql_in_transaction
+from django_backwave.worker import clock
+from django_backwave.worker.database import pools
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+logger = get_logger("worker")
+
+#: Seconds after which a connection is replaced, between two jobs or two rounds.
+LONGEST_LIFE = 600.0
+
+#: Seconds for which a slot waits that gets no connection, before it hands its job back.
+PAUSE = 1.0
+
+#: The bit in the status of MySQL's protocol that says so.
+MYSQL_IN_TRANSACTION = 1
+
+#: Seconds without use after which a handler's connection is asked whether it still works; and for how long
+#: an answer is waited for if the server's host is gone.
+ASK_AFTER, ASK_FOR = 5.0, 10.0
+
+
+def drop_connection(using: str) -> None:
+    """Close this thread's connection after an error; the next query opens a new one."""
+    connection: Any = connections[using]
+    with contextlib.suppress(Exception):
+        if connection.connection is not None and connection.settings_dict["OPTIONS"].get("pool"):
+            connection.connection.close()  # or the pool would give it to the next handler
+        connection.close()
+    if connection.connection is not None or connection.in_atomic_block:
+        # It cannot even be closed: leave it to the garbage collector and begin anew.
+        settings = connection.settings_dict
+        del connections[using]
+        connections[using].settings_dict = settings
+
+
+def tidy(using: str) -> None:
+    """Between two rounds: drop this thread's connection if it is old, and what Django keeps under DEBUG."""
+    connection = connections[using]
+    connection.queries_log.clear()
+    if is_old(connection) and not connection.in_atomic_block:
+        drop_connection(using)
+
+
+def cut(connection: Any) -> bool:
+    """Break a connection over which another thread waits for an answer; return whether that was possible.
+
+    For PostgreSQL, whose driver waits for ever where the network is well and the server says nothing.
+    """
+    twin = None if connection is None else _socket_of(connection)
+    if twin is None:
+        return False
+    with twin, contextlib.suppress(OSError):
+        twin.shutdown(socket.SHUT_RDWR)
+    return True
+
+
+#: When each connection was opened.
+_born: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
+
+
+#: A connection that was opened before this instant may lead to a server that has been replaced.
+_doubted_at = -math.inf
+_doubting = threading.Lock()
+
+
+def opened_at(connection: Any) -> float:
+    """Return when a connection was opened, by the monotonic clock."""
+    return _born.setdefault(connection, clock.monotonic())
+
+
+def doubt_older(instant: float) -> None:
+    """Have all threads replace the connections opened before an instant, ahead of their next job or round."""
+    global _doubted_at
+    with _doubting:
+        pools.renew()
+        _doubted_at = max(_doubted_at, instant)
+
+
+def is_old(connection: Any) -> bool:
+    """Whether a connection should make way for a new one: the name may lead to another server by now."""
+    born = opened_at(connection)
+    return (born < _doubted_at and connection.vendor != "sqlite") or clock.monotonic() - born > LONGEST_LIFE
+
+
+#: What the process inherits that this thread is forking, or what it has inherited itself.
+_inherited = threading.local()
+
+
+@cache
+def part_at_forks() -> None:
+    """Give each process that a handler forks connections of its own, and have it leave ours alone.
+
+    Two processes that talk over one socket take each other's answers, or wait for them for ever. And a
+    connection that is freed may take leave of the server, as mysqlclient's does: in a fork that would befall
+    those of all other threads.
+    """
+    os.register_at_fork(before=_hold, after_in_parent=_let_go, after_in_child=_begin_anew)
+
+
+def _hold() -> None:
+    _inherited.connections = [reference() for reference in _born.keyrefs()]
+
+
+def _let_go() -> None:
+    _inherited.connections = None
+
+
+def _begin_anew() -> None:
+    for connection in connections.all(initialized_only=True):
+        del connections[connection.alias]
+    for settings in connections.settings.values():
+        settings["OPTIONS"].pop("pool", None)  # its threads are gone, and its connections are the parent's
+
+
+class _Opened(threading.local):
+    """The connections that this thread has open; None until somebody has asked in it, the last time then."""
+
+    connections: set[Any] | None = None
+    asked_at: float = 0.0
+
+
+_opened = _Opened()
+
+
+@receiver(connection_created, dispatch_uid="django_backwave.connections")
+def _note_opened(connection: Any, **_: Any) -> None:
+    _born[connection] = clock.monotonic()
+    if _opened.connections is not None:
+        _opened.connections.add(connection)
+
+
+def _in_use() -> list[Any]:
+    """Return the aliases' connections that this thread has open.
+
+    Noted as they are opened: to ask Django for them costs a job more than to read its arguments and to call
+    its handler. It is asked all the same now and then, for somebody else's receiver may have failed before
+    ours was called.
+    """
+    noted, now = _opened.connections, clock.monotonic()
+    if noted is None or now - _opened.asked_at >= ASK_AFTER:
+        noted, _opened.asked_at = set(connections.all(initialized_only=True)), now
+    elif not noted:
+        return []
+    _opened.connections = {each for each in noted if each.connection is not None}
+    return [each for each in _opened.connections if _has_alias(each)]
+
+
+def _has_alias(connection: Any) -> bool:
+    """Whether a connection is what its alias stands for in this thread: a handler may have others."""
+    try:
+        return connections[connection.alias] is connection
+    except ConnectionDoesNotExist:
+        return False
+
+
+class Hygiene:
+    """Keeps a handler thread's connections fit, as Django does between requests.
+
+    Unlike there a connection outlives the job also when CONN_MAX_AGE is 0, and costs no round trip per job:
+    it is asked whether it works only after an error, or when it has not been used for a while.
+    """
+
+    def __init__(self) -> None:
+        self._used_at = clock.monotonic()
+        self._doubted_at = _doubted_at
+        self._refused: str | None = None  # the jobs' database, if the last job got no connection to it
+
+    def before(self) -> bool:
+        """Drop connections that are dead or in doubt; return whether a job may begin.
+
+        A slot that a database has refused a connection runs none before it gets one: it would fail job after
+        job, faster than others can do them.
+        """
+        if self._doubted_at != _doubted_at:
+            self._doubted_at = _doubted_at
+            # A pool does not say how old the connection is that it gave.
+            self._drop_all_but(lambda each: not (is_old(each) or each.settings_dict["OPTIONS"].get("pool")))
+        if clock.monotonic() - self._used_at >= ASK_AFTER:
+            self._drop_all_but(_answers)
+        if self._refused is not None and not _opens(self._refused):
+            time.sleep(PAUSE)
+            return False
+        self._refused = None
+        return True
+
+    def after(self, *, failed_on: str | None = None) -> None:
+        """Roll back what the handler left open, and drop connections that errors have broken.
+
+        ``failed_on``: the alias of the jobs' database, if the handler has failed or was put off.
+        """
+        self._drop_all_but(_clean if failed_on is None else _blameless)
+        self._used_at = clock.monotonic()
+        if failed_on is not None:
+            connection = connections[failed_on]
+            if connection.connection is None and connection.errors_occurred:
+                self._refused = failed_on
+        for alias in pools.too_small:
+            connections[alias].close()  # which gives it back
+
+    def _drop_all_but(self, is_fit: Callable[[Any], bool]) -> None:
+        for connection in _in_use():
+            try:
+                fit = is_fit(connection)
+            except Exception:  # it has died, and the driver says so to whoever asks anything of it
+                fit = False
+            if not fit:
+                drop_connection(connection.alias)
+
+
+def _opens(alias: str) -> bool:
+    try:
+        connections[alias].ensure_connection()
+    except Exception:  # a receiver of ``connection_created`` may raise anything
+        return False
+    return True
+
+
+def _answers(connection: Any) -> bool:
+    with _bounded(connection):
+        return bool(connection.is_usable())
+
+
+@contextmanager
+def _bounded(connection: Any) -> Iterator[None]:
+    """Have the system give a connection up within the block if nobody takes what is sent over it.
+
+    By itself it tries for a quarter of an hour. Only Linux has such a bound.
+    """
+    twin = _socket_of(connection) if hasattr(socket, "TCP_USER_TIMEOUT") else None
+    if twin is None:
+        yield
+        return
+    with twin:
+        before = twin.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
+        bound = min(before or sys.maxsize, int(ASK_FOR * 1000))  # 0 is none
+        twin.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, bound)
+        try:
+            yield
+        finally:
+            twin.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, before)
+
+
+def _socket_of(connection: Any) -> socket.socket | None:
+    """Return another handle for the TCP socket of a connection to PostgreSQL, None where there is none.
+
+    For no other: under ``setdefaulttimeout`` Python makes a socket non-blocking, as this driver's is anyway.
+    """
+    if connection.vendor != "postgresql":
+        return None
+    try:
+        twin = socket.socket(fileno=os.dup(connection.connection.fileno()))
+    except Exception:  # it is closed, and the driver says so in its own words
+        return None
+    if twin.family in (socket.AF_INET, socket.AF_INET6):
+        return twin
+    twin.close()
+    return None
+
+
+def _clean(connection: Any) -> bool:
+    """Return whether the next job may use a connection as it is."""
+    if _lost(connection):
+        return False
+    if connection.in_atomic_block or not connection.autocommit or _left_open(connection):
+        logger.warning(
+            "action=transaction_left_open database=%s: rolled back; a handler must commit or roll back its "
+            "transaction",
+            connection.alias,
+        )
+        return False
+    connection.queries_log.clear()
+    if is_old(connection):
+        return False
+    if (
+        connection.settings_dict["CONN_MAX_AGE"]
+        and connection.close_at is not None
+        and clock.monotonic() >= connection.close_at
+    ):
+        return False
+    if connection.errors_occurred:
+        connection.errors_occurred = False
+        return bool(connection.is_usable())
+    return True
+
+
+def _blameless(connection: Any) -> bool:
+    """Return whether the next job may use a connection over which a handler may have failed.
+
+    One to a server that a switch-over has made read-only still answers, and would fail job after job.
+    """
+    to_blame = connection.errors_occurred
+    return _clean(connection) and not to_blame
+
+
+def in_transaction(using: str) -> bool:
+    """Whether this thread has a transaction open on an alias, by Django's means or behind its back."""
+    connection: Any = connections[using]
+    if connection.connection is None:
+        return bool(connection.in_atomic_block)
+    if connection.in_atomic_block or not connection.autocommit:
+        return True
+    return _left_open(connection)
+
+
+def _lost(connection: Any) -> bool:
+    """Ask the driver, without a round trip, whether a connection was closed behind Django's back."""
+    raw = connection.connection
+    if connection.vendor == "postgresql":
+        return bool(raw.closed)
+    try:
+        getattr(raw, "in_transaction", False)
+    except Exception:  # SQLite refuses even this question once it is closed
+        return True
+    return False
+
+
+def _left_open(connection: Any) -> bool:
+    """Whether a transaction was begun behind Django's back, and not ended."""
+    return mysql_in_transaction(connection.alias) if _is_silent(connection) else _ask_driver(connection)
+
+
+def _is_silent(connection: Any) -> bool:
+    """Whether the driver knows nothing of transactions, as mysqlclient."""
+    return connection.vendor == "mysql" and not hasattr(connection.connection, "server_status")
+
+
+def _ask_driver(connection: Any) -> bool:
+    raw = connection.connection
+    match connection.vendor:
+        case "postgresql":
+            return bool(raw.info.transaction_status != 0)
+        case "sqlite":
+            return bool(raw.in_transaction)
+        case "mysql":
+            return bool(raw.server_status & MYSQL_IN_TRANSACTION)
+    return False

@@ -1,0 +1,72 @@
+"""Django's connection pool on PostgreSQL, which handlers use where ``OPTIONS`` has one."""
+
+from __future__ import annotations
+
+import contextvars
+from typing import TYPE_CHECKING, Any
+
+from django.db import OperationalError, connections
+from django.db.backends.signals import connection_created
+
+from django_backwave.client import registry
+from django_backwave.logs import get_logger
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+logger = get_logger("worker")
+
+#: Aliases whose pool cannot give each thread a connection to keep: it goes back after each job.
+too_small: set[str] = set()
+
+#: Whether the handler of this context has sent a query.
+_queried = contextvars.ContextVar("backwave_queried", default=False)
+
+
+def prepare(concurrency: int) -> None:
+    """Compare each pool with what a worker needs, and say what to set."""
+    tasks = filter(None, map(registry.resolve, registry.names()))
+    # Threads and async slots keep a connection each, and so does the notifier.
+    needed = concurrency * len({registry.is_async(task) for task in tasks}) + 1
+    too_small.clear()
+    for connection in _pooled():
+        connection_created.connect(_watch, dispatch_uid=__name__)
+        if connection.pool.max_size < needed:
+            too_small.add(connection.alias)
+            logger.warning(
+                "action=pool_too_small database=%s max_size=%s needed=%s: handlers will wait for each other. "
+                'Set OPTIONS["pool"] = {"max_size": %s}, or lower --concurrency',
+                connection.alias,
+                connection.pool.max_size,
+                needed,
+                needed,
+            )
+
+
+def starved(error: BaseException) -> bool:
+    """Whether a pool had no connection for the first query of the handler whose context this is."""
+    of_pool = type(error.__cause__).__module__.startswith("psycopg_pool")
+    return isinstance(error, OperationalError) and of_pool and not _queried.get()
+
+
+def renew() -> None:
+    """Replace the connections that rest in pools."""
+    for connection in _pooled():
+        if not connection.pool.closed:
+            getattr(connection.pool, "drain", connection.close_pool)()  # psycopg-pool has it from 3.3 on
+
+
+def _pooled() -> list[Any]:
+    # New wrappers: those of the worker's own threads bypass the pool.
+    aliases = [alias for alias, settings in connections.settings.items() if settings["OPTIONS"].get("pool")]
+    return [each for each in map(connections.create_connection, aliases) if each.vendor == "postgresql"]
+
+
+def _watch(connection: Any, **_: Any) -> None:
+    if _note_query not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(0, _note_query)  # whoever has added one takes the last away
+
+
+def _note_query(run: Callable[..., Any], *statement: Any) -> Any:
+    _queried.set(True)
+    return run(*statement)

@@ -1,0 +1,164 @@
+"""The worker's own database sessions: pump, heart, listener and marks.
+
+They have time-outs of our own, so that a dead server or a lost network never stops them for long.
+"""
+
+from __future__ import annotations
+
+import copy
+from contextlib import closing, contextmanager, suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from django.db import OperationalError, connections
+
+from django_backwave.store.database.locking import is_postgres
+from django_backwave.store.postgres import plans
+from django_backwave.worker.database.connections import drop_connection
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+#: Seconds to connect in, and after which an idle network is probed.
+CONNECT_TIMEOUT, KEEPALIVE = 5, 5
+
+#: Seconds that one statement of ours may take at most; never more than half a lease.
+LONGEST_STATEMENT = 30.0
+
+
+class Route(NamedTuple):
+    """What an alias of PostgreSQL does with start-up parameters.
+
+    ``inherited``: those that libpq takes from PGOPTIONS or a service file, but only if it is given none.
+    ``pooled``: a pooler refuses or swallows ours, so none are sent.
+    """
+
+    inherited: str = ""
+    pooled: bool = False
+
+
+_routes: dict[str, Route] = {}
+
+
+def own_connection(using: str, *, lease: float) -> None:
+    """Make this thread's connection to an alias one of ours: bounded, persistent, READ COMMITTED.
+
+    A pool is bypassed. To be called before the thread's first query; changes no other thread.
+    """
+    connection = connections[using]
+    connection.close()
+    connection.settings_dict = _own_settings(connection, _routes.get(using, Route()), lease=lease)
+
+
+def longest_statement(lease: float) -> float:
+    """Return for how many seconds a statement of a connection of ours may run."""
+    return min(LONGEST_STATEMENT, max(1.0, lease / 2))
+
+
+#: Where the settings of a connection of ours keep those of the project that they were made of.
+_THEIRS = "BACKWAVE_THEIRS"
+
+
+def _own_settings(connection: Any, route: Route, *, lease: float) -> dict[str, Any]:
+    theirs = connection.settings_dict.get(_THEIRS, connection.settings_dict)
+    settings: dict[str, Any] = copy.deepcopy(theirs) | {_THEIRS: theirs}
+    longest = longest_statement(lease)
+    settings["AUTOCOMMIT"] = True
+    settings["CONN_MAX_AGE"] = None
+    settings["CONN_HEALTH_CHECKS"] = False
+    match connection.vendor:
+        case "postgresql":
+            refused = settings["OPTIONS"].get("prepare_threshold", 0) is None
+            settings[plans.KEPT] = not (route.pooled or refused)
+            _postgres(settings["OPTIONS"], longest, route)
+        case "mysql":
+            _mysql(settings["OPTIONS"], longest)
+        case "sqlite":
+            _sqlite(settings["OPTIONS"], longest)
+    return settings
+
+
+@contextmanager
+def second_connection(using: str, *, lease: float) -> Iterator[str]:
+    """Open a connection of ours beside the one that this thread has to an alias, and give its name."""
+    name = f"{using} (second)"
+    connection = connections[using].copy(name)
+    connection.settings_dict = _own_settings(connection, _routes.get(using, Route()), lease=lease)
+    connections[name] = connection
+    try:
+        yield name
+    finally:
+        drop_connection(name)
+        del connections[name]
+
+
+def survey(using: str) -> Route:
+    """Find out an alias's route, and remember it for our connections. Raises if the server is out of reach.
+
+    It goes by trial, because each pooler has other words for its refusal.
+    """
+    _routes[using] = _tried(using) if is_postgres(using) else Route()
+    return _routes[using]
+
+
+def route_of(using: str) -> Route:
+    """Return what ``survey`` has found, or finds now."""
+    return _routes.get(using) or survey(using)
+
+
+def _tried(using: str) -> Route:
+    # More than once: a server that is short of connections refuses some by chance.
+    for _ in range(3):
+        with _probe(using, Route(pooled=True)) as plain:
+            inherited = plain.connection.info.options
+        with suppress(OperationalError), _probe(using, Route(inherited)) as ours:
+            return Route(inherited, pooled=not plans.took_parameters(ours))
+    return Route(inherited, pooled=True)
+
+
+@contextmanager
+def _probe(using: str, route: Route) -> Iterator[Any]:
+    with closing(connections[using].copy()) as probe:
+        probe.settings_dict = _own_settings(probe, route, lease=2 * LONGEST_STATEMENT)
+        probe.ensure_connection()
+        yield probe
+
+
+def _postgres(options: dict[str, Any], longest: float, route: Route) -> None:
+    options.pop("pool", None)
+    options.pop("server_side_binding", None)  # PostgreSQL binds no parameters of an EXECUTE
+    millis = int(longest * 1000)
+    parameters = {
+        "statement_timeout": millis,
+        "lock_timeout": millis,
+        "idle_in_transaction_session_timeout": millis,
+        "default_transaction_isolation": "read\\ committed",
+        **plans.UNSHAKEN,
+    }
+    if not route.pooled:
+        ours = " ".join(f"-c {parameter}={value}" for parameter, value in parameters.items())
+        options["options"] = f"{options.get('options', route.inherited)} {ours}".strip()
+    options.pop("isolation_level", None)
+    defaults = {
+        "connect_timeout": CONNECT_TIMEOUT,
+        "keepalives": 1,
+        "keepalives_idle": KEEPALIVE,
+        "keepalives_interval": KEEPALIVE,
+        "keepalives_count": 2,
+        "tcp_user_timeout": int(longest * 1000),
+    }
+    options |= defaults | options  # the user's own win
+
+
+def _mysql(options: dict[str, Any], longest: float) -> None:
+    seconds = max(1, int(longest))
+    options["isolation_level"] = "read committed"
+    options |= {
+        "connect_timeout": CONNECT_TIMEOUT,
+        "read_timeout": seconds,
+        "write_timeout": seconds,
+    }
+
+
+def _sqlite(options: dict[str, Any], longest: float) -> None:
+    options["transaction_mode"] = "IMMEDIATE"
+    options["timeout"] = longest

@@ -1,0 +1,82 @@
+"""What the whole worker does when one of its threads has trouble with the database."""
+
+from __future__ import annotations
+
+import logging
+import math
+from typing import TYPE_CHECKING
+
+from django_backwave.store.database import notify
+from django_backwave.store.database.errors import in_doubt, is_of_database, is_read_only, notify_queue_full
+from django_backwave.store.reads.monitor import is_recorded
+from django_backwave.worker import clock
+from django_backwave.worker.database.connections import doubt_older, opened_at
+
+if TYPE_CHECKING:
+    from django.db.backends.base.base import BaseDatabaseWrapper
+
+    from django_backwave.core.protocol import AttemptKey
+    from django_backwave.worker.worker import Worker
+
+#: Seconds after trouble in which handlers' errors count as the same: they may be of another database, and
+#: come by the thousand.
+SAME_TROUBLE = 5.0
+
+#: When a thread last had trouble.
+_met_at = -math.inf
+
+
+def met(error: BaseException, using: str) -> None:
+    """Take note of an error: another server may have taken over, while the old one still answers."""
+    global _met_at
+    if notify_queue_full(error):
+        notify.pause(using)
+    else:
+        _met_at = clock.monotonic()
+        doubt_older(_met_at)
+
+
+def met_by_handler(error: BaseException, using: str) -> None:
+    """Do what ``met`` does, if a handler's error is about the server and not about its own query."""
+    if not is_of_database(error):
+        return
+    new = clock.monotonic() - _met_at >= SAME_TROUBLE
+    if notify_queue_full(error) or (new and (is_read_only(error) or in_doubt(error))):
+        met(error, using)
+
+
+class Failover:
+    """Follows the pump to its next server. ``recorded``: the worker's last recorded attempt, and when."""
+
+    def __init__(self, worker: Worker) -> None:
+        self._worker = worker
+        self._opened_at: float | None = None
+        self.recorded: tuple[AttemptKey, float] | None = None
+
+    def follow(self, connection: BaseDatabaseWrapper) -> None:
+        """Connect the pump, and see to what a new connection means. Raises whatever the connection does."""
+        connection.ensure_connection()
+        before, now = self._opened_at, opened_at(connection)
+        if before is not None and before != now:
+            # Handlers must read the server from which their jobs are claimed.
+            doubt_older(now)
+            if _met_at >= before:
+                self._look_for_loss()
+        self._opened_at = now
+
+    def _look_for_loss(self) -> None:
+        if self.recorded is None:
+            return
+        worker, (key, at) = self._worker, self.recorded
+        kept_for = min(worker.keep_done or math.inf, worker.keep_dead or math.inf)
+        surely_kept = clock.monotonic() - at < kept_for / 2
+        if surely_kept and not is_recorded(key, worker=worker.name, using=worker.using):
+            self.recorded = None
+            worker.notifier.log(
+                logging.ERROR,
+                "action=commits_lost job=%s attempt=%s: this worker recorded the attempt, and after a "
+                "reconnect it is gone. Unless somebody deleted the job, the database has lost commits, as "
+                "when an asynchronous standby is promoted: jobs may be missing, or run again",
+                key.job_id,
+                key.attempt,
+            )

@@ -1,0 +1,47 @@
+"""Asks a job's own backoff function when to retry a failure."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from django_backwave.client import results
+from django_backwave.client.payload import shown
+from django_backwave.compat import TaskError
+from django_backwave.core.bounds import LONGEST
+from django_backwave.core.outcome import Failed, Outcome
+from django_backwave.core.policy import Backoff, duration
+from django_backwave.logs import get_logger
+
+if TYPE_CHECKING:
+    from django_backwave.client.jobs import BackWaveTask
+    from django_backwave.worker.running.execution import Execution
+
+logger = get_logger("worker")
+
+
+def with_own_backoff(outcome: Outcome, task: BackWaveTask, execution: Execution) -> Outcome:
+    """Return an outcome with the delay that the task's backoff function asks for, if a retry is to come."""
+    job = execution.job
+    if not isinstance(outcome, Failed) or isinstance(task.backoff, Backoff):
+        return outcome
+    if outcome.final or outcome.delay is not None or job.failures + 1 >= job.max_attempts:
+        return outcome
+    try:
+        result = results.of_claim(job, task, execution.worker, earlier=execution.earlier())
+        error = outcome.error
+        result.errors.append(TaskError(exception_class_path=error.class_path, traceback=error.traceback))
+        delay = task.backoff(execution.error, result)
+        return replace(outcome, final=True) if delay is None else replace(outcome, delay=_seconds(delay))
+    except Exception:
+        logger.exception(
+            "action=backoff_failed job=%s name=%s: the default backoff is used", job.job_id, job.name
+        )
+        return outcome
+
+
+def _seconds(delay: object) -> float:
+    seconds = duration(delay, below=LONGEST)
+    if seconds is None:
+        raise ValueError(f"A backoff function must return seconds, a timedelta or None, got {shown(delay)}.")
+    return seconds

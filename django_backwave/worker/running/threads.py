@@ -1,0 +1,145 @@
+"""The handlers' threads: each runs one attempt at a time, in a context and with connections of its own."""
+
+from __future__ import annotations
+
+import contextvars
+import os
+import threading
+from collections import deque
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from django.core.cache import caches
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
+
+from django_backwave.compat import task_backends
+from django_backwave.core.outcome import Failed, Released
+from django_backwave.worker.database.connections import Hygiene
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from django_backwave.core.protocol import Report
+    from django_backwave.worker.running.execution import Execution
+
+
+class Work:
+    """What waits for a thread: first in, first out.
+
+    It wakes one thread at a time, and who comes for work wakes the next one if there is more. So handlers
+    that wait for something run side by side at once. Those that are over in no time are run by the few
+    threads that are awake: ten that woke for them together would only wait for each other.
+    """
+
+    def __init__(self) -> None:
+        self._items: deque[Execution | None] = deque()
+        self._bell = threading.Condition()
+        self._rung = False  # and whoever it was for has not come yet
+
+    def put(self, execution: Execution | None) -> None:
+        """Add an attempt, or None for a thread that is to end. Safe from any thread."""
+        self._items.append(execution)
+        self._wake_another()
+
+    def get(self, *, after: Execution | None = None) -> Execution | None:
+        """Return the next attempt; sleep until there is one. ``after``: what to add first, as the last."""
+        if after is not None:
+            self._items.append(after)
+        while True:
+            try:
+                execution = self._items.popleft()
+            except IndexError:
+                self._sleep()
+            else:
+                if self._items:
+                    self._wake_another()
+                return execution
+
+    def _sleep(self) -> None:
+        with self._bell:
+            self._rung = False  # also if it was when nobody slept
+            while not self._items:
+                self._bell.wait()
+                self._rung = False
+
+    def _wake_another(self) -> None:
+        if not self._rung:  # else somebody is about to look for work, and finds this, too
+            with self._bell:
+                self._rung = True
+                self._bell.notify()
+
+
+class HandlerThreads:
+    """A fixed number of daemon threads that run what is put to them and report each end.
+
+    Daemons, so that a handler that never returns cannot hold up the end of the process.
+    """
+
+    def __init__(self, count: int, *, ended: Callable[[Report], Execution | None]) -> None:
+        """Take the callback for ended attempts; what it returns has the slot that is free now."""
+        self._ended = ended
+        self._work = Work()
+        self.threads = [
+            threading.Thread(target=self._serve, name=f"backwave-handler-{n}", daemon=True)
+            for n in range(1, count + 1)
+        ]
+
+    def start(self) -> None:
+        """Start the threads."""
+        for thread in self.threads:
+            thread.start()
+
+    def submit(self, execution: Execution) -> None:
+        """Run an attempt in a free thread, after those that were submitted before."""
+        self._work.put(execution)
+
+    def stop(self) -> None:
+        """Have each thread close its connections and end, once it has nothing to run."""
+        for _ in self.threads:
+            self._work.put(None)
+
+    def _serve(self) -> None:
+        process = os.getpid()
+        hygiene = Hygiene()
+        base = _base_context()
+        following: Execution | None = None
+        while (execution := self._work.get(after=following)) is not None:
+            run = execution.run if hygiene.before() else execution.put_off
+            # A copy for each job: what one activates (language, time zone) the next never sees.
+            report = base.copy().run(run)
+            if os.getpid() != process:
+                os._exit(0)  # a child that the handler forked, and that came back here
+            # An atomic job that gets no connection is put off, and has not failed.
+            in_vain = isinstance(report.outcome, (Failed, Released))
+            hygiene.after(failed_on=execution.using if in_vain else None)
+            following = self._ended(report)
+        connections.close_all()
+
+
+def _base_context() -> contextvars.Context:
+    """Return the context whose copies the jobs of one thread run in."""
+
+    def touched() -> contextvars.Context:
+        touch_shared()
+        return contextvars.copy_context()
+
+    return contextvars.Context().run(touched)
+
+
+def touch_shared() -> None:
+    """Open what lives in context variables once, so that copies of this context share it.
+
+    Otherwise each job would open new cache clients and task backends.
+    """
+    usable(caches)
+    usable(task_backends)
+
+
+def usable(handler: Any) -> dict[str, Any]:
+    """Open the aliases of CACHES or TASKS, and return those that can be: a broken one fails who uses it."""
+    opened = {}
+    for alias in handler.settings:
+        with suppress(ImproperlyConfigured, ImportError):
+            opened[alias] = handler[alias]
+    return opened
