@@ -32,6 +32,7 @@ from django_backwave.compat import (
 )
 from django_backwave.conf import jobs_database
 from django_backwave.core.actions import RequeueResult
+from django_backwave.core.pickling import pickled_as
 from django_backwave.core.policy import Backoff
 from django_backwave.exceptions import InvalidArguments, InvalidJob
 from django_backwave.ids import new_id, new_ids
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
     from django_backwave.store.enqueue import NewJob
 
 
+@pickled_as("backend")
 class BackWaveBackend(Marked, BaseTaskBackend):
     """Stores tasks as jobs, in the caller's transaction (G1). Workers run them."""
 

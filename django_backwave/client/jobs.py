@@ -33,6 +33,7 @@ from django_backwave.compat import (
 )
 from django_backwave.core.keys import OnConflict, Window
 from django_backwave.core.operation import DEADLINE
+from django_backwave.core.pickling import pickled_as
 from django_backwave.core.policy import Backoff
 from django_backwave.exceptions import GiveUp, InvalidJob, InvalidOutput, Retry
 
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
 _SHELLS = (None, "__console__", "django.core.management.commands.shell")
 
 
+@pickled_as("jobs")
 @dataclass(frozen=True, slots=True, kw_only=True, init=False)
 class BackWaveTask(AnyTask):
     """A Django task with the options of a job. Defining one registers its function for workers.
@@ -355,6 +357,7 @@ def _of_wrapped(func: Any) -> dict[str, Any]:
     return {} if base is None else {option: getattr(base, option) for option in own}
 
 
+@pickled_as("jobs")
 def _from_pickle(path: str, changed: dict[str, Any]) -> BackWaveTask:
     try:
         owner, _, name = path.rpartition(".")

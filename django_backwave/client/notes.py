@@ -15,6 +15,7 @@ from django_backwave.core.bounds import (
     TAG_KEY_LENGTH,
     TAG_VALUE_LENGTH,
 )
+from django_backwave.core.pickling import pickled_as
 from django_backwave.instants import to_rim
 
 if TYPE_CHECKING:
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 _FORMS = 'A tag is a label, "vip", or a pair of key and value, ("customer", "7").'
 
 
+@pickled_as("notes")
 class Word(NamedTuple):
     """A tag as it is stored; a label has an empty key."""
 
@@ -100,6 +102,7 @@ def _plain(value: str, what: str) -> str:
     return value
 
 
+@pickled_as("notes")
 class Progress(NamedTuple):
     """How far a handler has come: ``done`` of ``total`` (None: unknown), and what it does now.
 

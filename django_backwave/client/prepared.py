@@ -17,6 +17,7 @@ from django_backwave.client.receipts import in_thread
 from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.keys import Intent, OnConflict, Window
 from django_backwave.core.operation import DEADLINE, REMEMBERED
+from django_backwave.core.pickling import pickled_as
 from django_backwave.core.policy import Backoff, duration
 from django_backwave.exceptions import InvalidJob
 from django_backwave.ids import made_at
@@ -40,6 +41,7 @@ PATIENCE = 10.0
 LONGEST_PATIENCE = 3600.0
 
 
+@pickled_as("prepared")
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class PreparedEnqueue:
     """An enqueue that can be repeated, by anybody who has this: all of them together make one job.

@@ -16,6 +16,7 @@ from django.db.transaction import TransactionManagementError
 
 from django_backwave.conf import jobs_database
 from django_backwave.core.operation import Confirmed, Disposition
+from django_backwave.core.pickling import pickled_as
 from django_backwave.store.database.errors import in_doubt, is_of_database
 from django_backwave.store.database.transactions import (
     dispose,
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from django_backwave.store.database.transactions import Note, Prepared
 
 
+@pickled_as("outcome")
 class Receipt:
     """What is known of the commit of an enqueue."""
 
@@ -87,6 +89,7 @@ class Receipt:
         return await sync_to_async(lambda: self.confirmed, thread_sensitive=True)()
 
 
+@pickled_as("outcome")
 def _copy(using: str, confirmed: Confirmed | None) -> Receipt:
     receipt = Receipt(using, None)
     receipt._confirmed = confirmed

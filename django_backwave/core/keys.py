@@ -8,7 +8,10 @@ from __future__ import annotations
 from enum import Enum, StrEnum
 from typing import NamedTuple
 
+from django_backwave.core.pickling import pickled_as
 
+
+@pickled_as("core.identity")
 class OnConflict(StrEnum):
     """What an enqueue asks for where its key has a generation whose window is not over."""
 
@@ -18,6 +21,7 @@ class OnConflict(StrEnum):
     REPLACE = "replace"  # that generation with the new work, as long as it has never started
 
 
+@pickled_as("core.identity")
 class Window(StrEnum):
     """Until when a key leads to the generation that exists, if not for a number of seconds."""
 
@@ -34,6 +38,7 @@ class Standing(Enum):
     SETTLED = "settled"  # it is finished, or its row is gone
 
 
+@pickled_as("core.identity")
 class Intent(NamedTuple):
     """What an enqueue says of its key. ``names``: the job names that are its own, former ones included."""
 
