@@ -17,11 +17,12 @@ from django.db import connections
 
 from django_backwave.core.outcome import ErrorInfo, Failed, Outcome, Succeeded
 from django_backwave.core.policy import Backoff
-from django_backwave.core.protocol import Claimed, Report, Verdict
+from django_backwave.core.protocol import Report, Verdict
+from django_backwave.core.work import Claimed, NewJob
 from django_backwave.ids import new_id
 from django_backwave.models import Attempt, Job
 from django_backwave.store.claim import Order, take
-from django_backwave.store.enqueue import NewJob, insert_one
+from django_backwave.store.enqueue import insert_one
 from django_backwave.store.settle import settle
 
 NOW = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)

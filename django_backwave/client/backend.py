@@ -34,6 +34,7 @@ from django_backwave.conf import jobs_database
 from django_backwave.core.actions import RequeueResult
 from django_backwave.core.pickling import pickled_as
 from django_backwave.core.policy import Backoff
+from django_backwave.core.work import OPTIONS, NewJob
 from django_backwave.exceptions import InvalidArguments, InvalidJob
 from django_backwave.ids import new_id, new_ids
 
@@ -44,7 +45,6 @@ if TYPE_CHECKING:
     from django_backwave.core.actions import CancelResult
     from django_backwave.core.keys import Intent
     from django_backwave.core.operation import Resolution
-    from django_backwave.store.enqueue import NewJob
 
 
 @pickled_as("backend")
@@ -136,7 +136,6 @@ class BackWaveBackend(Marked, BaseTaskBackend):
 
     def _new(self, task: AnyTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> NewJob:
         """Check a call, and return the job that it makes."""
-        from django_backwave.store.enqueue import NewJob
 
         self.validate_task(task)
         own = adopt(task)
@@ -171,7 +170,6 @@ class BackWaveBackend(Marked, BaseTaskBackend):
     def _new_ones(
         self, task: AnyTask, calls: Iterable[tuple[Sequence[Any], Mapping[str, Any]]]
     ) -> list[NewJob]:
-        from django_backwave.store.enqueue import NewJob
 
         self.validate_task(task)
         own = adopt(task)
@@ -306,15 +304,13 @@ def _options(own: BackWaveTask) -> dict[str, Any]:
     where = own.module_path
     run_after = payload.instant_of(own.run_after, where)
     return {
+        **{field: getattr(own, option) for option, field in OPTIONS.items()},
         "name": own.job_name,
         "queue": payload.check_new_queue(own.queue_name, where),
         "priority": int(own.priority),
         "run_after": run_after,
-        "max_attempts": own.max_attempts,
         "backoff": own.backoff if isinstance(own.backoff, Backoff) else Backoff(),
-        "lease_seconds": own.lease,
         "tags": notes.words(own.tags),
-        "timeout_seconds": own.timeout,
         "expires": payload.expiry_of(own.expires, run_after, where),
         "schema": own.schema,
     }

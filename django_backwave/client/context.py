@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from django_backwave.client.jobs import BackWaveTask
     from django_backwave.client.results import JobResult
-    from django_backwave.core.protocol import Claimed
+    from django_backwave.core.work import Claimed
     from django_backwave.models import Attempt
 
     class OnceBlock(AbstractContextManager["Once"], AbstractAsyncContextManager["Once"], Protocol):

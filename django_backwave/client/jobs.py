@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from dataclasses import dataclass, fields
-from datetime import datetime, timedelta
 from inspect import iscoroutinefunction, isfunction, unwrap
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, Self, Unpack, cast, overload
@@ -15,8 +14,9 @@ from django_backwave.client import keys, payload, registry
 from django_backwave.client.lookup import OURS, first_of_ours, is_ours
 from django_backwave.client.options import (
     PER_ENQUEUE,
-    BackoffFunction,
+    EnqueueOptions,
     JobOptions,
+    Options,
     PlainOptions,
     alias_defaults,
     checked,
@@ -24,17 +24,11 @@ from django_backwave.client.options import (
 from django_backwave.client.payload import shown
 from django_backwave.client.receipts import in_thread
 from django_backwave.compat import (
-    DEFAULT_TASK_BACKEND_ALIAS,
-    DEFAULT_TASK_PRIORITY,
-    DEFAULT_TASK_QUEUE_NAME,
     AnyTask,
     Task,
     task_backends,
 )
-from django_backwave.core.keys import OnConflict, Window
-from django_backwave.core.operation import DEADLINE
 from django_backwave.core.pickling import pickled_as
-from django_backwave.core.policy import Backoff
 from django_backwave.exceptions import GiveUp, InvalidJob, InvalidOutput, Retry
 
 if TYPE_CHECKING:
@@ -42,8 +36,6 @@ if TYPE_CHECKING:
 
     from django_backwave.client.backend import BackWaveBackend
     from django_backwave.client.context import JobContext
-    from django_backwave.client.keys import KeyMaker
-    from django_backwave.client.notes import Tag
     from django_backwave.client.prepared import PreparedEnqueue
     from django_backwave.client.results import JobResult
     from django_backwave.compat import BaseTaskBackend
@@ -55,47 +47,8 @@ _SHELLS = (None, "__console__", "django.core.management.commands.shell")
 
 @pickled_as("jobs")
 @dataclass(frozen=True, slots=True, kw_only=True, init=False)
-class BackWaveTask(AnyTask):
-    """A Django task with the options of a job. Defining one registers its function for workers.
-
-    ``job_name``: the stable stored name; the function's module path unless ``name=`` was given
-    (``Task.name`` stays what it is in Django, the function's name). ``aliases``: former names,
-    which lead here, too. ``max_attempts``: failures until the job is dead-lettered. ``retry_on``:
-    only these exceptions are retried. ``give_up_on``: these dead-letter at once, whatever
-    ``retry_on`` says. ``lease``: seconds, None for the worker's. ``timeout``: seconds that the handler may
-    run, None for any length. ``expires`` (only in ``using()``): a job not started by then is cancelled.
-    ``tags`` (only in ``using()``): words to find the job by.
-    ``atomic``: the handler's writes in the jobs' database and its success are one transaction (G7).
-    ``key``: a format of the arguments, or a function of them, that names the logical work within the queue.
-    ``on_conflict``: what an enqueue does where its key has a generation: "return" it, begin a
-    "new_generation" once it is settled, "reject", or "replace" it before its start. ``unique_for``: until
-    when a key leads to the generation that exists: "forever", "unfinished", "pending" or so many seconds from
-    its enqueue. ``schema``: what the arguments mean, stored with each job; ``accepts``: others that the
-    function takes, too, None for jobs that were stored without one.
-    """
-
-    priority: int = DEFAULT_TASK_PRIORITY
-    backend: str = DEFAULT_TASK_BACKEND_ALIAS
-    queue_name: str = DEFAULT_TASK_QUEUE_NAME
-    run_after: datetime | None = None
-    takes_context: bool = False
-    job_name: str = ""
-    aliases: tuple[str, ...] = ()
-    max_attempts: int = 10
-    backoff: Backoff | BackoffFunction = Backoff()  # noqa: RUF009 - it is frozen
-    retry_on: tuple[type[BaseException], ...] = (BaseException,)
-    give_up_on: tuple[type[BaseException], ...] = ()
-    lease: float | None = None
-    timeout: float | None = None
-    expires: datetime | float | None = None
-    tags: tuple[Tag, ...] = ()
-    atomic: bool = False
-    key: KeyMaker | None = None
-    on_conflict: OnConflict = OnConflict.RETURN
-    unique_for: Window | float = Window.FOREVER
-    schema: str | None = None
-    accepts: tuple[str | None, ...] = ()
-    deadline: float = DEADLINE
+class BackWaveTask(Options):
+    """A Django task with the options of a job. Defining one registers its function for workers."""
 
     def __init__(self, *, func: Callable[..., Any], name: str | None = None, **options: Any) -> None:
         """Check the options and register the function.
@@ -145,55 +98,28 @@ class BackWaveTask(AnyTask):
         }
         return _from_pickle, (self.module_path, changed)
 
-    def using(
-        self,
-        *,
-        priority: int | None = None,
-        queue_name: str | None = None,
-        run_after: datetime | None = None,
-        backend: str | None = None,
-        max_attempts: int | None = None,
-        backoff: Backoff | None = None,
-        lease: float | timedelta | None = None,
-        timeout: float | timedelta | None = None,
-        expires: datetime | float | timedelta | None = None,
-        tags: Iterable[Tag] | None = None,
-        key: str | Callable[..., str] | None = None,
-        on_conflict: Literal["return", "new_generation", "reject", "replace"] | None = None,
-        unique_for: Literal["forever", "unfinished", "pending"] | float | timedelta | None = None,
-        deadline: float | timedelta | None = None,
-    ) -> Self:
+    def using(self, **options: Unpack[EnqueueOptions]) -> Self:
         """Return a copy with other options for the next enqueue; None leaves one as it is.
 
         ``expires``: a datetime, aware under USE_TZ; or seconds, or a timedelta, from the enqueue on, by the
         database's clock. ``tags``: labels, and pairs of key and value, ``["vip", ("customer", "7")]``.
         ``key``: the key itself, or a function of the arguments; a placeholder in it is refused.
         """
-        if backoff is not None and (callable(backoff) or callable(self.backoff)):
+        for option in options.keys() - PER_ENQUEUE:
+            raise TypeError(
+                f"using() got an unexpected keyword argument {option!r}. It takes: {', '.join(PER_ENQUEUE)}."
+            )
+        changed = {option: value for option, value in options.items() if value is not None}
+        if "backoff" in changed and (callable(changed["backoff"]) or callable(self.backoff)):
             raise InvalidJob(
                 f"using() cannot set or replace a backoff function of {self.module_path}: workers take it "
                 "from the job's definition. Write @job(backoff=...)."
             )
-        given = {
-            "priority": priority,
-            "queue_name": queue_name,
-            "run_after": run_after,
-            "backend": backend,
-            "max_attempts": max_attempts,
-            "backoff": backoff,
-            "lease": lease,
-            "timeout": timeout,
-            "expires": expires,
-            "tags": tags,
-            "key": keys.as_fixed_key(key, self.module_path),
-            "on_conflict": on_conflict,
-            "unique_for": unique_for,
-            "deadline": deadline,
-        }
-        changed = {option: value for option, value in given.items() if value is not None}
+        if "key" in changed:
+            changed["key"] = keys.as_fixed_key(changed["key"], self.module_path)
         task = self.with_checked(**checked(changed, self.module_path))
         task.get_backend().validate_task(task)
-        if key is not None and task.key is not None:
+        if "key" in changed and task.key is not None:
             task.key.check(task)
         return task
 
@@ -275,7 +201,7 @@ def job[**P, R](
 def job(
     function: Callable[..., Any] | None = None, /, **options: Any
 ) -> BackWaveTask | Callable[[Callable[..., Any]], BackWaveTask]:
-    """Make a job of a module-level function; see ``BackWaveTask`` for the options.
+    """Make a job of a module-level function; docs/api.md describes the options.
 
     The job belongs to the first backend in TASKS that is ours. Without one it works all the same,
     and takes every queue.

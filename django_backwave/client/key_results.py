@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from django_backwave.client.receipts import Receipt
     from django_backwave.client.results import JobResult
     from django_backwave.compat import AnyTask
+    from django_backwave.core.work import NewJob
     from django_backwave.exceptions import KeyConflict
-    from django_backwave.store.enqueue import NewJob
     from django_backwave.store.keys import Landed, Refused
 
 #: Of these an enqueue is told: it has written what is to be done.

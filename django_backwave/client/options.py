@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
 from django_backwave.client import keys, notes, payload, registry
+from django_backwave.client.keys import KeyMaker
 from django_backwave.client.payload import shown
-from django_backwave.compat import InvalidTaskBackend
+from django_backwave.compat import (
+    DEFAULT_TASK_BACKEND_ALIAS,
+    DEFAULT_TASK_PRIORITY,
+    DEFAULT_TASK_QUEUE_NAME,
+    AnyTask,
+    InvalidTaskBackend,
+)
 from django_backwave.core.bounds import LONGEST, MOST_FAILURES, SHORTEST
 from django_backwave.core.keys import OnConflict, Window
 from django_backwave.core.operation import DEADLINE
@@ -19,23 +27,6 @@ from django_backwave.exceptions import InvalidJob
 if TYPE_CHECKING:
     from django_backwave.client.notes import Tag
 
-#: What ``using()`` may change for one enqueue.
-PER_ENQUEUE = (
-    "priority",
-    "queue_name",
-    "run_after",
-    "backend",
-    "max_attempts",
-    "backoff",
-    "lease",
-    "timeout",
-    "expires",
-    "tags",
-    "key",
-    "on_conflict",
-    "unique_for",
-    "deadline",
-)
 
 #: What OPTIONS of an alias in TASKS may set for those of its jobs that do not say otherwise.
 PER_ALIAS = ("max_attempts", "backoff", "lease", "timeout")
@@ -44,6 +35,56 @@ PER_ALIAS = ("max_attempts", "backoff", "lease", "timeout")
 type BackoffFunction = Callable[[Any, Any], float | timedelta | None]
 
 type ErrorClasses = type[BaseException] | Sequence[type[BaseException]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, init=False)
+class Options(AnyTask):
+    """All options of a task, with their defaults. docs/api.md says what they mean; durations are seconds."""
+
+    priority: int = DEFAULT_TASK_PRIORITY
+    backend: str = DEFAULT_TASK_BACKEND_ALIAS
+    queue_name: str = DEFAULT_TASK_QUEUE_NAME
+    run_after: datetime | None = None
+    takes_context: bool = False
+    job_name: str = ""  # the stored name; Django's ``name`` is the function's
+    aliases: tuple[str, ...] = ()
+    max_attempts: int = 10
+    backoff: Backoff | BackoffFunction = Backoff()  # noqa: RUF009 - it is frozen
+    retry_on: tuple[type[BaseException], ...] = (BaseException,)
+    give_up_on: tuple[type[BaseException], ...] = ()
+    lease: float | None = None
+    timeout: float | None = None
+    expires: datetime | float | None = None
+    tags: tuple[Tag, ...] = ()
+    atomic: bool = False
+    key: KeyMaker | None = None
+    on_conflict: OnConflict = OnConflict.RETURN
+    unique_for: Window | float = Window.FOREVER
+    schema: str | None = None
+    accepts: tuple[str | None, ...] = ()
+    deadline: float = DEADLINE
+
+
+class EnqueueOptions(TypedDict, total=False):
+    """The options of ``using()``. None leaves an option as it is."""
+
+    priority: int | None
+    queue_name: str | None
+    run_after: datetime | None
+    backend: str | None
+    max_attempts: int | None
+    backoff: Backoff | None
+    lease: float | timedelta | None
+    timeout: float | timedelta | None
+    expires: datetime | float | timedelta | None
+    tags: Iterable[Tag] | None
+    key: str | Callable[..., str] | None
+    on_conflict: Literal["return", "new_generation", "reject", "replace"] | None
+    unique_for: Literal["forever", "unfinished", "pending"] | float | timedelta | None
+    deadline: float | timedelta | None
+
+
+PER_ENQUEUE = tuple(EnqueueOptions.__annotations__)
 
 
 class PlainOptions(TypedDict, total=False):

@@ -15,20 +15,18 @@ from django_backwave.client.lookup import by_alias
 from django_backwave.client.payload import shown
 from django_backwave.client.receipts import in_thread
 from django_backwave.core.jsontext import decode_json, encode_json
-from django_backwave.core.keys import Intent, OnConflict, Window
 from django_backwave.core.operation import DEADLINE, REMEMBERED
 from django_backwave.core.pickling import pickled_as
-from django_backwave.core.policy import Backoff, duration
+from django_backwave.core.policy import duration
+from django_backwave.core.work import from_json, to_json
 from django_backwave.exceptions import InvalidJob
 from django_backwave.ids import made_at
 from django_backwave.instants import to_rim
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from django_backwave.client.results import JobResult
     from django_backwave.core.operation import Resolution
-    from django_backwave.store.enqueue import NewJob
+    from django_backwave.core.work import NewJob
     from django_backwave.store.prepared import Command
 
 #: Of the text that ``dumps`` writes.
@@ -109,7 +107,7 @@ class PreparedEnqueue:
         """Return it as JSON text."""
         rest = {"backend": self.backend, "deadline": self.until.isoformat(), "plain": self.plain}
         return encode_json(
-            {"version": VERSION, "id": self.id, "digest": self.digest, **rest, "job": _plain(self.job)}
+            {"version": VERSION, "id": self.id, "digest": self.digest, **rest, "job": to_json(self.job)}
         )
 
     @classmethod
@@ -119,7 +117,7 @@ class PreparedEnqueue:
             document = decode_json(text)
             version, digest = document["version"], document["digest"]
             prepared = cls(
-                job=_job(UUID(document["id"]), document["job"]),
+                job=from_json(UUID(document["id"]), document["job"]),
                 backend=str(document["backend"]),
                 until=datetime.fromisoformat(document["deadline"]),
                 plain=bool(document["plain"]),
@@ -139,7 +137,7 @@ class PreparedEnqueue:
     @property
     def digest(self) -> str:
         """A fingerprint of all that decides what is enqueued."""
-        return hashlib.sha256(encode_json(_plain(self.job)).encode()).hexdigest()
+        return hashlib.sha256(encode_json(to_json(self.job)).encode()).hexdigest()
 
     def command(self) -> Command:
         """Return it as the store takes it."""
@@ -175,77 +173,3 @@ def _seconds(timeout: Any) -> float:
             f"timeout must be from 0 to {LONGEST_PATIENCE:,.0f} seconds or a timedelta, got {shown(timeout)}."
         )
     return seconds
-
-
-# What is to be enqueued, as plain JSON.
-
-
-def _plain(job: NewJob) -> dict[str, Any]:
-    """Return all that decides what is enqueued, but for the id.
-
-    What is as it is by default is left out: so a text, and its digest, outlive a field that is added.
-    """
-    values, defaults = job._asdict(), job._field_defaults
-    del values["id"]
-    return {
-        name: _WRITERS.get(name, _as_it_is)(value)
-        for name, value in sorted(values.items())
-        if name not in defaults or value != defaults[name]
-    }
-
-
-def _job(id: UUID, values: dict[str, Any]) -> NewJob:
-    from django_backwave.store.enqueue import NewJob
-
-    return NewJob(id=id, **{name: _READERS.get(name, _as_it_is)(value) for name, value in values.items()})
-
-
-def _as_it_is(value: Any) -> Any:
-    return value
-
-
-def _intent_plain(intent: Intent) -> list[Any]:
-    return [intent.key, intent.on_conflict, intent.window, sorted(intent.names)]
-
-
-def _intent(values: list[Any]) -> Intent:
-    key, on_conflict, window, names = values
-    until = Window(window) if isinstance(window, str) else window
-    return Intent(key, OnConflict(on_conflict), until, frozenset(names))
-
-
-def _backoff_plain(backoff: Backoff) -> list[float]:
-    return [backoff.base, backoff.cap, backoff.jitter]
-
-
-def _backoff(values: list[float]) -> Backoff:
-    base, cap, jitter = values
-    return Backoff(base=base, cap=cap, jitter=jitter)
-
-
-def _instant_plain(at: datetime | float | None) -> str | float | None:
-    return at.isoformat() if isinstance(at, datetime) else at
-
-
-def _instant(value: str | float | None) -> datetime | float | None:
-    return datetime.fromisoformat(value) if isinstance(value, str) else value
-
-
-def _tags(pairs: list[list[str]]) -> tuple[tuple[str, str], ...]:
-    return tuple((key, value) for key, value in pairs)
-
-
-#: How a field is written and read that is not plain JSON itself.
-_WRITERS: dict[str, Callable[[Any], Any]] = {
-    "backoff": _backoff_plain,
-    "expires": _instant_plain,
-    "intent": _intent_plain,
-    "run_after": _instant_plain,
-}
-_READERS: dict[str, Callable[[Any], Any]] = {
-    "backoff": _backoff,
-    "expires": _instant,
-    "intent": _intent,
-    "run_after": _instant,
-    "tags": _tags,
-}

@@ -21,6 +21,7 @@ from django_backwave.core.keys import Admission
 from django_backwave.core.outcome import CANCEL_CAUSE
 from django_backwave.core.pickling import pickled_as
 from django_backwave.core.states import FAILURES, AttemptOutcome, JobState
+from django_backwave.core.work import OPTIONS
 from django_backwave.exceptions import AttemptAbandoned
 from django_backwave.instants import to_rim
 
@@ -33,9 +34,8 @@ if TYPE_CHECKING:
     from django_backwave.client.receipts import Receipt
     from django_backwave.core.actions import CancelResult, RequeueResult
     from django_backwave.core.outcome import ErrorInfo
-    from django_backwave.core.protocol import Claimed
+    from django_backwave.core.work import Claimed, NewJob
     from django_backwave.models import Attempt, Job
-    from django_backwave.store.enqueue import NewJob
     from django_backwave.store.keys import Landed
 
 
@@ -410,13 +410,8 @@ def _as_stored(row: Job | Claimed, task: BackWaveTask, backend: str) -> BackWave
     return _with_options(
         task,
         backend,
-        queue_name=row.queue,
-        priority=row.priority,
+        **{option: getattr(row, field) for option, field in OPTIONS.items()},
         run_after=row.due_at if waits else None,
-        max_attempts=row.max_attempts,
-        backoff=row.backoff,
-        lease=row.lease_seconds,
-        timeout=row.timeout_seconds,
         # A claim does not carry it: what has started expires no more.
         expires=getattr(row, "expires_at", None),
     )

@@ -5,98 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import datetime
 from enum import Enum
-from functools import cached_property
-from typing import TYPE_CHECKING, NamedTuple, Self
+from typing import TYPE_CHECKING, NamedTuple
 from uuid import UUID
 
 from django_backwave.core.outcome import REFUSED
-from django_backwave.core.policy import Backoff
+from django_backwave.core.work import AttemptKey, Claimed
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from django_backwave.core.outcome import Outcome
-
-
-class AttemptKey(tuple[int, int]):
-    """An attempt of a job: what the fence compares, together with the worker's name.
-
-    It is kept as two numbers: a job on its way is looked up by it twenty times, and a UUID computes its hash
-    anew each time.
-    """
-
-    __slots__ = ()
-
-    def __new__(cls, job_id: UUID, attempt: int) -> Self:
-        """Name an attempt by its job and its number."""
-        return tuple.__new__(cls, (job_id.int, attempt))
-
-    def __getnewargs__(self) -> tuple[UUID, int]:
-        """Be copied as it was made."""
-        return self.job_id, self.attempt
-
-    def __repr__(self) -> str:
-        """Show the job's id as people know it."""
-        return f"AttemptKey({self.job_id}, {self.attempt})"
-
-    @property
-    def job_id(self) -> UUID:
-        """The job's id."""
-        return UUID(int=self[0])
-
-    @property
-    def attempt(self) -> int:
-        """The number of the attempt."""
-        return self[1]
-
-
-class _Row(NamedTuple):
-    """What ``Claimed`` has."""
-
-    job_id: UUID
-    name: str
-    queue: str
-    priority: int
-    payload: str
-    attempt: int
-    failures: int
-    max_attempts: int
-    backoff_base: float
-    backoff_cap: float
-    backoff_jitter: float
-    lease_seconds: float | None
-    timeout_seconds: float | None
-    headers: str | None
-    schema: str | None
-    logical_key: str | None
-    generation: int | None
-    due_at: datetime
-    enqueued_at: datetime
-    claimed_at: datetime
-    unroutable_for: float | None
-    may_wait: bool = True
-
-
-class Claimed(_Row):
-    """A job as a claim hands it to a worker: its row, with the lease that begins now.
-
-    ``lease_seconds`` is the job's own lease or None for the worker's; ``unroutable_for`` as in
-    ``outcome.HasNumbers``; ``headers`` is JSON text; ``claimed_at`` is the database's time of the claim.
-    ``logical_key``: the key of which this job is a ``generation``, if it has one.
-    ``may_wait``: whether it may be claimed ahead of a free slot. A crash costs what was claimed a failure,
-    begun or not: so a job may wait only before any failure, whatever the number of its attempt, if one is not
-    its last, and if nothing says by when it must start.
-    """
-
-    @cached_property
-    def key(self) -> AttemptKey:
-        """The attempt that this claim began."""
-        return AttemptKey(self.job_id, self.attempt)
-
-    @property
-    def backoff(self) -> Backoff:
-        """The job's backoff."""
-        return Backoff.of_row(self.backoff_base, self.backoff_cap, self.backoff_jitter)
 
 
 class Report(NamedTuple):

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from django.db import models
+from django.db.models import ExpressionWrapper, F
 from django.utils.translation import gettext_lazy as _
 
+from django_backwave.core import work
 from django_backwave.core.bounds import KEY_LENGTH, NAME_LENGTH, QUEUE_LENGTH, SCHEMA_LENGTH, WORKER_LENGTH
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import TERMINAL, UNFINISHED, JobState
+from django_backwave.core.work import NewJob
 from django_backwave.ids import new_id
 from django_backwave.models.fields import (
+    EncodedJSON,
     ExactCharField,
     ExactTextField,
     InstantField,
@@ -120,6 +126,23 @@ class Job(models.Model):
     def __str__(self) -> str:
         return f"{self.name} {self.id}"
 
+    @staticmethod
+    def values_of(job: NewJob, at: Any) -> dict[str, Any]:
+        """Return the values of a new job's row."""
+        return {
+            name: EncodedJSON(value) if name in JSON_COLUMNS and value is not None else value
+            for name, [value] in work.columns([job], at).items()
+        }
+
+    @staticmethod
+    def as_stored(column: str) -> Any:
+        """Return what selects a column without decoding its JSON."""
+        return (
+            ExpressionWrapper(F(column), output_field=models.TextField())
+            if column in JSON_COLUMNS
+            else F(column)
+        )
+
     @property
     def job_state(self) -> JobState:
         """The state as a member of its enum."""
@@ -129,3 +152,6 @@ class Job(models.Model):
     def backoff(self) -> Backoff:
         """The job's backoff, bent into range."""
         return Backoff.of_row(self.backoff_base, self.backoff_cap, self.backoff_jitter)
+
+
+JSON_COLUMNS = {field.name for field in Job._meta.fields if isinstance(field, JSONTextField)}

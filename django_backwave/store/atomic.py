@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from datetime import datetime
 
-    from django_backwave.core.protocol import Claimed, Report
+    from django_backwave.core.protocol import Report
+    from django_backwave.core.work import Claimed
     from django_backwave.models.lease import LeaseQuerySet
 
 #: Milliseconds that the fenced UPDATE waits for a stranger's lock on the job's row.

@@ -15,20 +15,21 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
 from django.db import connections
-from django.db.models import ExpressionWrapper, F, TextField
 
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.outcome import EXPIRED_CAUSE
-from django_backwave.core.protocol import Claimed, Place
+from django_backwave.core.protocol import Place
 from django_backwave.core.states import PENDING, JobState
+from django_backwave.core.work import CLAIMED, Claimed
 from django_backwave.instants import to_utc
 from django_backwave.models import Job, Lease
 from django_backwave.models.fields import by_instant
+from django_backwave.models.job import JSON_COLUMNS
 from django_backwave.store import paused_names
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import is_postgres, unlocked, writing
-from django_backwave.store.database.unreadable import past_unreadable, require
+from django_backwave.store.database.unreadable import past_unreadable, require, stored_type
 from django_backwave.store.paused_names import Aside
 from django_backwave.store.postgres import arrays, batch, plans
 
@@ -257,7 +258,7 @@ def cancel_late(job_ids: Sequence[UUID], *, at: datetime, using: str) -> list[La
 
 def _take(picked: list[UUID], *, worker: str, lease: float, at: datetime, using: str) -> list[Claimed]:
     """Take the jobs picked, but for those that somebody else took where they could not be locked."""
-    rows = _ready(using).filter(pk__in=picked).annotate(**_TEXTS).values_list(*_COLUMNS)
+    rows = _ready(using).filter(pk__in=picked).values_list(*_SELECTED)
     groups: defaultdict[tuple[int, float], list[Claimed]] = defaultdict(list)
     for row in rows:
         job = _claimed(row, at)
@@ -286,41 +287,16 @@ def _take(picked: list[UUID], *, worker: str, lease: float, at: datetime, using:
     return taken
 
 
-#: JSON as it is stored: handlers' threads decode it.
-_TEXTS = {
-    f"{name}_text": ExpressionWrapper(F(name), output_field=TextField()) for name in ("payload", "headers")
-}
+_COLUMNS = [*CLAIMED, "due_at", "enqueued_at", "unroutable_since", "expires_at"]
 
-#: What is read of each job, and what it is unless somebody has written by hand what it cannot be.
-_COLUMNS: dict[str, Any] = {
-    "pk": UUID,
-    "name": str,
-    "queue": str,
-    "priority": int,
-    "payload_text": str,
-    "attempt": int,
-    "failures": int,
-    "max_attempts": int,
-    "backoff_base": float | int,
-    "backoff_cap": float | int,
-    "backoff_jitter": float | int,
-    "lease_seconds": float | int | None,
-    "timeout_seconds": float | int | None,
-    "headers_text": str | None,
-    "schema": str | None,
-    "key": str | None,
-    "generation": int | None,
-    "due_at": datetime,
-    "enqueued_at": datetime,
-    "unroutable_since": datetime | None,
-    "expires_at": datetime | None,
-}
+#: JSON stays text: handlers' threads decode it.
+_SELECTED = [Job.as_stored(name) if name in JSON_COLUMNS else name for name in _COLUMNS]
 
 
 @cache
 def _fit(*kinds: type) -> bool:
     """Whether these are types of the columns read. Almost all rows have the same, so the answer is kept."""
-    return all(map(issubclass, kinds, _COLUMNS.values()))
+    return all(map(issubclass, kinds, (stored_type(Job._meta.get_field(name)) for name in _COLUMNS)))
 
 
 def _claimed(row: tuple[Any, ...], at: datetime) -> Claimed:

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
 from django.db import connections, transaction
 
 from django_backwave import conf
-from django_backwave.core.states import JobState
+from django_backwave.core import work
+from django_backwave.core.work import NewJob
 from django_backwave.exceptions import ForeignTransaction, InvalidJob
 from django_backwave.instants import to_utc
 from django_backwave.models import Job
-from django_backwave.models.fields import EncodedJSON
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import is_postgres
@@ -29,45 +29,11 @@ from django_backwave.store.tags import insert_tags
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
     from datetime import datetime
-    from uuid import UUID
 
-    from django_backwave.core.keys import Intent
-    from django_backwave.core.policy import Backoff
 
 #: Rows per INSERT of ``insert_many``, and characters of payloads and headers; of one job it takes all.
 #: MariaDB takes a statement of 16 MB as it comes, in which a character may have four bytes.
 BATCH, BATCH_TEXT = 2000, 2**21
-
-
-class NewJob(NamedTuple):
-    """A job to be. Everything in it was checked; ``payload`` and ``headers`` are JSON text.
-
-    ``run_after`` is aware; ``tags`` are pairs of key and value, each once. ``expires``: an aware instant,
-    or so many seconds after the enqueue. One with an ``intent`` is for ``store.keys``, which gives it its
-    generation.
-    """
-
-    id: UUID
-    name: str
-    queue: str
-    priority: int
-    payload: str
-    run_after: datetime | None
-    max_attempts: int
-    backoff: Backoff
-    lease_seconds: float | None
-    headers: str | None = None
-    tags: tuple[tuple[str, str], ...] = ()
-    timeout_seconds: float | None = None
-    expires: datetime | float | None = None
-    intent: Intent | None = None
-    generation: int | None = None
-    schema: str | None = None
-
-    @property
-    def key(self) -> str | None:
-        """The key, if the job has one."""
-        return None if self.intent is None else self.intent.key
 
 
 def insert_one(job: NewJob, *, using: str, now: datetime | None = None) -> datetime:
@@ -84,7 +50,7 @@ def insert_one(job: NewJob, *, using: str, now: datetime | None = None) -> datet
     if isinstance(job.expires, float | int) or not _returns(using):
         known = clock.read(using, now)
         refuse_never_due([job], known)
-    row = _row(job, known or clock.instant(using, now))
+    row = Job(**Job.values_of(job, known or clock.instant(using, now)))
     # What is due at once wakes idle workers; what a virtual clock says concerns no real one.
     if job.run_after is None and now is None and notify.permitted(job.queue, using=using):
         row.enqueued_at = notify.NotifyingInstant(job.queue, known)
@@ -164,56 +130,13 @@ def wake(jobs: Iterable[NewJob], *, using: str) -> None:
     notify.wake({job.queue for job in jobs if job.run_after is None}, using=using)
 
 
-def _row(job: NewJob, at: Any) -> Job:
-    return Job(
-        id=job.id,
-        name=job.name,
-        queue=job.queue,
-        priority=job.priority,
-        payload=EncodedJSON(job.payload),
-        state=JobState.READY.value,
-        enqueued_at=at,
-        due_at=job.run_after or at,
-        max_attempts=job.max_attempts,
-        backoff_base=job.backoff.base,
-        backoff_cap=job.backoff.cap,
-        backoff_jitter=job.backoff.jitter,
-        lease_seconds=job.lease_seconds,
-        timeout_seconds=job.timeout_seconds,
-        expires_at=_expiry(job, at),
-        headers=None if job.headers is None else EncodedJSON(job.headers),
-        key=job.key,
-        generation=job.generation,
-        schema=job.schema,
-    )
-
-
-#: What an enqueue writes of a job, besides what says which job it is and that it waits.
-_WORK = (
-    "name",
-    "priority",
-    "payload",
-    "due_at",
-    "expires_at",
-    "max_attempts",
-    "backoff_base",
-    "backoff_cap",
-    "backoff_jitter",
-    "lease_seconds",
-    "timeout_seconds",
-    "headers",
-    "schema",
-)
-
-
 def work_of(job: NewJob, at: datetime) -> dict[str, Any]:
-    """Return the columns that say what is to be done, when and how, for a job enqueued at this instant."""
-    row = _row(job, at)
-    return {name: getattr(row, name) for name in _WORK}
+    """Return the columns that say what a job does, when and how."""
+    return {name: value for name, value in Job.values_of(job, at).items() if name not in work.IDENTITY}
 
 
 def _insert_portable(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
-    Job.objects.using(using).bulk_create(_row(job, at) for job in jobs)
+    Job.objects.using(using).bulk_create(Job(**Job.values_of(job, at)) for job in jobs)
 
 
 def _insert_postgres(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
@@ -223,14 +146,13 @@ def _insert_postgres(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
     """
     connection = connections[using]
     quoted = connection.ops.quote_name
-    given = _given(jobs, at)
+    given = work.columns(jobs, at)
     selected: dict[str, str] = {}
     same: list[Any] = []
     differing: dict[str, str] = {}
     texts: list[str] = []
     for field in Job._meta.concrete_fields:
-        # Without its length: a cast to that would cut a text off in silence.
-        column, kind = quoted(str(field.column)), str(field.db_type(connection)).partition("(")[0]
+        column, kind = quoted(str(field.column)), arrays.type_of(field, using)
         values = given.get(field.attname) or [field.get_default()]
         if field.primary_key or values.count(values[0]) < len(values):
             selected[column] = column
@@ -257,41 +179,15 @@ _ARRAYS: dict[str, Callable[[Any], str]] = {
 }
 
 
-def _given(jobs: Sequence[NewJob], at: datetime) -> dict[str, list[Any]]:
-    """Return the columns that an enqueue gives, each with the values of the jobs."""
-    return {
-        "id": [job.id for job in jobs],
-        "name": [job.name for job in jobs],
-        "queue": [job.queue for job in jobs],
-        "priority": [job.priority for job in jobs],
-        "payload": [job.payload for job in jobs],
-        "state": [JobState.READY.value],
-        "enqueued_at": [at],
-        "due_at": [job.run_after or at for job in jobs],
-        "expires_at": [_expiry(job, at) for job in jobs],
-        "max_attempts": [job.max_attempts for job in jobs],
-        "backoff_base": [job.backoff.base for job in jobs],
-        "backoff_cap": [job.backoff.cap for job in jobs],
-        "backoff_jitter": [job.backoff.jitter for job in jobs],
-        "lease_seconds": [job.lease_seconds for job in jobs],
-        "timeout_seconds": [job.timeout_seconds for job in jobs],
-        "headers": [job.headers for job in jobs],
-        "key": [job.key for job in jobs],
-        "generation": [job.generation for job in jobs],
-        "schema": [job.schema for job in jobs],
-    }
-
-
-def _expiry(job: NewJob, at: Any) -> Any:
-    return clock.after(at, job.expires) if isinstance(job.expires, float | int) else job.expires
-
-
 def refuse_never_due(jobs: Iterable[NewJob], at: datetime) -> None:
     """Raise InvalidJob if a job that is enqueued at this instant would expire before it is due."""
     for job in jobs:
-        if job.run_after is None or not isinstance(job.expires, float | int):
-            continue  # of instants the caller has been told before
-        if _expiry(job, at) <= job.run_after:
+        # An expiry that is an instant was checked before.
+        if (
+            job.run_after
+            and isinstance(job.expires, float | int)
+            and clock.after(at, job.expires) <= job.run_after
+        ):
             raise InvalidJob(
                 f"expires of {job.name} counts from the enqueue, and is over before run_after: the job never "
                 f"runs; got {job.expires:g} seconds. Give an instant that is later than run_after."

@@ -12,7 +12,8 @@ if TYPE_CHECKING:
     from datetime import datetime
     from uuid import UUID
 
-    from django_backwave.core.protocol import AttemptKey, Report
+    from django_backwave.core.protocol import Report
+    from django_backwave.core.work import AttemptKey
 
 
 class Entry(NamedTuple):

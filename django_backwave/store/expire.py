@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 from django.db.models import Q
 
 from django_backwave.core.outcome import CANCEL_CAUSE, Abandoned, Decision, Numbers, Released, decide
-from django_backwave.core.protocol import AttemptKey
 from django_backwave.core.states import AttemptOutcome, JobState
+from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt, Job, Lease
 from django_backwave.store.claim import cancel_late
 from django_backwave.store.database import clock, notify

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from django_backwave.core.protocol import AttemptKey
 from django_backwave.core.states import JobState
+from django_backwave.core.work import AttemptKey
 from django_backwave.models import Lease
 from django_backwave.store.database import clock
 

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 from django.db import connections
 from django.db.models.functions import Coalesce
 
-from django_backwave.core.protocol import AttemptKey, Renewal
+from django_backwave.core.protocol import Renewal
+from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job, Lease, Worker
 from django_backwave.models.fields import EncodedJSON
 from django_backwave.store import fence

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from django.db.models import QuerySet
 
     from django_backwave.core.keys import Intent
-    from django_backwave.store.enqueue import NewJob
+    from django_backwave.core.work import NewJob
 
 #: Keys per statement.
 BATCH = 400

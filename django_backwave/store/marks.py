@@ -19,7 +19,7 @@ from django_backwave.store.database.locking import waiting, writing
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from django_backwave.core.protocol import AttemptKey
+    from django_backwave.core.work import AttemptKey
     from django_backwave.models.lease import LeaseQuerySet
 
 

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
     from django.db.models import Model
 
-    from django_backwave.store.enqueue import NewJob
+    from django_backwave.core.work import NewJob
     from django_backwave.store.keys import Landed
 
 

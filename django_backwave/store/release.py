@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 from django.db.models import Q, Value
 
-from django_backwave.core.protocol import AttemptKey
 from django_backwave.core.states import JobState
+from django_backwave.core.work import AttemptKey
 from django_backwave.models import Lease
 from django_backwave.store import fence
 from django_backwave.store.database import clock, notify

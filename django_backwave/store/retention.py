@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from django.db.models import QuerySet
 
-    from django_backwave.core.protocol import AttemptKey
+    from django_backwave.core.work import AttemptKey
 
 #: How many attempts of a job are kept.
 KEPT_ATTEMPTS = 100

@@ -15,8 +15,9 @@ from django.db.models import Value
 from django.db.models.functions import Coalesce
 
 from django_backwave.core.outcome import CANCEL_CAUSE, REFUSED, InDoubt
-from django_backwave.core.protocol import AttemptKey, Report, Verdict
+from django_backwave.core.protocol import Report, Verdict
 from django_backwave.core.states import AttemptOutcome, JobState
+from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt, Job, Lease
 from django_backwave.models.fields import EncodedJSON, InstantField
 from django_backwave.store import fence

@@ -29,7 +29,8 @@ if TYPE_CHECKING:
     from django_backwave.client.jobs import BackWaveTask
     from django_backwave.client.notes import Progress
     from django_backwave.core.outcome import Outcome
-    from django_backwave.core.protocol import Claimed, Report
+    from django_backwave.core.protocol import Report
+    from django_backwave.core.work import Claimed
 
 #: The share of a lease after which it is renewed while the clock is moved.
 BEAT_AFTER = 0.5

@@ -60,7 +60,8 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from django_backwave.client.notes import Progress
-    from django_backwave.core.protocol import AttemptKey, Claimed, Command, Event, Report
+    from django_backwave.core.protocol import Command, Event, Report
+    from django_backwave.core.work import AttemptKey, Claimed
     from django_backwave.worker.processes.child import Line
 
 logger = get_logger("worker")

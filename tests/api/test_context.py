@@ -12,7 +12,8 @@ from django_backwave import JobState, Stopped
 from django_backwave.client.context import JobContext, StopSwitch
 from django_backwave.client.notes import Notes
 from django_backwave.compat import TaskResultStatus
-from django_backwave.core.protocol import Claimed, StopReason
+from django_backwave.core.protocol import StopReason
+from django_backwave.core.work import Claimed
 from tests.api import handlers
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)

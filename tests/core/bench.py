@@ -12,7 +12,6 @@ from django_backwave.core.outcome import Outcome, Succeeded
 from django_backwave.core.protocol import (
     Claim,
     ClaimAnswered,
-    Claimed,
     Command,
     CommandFailed,
     Event,
@@ -37,6 +36,7 @@ from django_backwave.core.protocol import (
     Verdict,
     Woken,
 )
+from django_backwave.core.work import Claimed
 
 EPOCH = datetime(2026, 3, 1, tzinfo=UTC)
 START = 1000.0  # of the monotonic clock, whose zero means nothing

@@ -10,7 +10,6 @@ from django_backwave.core.driver.lookout import SCAN_CAP, SCAN_SHARE
 from django_backwave.core.driver.pauses import LOOK_AGAIN, LOOK_CAP, LOOK_SHARE, Pauses
 from django_backwave.core.outcome import Released
 from django_backwave.core.protocol import (
-    AttemptKey,
     Claim,
     ClaimAnswered,
     Completed,
@@ -33,6 +32,7 @@ from django_backwave.core.protocol import (
     Verdict,
     Withdrawn,
 )
+from django_backwave.core.work import AttemptKey
 from tests.core.bench import EPOCH, START, Bench, claimed, of_kind, only, report
 
 # One job's life.

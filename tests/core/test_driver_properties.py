@@ -30,11 +30,9 @@ from django_backwave.core.driver.holding import TIMEOUT_GRACE
 from django_backwave.core.driver.watermarks import FROM_THE_HEAD_EVERY
 from django_backwave.core.outcome import Released
 from django_backwave.core.protocol import (
-    AttemptKey,
     Began,
     Claim,
     ClaimAnswered,
-    Claimed,
     Command,
     CommandFailed,
     Completed,
@@ -68,6 +66,7 @@ from django_backwave.core.protocol import (
     Withdrawn,
     Woken,
 )
+from django_backwave.core.work import AttemptKey, Claimed
 from tests.core.bench import EPOCH, START, STORE_COMMANDS, claimed, report
 
 QUEUES = ("mail", "reports", "thumbnails")

@@ -10,8 +10,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from django_backwave.core.outcome import EXPIRED_CAUSE, Failed, Succeeded, Unroutable
-from django_backwave.core.protocol import AttemptKey, Verdict
+from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import FAILURES, MOVES, TERMINAL, AttemptOutcome, JobState
+from django_backwave.core.work import AttemptKey
 from tests.simulation.database import EMPTY, Dump, Ended, Row
 
 if TYPE_CHECKING:

@@ -26,11 +26,9 @@ from django_backwave.core.outcome import (
     timed_out,
 )
 from django_backwave.core.protocol import (
-    AttemptKey,
     Began,
     Claim,
     ClaimAnswered,
-    Claimed,
     Command,
     CommandFailed,
     Completed,
@@ -63,6 +61,7 @@ from django_backwave.core.protocol import (
     Withdrawn,
     Woken,
 )
+from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.store import atomic, claim, expire, heartbeat, release, retention, settle
 from django_backwave.store.database import clock as store_clock
 from django_backwave.store.operate import pause

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from uuid import UUID
 
 from django_backwave.core.policy import Backoff
-from django_backwave.store.enqueue import NewJob
+from django_backwave.core.work import NewJob
 from tests.simulation.clock import SECOND, at
 from tests.simulation.streams import Streams
 

@@ -9,9 +9,9 @@ from uuid import UUID
 from django_backwave.core.keys import Admission, Intent, OnConflict, Window
 from django_backwave.core.outcome import Outcome
 from django_backwave.core.states import JobState
+from django_backwave.core.work import NewJob
 from django_backwave.models import Job, Key
 from django_backwave.store import keys
-from django_backwave.store.enqueue import NewJob
 from django_backwave.store.keys import Landed
 from django_backwave.store.operate.actions import cancel
 from django_backwave.store.retention import prune

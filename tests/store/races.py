@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 from django.db import connection, connections, transaction
 
-from django_backwave.core.protocol import Claimed, Report, Verdict
+from django_backwave.core.protocol import Report, Verdict
+from django_backwave.core.work import Claimed
 from django_backwave.models import Job
 from django_backwave.store.database.locking import has_row_locks
 from tests.factories import second_connection, send

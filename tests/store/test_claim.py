@@ -11,8 +11,8 @@ import pytest
 from django.db import connection, transaction
 
 from django_backwave.core.outcome import Released
-from django_backwave.core.protocol import AttemptKey
 from django_backwave.core.states import JobState
+from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job
 from django_backwave.store import claim as claiming
 from django_backwave.store.claim import scan

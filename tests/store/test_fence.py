@@ -6,8 +6,9 @@ import pytest
 from django.db import transaction
 
 from django_backwave.core.outcome import Cancelled, Released, Snoozed, Unroutable
-from django_backwave.core.protocol import AttemptKey, Renewal, Verdict
+from django_backwave.core.protocol import Renewal, Verdict
 from django_backwave.core.states import TERMINAL, JobState
+from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job
 from django_backwave.store.expire import expire
 from django_backwave.store.heartbeat import renew

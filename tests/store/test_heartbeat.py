@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from django_backwave.core.actions import CancelResult
-from django_backwave.core.protocol import AttemptKey, Renewal
+from django_backwave.core.protocol import Renewal
 from django_backwave.core.states import JobState
+from django_backwave.core.work import AttemptKey
 from django_backwave.ids import new_id
 from django_backwave.models import Worker
 from django_backwave.store import heartbeat

@@ -8,8 +8,9 @@ from contextlib import contextmanager
 import pytest
 from django.db import connection
 
-from django_backwave.core.protocol import Claimed, Renewal, Verdict
+from django_backwave.core.protocol import Renewal, Verdict
 from django_backwave.core.states import JobState
+from django_backwave.core.work import Claimed
 from django_backwave.models import Job, Lease
 from django_backwave.models.lease import LeaseManager, LeaseQuerySet
 from django_backwave.store import fence, heartbeat, settle

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from django_backwave.core.protocol import AttemptKey
 from django_backwave.core.states import JobState
+from django_backwave.core.work import AttemptKey
 from django_backwave.store.release import release_unknown
 from tests.factories import (
     LEASE,

@@ -9,7 +9,8 @@ from django_backwave.core.protocol import Prune, ReleaseUnknown, Sweep
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from django_backwave.core.protocol import AttemptKey, Command, StoreCommand
+    from django_backwave.core.protocol import Command, StoreCommand
+    from django_backwave.core.work import AttemptKey
 
 #: Seconds between sweeps, and between prunes.
 SWEEP_EVERY, PRUNE_EVERY = 4.0, 60.0

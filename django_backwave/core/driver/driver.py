@@ -59,7 +59,8 @@ from django_backwave.core.protocol import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
-    from django_backwave.core.protocol import AttemptKey, Claimed, Command, Event, Report
+    from django_backwave.core.protocol import Command, Event, Report
+    from django_backwave.core.work import AttemptKey, Claimed
 
 #: Reports that one settle writes at most, and jobs that one claim asks for.
 BATCH = 250

@@ -12,7 +12,8 @@ from django_backwave.core.protocol import Overdue, Report, StopReason, Tell
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from django_backwave.core.protocol import AttemptKey, Claimed, Command
+    from django_backwave.core.protocol import Command
+    from django_backwave.core.work import AttemptKey, Claimed
 
 #: Seconds that a handler told of its time-out has to stop: then it is reported as timed out all the same.
 TIMEOUT_GRACE = 5.0

@@ -16,7 +16,8 @@ from django_backwave.core.protocol import Claim
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from django_backwave.core.protocol import AttemptKey, ClaimAnswered, Claimed, Paused, Place
+    from django_backwave.core.protocol import ClaimAnswered, Paused, Place
+    from django_backwave.core.work import AttemptKey, Claimed
 
 #: Seconds after which a queue is looked through from its head again while names are paused, at least and at
 #: most; and in between so many times as long as the way there has taken, or a flood of paused jobs would take

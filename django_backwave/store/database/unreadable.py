@@ -111,21 +111,22 @@ def is_sound(row: models.Model) -> bool:
     """Whether all that was read of a row is of its column's type."""
     deferred = row.get_deferred_fields()
     fields = (field for field in row._meta.concrete_fields if field.attname not in deferred)
-    return all(_fits(field, getattr(row, field.attname)) for field in fields)
+    return all(
+        isinstance(field, JSONTextField) or isinstance(getattr(row, field.attname), stored_type(field))
+        for field in fields
+    )
 
 
-def _fits(field: models.Field[Any, Any], value: Any) -> bool:
-    field = field.target_field if isinstance(field, models.ForeignKey) else field
-    if value is None:
-        return field.null
-    kinds = (kind for fields, kind in _KINDS.items() if isinstance(field, fields))
-    return isinstance(value, next(kinds, object))
+def stored_type(field: Any) -> Any:
+    """Return the type that a column's values have, unless somebody has edited them by hand."""
+    target = field.target_field if isinstance(field, models.ForeignKey) else field
+    kind = next((kind for fields, kind in _KINDS.items() if isinstance(target, fields)), object)
+    return kind | None if field.null else kind
 
 
-#: What is read of fields, the narrower kind first. JSON may be anything.
+#: What is read of fields, the narrower kind first.
 _KINDS: dict[type[models.Field[Any, Any]], Any] = {
     InstantField: datetime,
-    JSONTextField: object,
     models.UUIDField: UUID,
     models.FloatField: float | int,
     models.IntegerField: int,

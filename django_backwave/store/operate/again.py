@@ -7,21 +7,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from django.db.models import ExpressionWrapper, F
-
 from django_backwave.core.actions import RunAgain, RunAgainResult
 from django_backwave.core.keys import Intent, OnConflict, Window
 from django_backwave.core.states import UNFINISHED
+from django_backwave.core.work import STORED, NewJob
 from django_backwave.ids import new_ids
 from django_backwave.instants import to_utc
 from django_backwave.models import Job, Key, Tag
-from django_backwave.models.fields import ExactTextField
 from django_backwave.store import keys
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import writing
 from django_backwave.store.database.unreadable import sound_rows
-from django_backwave.store.enqueue import NewJob
 from django_backwave.store.operate.actions import record
 
 if TYPE_CHECKING:
@@ -31,6 +28,9 @@ if TYPE_CHECKING:
 
     #: A queue and a key.
     type Place = tuple[str, str]
+
+
+_COPIED = [name for name in STORED if name not in ("id", "generation")]
 
 
 def _itself(name: str) -> frozenset[str]:
@@ -101,11 +101,7 @@ def _jobs(ids: list[UUID], using: str) -> list[Any]:
     """Return the jobs in the order in which they are to be run again, with their JSON as it is stored."""
     jobs = Job.objects.using(using).filter(pk__in=ids).order_by("pk")
     jobs = jobs.defer("payload", "output", "headers", "progress", "cause")
-    return sound_rows(jobs.annotate(payload_text=_text("payload"), headers_text=_text("headers")))
-
-
-def _text(column: str) -> Any:
-    return ExpressionWrapper(F(column), output_field=ExactTextField())
+    return sound_rows(jobs.annotate(**{f"stored_{name}": Job.as_stored(name) for name in _COPIED}))
 
 
 def _place(job: Job) -> Place:
@@ -138,19 +134,11 @@ def _copies(olds: list[Any], rows: dict[Place, Key], using: str) -> list[NewJob]
     return [
         NewJob(
             id=job_id,
-            name=old.name,
-            queue=old.queue,
-            priority=old.priority,
-            payload=old.payload_text,
             run_after=None,
-            max_attempts=old.max_attempts,
             backoff=old.backoff,
-            lease_seconds=old.lease_seconds,
-            headers=old.headers_text,
             tags=tuple(tags[old.pk]),
-            timeout_seconds=old.timeout_seconds,
             intent=_intent(old, rows.get(_place(old))),
-            schema=old.schema,
+            **{name: getattr(old, f"stored_{name}") for name in _COPIED},
         )
         for job_id, old in zip(new_ids(len(olds)), olds, strict=True)
     ]

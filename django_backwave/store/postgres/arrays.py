@@ -6,7 +6,9 @@ batch has fifteen of them.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+
+from django.db import connections
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -56,3 +58,8 @@ def _array[T](values: list[T | None], element: Callable[[T], str]) -> str:
 def _text(value: str) -> str:
     escaped = value.replace("\\", "\\\\").replace('"', '\\"')
     return f'"{escaped}"'
+
+
+def type_of(field: Any, using: str) -> str:
+    """Return a column's type without its length: a cast to that length would cut a text off silently."""
+    return str(field.db_type(connections[using])).partition("(")[0]

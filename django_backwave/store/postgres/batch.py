@@ -16,8 +16,9 @@ from django.db import connections
 
 from django_backwave.core.bounds import LAST_ATTEMPT, LONGEST
 from django_backwave.core.outcome import CANCEL_CAUSE, EXPIRED_CAUSE, ErrorInfo
-from django_backwave.core.protocol import AttemptKey, Claimed, Verdict
+from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import AttemptOutcome, JobState
+from django_backwave.core.work import CLAIMED, AttemptKey, Claimed
 from django_backwave.models import Attempt, Job, Tag, fields
 from django_backwave.store import fence, paused_names
 from django_backwave.store.database import clock, notify
@@ -75,7 +76,7 @@ def _answer(rows: list[tuple[Any, ...]], entries: Sequence[Entry]) -> Answer:
     settled, passed, aware = "", 0, _Aware()
     for row in rows:
         if row[1] is None:
-            settled, passed = row[5] or settled, row[6] or passed
+            settled, passed = row[_TEXT] or settled, row[_NUMBER] or passed
         elif row[0]:
             late.append((row[1], row[2]))
         else:
@@ -100,18 +101,26 @@ class _Aware(dict["datetime", "datetime"]):
 
 
 def _claimed(row: tuple[Any, ...], aware: _Aware) -> Claimed:
-    due, enqueued, claimed = row[18:21]
-    return Claimed._make((*row[1:18], aware[due], aware[enqueued], aware[claimed], *row[21:]))
+    due, enqueued, claimed, unroutable_for, may_wait = row[-5:]
+    return Claimed._make((*row[1:-5], aware[due], aware[enqueued], aware[claimed], unroutable_for, may_wait))
 
 
 # Claim.
 
-#: A row beside those of the jobs that were claimed: it has a text and a number, and all else is NULL. A row
-#: for each report would be as long as a job's, and most of what the answer of a busy worker consists of.
-_BESIDE = """ SELECT NULL::bool, NULL::uuid, NULL::varchar, NULL::varchar, NULL::smallint, {text}, {number},
-               NULL::int, NULL::int, NULL::float8, NULL::float8, NULL::float8, NULL::float8, NULL::float8,
-               NULL::text, NULL::varchar, NULL::varchar, NULL::int,
-               NULL::timestamp, NULL::timestamp, NULL::timestamp, NULL::float8, NULL::bool"""
+#: The two columns that a summary row uses.
+_TEXT, _NUMBER = 1 + CLAIMED.index("payload"), 1 + CLAIMED.index("attempt")
+
+
+@cache
+def _summary(using: str, *, text: str = "NULL::text", number: str = "NULL::int") -> str:
+    """Return the SELECT of a row that is shaped like a claimed job, but holds only a text and a number.
+
+    One such row answers a whole settle. A row for each report would be most of a busy worker's traffic.
+    """
+    kinds = (arrays.type_of(Job._meta.get_field(name), using) for name in CLAIMED)
+    row = [f"NULL::{kind}" for kind in ("bool", *kinds, *["timestamp"] * 3, "float8", "bool")]
+    row[_TEXT], row[_NUMBER] = text, number
+    return f" SELECT {', '.join(row)}"
 
 
 def _claim(order: Order, using: str, now: datetime | None) -> _Part:
@@ -148,7 +157,7 @@ def _claim(order: Order, using: str, now: datetime | None) -> _Part:
     select = " SELECT * FROM claimed"
     if choosy:
         passed = "((SELECT count(*) FROM pick) - (SELECT count(*) FROM chosen))::int"
-        select += " UNION ALL" + _BESIDE.format(text="NULL::text", number=passed)
+        select += " UNION ALL" + _summary(using, number=passed)
     return _Part("claim", tables, select, values)
 
 
@@ -237,10 +246,7 @@ def _claim_sql(
                awaited = {_LATE_TOLD if tells else "j.awaited"}
           FROM {"chosen" if choosy else "pick"} pick
          WHERE j.id = pick.id AND j.id = ANY(ARRAY(SELECT id FROM {"chosen" if choosy else "pick"}))
-        RETURNING pick.late, j.id, j.name, j.queue, j.priority, j.payload, j.attempt, j.failures,
-               j.max_attempts,
-               j.backoff_base, j.backoff_cap, j.backoff_jitter, j.lease_seconds, j.timeout_seconds,
-               j.headers, j.schema, j."key", j.generation,
+        RETURNING pick.late, {", ".join(f'j."{name}"' for name in CLAIMED)},
                ({fields.readable("j.due_at")}) AT TIME ZONE 'UTC',
                ({fields.readable("j.enqueued_at")}) AT TIME ZONE 'UTC',
                {moment} AT TIME ZONE 'UTC',
@@ -285,7 +291,7 @@ def _settle(entries: Sequence[Entry], using: str, now: datetime | None) -> _Part
     }
     place = f"CASE WHEN cancelled OR state = {_CANCELLED} THEN -place ELSE place END"
     places = f"string_agg(CAST({place} AS text), ' ')"
-    select = _BESIDE.format(text=places, number="NULL::int") + " FROM mine"
+    select = _summary(using, text=places) + " FROM mine"
     return _Part("settle", tables, select, values)
 
 

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 from django.db import connections
 from django.db.models import Prefetch, Q
 
-from django_backwave.core.protocol import AttemptKey
 from django_backwave.core.states import JobState
+from django_backwave.core.work import AttemptKey
 from django_backwave.models import Action, Attempt, Job, Pause, Tag, Worker
 from django_backwave.store.database import clock
 from django_backwave.store.database.unreadable import only_sound, sound_rows

@@ -15,7 +15,7 @@ from django_backwave.worker.database.connections import doubt_older, opened_at
 if TYPE_CHECKING:
     from django.db.backends.base.base import BaseDatabaseWrapper
 
-    from django_backwave.core.protocol import AttemptKey
+    from django_backwave.core.work import AttemptKey
     from django_backwave.worker.worker import Worker
 
 #: Seconds after trouble in which handlers' errors count as the same: they may be of another database, and

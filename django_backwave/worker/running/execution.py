@@ -31,7 +31,8 @@ from django_backwave.core.outcome import (
     Unroutable,
     timed_out,
 )
-from django_backwave.core.protocol import Claimed, Report, StopReason
+from django_backwave.core.protocol import Report, StopReason
+from django_backwave.core.work import Claimed
 from django_backwave.exceptions import NotAtomic, NotOnce, Retry, Snooze, Stopped
 from django_backwave.logs import get_logger
 from django_backwave.store.atomic import DatabaseBusy, Gate, LeaseGone, completing
@@ -51,7 +52,7 @@ if TYPE_CHECKING:
 
     from django_backwave.client.jobs import BackWaveTask
     from django_backwave.client.notes import Progress
-    from django_backwave.core.protocol import AttemptKey
+    from django_backwave.core.work import AttemptKey
     from django_backwave.models import Attempt
 
 logger = get_logger("worker")

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from types import TracebackType
 
     from django_backwave.client.context import StopSwitch
-    from django_backwave.core.protocol import Claimed
+    from django_backwave.core.work import Claimed
 
 
 class OnceBlock:

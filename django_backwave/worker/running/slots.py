@@ -17,7 +17,8 @@ from django_backwave.worker.running.threads import HandlerThreads
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from django_backwave.core.protocol import AttemptKey, Report
+    from django_backwave.core.protocol import Report
+    from django_backwave.core.work import AttemptKey
     from django_backwave.worker.running.execution import Execution
 
 

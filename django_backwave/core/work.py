@@ -1,0 +1,225 @@
+"""A job's work: what an enqueue writes, and what a claim hands to a worker.
+
+The INSERT, a replace, a copy, the claim's SQL, a prepared enqueue's JSON and a result's task all follow from
+the records here. A new option needs a field in ``NewJob`` and ``_Row``, and a line in ``OPTIONS``.
+"""
+
+from __future__ import annotations
+
+from dataclasses import astuple
+from datetime import datetime, timedelta
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from uuid import UUID
+
+from django_backwave.core.keys import Intent, OnConflict, Window
+from django_backwave.core.pickling import pickled_as
+from django_backwave.core.policy import Backoff
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+
+@pickled_as("store.enqueue")
+class NewJob(NamedTuple):
+    """A job to be. Everything in it was checked; ``payload`` and ``headers`` are JSON text.
+
+    ``run_after`` is aware; ``tags`` are pairs of key and value, each once. ``expires``: an aware instant,
+    or so many seconds after the enqueue. One with an ``intent`` is for ``store.keys``, which gives it its
+    generation.
+    """
+
+    id: UUID
+    name: str
+    queue: str
+    priority: int
+    payload: str
+    run_after: datetime | None
+    max_attempts: int
+    backoff: Backoff
+    lease_seconds: float | None
+    headers: str | None = None
+    tags: tuple[tuple[str, str], ...] = ()
+    timeout_seconds: float | None = None
+    expires: datetime | float | None = None
+    intent: Intent | None = None
+    generation: int | None = None
+    schema: str | None = None
+    # Add fields here, with a default: pickles store them by position.
+
+    @property
+    def key(self) -> str | None:
+        """The key, if the job has one."""
+        return None if self.intent is None else self.intent.key
+
+    def expires_at(self, enqueued_at: datetime) -> datetime | None:
+        """Return when the job expires, if it is enqueued at this instant."""
+        if isinstance(self.expires, float | int):
+            return enqueued_at + timedelta(seconds=self.expires)
+        return self.expires
+
+
+#: The field that stores each option of a task.
+OPTIONS = {
+    "queue_name": "queue",
+    "priority": "priority",
+    "max_attempts": "max_attempts",
+    "backoff": "backoff",
+    "lease": "lease_seconds",
+    "timeout": "timeout_seconds",
+}
+
+#: The fields that are stored unchanged, each in the column of its name.
+STORED = [
+    name for name in NewJob._fields if name not in ("run_after", "backoff", "tags", "expires", "intent")
+]
+
+#: The columns that say which job a row is. The other columns of ``columns()`` are its work.
+IDENTITY = ("id", "queue", "key", "generation", "enqueued_at")
+
+
+def columns(jobs: Sequence[NewJob], at: Any) -> dict[str, Sequence[Any]]:
+    """Return the columns that an enqueue at this instant writes, each with one value for each job."""
+    fields = dict(zip(NewJob._fields, zip(*jobs, strict=True), strict=True))
+    return {
+        **{name: fields[name] for name in STORED},
+        "key": [job.key for job in jobs],
+        "enqueued_at": [at] * len(jobs),
+        "due_at": [job.run_after or at for job in jobs],
+        "expires_at": [job.expires and job.expires_at(at) for job in jobs],
+        "backoff_base": [job.backoff.base for job in jobs],
+        "backoff_cap": [job.backoff.cap for job in jobs],
+        "backoff_jitter": [job.backoff.jitter for job in jobs],
+    }
+
+
+def to_json(job: NewJob) -> dict[str, Any]:
+    """Return a job without its id as JSON values.
+
+    Fields with their default are left out, so a stored text and its digest survive a new field.
+    """
+    return {
+        name: _json_value(value)
+        for name, value in sorted(job._asdict().items())
+        if name != "id" and value != job._field_defaults.get(name, ...)
+    }
+
+
+def _json_value(value: Any) -> Any:
+    match value:
+        case datetime():
+            return value.isoformat()
+        case Backoff():
+            return astuple(value)
+        case Intent(key, on_conflict, window, names):
+            return [key, on_conflict, window, sorted(names)]
+    return value
+
+
+def from_json(id: UUID, values: dict[str, Any]) -> NewJob:
+    """Return the job that ``to_json`` made these values of."""
+    return NewJob(id=id, **{name: _field_value(name, value) for name, value in values.items()})
+
+
+def _field_value(name: str, value: Any) -> Any:
+    match name:
+        case "run_after" | "expires" if isinstance(value, str):
+            return datetime.fromisoformat(value)
+        case "backoff":
+            return Backoff(**dict(zip(("base", "cap", "jitter"), value, strict=True)))
+        case "intent":
+            key, on_conflict, window, names = value
+            until = Window(window) if isinstance(window, str) else window
+            return Intent(key, OnConflict(on_conflict), until, frozenset(names))
+        case "tags":
+            return tuple((key, text) for key, text in value)
+    return value
+
+
+class AttemptKey(tuple[int, int]):
+    """An attempt of a job: what the fence compares, together with the worker's name.
+
+    It is kept as two numbers: a job on its way is looked up by it twenty times, and a UUID computes its hash
+    anew each time.
+    """
+
+    __slots__ = ()
+
+    def __new__(cls, job_id: UUID, attempt: int) -> Self:
+        """Name an attempt by its job and its number."""
+        return tuple.__new__(cls, (job_id.int, attempt))
+
+    def __getnewargs__(self) -> tuple[UUID, int]:
+        """Be copied as it was made."""
+        return self.job_id, self.attempt
+
+    def __repr__(self) -> str:
+        """Show the job's id as people know it."""
+        return f"AttemptKey({self.job_id}, {self.attempt})"
+
+    @property
+    def job_id(self) -> UUID:
+        """The job's id."""
+        return UUID(int=self[0])
+
+    @property
+    def attempt(self) -> int:
+        """The number of the attempt."""
+        return self[1]
+
+
+class _Row(NamedTuple):
+    """What ``Claimed`` has."""
+
+    job_id: UUID
+    name: str
+    queue: str
+    priority: int
+    payload: str
+    attempt: int
+    failures: int
+    max_attempts: int
+    backoff_base: float
+    backoff_cap: float
+    backoff_jitter: float
+    lease_seconds: float | None
+    timeout_seconds: float | None
+    headers: str | None
+    schema: str | None
+    logical_key: str | None
+    generation: int | None
+    # Add columns above this line. A claim computes or converts the fields below it.
+    due_at: datetime
+    enqueued_at: datetime
+    claimed_at: datetime
+    unroutable_for: float | None
+    may_wait: bool = True
+
+
+class Claimed(_Row):
+    """A job as a claim hands it to a worker: its row, with the lease that begins now.
+
+    ``lease_seconds`` is the job's own lease or None for the worker's; ``unroutable_for`` as in
+    ``outcome.HasNumbers``; ``headers`` is JSON text; ``claimed_at`` is the database's time of the claim.
+    ``logical_key``: the key of which this job is a ``generation``, if it has one.
+    ``may_wait``: whether it may be claimed ahead of a free slot. A crash costs what was claimed a failure,
+    begun or not: so a job may wait only before any failure, whatever the number of its attempt, if one is not
+    its last, and if nothing says by when it must start.
+    """
+
+    @cached_property
+    def key(self) -> AttemptKey:
+        """The attempt that this claim began."""
+        return AttemptKey(self.job_id, self.attempt)
+
+    @property
+    def backoff(self) -> Backoff:
+        """The job's backoff."""
+        return Backoff.of_row(self.backoff_base, self.backoff_cap, self.backoff_jitter)
+
+
+#: The columns that a claim returns unchanged, in the order of ``Claimed``.
+CLAIMED = [
+    {"job_id": "id", "logical_key": "key"}.get(name, name)
+    for name in _Row._fields[: _Row._fields.index("due_at")]
+]
