@@ -21,8 +21,9 @@ from django_backwave.core.protocol import Report, Verdict
 from django_backwave.core.work import Claimed, NewJob
 from django_backwave.ids import new_id
 from django_backwave.models import Attempt, Job
-from django_backwave.store.claim import Order, take
+from django_backwave.store.claim import take
 from django_backwave.store.enqueue import insert_one
+from django_backwave.store.orders import Order
 from django_backwave.store.settle import settle
 
 NOW = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)

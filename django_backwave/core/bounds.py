@@ -30,3 +30,6 @@ PROGRESS_MOST = 10**15
 
 #: Bytes of JSON.
 HEADERS_SIZE = 4 * 1024
+
+#: How many attempts of a job are kept.
+KEPT_ATTEMPTS = 100

@@ -27,6 +27,10 @@ class JobState(IntEnum):
         return self in TERMINAL
 
 
+#: The stored numbers, for SQL.
+READY, RUNNING = JobState.READY.value, JobState.RUNNING.value
+SUCCEEDED, CANCELLED = JobState.SUCCEEDED.value, JobState.CANCELLED.value
+
 TERMINAL = frozenset({JobState.SUCCEEDED, JobState.CANCELLED, JobState.DEAD_LETTERED, JobState.QUARANTINED})
 
 #: Not claimed by anybody, and to run.

@@ -16,18 +16,17 @@ from django_backwave.instants import to_utc
 from django_backwave.models import Job
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
-from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.database.transactions import (
     committing,
     dispose_statement,
     follows_commit,
     in_transaction,
 )
-from django_backwave.store.postgres import arrays
+from django_backwave.store.engines import engine
 from django_backwave.store.tags import insert_tags
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
     from datetime import datetime
 
 
@@ -105,9 +104,8 @@ def insert_many(jobs: Sequence[NewJob], *, using: str, now: datetime | None = No
 
 def write(jobs: Sequence[NewJob], at: datetime, *, using: str) -> None:
     """Insert jobs and their tags in the transaction that is open."""
-    insert = _insert_postgres if is_postgres(using) else _insert_portable
     for batch in _batches(jobs):
-        insert(batch, at, using)
+        engine(using).insert(batch, at, using)
     passing("enqueue: row written")
     insert_tags({job.id: job.tags for job in jobs if job.tags}, using=using)
 
@@ -133,50 +131,6 @@ def wake(jobs: Iterable[NewJob], *, using: str) -> None:
 def work_of(job: NewJob, at: datetime) -> dict[str, Any]:
     """Return the columns that say what a job does, when and how."""
     return {name: value for name, value in Job.values_of(job, at).items() if name not in work.IDENTITY}
-
-
-def _insert_portable(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
-    Job.objects.using(using).bulk_create(Job(**Job.values_of(job, at)) for job in jobs)
-
-
-def _insert_postgres(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
-    """Insert jobs with one statement and a few arrays: a model instance for each costs five times as much.
-
-    What is the same in all of them is sent once; what an enqueue does not give is the model's default.
-    """
-    connection = connections[using]
-    quoted = connection.ops.quote_name
-    given = work.columns(jobs, at)
-    selected: dict[str, str] = {}
-    same: list[Any] = []
-    differing: dict[str, str] = {}
-    texts: list[str] = []
-    for field in Job._meta.concrete_fields:
-        column, kind = quoted(str(field.column)), arrays.type_of(field, using)
-        values = given.get(field.attname) or [field.get_default()]
-        if field.primary_key or values.count(values[0]) < len(values):
-            selected[column] = column
-            differing[column] = f"%s::{kind}[]"
-            texts.append(_ARRAYS.get(kind, arrays.numbers)(values))
-        else:
-            selected[column] = f"%s::{kind}"
-            same.append(values[0])
-    sql = (
-        f"INSERT INTO {quoted(Job._meta.db_table)} ({', '.join(selected)})"
-        f" SELECT {', '.join(selected.values())}"
-        f" FROM unnest({', '.join(differing.values())}) AS given({', '.join(differing)})"
-    )
-    with connection.cursor() as cursor:
-        cursor.execute(sql, [*same, *texts])
-
-
-#: How a column's values are written as an array, by its type; all others are numbers.
-_ARRAYS: dict[str, Callable[[Any], str]] = {
-    "uuid": arrays.uuids,
-    "varchar": arrays.texts,
-    "text": arrays.texts,
-    "timestamp with time zone": arrays.instants,
-}
 
 
 def refuse_never_due(jobs: Iterable[NewJob], at: datetime) -> None:

@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from django.db.models import Value
+from django.db.models.functions import Coalesce
+
+from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.outcome import Decision, Released, decide
 from django_backwave.models import Attempt
+from django_backwave.models.fields import EncodedJSON, InstantField
 from django_backwave.store.database import clock
+from django_backwave.store.database.expressions import InstantByKey
+from django_backwave.store.database.failpoint import passing
+from django_backwave.store.tags import insert_tags, trim_tags
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -88,3 +97,50 @@ def attempt_row(
         message=error.message if error else "",
         traceback=error.traceback if error else "",
     )
+
+
+def trim_attempts(keys: Collection[AttemptKey], *, using: str) -> None:
+    """Keep the newest ``KEPT_ATTEMPTS`` attempts of jobs that have had more claims than that."""
+    for key in keys:
+        if key.attempt > KEPT_ATTEMPTS:
+            attempts = Attempt.objects.using(using).filter(job_id=key.job_id)
+            numbers = attempts.order_by("-number").values_list("number", flat=True)
+            oldest_kept = numbers[KEPT_ATTEMPTS - 1 : KEPT_ATTEMPTS].first()
+            if oldest_kept is not None:
+                attempts.filter(number__lt=oldest_kept).delete()
+
+
+def row_values(group: list[Entry], at: datetime) -> dict[str, Any]:
+    """Return what to write to the rows of a group; only their starts may differ."""
+    decision = group[0].decision
+    values = columns(decision, at) | {
+        "output": None if decision.output is None else EncodedJSON(decision.output),
+        "unroutable_since": Coalesce("unroutable_since", Value(at, output_field=InstantField()))
+        if decision.unroutable
+        else None,
+    }
+    starts = {entry.job_id: started for entry in group if (started := entry.started_at) is not None}
+    if starts:
+        values["started_at"] = InstantByKey("started_at", starts)
+    if group[0].progress is not None:
+        values["progress"] = EncodedJSON(group[0].progress)
+    return values
+
+
+def write_history(matched: Sequence[Entry], worker: str, at: datetime, *, door: str, using: str) -> None:
+    """Insert the attempts and tags of entries that passed the fence. ``door`` names the failpoints."""
+    rows = [
+        attempt_row(each.key, worker, each.started_at, each.decision, at) for each in matched if each.recorded
+    ]
+    Attempt.objects.using(using).bulk_create(rows)
+    passing(f"{door}: history written")
+    insert_tags({entry.job_id: entry.tags for entry in matched}, using=using)
+    passing(f"{door}: tags written")
+    trim(matched, {entry.key for entry in matched}, using=using)
+
+
+def trim(entries: Sequence[Entry], matched: Collection[AttemptKey], *, using: str) -> None:
+    """Delete the oldest attempts and tags of jobs that have too many. A first attempt never has."""
+    trim_attempts(matched, using=using)
+    tagged = (entry for entry in entries if entry.tags and entry.key in matched)
+    trim_tags([entry.job_id for entry in tagged if entry.key.attempt > 1], using=using)

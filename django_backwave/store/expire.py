@@ -12,13 +12,12 @@ from django_backwave.core.outcome import CANCEL_CAUSE, Abandoned, Decision, Numb
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt, Job, Lease
-from django_backwave.store.claim import cancel_late
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import unlocked, writing
 from django_backwave.store.database.unreadable import is_sound, past_unreadable, require
-from django_backwave.store.entries import attempt_row, columns
-from django_backwave.store.retention import trim_attempts
+from django_backwave.store.ends import cancel_late
+from django_backwave.store.entries import attempt_row, columns, trim_attempts
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
     from uuid import UUID
 
     from django_backwave.models.lease import LeaseQuerySet
-    from django_backwave.store.claim import Late
+    from django_backwave.store.ends import Late
 
 #: How many leases one sweep disposes of at most.
 SLICE = 100

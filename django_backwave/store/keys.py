@@ -23,10 +23,10 @@ from django_backwave.core.keys import Admission, Current, OnConflict, Standing, 
 from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, AttemptOutcome, JobState
 from django_backwave.instants import to_utc
 from django_backwave.models import Attempt, Job, Key, Tag
-from django_backwave.store.claim import cancel_late
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import unlocked, waiting, writing
+from django_backwave.store.ends import cancel_late
 from django_backwave.store.enqueue import refuse_foreign_transaction, refuse_never_due, wake, work_of, write
 from django_backwave.store.tags import insert_tags
 

@@ -9,7 +9,7 @@ while.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from django_backwave.core.protocol import Place
 from django_backwave.instants import to_utc
@@ -52,35 +52,6 @@ class Aside:
     def past(self) -> tuple[Place, ...]:
         """Return how far a claim has come that took all it could in these windows."""
         return tuple(place for window in self.windows.values() if (place := window.end or window.after))
-
-    def values(self) -> dict[str, Any]:
-        """Return the parameters of the claim's statement on PostgreSQL."""
-        after = [window.after for window in self.windows.values()]
-        end = [window.end for window in self.windows.values()]
-        return {
-            "without": list(self.names),
-            "priorities": list(self.windows),
-            "after_at": [place and place.due_at for place in after],
-            "after_id": [place and place.job_id for place in after],
-            "end_at": [place and place.due_at for place in end],
-            "end_id": [place and place.job_id for place in end],
-        }
-
-
-#: PostgreSQL: the windows, in place of the priorities that are found step by step.
-LEVELS = """level(priority, after_at, after_id, end_at, end_id) AS (
-            SELECT * FROM unnest(%(priorities)s::smallint[],
-                                 %(after_at)s::timestamptz[], %(after_id)s::uuid[],
-                                 %(end_at)s::timestamptz[], %(end_id)s::uuid[])
-        )"""
-
-#: PostgreSQL: what a job has to fulfil besides. Comparisons of rows are conditions of the claim's index.
-CONDITION = """
-    AND (j.due_at, j.id) > (COALESCE(level.after_at, '-infinity'),
-                            COALESCE(level.after_id, '00000000-0000-0000-0000-000000000000'))
-    AND (j.due_at, j.id) <= (COALESCE(level.end_at, 'infinity'),
-                             COALESCE(level.end_id, 'ffffffff-ffff-ffff-ffff-ffffffffffff'))
-    AND j.name <> ALL(%(without)s::varchar[])"""
 
 
 def look(

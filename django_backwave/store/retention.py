@@ -13,7 +13,7 @@ from django.db.models import Exists, ForeignObjectRel, OuterRef, Q
 from django_backwave.core.operation import REMEMBERED
 from django_backwave.core.states import TERMINAL, JobState
 from django_backwave.instants import to_utc
-from django_backwave.models import Attempt, Job, Key, Operation, Worker
+from django_backwave.models import Job, Key, Operation, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out
@@ -29,10 +29,6 @@ if TYPE_CHECKING:
 
     from django.db.models import QuerySet
 
-    from django_backwave.core.work import AttemptKey
-
-#: How many attempts of a job are kept.
-KEPT_ATTEMPTS = 100
 
 #: How many rows one slice of a prune deletes at most.
 SLICE = 500
@@ -274,17 +270,6 @@ def prune_workers(*, using: str, now: datetime | None = None) -> int:
     """Delete the rows of workers that have been silent for a day; return how many."""
     silent = clock.after(clock.read(using, now), -WORKER_SILENCE)
     return Worker.objects.using(using).filter(seen_at__lt=silent).delete()[0]
-
-
-def trim_attempts(keys: Collection[AttemptKey], *, using: str) -> None:
-    """Keep the newest ``KEPT_ATTEMPTS`` attempts of jobs that have had more claims than that."""
-    for key in keys:
-        if key.attempt > KEPT_ATTEMPTS:
-            attempts = Attempt.objects.using(using).filter(job_id=key.job_id)
-            numbers = attempts.order_by("-number").values_list("number", flat=True)
-            oldest_kept = numbers[KEPT_ATTEMPTS - 1 : KEPT_ATTEMPTS].first()
-            if oldest_kept is not None:
-                attempts.filter(number__lt=oldest_kept).delete()
 
 
 def prune_operations(*, limit: int = SLICE, using: str, now: datetime | None = None) -> int:

@@ -5,39 +5,35 @@ The job's new state, its attempt row and its output commit together with the fen
 
 from __future__ import annotations
 
-from collections import defaultdict
 from dataclasses import replace
-from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from django.db.models import Value
-from django.db.models.functions import Coalesce
-
-from django_backwave.core.outcome import CANCEL_CAUSE, REFUSED, InDoubt
+from django_backwave.core.outcome import REFUSED, InDoubt
 from django_backwave.core.protocol import Report, Verdict
-from django_backwave.core.states import AttemptOutcome, JobState
+from django_backwave.core.states import AttemptOutcome
 from django_backwave.core.work import AttemptKey
-from django_backwave.models import Attempt, Job, Lease
-from django_backwave.models.fields import EncodedJSON, InstantField
+from django_backwave.models import Attempt, Job
 from django_backwave.store import fence
-from django_backwave.store.claim import look, take, taken
+from django_backwave.store.claim import in_order, look, take
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.errors import refuses_data
-from django_backwave.store.database.expressions import InstantByKey
 from django_backwave.store.database.failpoint import passing
-from django_backwave.store.database.locking import by_primary_key, is_postgres, unlocked, writing
-from django_backwave.store.entries import Entry, attempt_row, columns, entry_of
-from django_backwave.store.postgres import batch
-from django_backwave.store.retention import trim_attempts
-from django_backwave.store.tags import insert_tags, trim_tags
+from django_backwave.store.database.locking import by_primary_key, unlocked, writing
+from django_backwave.store.engines import engine
+from django_backwave.store.entries import (
+    Entry,
+    entry_of,
+    row_values,
+    write_history,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
     from datetime import datetime
 
     from django_backwave.models.lease import LeaseQuerySet
-    from django_backwave.store.claim import Order, Taken
+    from django_backwave.store.orders import Order, Taken
 
 
 def settle(
@@ -81,19 +77,19 @@ def settle_and_take(
 
     If it fails, both may have been applied, or neither, or the settle alone.
     """
-    if is_postgres(using) and not any(isinstance(report.outcome, InDoubt) for report in reports):
+    together = engine(using).settle_and_claim
+    if together is not None and not any(isinstance(report.outcome, InDoubt) for report in reports):
         entries = [entry_of(report, unroutable_grace=unroutable_grace) for report in _ordered(reports)]
         looked = look(order, using=using, now=now)
         try:
-            answer = batch.run(entries, looked, worker=worker, using=using, now=now)
+            verdicts, took = together(entries, looked, worker=worker, using=using, now=now)
         except Exception as error:
             if not refuses_data(error):
                 raise
         else:
-            _trim(entries, answer.verdicts, using=using)
-            _wake_others(entries, answer.verdicts, using=using)
-            verdicts = _with_unmatched(answer.verdicts, entries, worker=worker, using=using, now=now)
-            return verdicts, taken(looked, answer)
+            _wake_others(entries, verdicts, using=using)
+            verdicts = _with_unmatched(verdicts, entries, worker=worker, using=using, now=now)
+            return verdicts, in_order(looked, took)
     verdicts = settle(reports, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
     return verdicts, take(order, worker=worker, using=using, now=now)
 
@@ -139,33 +135,18 @@ def complete(
     entry = entry_of(report, unroutable_grace=0.0)
     at = clock.read(using, now)
     with by_primary_key(using):
-        if not leases.update(**_values([entry], at), **notify.telling(using)):
+        if not leases.update(**row_values([entry], at), **notify.telling(using)):
             return False
     passing("complete: row written")
-    Attempt.objects.using(using).bulk_create([_attempt(entry, worker, at)])
-    passing("complete: history written")
-    _insert_tags([entry], using)
-    passing("complete: tags written")
-    trim_attempts([entry.key], using=using)
+    write_history([entry], worker, at, door="complete", using=using)
     return True
-
-
-def _insert_tags(matched: Sequence[Entry], using: str) -> None:
-    tagged = [entry for entry in matched if entry.tags]
-    insert_tags({entry.job_id: entry.tags for entry in tagged}, using=using)
-    _trim_tags(tagged, using)
-
-
-def _trim_tags(tagged: Sequence[Entry], using: str) -> None:
-    """See to the bound, which an enqueue and one attempt cannot exceed."""
-    trim_tags([entry.job_id for entry in tagged if entry.key.attempt > 1], using=using)
 
 
 def _write_or_split(
     entries: list[Entry], *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, Verdict]:
     try:
-        return _write(entries, worker=worker, using=using, now=now)
+        return engine(using).settle(entries, worker=worker, using=using, now=now)
     except Exception as error:
         if not refuses_data(error):
             raise
@@ -184,18 +165,11 @@ def _write_or_give_way(
     A row with the attempt's number, made by hand, must not keep a job running for ever.
     """
     try:
-        return _write([entry], worker=worker, using=using, now=now)
+        return engine(using).settle([entry], worker=worker, using=using, now=now)
     except Exception as error:
         if not refuses_data(error):
             raise
-        return _write([entry.bare()], worker=worker, using=using, now=now)
-
-
-def _write(
-    entries: list[Entry], *, worker: str, using: str, now: datetime | None
-) -> dict[AttemptKey, Verdict]:
-    write = _write_postgres if is_postgres(using) else _write_portable
-    return write(entries, worker=worker, using=using, now=now)
+        return engine(using).settle([entry.bare()], worker=worker, using=using, now=now)
 
 
 def _refused(entry: Entry, error: Exception) -> Entry:
@@ -265,122 +239,3 @@ def _applied_before(
         else Verdict.STALE
         for key in keys
     }
-
-
-def _verdict(*, cancelled: bool) -> Verdict:
-    return Verdict.CANCELLED if cancelled else Verdict.APPLIED
-
-
-def _write_postgres(
-    entries: list[Entry], *, worker: str, using: str, now: datetime | None
-) -> dict[AttemptKey, Verdict]:
-    verdicts = batch.run(entries, None, worker=worker, using=using, now=now).verdicts
-    _trim(entries, verdicts, using=using)
-    return verdicts
-
-
-def _trim(entries: Sequence[Entry], matched: Collection[AttemptKey], *, using: str) -> None:
-    """See to the bounds of what hangs on the jobs written."""
-    trim_attempts(matched, using=using)
-    _trim_tags([entry for entry in entries if entry.tags and entry.key in matched], using)
-
-
-# Elsewhere: lock what is free, then one fenced UPDATE for all that get the same, then the attempt rows.
-
-
-class _TornGroup(Exception):
-    """An UPDATE for several rows matched only some of them, and does not say which."""
-
-
-def _write_portable(
-    entries: list[Entry], *, worker: str, using: str, now: datetime | None
-) -> dict[AttemptKey, Verdict]:
-    write = partial(_write_groups, entries, worker=worker, using=using, now=now)
-    try:
-        matched = write(group_key=_same_values)
-    except _TornGroup:
-        matched = write(group_key=lambda entry: entry.key)  # one row each: the count is the verdict
-    cancelled = JobState.CANCELLED
-    return {entry.key: _verdict(cancelled=entry.decision.state is cancelled) for entry in matched}
-
-
-def _write_groups(
-    entries: list[Entry],
-    *,
-    group_key: Callable[[Entry], Hashable],
-    worker: str,
-    using: str,
-    now: datetime | None,
-) -> list[Entry]:
-    groups: defaultdict[Hashable, list[Entry]] = defaultdict(list)
-    matched: list[Entry] = []
-    with writing(using):
-        for entry in _free_entries(entries, using):
-            groups[group_key(entry)].append(entry)
-        at = clock.read(using, now)
-        for group in groups.values():
-            attempt = group[0].key.attempt
-            leases = fence.held([entry.job_id for entry in group], attempt, worker, using=using, now=now)
-            count = leases.update(**_values(group, at))
-            if 0 < count < len(group):
-                raise _TornGroup
-            matched += group if count else []
-        passing("settle: rows written")
-        history = [_attempt(entry, worker, at) for entry in matched if entry.recorded]
-        Attempt.objects.using(using).bulk_create(history)
-        passing("settle: history written")
-        _insert_tags(matched, using)
-        passing("settle: tags written")
-        trim_attempts([entry.key for entry in matched], using=using)
-    return matched
-
-
-def _free_entries(entries: list[Entry], using: str) -> list[Entry]:
-    """Lock the rows that nobody else has locked, and return their entries as a cancel changes them."""
-    leases = Lease.objects.using(using).of([entry.job_id for entry in entries]).order_by("pk")
-    cancels = dict(unlocked(leases, using=using).values_list("pk", "cancel_requested_at"))
-    return [
-        entry if cancels[entry.job_id] is None else _under_cancel(entry)
-        for entry in entries
-        if entry.job_id in cancels
-    ]
-
-
-def _same_values(entry: Entry) -> Hashable:
-    decision = entry.decision._replace(outcome=AttemptOutcome.SUCCEEDED, error=None)
-    return (entry.key.attempt, entry.progress, decision)
-
-
-def _under_cancel(entry: Entry) -> Entry:
-    if entry.decision.state is JobState.SUCCEEDED:
-        return entry
-    decision = entry.decision._replace(
-        state=JobState.CANCELLED,
-        failures=entry.report.job.failures,
-        outcome=AttemptOutcome.CANCELLED,
-        cause=CANCEL_CAUSE,
-        due_in=None,
-        recorded=entry.recorded,
-    )
-    return entry._replace(decision=decision)
-
-
-def _values(group: list[Entry], at: datetime) -> dict[str, Any]:
-    """Return what to write to the rows of a group; only their starts may differ."""
-    decision = group[0].decision
-    values = columns(decision, at) | {
-        "output": None if decision.output is None else EncodedJSON(decision.output),
-        "unroutable_since": Coalesce("unroutable_since", Value(at, output_field=InstantField()))
-        if decision.unroutable
-        else None,
-    }
-    starts = {entry.job_id: started for entry in group if (started := entry.started_at) is not None}
-    if starts:
-        values["started_at"] = InstantByKey("started_at", starts)
-    if group[0].progress is not None:
-        values["progress"] = EncodedJSON(group[0].progress)
-    return values
-
-
-def _attempt(entry: Entry, worker: str, at: datetime) -> Attempt:
-    return attempt_row(entry.key, worker, entry.started_at, entry.decision, at)

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from django_backwave.core.outcome import Decision
     from django_backwave.core.protocol import Report
-    from django_backwave.store.claim import Late
+    from django_backwave.store.ends import Late
     from django_backwave.store.expire import Expired
     from django_backwave.worker.running.execution import Execution
 

@@ -34,11 +34,12 @@ from django_backwave.core.protocol import (
     Tick,
     Woken,
 )
-from django_backwave.store.claim import Order, Taken, scan, take
+from django_backwave.store.claim import scan, take
 from django_backwave.store.database.errors import one_line
-from django_backwave.store.database.locking import is_postgres
+from django_backwave.store.engines import engine
 from django_backwave.store.expire import SLICE as SWEEP_SLICE
 from django_backwave.store.expire import expire, expire_waiting
+from django_backwave.store.orders import Order, Taken
 from django_backwave.store.release import holds_unknown, release_unknown
 from django_backwave.store.retention import LOOKS as PRUNE_LOOKS
 from django_backwave.store.retention import SLICE as PRUNE_SLICE
@@ -70,7 +71,7 @@ class Pump:
         self._errands: deque[StoreCommand] = deque()
         self._thread: threading.Thread | None = None
         self._courtesy = Courtesy(worker.using)
-        self._one_statement = is_postgres(worker.using)  # for a settle and the claim that follows it
+        self._one_statement = engine(worker.using).settle_and_claim is not None
         self._troubled: set[type] = set()  # what has failed lately
         self._pruned: dict[JobState, datetime] = {}  # how far prunes have come
         self.failover = trouble.Failover(worker)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.outcome import Failed, Snoozed
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.operate.actions import requeue
-from django_backwave.store.retention import KEPT_ATTEMPTS
 from tests.factories import (
     ERROR,
     FAILED,

@@ -20,9 +20,11 @@ from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job, Lease
 from django_backwave.models.lease import LeaseQuerySet
-from django_backwave.store import atomic, claim, enqueue, entries, expire, fence, heartbeat, retention, settle
+from django_backwave.store import atomic, claim, enqueue, entries, expire, fence, retention, settle
 from django_backwave.store.operate import actions
-from django_backwave.store.postgres import batch
+from django_backwave.store.portable import settle as portable
+from django_backwave.store.postgres.renew import _renew_sql
+from django_backwave.store.postgres.settle import _settle_sql
 
 type Broken = Callable[[], AbstractContextManager[Any]]
 
@@ -46,7 +48,7 @@ def _replaced(target: Any, name: str, new: Any) -> Broken:
 @contextmanager
 def _guard_without(*conditions: str) -> Iterator[None]:
     """Break the guard of PostgreSQL's own statements."""
-    caches, guard = (batch._settle_sql, heartbeat._renew_sql), fence.GUARD
+    caches, guard = (_settle_sql, _renew_sql), fence.GUARD
     for condition in conditions:
         assert condition in guard
         guard = guard.replace(condition, "")
@@ -62,10 +64,10 @@ def _guard_without(*conditions: str) -> Iterator[None]:
 def _settle_after_the_end() -> Iterator[None]:
     """Let PostgreSQL's settle write for leases that are over, and nothing else."""
     guard = fence.GUARD.replace("AND j.lease_expires_at > {instant}", "")
-    batch._settle_sql.cache_clear()
-    with mock.patch.object(batch, "fence", SimpleNamespace(GUARD=guard)):
+    _settle_sql.cache_clear()
+    with mock.patch("django_backwave.store.postgres.settle.fence", SimpleNamespace(GUARD=guard)):
         yield
-    batch._settle_sql.cache_clear()
+    _settle_sql.cache_clear()
 
 
 def _updates(change: Callable[[dict[str, Any]], dict[str, Any]]) -> Broken:
@@ -216,7 +218,7 @@ SABOTAGES = [
     Sabotage(
         "settle does without the fence",
         ("provenance",),
-        _replaced(settle, "fence", SimpleNamespace(held=_held_by_anybody, still_held=fence.still_held)),
+        _replaced(portable, "fence", SimpleNamespace(held=_held_by_anybody, still_held=fence.still_held)),
         ("sqlite",),
         first=(3, 0),
     ),

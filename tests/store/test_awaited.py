@@ -15,10 +15,11 @@ from django_backwave.ids import new_id
 from django_backwave.models import Job
 from django_backwave.store import waits
 from django_backwave.store.atomic import Gate, completing
-from django_backwave.store.claim import Order, take
+from django_backwave.store.claim import take
 from django_backwave.store.database.notify import ENDED, Subscription
 from django_backwave.store.expire import expire, expire_dead, expire_waiting
 from django_backwave.store.operate import actions
+from django_backwave.store.orders import Order
 from django_backwave.store.release import release_unknown
 from django_backwave.store.settle import settle_and_take
 from django_backwave.store.waits import MOST_EARS, Ear, mark

@@ -14,9 +14,10 @@ from django_backwave.core.outcome import Released
 from django_backwave.core.states import JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job
-from django_backwave.store import claim as claiming
+from django_backwave.store import engines
 from django_backwave.store.claim import scan
 from django_backwave.store.enqueue import insert_many
+from django_backwave.store.portable import claim as portable
 from tests import factories
 from tests.factories import (
     NOW,
@@ -171,7 +172,7 @@ def test_jobs_of_one_claim_keep_their_own_numbers():
 def test_a_row_taken_in_between_is_left_out(monkeypatch):
     """G3: where rows cannot be locked, a job that a rival took after it was picked stays the rival's."""
     jobs, rival = [ready() for _ in range(3)], "host:2:b"
-    read = claiming._claimed
+    read = portable._claimed
 
     def slow_read(values, at):
         Job.objects.filter(pk=jobs[1].pk, state=JobState.READY).update(
@@ -179,8 +180,8 @@ def test_a_row_taken_in_between_is_left_out(monkeypatch):
         )
         return read(values, at)
 
-    monkeypatch.setattr(claiming, "_claimed", slow_read)
-    monkeypatch.setattr(claiming, "is_postgres", lambda using: False)
+    monkeypatch.setattr(portable, "_claimed", slow_read)
+    monkeypatch.setattr(engines, "is_postgres", lambda using: False)
 
     taken = claim()
 
@@ -191,14 +192,14 @@ def test_a_row_taken_in_between_is_left_out(monkeypatch):
 def test_a_row_taken_and_handed_back_in_between_is_left_out(monkeypatch):
     """G6: nor is a number given twice to a job that a rival took and handed back meanwhile."""
     job = ready()
-    read = claiming._claimed
+    read = portable._claimed
 
     def slow_read(values, at):
         Job.objects.filter(pk=job.pk).update(attempt=1)
         return read(values, at)
 
-    monkeypatch.setattr(claiming, "_claimed", slow_read)
-    monkeypatch.setattr(claiming, "is_postgres", lambda using: False)
+    monkeypatch.setattr(portable, "_claimed", slow_read)
+    monkeypatch.setattr(engines, "is_postgres", lambda using: False)
 
     assert claim() == []
 

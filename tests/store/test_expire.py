@@ -7,11 +7,11 @@ from collections import Counter
 import pytest
 from django.db import transaction
 
+from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
 from django_backwave.store import expire as expiring
-from django_backwave.store.retention import KEPT_ATTEMPTS
 from tests.factories import (
     FAILED,
     LEASE,

@@ -12,11 +12,13 @@ from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store import claim as claiming
-from django_backwave.store.claim import Order, Taken, take
+from django_backwave.store import engines
+from django_backwave.store.claim import take
 from django_backwave.store.enqueue import insert_many, insert_one
 from django_backwave.store.expire import expire_waiting
 from django_backwave.store.operate.actions import cancel, requeue
+from django_backwave.store.orders import Order, Taken
+from django_backwave.store.portable import claim as portable
 from tests.factories import (
     FAILED,
     NOW,
@@ -179,14 +181,14 @@ def test_a_retry_in_time_runs():
 def test_a_rival_that_was_quicker_is_left_alone(monkeypatch):
     """G3: where rows cannot be locked, a job that somebody took after it was picked stays as it is."""
     jobs = [ready(expires_at=after(-1)) for _ in range(3)]
-    look = claiming.cancel_late
+    look = portable.cancel_late
 
     def slow_look(job_ids, **options):
         Job.objects.filter(pk=jobs[1].pk).update(state=JobState.CANCELLED, finished_at=after(-1), cause="x")
         return look(job_ids, **options)
 
-    monkeypatch.setattr(claiming, "cancel_late", slow_look)
-    monkeypatch.setattr(claiming, "is_postgres", lambda using: False)
+    monkeypatch.setattr(portable, "cancel_late", slow_look)
+    monkeypatch.setattr(engines, "is_postgres", lambda using: False)
 
     assert ids(claim().late) == {jobs[0].pk, jobs[2].pk}
     assert row(jobs[1]).cause == "x"

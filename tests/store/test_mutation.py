@@ -13,8 +13,9 @@ from django_backwave.core.states import JobState
 from django_backwave.core.work import Claimed
 from django_backwave.models import Job, Lease
 from django_backwave.models.lease import LeaseManager, LeaseQuerySet
-from django_backwave.store import fence, heartbeat, settle
-from django_backwave.store.postgres import batch
+from django_backwave.store import engines, fence, heartbeat
+from django_backwave.store.postgres.renew import _renew_sql
+from django_backwave.store.postgres.settle import _settle_sql
 from django_backwave.store.release import release_unknown
 from tests.factories import (
     LEASE,
@@ -129,8 +130,7 @@ def run(check: Callable[[Write], None], write: Write) -> None:
 @pytest.fixture
 def portable(monkeypatch):
     """Write batches row by row through the ORM, as on databases without statements of their own."""
-    for module in (settle, heartbeat):
-        monkeypatch.setattr(module, "is_postgres", lambda using: False)
+    monkeypatch.setattr(engines, "is_postgres", lambda using: False)
 
 
 @pytest.mark.only_on("postgres")
@@ -148,7 +148,7 @@ def test_each_condition_of_the_batch_guard_counts(monkeypatch, condition, write,
 @contextmanager
 def fresh_sql() -> Iterator[None]:
     """Build the batches' statements anew, and again afterwards."""
-    caches = (batch._settle_sql, heartbeat._renew_sql)
+    caches = (_settle_sql, _renew_sql)
     for cached in caches:
         cached.cache_clear()
     try:

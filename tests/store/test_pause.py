@@ -9,8 +9,9 @@ from django_backwave.core.actions import PauseResult, ResumeResult
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Pause
 from django_backwave.store import paused_names
-from django_backwave.store.claim import Order, take
+from django_backwave.store.claim import take
 from django_backwave.store.operate import pause
+from django_backwave.store.orders import Order
 from tests.factories import NOW, WORKER, after, ready, row, second_connection
 from tests.store.races import needs_row_locks, race, together
 

@@ -11,9 +11,10 @@ from django.db import connection, transaction
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store.claim import Order, scan, take
+from django_backwave.store.claim import scan, take
 from django_backwave.store.expire import expire, expire_dead, expire_waiting
 from django_backwave.store.heartbeat import renew
+from django_backwave.store.orders import Order
 from django_backwave.store.postgres import plans
 from django_backwave.store.release import release_unknown
 from django_backwave.store.retention import prune

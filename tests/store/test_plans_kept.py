@@ -11,8 +11,9 @@ from django.db import DatabaseError, connection, connections, transaction
 from django_backwave.core.bounds import NAME_LENGTH
 from django_backwave.core.protocol import Place, Renewal, Verdict
 from django_backwave.core.states import JobState
-from django_backwave.store.claim import Order, scan, take
+from django_backwave.store.claim import scan, take
 from django_backwave.store.heartbeat import renew
+from django_backwave.store.orders import Order
 from django_backwave.store.postgres import plans
 from django_backwave.store.settle import settle_and_take
 from django_backwave.worker.database.sessions import own_connection

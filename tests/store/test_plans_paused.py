@@ -7,7 +7,8 @@ from django.db import connection
 
 from django_backwave.core.states import JobState
 from django_backwave.store import paused_names
-from django_backwave.store.claim import Order, take
+from django_backwave.store.claim import take
+from django_backwave.store.orders import Order
 from tests.factories import WORKER, ready
 from tests.store.test_plans import TABLE, assert_indexed, buffers, nodes, plan, statements
 

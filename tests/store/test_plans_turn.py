@@ -13,7 +13,8 @@ from django.db import connection
 from django_backwave.core.protocol import Place
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store.claim import Order, take
+from django_backwave.store.claim import take
+from django_backwave.store.orders import Order
 from django_backwave.store.settle import settle_and_take
 from tests.factories import GRACE, WORKER, claim, report, send
 from tests.store.test_plans import TABLE, assert_indexed, buffers, nodes, plan, statements

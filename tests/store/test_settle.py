@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from django.db import DatabaseError, connection, transaction
 
-from django_backwave.core.bounds import LONGEST
+from django_backwave.core.bounds import KEPT_ATTEMPTS, LONGEST
 from django_backwave.core.outcome import (
     Cancelled,
     ErrorInfo,
@@ -26,7 +26,6 @@ from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.models import Attempt, Job
 from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.operate.actions import requeue
-from django_backwave.store.retention import KEPT_ATTEMPTS
 from tests.factories import (
     ERROR,
     FAILED,

@@ -10,7 +10,8 @@ from django_backwave.core.outcome import InDoubt, Released, Snoozed, Succeeded
 from django_backwave.core.protocol import Place, Verdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
-from django_backwave.store.claim import Order, Taken, take
+from django_backwave.store.claim import take
+from django_backwave.store.orders import Order, Taken
 from django_backwave.store.settle import settle_and_take
 from tests.factories import (
     FAILED,

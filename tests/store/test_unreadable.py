@@ -132,7 +132,7 @@ def test_other_errors_are_not_taken_for_it(monkeypatch):
     def fail(*_, **__):
         raise ZeroDivisionError
 
-    monkeypatch.setattr(claiming, "_claim_portable", fail)
+    monkeypatch.setattr(claiming, "engine", fail)
     ready()
     before = contents()
 

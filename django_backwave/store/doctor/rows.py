@@ -18,13 +18,13 @@ from uuid import UUID
 
 from django.db.models import Count, F, Max, Min, Q
 
+from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.states import FAILURES, PENDING, TERMINAL, AttemptOutcome, JobState
 from django_backwave.models import Attempt, Job, Lease
 from django_backwave.models.fields import by_instant
 from django_backwave.store.database import clock, unreadable
 from django_backwave.store.doctor.results import Limits, Result, Severity, counted, listed
 from django_backwave.store.reads import monitor
-from django_backwave.store.retention import KEPT_ATTEMPTS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

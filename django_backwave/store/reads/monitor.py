@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 from django.db import connections
 from django.db.models import Prefetch, Q
 
+from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.states import JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Action, Attempt, Job, Pause, Tag, Worker
 from django_backwave.store.database import clock
 from django_backwave.store.database.unreadable import only_sound, sound_rows
-from django_backwave.store.retention import KEPT_ATTEMPTS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -11,9 +11,9 @@ from django.db.models import Count, Min, Q, QuerySet
 from django_backwave.core.states import JobState
 from django_backwave.instants import to_utc
 from django_backwave.models import Job, Worker
-from django_backwave.store.claim import priorities, ready_queues
 from django_backwave.store.database import clock
 from django_backwave.store.operate.pause import pauses
+from django_backwave.store.orders import priorities, ready_queues
 from django_backwave.store.reads import monitor
 from django_backwave.store.reads.queues import MOST, backlogs, count
 

@@ -1,0 +1,38 @@
+"""Chooses the engine that runs a worker's busy statements, so that the doors name no database vendor."""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from django_backwave.core.protocol import Verdict
+from django_backwave.core.work import AttemptKey
+from django_backwave.store.database.locking import is_postgres
+from django_backwave.store.orders import Taken
+from django_backwave.store.portable.claim import claim
+from django_backwave.store.portable.insert import insert
+from django_backwave.store.portable.renew import renew
+from django_backwave.store.portable.scan import scan
+from django_backwave.store.portable.settle import settle
+from django_backwave.store.postgres import batch
+from django_backwave.store.postgres.insert import insert as insert_arrays
+from django_backwave.store.postgres.renew import renew as renew_batch
+from django_backwave.store.postgres.scan import scan as scan_at_once
+
+
+class Engine(NamedTuple):
+    """One function for each statement. ``settle_and_claim``, if there is one, takes one round trip."""
+
+    insert: Callable[..., None]
+    scan: Callable[..., dict[str, float]]
+    claim: Callable[..., Taken]
+    renew: Callable[..., dict[AttemptKey, bool]]
+    settle: Callable[..., dict[AttemptKey, Verdict]]
+    settle_and_claim: Callable[..., tuple[dict[AttemptKey, Verdict], Taken]] | None = None
+
+
+PORTABLE = Engine(insert, scan, claim, renew, settle)
+POSTGRES = Engine(insert_arrays, scan_at_once, batch.claim, renew_batch, batch.settle, batch.run)
+
+
+def engine(using: str) -> Engine:
+    """Return the engine for a database alias."""
+    return POSTGRES if is_postgres(using) else PORTABLE

@@ -1,0 +1,93 @@
+"""What a claim asks for and returns, and the index steps from one queue or priority to the next."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from django_backwave.core.protocol import Place
+from django_backwave.core.states import READY
+from django_backwave.core.work import Claimed
+from django_backwave.models import Job
+from django_backwave.store.database.unreadable import require
+from django_backwave.store.ends import Late
+from django_backwave.store.paused_names import Aside
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from django.db.models import QuerySet
+
+    from django_backwave.core.protocol import Claim
+
+
+class Order(NamedTuple):
+    """What to claim: up to ``limit`` due jobs of a queue, and how.
+
+    ``lease``: seconds, for jobs that have none of their own. ``slots``: how many of them may be jobs that
+    may not wait for a free slot (``Claimed.may_wait``). ``without``: job names to leave alone. ``past``:
+    places, one a priority at most, behind which to look; a hint that earlier claims give. ``among``: where to
+    look past the names left alone, as ``look`` has found. ``also``: further queues, from which to take in
+    turn what the first one does not have.
+    """
+
+    queue: str
+    limit: int
+    slots: int
+    lease: float
+    without: tuple[str, ...] = ()
+    past: tuple[Place, ...] = ()
+    among: Aside | None = None
+    also: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, claim: Claim, *, lease: float) -> Order:
+        """Return what a worker's claim asks for; ``lease`` is the worker's own."""
+        queue, limit, slots = claim.queue, claim.limit, claim.slots
+        return cls(queue, limit, slots, lease, claim.without, claim.past, also=claim.also)
+
+    @property
+    def queues(self) -> tuple[str, ...]:
+        """The queues in the order in which they are taken from."""
+        return (self.queue, *self.also)
+
+
+class Taken(NamedTuple):
+    """What a claim took: the jobs to run, and those that it found too late.
+
+    ``passed``: so many more were due, and may not wait for a slot. ``past``: how far a claim that left names
+    alone has looked, for the next one. If it did not come any further, either the limit or the end of the
+    queue was reached.
+    """
+
+    jobs: list[Claimed]
+    late: list[Late]
+    passed: int = 0
+    past: tuple[Place, ...] = ()
+
+
+def ready_jobs(using: str) -> QuerySet[Job]:
+    """Return the rows of the claim's index."""
+    return Job.objects.using(using).filter(state=READY)
+
+
+def priorities(queue: str, using: str) -> Iterator[int]:
+    """Yield the distinct priorities of a queue's ready jobs, highest first, one index step each."""
+    jobs = ready_jobs(using).filter(queue=queue).order_by("-priority").values_list("priority", flat=True)
+    priority = jobs.first()
+    while priority is not None:
+        require(isinstance(priority, int))
+        yield priority
+        priority = jobs.filter(priority__lt=priority).first()
+
+
+def ready_queues(queues: Sequence[str] | None, using: str) -> Iterator[str]:
+    """Yield these queues, or all that have ready jobs, one index step each."""
+    if queues is not None:
+        yield from queues
+        return
+    names = ready_jobs(using).order_by("queue").values_list("queue", flat=True)
+    name = names.first()
+    while name is not None:
+        require(isinstance(name, str))
+        yield name
+        name = names.filter(queue__gt=name).first()

@@ -1,0 +1,1 @@
+"""The engine for SQLite, MariaDB and MySQL: a few ORM statements in one transaction."""

@@ -1,0 +1,77 @@
+"""Renews leases through the fence, with one UPDATE for each group that gets the same values."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from django.db.models.functions import Coalesce
+
+from django_backwave.core.work import AttemptKey
+from django_backwave.models import Lease
+from django_backwave.models.fields import EncodedJSON
+from django_backwave.store import fence
+from django_backwave.store.database import clock
+from django_backwave.store.database.expressions import InstantByKey
+from django_backwave.store.database.locking import unlocked, writing
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from datetime import datetime
+
+
+def renew(
+    held: Mapping[AttemptKey, datetime | None],
+    progress: Mapping[AttemptKey, str],
+    *,
+    worker: str,
+    lease: float,
+    using: str,
+    now: datetime | None,
+) -> dict[AttemptKey, bool]:
+    """Return the renewed attempts, each with whether its cancel was requested."""
+    renewals: dict[AttemptKey, bool] = {}
+    with writing(using):
+        leases = Lease.objects.using(using).of([key.job_id for key in held]).order_by("pk")
+        rows = unlocked(leases, using=using).values_list(
+            "pk", "attempt", "lease_seconds", "cancel_requested_at"
+        )
+        found = {AttemptKey(job_id, attempt): (own, cancel) for job_id, attempt, own, cancel in list(rows)}
+        groups: defaultdict[tuple[int, float, str | None], list[AttemptKey]] = defaultdict(list)
+        for key in filter(held.__contains__, found):
+            own_lease = found[key][0]
+            groups[key.attempt, lease if own_lease is None else own_lease, progress.get(key)].append(key)
+        at = clock.read(using, now)
+        for (_, seconds, text), keys in groups.items():
+            ends = clock.after(at, seconds)
+            renewing = partial(
+                _renew_rows, held, ends=ends, progress=text, worker=worker, using=using, now=now
+            )
+            count = renewing(keys)
+            if 0 < count < len(keys):  # which ones it does not say: ask one by one, it renews as much again
+                keys = [key for key in keys if renewing([key])]
+            if count:
+                renewals |= {key: found[key][1] is not None for key in keys}
+    return renewals
+
+
+def _renew_rows(
+    held: Mapping[AttemptKey, datetime | None],
+    keys: Sequence[AttemptKey],
+    *,
+    ends: datetime,
+    progress: str | None,
+    worker: str,
+    using: str,
+    now: datetime | None,
+) -> int:
+    """Renew attempts that have the same number, lease and progress; return how many the fence let through."""
+    values: dict[str, Any] = {"lease_expires_at": ends}
+    starts = {key.job_id: at for key in keys if (at := held[key]) is not None}
+    if starts:
+        values["started_at"] = Coalesce("started_at", InstantByKey("started_at", starts))
+    if progress is not None:
+        values["progress"] = EncodedJSON(progress)
+    job_ids = [key.job_id for key in keys]
+    return fence.held(job_ids, keys[0].attempt, worker, using=using, now=now).update(**values)

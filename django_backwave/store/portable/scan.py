@@ -1,0 +1,40 @@
+"""Finds the queues with ready jobs, with one query for each step through the index."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from itertools import chain
+from typing import TYPE_CHECKING
+
+from django_backwave.instants import to_utc
+from django_backwave.models.fields import by_instant
+from django_backwave.store.database import clock
+from django_backwave.store.database.unreadable import require
+from django_backwave.store.orders import priorities, ready_jobs, ready_queues
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+
+def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None) -> dict[str, float]:
+    """Return the seconds until the earliest job of each queue is due."""
+    at = clock.read(using, now)
+    return {
+        name: (to_utc(earliest) - at).total_seconds()
+        for name in ready_queues(queues, using)
+        if (earliest := _earliest(name, using)) is not None
+    }
+
+
+def _earliest(queue: str, using: str) -> datetime | None:
+    return min(
+        chain.from_iterable(_first(queue, level, using) for level in priorities(queue, using)), default=None
+    )
+
+
+def _first(queue: str, priority: int, using: str) -> list[datetime]:
+    """Return when the first job of a queue and a priority comes due; nothing if the last is gone by now."""
+    lane = ready_jobs(using).filter(queue=queue, priority=priority).order_by(by_instant("due_at"))
+    first = list(lane.values_list("due_at", flat=True)[:1])
+    require(None not in first)
+    return first

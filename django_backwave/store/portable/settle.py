@@ -1,0 +1,102 @@
+"""Writes outcomes: locks the free rows, sends one fenced UPDATE for each group, then writes the history."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from functools import partial
+from typing import TYPE_CHECKING
+
+from django_backwave.core.outcome import CANCEL_CAUSE
+from django_backwave.core.protocol import Verdict
+from django_backwave.core.states import AttemptOutcome, JobState
+from django_backwave.core.work import AttemptKey
+from django_backwave.models import Lease
+from django_backwave.store import fence
+from django_backwave.store.database import clock
+from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.locking import unlocked, writing
+from django_backwave.store.entries import (
+    Entry,
+    row_values,
+    write_history,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable
+    from datetime import datetime
+
+
+def settle(
+    entries: list[Entry], *, worker: str, using: str, now: datetime | None
+) -> dict[AttemptKey, Verdict]:
+    """Write the entries that pass the fence, and return their verdicts."""
+    write = partial(_write_groups, entries, worker=worker, using=using, now=now)
+    try:
+        matched = write(group_key=_same_values)
+    except _TornGroup:
+        matched = write(group_key=lambda entry: entry.key)  # one row each: the count is the verdict
+    cancelled = JobState.CANCELLED
+    return {
+        entry.key: Verdict.CANCELLED if entry.decision.state is cancelled else Verdict.APPLIED
+        for entry in matched
+    }
+
+
+class _TornGroup(Exception):
+    """An UPDATE for several rows matched only some of them, and does not say which."""
+
+
+def _write_groups(
+    entries: list[Entry],
+    *,
+    group_key: Callable[[Entry], Hashable],
+    worker: str,
+    using: str,
+    now: datetime | None,
+) -> list[Entry]:
+    groups: defaultdict[Hashable, list[Entry]] = defaultdict(list)
+    matched: list[Entry] = []
+    with writing(using):
+        for entry in _free_entries(entries, using):
+            groups[group_key(entry)].append(entry)
+        at = clock.read(using, now)
+        for group in groups.values():
+            attempt = group[0].key.attempt
+            leases = fence.held([entry.job_id for entry in group], attempt, worker, using=using, now=now)
+            count = leases.update(**row_values(group, at))
+            if 0 < count < len(group):
+                raise _TornGroup
+            matched += group if count else []
+        passing("settle: rows written")
+        write_history(matched, worker, at, door="settle", using=using)
+    return matched
+
+
+def _free_entries(entries: list[Entry], using: str) -> list[Entry]:
+    """Lock the rows that nobody else has locked, and return their entries as a cancel changes them."""
+    leases = Lease.objects.using(using).of([entry.job_id for entry in entries]).order_by("pk")
+    cancels = dict(unlocked(leases, using=using).values_list("pk", "cancel_requested_at"))
+    return [
+        entry if cancels[entry.job_id] is None else _under_cancel(entry)
+        for entry in entries
+        if entry.job_id in cancels
+    ]
+
+
+def _same_values(entry: Entry) -> Hashable:
+    decision = entry.decision._replace(outcome=AttemptOutcome.SUCCEEDED, error=None)
+    return (entry.key.attempt, entry.progress, decision)
+
+
+def _under_cancel(entry: Entry) -> Entry:
+    if entry.decision.state is JobState.SUCCEEDED:
+        return entry
+    decision = entry.decision._replace(
+        state=JobState.CANCELLED,
+        failures=entry.report.job.failures,
+        outcome=AttemptOutcome.CANCELLED,
+        cause=CANCEL_CAUSE,
+        due_in=None,
+        recorded=entry.recorded,
+    )
+    return entry._replace(decision=decision)

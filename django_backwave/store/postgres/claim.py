@@ -1,0 +1,202 @@
+"""The SQL of a claim: it takes rows with SKIP LOCKED and starts their leases."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from django.db import connections
+
+from django_backwave.core.bounds import LAST_ATTEMPT
+from django_backwave.core.outcome import EXPIRED_CAUSE
+from django_backwave.core.states import CANCELLED, READY, RUNNING
+from django_backwave.core.work import CLAIMED
+from django_backwave.models import Job, fields
+from django_backwave.store.database import clock, notify
+from django_backwave.store.paused_names import Aside
+from django_backwave.store.postgres import arrays
+from django_backwave.store.postgres.parts import Part, summary
+
+if TYPE_CHECKING:
+    from datetime import datetime
+
+    from django_backwave.store.orders import Order
+
+
+def claim_part(order: Order, using: str, now: datetime | None) -> Part:
+    """Return the part of a statement that claims the ordered jobs."""
+    values: dict[str, Any] = {
+        "queue": order.queue,
+        # Not in the text, of which the driver keeps what it has parsed: a worker asks for any number of jobs.
+        "limit": order.limit,
+        "lease": order.lease,
+        "slots": order.slots,
+        "expired": EXPIRED_CAUSE,
+        "ended": notify.ENDED,
+    }
+    if order.among is not None:
+        values |= _window_values(order.among)
+    elif order.past:
+        values |= {
+            "past_priorities": arrays.numbers(place.priority for place in order.past),
+            "past_at": arrays.instants(place.due_at for place in order.past),
+            "past_ids": arrays.uuids(place.job_id for place in order.past),
+        }
+    if order.also:
+        values["queues"] = arrays.texts(order.queues)
+    choosy = order.limit > order.slots
+    tables = _claim_sql(
+        connections[using].ops.quote_name(Job._meta.db_table),
+        clock.moment_sql(now),
+        clock.statement_sql(now),
+        among=order.among is not None,
+        past=order.among is None and bool(order.past),
+        many=bool(order.also),
+        choosy=choosy,
+        tells=notify.tells(),
+    )
+    select = " SELECT * FROM claimed"
+    if choosy:
+        passed = "((SELECT count(*) FROM pick) - (SELECT count(*) FROM chosen))::int"
+        select += " UNION ALL" + summary(using, number=passed)
+    return Part("claim", tables, select, values)
+
+
+#: Every priority that a queue's ready jobs have, highest first, one index step each.
+_LEVELS = f"""level(priority) AS (
+            (SELECT j.priority FROM {{table}} j
+              WHERE j.state = {READY} AND j.queue = %(queue)s
+              ORDER BY j.priority DESC LIMIT 1)
+            UNION ALL
+            SELECT (SELECT j.priority FROM {{table}} j
+                     WHERE j.state = {READY} AND j.queue = %(queue)s AND j.priority < level.priority
+                     ORDER BY j.priority DESC LIMIT 1)
+              FROM level WHERE level.priority IS NOT NULL
+        )"""
+
+
+#: The same for many queues, each to its end before the next begins: what is due may stand at its lowest.
+_LEVELS_OF_MANY = f"""level AS MATERIALIZED (
+            SELECT given.queue, lane.priority
+              FROM unnest(%(queues)s::varchar[]) AS given(queue) CROSS JOIN LATERAL (
+                WITH RECURSIVE step(priority) AS (
+                    (SELECT j.priority FROM {{table}} j
+                      WHERE j.state = {READY} AND j.queue = given.queue
+                      ORDER BY j.priority DESC LIMIT 1)
+                    UNION ALL
+                    SELECT below.priority FROM step CROSS JOIN LATERAL (
+                        SELECT j.priority FROM {{table}} j
+                         WHERE j.state = {READY} AND j.queue = given.queue AND j.priority < step.priority
+                         ORDER BY j.priority DESC LIMIT 1) below
+                ) SELECT step.priority FROM step) lane
+        )"""
+
+
+#: How far earlier claims have come. Behind an old snapshot the entries of what they took are still in the
+#: index, and each claim would walk over all of them again.
+_PAST = """ LEFT JOIN unnest(%(past_priorities)s::smallint[], %(past_at)s::timestamptz[],
+                             %(past_ids)s::uuid[]) AS past(priority, due_at, id)
+                    ON past.priority = level.priority{and_queue}"""
+
+
+_BEYOND = """
+                   AND (j.due_at, j.id) > (COALESCE(past.due_at, '-infinity'),
+                                           COALESCE(past.id, '00000000-0000-0000-0000-000000000000'))"""
+
+
+#: Who waits for a job that is too late is told; of any other nothing is said.
+_LATE_TOLD = notify.telling_sql("%(ended)s", ends="pick.late")
+
+
+#: Which jobs may be claimed ahead of a free slot, as ``Claimed.may_wait`` has it.
+_MAY_WAIT = "j.failures = 0 AND j.max_attempts > 1 AND j.expires_at IS NULL"
+
+
+@cache
+def _claim_sql(
+    table: str,
+    moment: str,
+    statement: str,
+    *,
+    among: bool,
+    past: bool,
+    many: bool,
+    choosy: bool,
+    tells: bool,
+) -> str:
+    # MATERIALIZED: else the planner may run the LIMIT again and claim too many. There is no sort above the
+    # LATERAL: it would lock `limit` rows of every priority and hide them from other workers.
+    levels = _WINDOWS if among else (_LEVELS_OF_MANY if many else _LEVELS).format(table=table)
+    queue = "level.queue" if many else "%(queue)s"
+    behind = _PAST.format(and_queue=" AND level.queue = %(queue)s" if many else "") if past else ""
+    condition = _IN_WINDOW if among else _BEYOND if past else ""
+    return f"""{levels}, pick AS MATERIALIZED (
+            SELECT due.id, due.late, due.may_wait FROM level{behind} CROSS JOIN LATERAL (
+                SELECT j.id, COALESCE(j.expires_at <= {statement}, false) AS late, {_MAY_WAIT} AS may_wait
+                  FROM {table} j
+                 WHERE j.state = {READY} AND j.queue = {queue} AND j.priority = level.priority
+                   AND j.due_at <= {statement} AND j.attempt < {LAST_ATTEMPT}{condition}
+                 ORDER BY j.due_at, j.id LIMIT %(limit)s
+                   FOR NO KEY UPDATE SKIP LOCKED) due
+             LIMIT %(limit)s
+        ){_CHOSEN if choosy else ""}, claimed AS (
+        UPDATE {table} j
+           SET state = CASE WHEN pick.late THEN {CANCELLED} ELSE {RUNNING} END,
+               attempt = CASE WHEN pick.late THEN j.attempt ELSE j.attempt + 1 END,
+               worker = CASE WHEN pick.late THEN '' ELSE %(worker)s END,
+               started_at = CASE WHEN pick.late THEN j.started_at END,
+               progress = CASE WHEN pick.late THEN j.progress END,
+               lease_expires_at = CASE WHEN NOT pick.late THEN
+                   {moment} + make_interval(secs => {clock.LEASE}) END,
+               finished_at = CASE WHEN pick.late THEN {moment} ELSE j.finished_at END,
+               cause = CASE WHEN pick.late THEN %(expired)s ELSE j.cause END,
+               awaited = {_LATE_TOLD if tells else "j.awaited"}
+          FROM {"chosen" if choosy else "pick"} pick
+         WHERE j.id = pick.id AND j.id = ANY(ARRAY(SELECT id FROM {"chosen" if choosy else "pick"}))
+        RETURNING pick.late, {", ".join(f'j."{name}"' for name in CLAIMED)},
+               ({fields.readable("j.due_at")}) AT TIME ZONE 'UTC',
+               ({fields.readable("j.enqueued_at")}) AT TIME ZONE 'UTC',
+               {moment} AT TIME ZONE 'UTC',
+               extract(epoch FROM {moment} - j.unroutable_since)::float8,
+               {_MAY_WAIT})"""
+
+
+#: Of those that may not wait only as many as there are free slots; the locks on the others end at once.
+_CHOSEN = """, chosen AS (
+            SELECT id, late FROM (
+                SELECT id, late, may_wait, count(*) FILTER (WHERE NOT (late OR may_wait))
+                       OVER (ROWS UNBOUNDED PRECEDING) AS nth
+                  FROM pick) each
+             WHERE late OR may_wait OR nth <= %(slots)s
+        )"""
+
+
+#: While names are paused: the windows, in place of the priorities that are found step by step.
+_WINDOWS = """level(priority, after_at, after_id, end_at, end_id) AS (
+            SELECT * FROM unnest(%(priorities)s::smallint[],
+                                 %(after_at)s::timestamptz[], %(after_id)s::uuid[],
+                                 %(end_at)s::timestamptz[], %(end_id)s::uuid[])
+        )"""
+
+
+#: The extra condition while names are paused. The claim's index serves the row comparisons.
+_IN_WINDOW = """
+    AND (j.due_at, j.id) > (COALESCE(level.after_at, '-infinity'),
+                            COALESCE(level.after_id, '00000000-0000-0000-0000-000000000000'))
+    AND (j.due_at, j.id) <= (COALESCE(level.end_at, 'infinity'),
+                             COALESCE(level.end_id, 'ffffffff-ffff-ffff-ffff-ffffffffffff'))
+    AND j.name <> ALL(%(without)s::varchar[])"""
+
+
+def _window_values(among: Aside) -> dict[str, Any]:
+    """Return the parameters of a claim that looks past paused names."""
+    after = [window.after for window in among.windows.values()]
+    end = [window.end for window in among.windows.values()]
+    return {
+        "without": list(among.names),
+        "priorities": list(among.windows),
+        "after_at": [place and place.due_at for place in after],
+        "after_id": [place and place.job_id for place in after],
+        "end_at": [place and place.due_at for place in end],
+        "end_id": [place and place.job_id for place in end],
+    }

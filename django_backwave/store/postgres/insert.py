@@ -1,0 +1,56 @@
+"""Inserts many jobs with one statement."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from django.db import connections
+
+from django_backwave.core import work
+from django_backwave.core.work import NewJob
+from django_backwave.models import Job
+from django_backwave.store.postgres import arrays
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+    from datetime import datetime
+
+
+def insert(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
+    """Insert jobs with one statement and a few arrays: a model instance for each costs five times as much.
+
+    What is the same in all of them is sent once; what an enqueue does not give is the model's default.
+    """
+    connection = connections[using]
+    quoted = connection.ops.quote_name
+    given = work.columns(jobs, at)
+    selected: dict[str, str] = {}
+    same: list[Any] = []
+    differing: dict[str, str] = {}
+    texts: list[str] = []
+    for field in Job._meta.concrete_fields:
+        column, kind = quoted(str(field.column)), arrays.type_of(field, using)
+        values = given.get(field.attname) or [field.get_default()]
+        if field.primary_key or values.count(values[0]) < len(values):
+            selected[column] = column
+            differing[column] = f"%s::{kind}[]"
+            texts.append(_ARRAYS.get(kind, arrays.numbers)(values))
+        else:
+            selected[column] = f"%s::{kind}"
+            same.append(values[0])
+    sql = (
+        f"INSERT INTO {quoted(Job._meta.db_table)} ({', '.join(selected)})"
+        f" SELECT {', '.join(selected.values())}"
+        f" FROM unnest({', '.join(differing.values())}) AS given({', '.join(differing)})"
+    )
+    with connection.cursor() as cursor:
+        cursor.execute(sql, [*same, *texts])
+
+
+#: How a column's values are written as an array, by its type; all others are numbers.
+_ARRAYS: dict[str, Callable[[Any], str]] = {
+    "uuid": arrays.uuids,
+    "varchar": arrays.texts,
+    "text": arrays.texts,
+    "timestamp with time zone": arrays.instants,
+}

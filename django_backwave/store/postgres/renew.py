@@ -1,0 +1,70 @@
+"""Renews leases through the fence, with one statement."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from django.db import connections
+
+from django_backwave.core.work import AttemptKey
+from django_backwave.models import Job
+from django_backwave.store import fence
+from django_backwave.store.database import clock
+from django_backwave.store.postgres import arrays, plans
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from datetime import datetime
+
+
+def renew(
+    held: Mapping[AttemptKey, datetime | None],
+    progress: Mapping[AttemptKey, str],
+    *,
+    worker: str,
+    lease: float,
+    using: str,
+    now: datetime | None,
+) -> dict[AttemptKey, bool]:
+    """Return the renewed attempts, each with whether its cancel was requested."""
+    connection = connections[using]
+    table = connection.ops.quote_name(Job._meta.db_table)
+    sql = _renew_sql(table, clock.instant_sql(now), told=bool(progress))
+    keys = sorted(held)
+    values: dict[str, Any] = {
+        "ids": arrays.uuids(key.job_id for key in keys),
+        "numbers": arrays.numbers(key.attempt for key in keys),
+        "starts": arrays.instants(held[key] for key in keys),
+        "progresses": arrays.texts(progress.get(key) for key in keys),
+        "worker": worker,
+        "lease": lease,
+        "now": now,
+    }
+    return {
+        AttemptKey(job_id, attempt): cancel
+        for job_id, attempt, cancel in plans.fetch("renew", sql, values, using=using)
+    }
+
+
+@cache
+def _renew_sql(jobs: str, instant: str, *, told: bool) -> str:
+    progress = ", progress = COALESCE(m.progress, j.progress)" if told else ""
+    return f"""
+        WITH mine AS MATERIALIZED (
+            SELECT v.*
+              FROM unnest(%(ids)s::uuid[], %(numbers)s::int[], %(starts)s::timestamptz[],
+                   %(progresses)s::text[])
+                AS v(id, attempt, started_at, progress)
+             CROSS JOIN LATERAL (
+                SELECT 1 FROM {jobs} j
+                 WHERE {fence.GUARD.format(instant=instant)}
+                   FOR NO KEY UPDATE SKIP LOCKED) held
+        )
+        UPDATE {jobs} j
+           SET lease_expires_at =
+                   {instant} + make_interval(secs => {clock.LEASE}),
+               started_at = COALESCE(j.started_at, m.started_at){progress}
+          FROM mine m WHERE j.id = m.id
+        RETURNING j.id, j.attempt, j.cancel_requested_at IS NOT NULL
+    """

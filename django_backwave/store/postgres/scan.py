@@ -1,0 +1,58 @@
+"""Finds the queues with ready jobs in one statement."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from functools import cache
+from typing import TYPE_CHECKING
+
+from django.db import connections
+
+from django_backwave.core.states import READY
+from django_backwave.models import Job
+from django_backwave.store.database import clock
+from django_backwave.store.postgres import arrays, plans
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+
+def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None) -> dict[str, float]:
+    """Return the seconds until the earliest job of each queue is due."""
+    connection = connections[using]
+    table = connection.ops.quote_name(Job._meta.db_table)
+    sql = _scan_sql(table, clock.instant_sql(now), every=queues is None)
+    return dict(plans.fetch("scan", sql, {"queues": arrays.texts(queues or ()), "now": now}, using=using))
+
+
+@cache
+def _scan_sql(table: str, instant: str, *, every: bool) -> str:
+    if every:
+        level = f"""
+            (SELECT j.queue, j.priority FROM {table} j WHERE j.state = {READY}
+              ORDER BY j.queue, j.priority LIMIT 1)
+            UNION ALL
+            SELECT next.queue, next.priority FROM level CROSS JOIN LATERAL (
+                SELECT j.queue, j.priority FROM {table} j
+                 WHERE j.state = {READY} AND (j.queue, j.priority) > (level.queue, level.priority)
+                 ORDER BY j.queue, j.priority LIMIT 1) next"""
+    else:
+        level = f"""
+            SELECT given.queue, first.priority
+              FROM unnest(%(queues)s::varchar[]) AS given(queue) CROSS JOIN LATERAL (
+                SELECT j.priority FROM {table} j WHERE j.state = {READY} AND j.queue = given.queue
+                 ORDER BY j.priority LIMIT 1) first
+            UNION ALL
+            SELECT level.queue, next.priority FROM level CROSS JOIN LATERAL (
+                SELECT j.priority FROM {table} j
+                 WHERE j.state = {READY} AND j.queue = level.queue AND j.priority > level.priority
+                 ORDER BY j.priority LIMIT 1) next"""
+    return f"""
+        WITH RECURSIVE level(queue, priority) AS ({level})
+        SELECT level.queue, extract(epoch FROM min(first.due_at) - {instant})::float8
+          FROM level CROSS JOIN LATERAL (
+            SELECT j.due_at FROM {table} j
+             WHERE j.state = {READY} AND j.queue = level.queue AND j.priority = level.priority
+             ORDER BY j.due_at LIMIT 1) first
+         GROUP BY level.queue
+    """

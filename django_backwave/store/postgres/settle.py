@@ -1,0 +1,162 @@
+"""The SQL of a settle: it locks the rows that pass the fence, and writes job, history and tags."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import TYPE_CHECKING
+
+from django.db import connections
+
+from django_backwave.core.bounds import LONGEST
+from django_backwave.core.outcome import CANCEL_CAUSE, ErrorInfo
+from django_backwave.core.states import CANCELLED, READY, SUCCEEDED, AttemptOutcome
+from django_backwave.models import Attempt, Job, Tag
+from django_backwave.store import fence
+from django_backwave.store.database import clock, notify
+from django_backwave.store.postgres import arrays
+from django_backwave.store.postgres.parts import Part, summary
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from datetime import datetime
+
+    from django_backwave.core.outcome import Decision
+    from django_backwave.store.entries import Entry
+
+
+#: Who waits for a job is told when it ends, and of no failure that will be tried again.
+_END_TOLD = notify.telling_sql("%(ended)s", ends=f"m.cancelled OR m.state <> {READY}")
+
+
+def settle_part(entries: Sequence[Entry], using: str, now: datetime | None) -> Part:
+    """Return the part of a statement that writes these entries."""
+    quote = connections[using].ops.quote_name
+    tagged = [entry for entry in entries if entry.tags]
+    tables = _settle_sql(
+        quote(Job._meta.db_table),
+        quote(Attempt._meta.db_table),
+        quote(Tag._meta.db_table) if tagged else None,
+        clock.instant_sql(now),
+        clock.moment_sql(now),
+        tells=notify.tells(),
+    )
+    values = {
+        **_arrays(entries),
+        **_tag_arrays(tagged),
+        "cancel_cause": CANCEL_CAUSE,
+        "cancelled": AttemptOutcome.CANCELLED.value,
+        "ended": notify.ENDED,
+    }
+    place = f"CASE WHEN cancelled OR state = {CANCELLED} THEN -place ELSE place END"
+    places = f"string_agg(CAST({place} AS text), ' ')"
+    select = summary(using, text=places) + " FROM mine"
+    return Part("settle", tables, select, values)
+
+
+def _said(column: str, kind: str, row: str = "m") -> str:
+    """Return what a report says in a column, where each thing is said once; ``word``: its place there."""
+    return f"(%({column})s::{kind}[])[{row}.word]"
+
+
+@cache
+def _settle_sql(jobs: str, attempts: str, tags: str | None, instant: str, moment: str, *, tells: bool) -> str:
+    # LATERAL with a lock: a plain join with unnest makes the planner scan the table for each batch.
+    # ``tags`` is None for a batch without any: most are, and pay for nothing.
+    tagged = f"""
+        , tagged AS (
+            INSERT INTO {tags} (job_id, "key", "value")
+            SELECT m.id, t.word_key, t.word_value
+              FROM unnest(%(tag_ids)s::uuid[], %(tag_numbers)s::int[], %(tag_keys)s::varchar[],
+                   %(tag_values)s::varchar[]) AS t(id, attempt, word_key, word_value)
+              JOIN mine m ON m.id = t.id AND m.attempt = t.attempt
+            ON CONFLICT DO NOTHING
+        )"""
+    return f"""mine AS MATERIALIZED (
+            SELECT v.id, v.attempt, v.word, v.place, {_said("states", "smallint", "v")} AS state,
+                   held.asked AND {_said("states", "smallint", "v")} <> {SUCCEEDED} AS cancelled,
+                   {_said("claims", "timestamptz", "v")}
+                   + make_interval(secs => v.started_after) AS started_at
+              FROM unnest(%(ids)s::uuid[], %(numbers)s::int[], %(words)s::int[], %(started_afters)s::float8[])
+                   WITH ORDINALITY AS v(id, attempt, word, started_after, place)
+             CROSS JOIN LATERAL (
+                SELECT j.cancel_requested_at IS NOT NULL AS asked
+                  FROM {jobs} j
+                 WHERE {fence.GUARD.format(instant=instant)}
+                   FOR NO KEY UPDATE SKIP LOCKED) held
+        ), settled AS (
+            UPDATE {jobs} j
+               SET state = CASE WHEN m.cancelled THEN {CANCELLED} ELSE m.state END,
+                   failures = CASE WHEN m.cancelled THEN j.failures ELSE {_said("failures", "int")} END,
+                   due_at = CASE WHEN m.cancelled OR {_said("due_ins", "float8")} IS NULL THEN j.due_at
+                            ELSE {moment}
+                                 + make_interval(secs => LEAST({_said("due_ins", "float8")}, {LONGEST:f}))
+                            END,
+                   worker = '', lease_expires_at = NULL,
+                   started_at = COALESCE(m.started_at, j.started_at),
+                   finished_at = CASE WHEN NOT m.cancelled AND m.state = {READY} THEN NULL
+                                 ELSE {moment} END,
+                   cause = CASE WHEN m.cancelled THEN %(cancel_cause)s ELSE {_said("causes", "text")} END,
+                   output = {_said("outputs", "text")},
+                   progress = COALESCE({_said("progresses", "text")}, j.progress),
+                   unroutable_since = CASE WHEN {_said("unroutables", "bool")}
+                                      THEN COALESCE(j.unroutable_since, {moment}) END,
+                   awaited = {_END_TOLD if tells else "j.awaited"}
+              FROM mine m WHERE j.id = m.id AND j.id = ANY(ARRAY(SELECT id FROM mine))
+        ), history AS (
+            INSERT INTO {attempts} (job_id, number, worker, started_at, finished_at, outcome,
+                   error_class, message, traceback)
+            SELECT m.id, m.attempt, %(worker)s, m.started_at, {moment},
+                   CASE WHEN m.cancelled THEN %(cancelled)s ELSE {_said("outcomes", "varchar")} END,
+                   {_said("classes", "text")}, {_said("messages", "text")},
+                   {_said("tracebacks", "text")}
+              FROM mine m WHERE {_said("recordeds", "bool")}
+        ){tagged if tags else ""}"""
+
+
+def _tag_arrays(tagged: Sequence[Entry]) -> dict[str, str]:
+    words = [(entry.key, key, value) for entry in tagged for key, value in entry.tags]
+    return {
+        "tag_ids": arrays.uuids(key.job_id for key, _, _ in words),
+        "tag_numbers": arrays.numbers(key.attempt for key, _, _ in words),
+        "tag_keys": arrays.texts(word for _, word, _ in words),
+        "tag_values": arrays.texts(word for _, _, word in words),
+    }
+
+
+_NO_ERROR = ErrorInfo(class_path="", message="", traceback="")
+
+
+def _arrays(entries: Sequence[Entry]) -> dict[str, str]:
+    """Return the columns of a batch, and of what its reports say only what differs.
+
+    The jobs of a busy worker mostly were claimed together, and have succeeded with nothing to tell.
+    """
+    said: dict[tuple[Decision, bool, str | None, datetime], int] = {}
+    words = [
+        said.setdefault(
+            (entry.decision, entry.recorded, entry.progress, entry.report.job.claimed_at), len(said) + 1
+        )
+        for entry in entries
+    ]
+    decisions, recordeds, progresses, claims = zip(*said, strict=True)
+    errors = [decision.error or _NO_ERROR for decision in decisions]
+    return {
+        "ids": arrays.uuids([entry.report.job.job_id for entry in entries]),
+        "numbers": arrays.numbers([entry.report.job.attempt for entry in entries]),
+        "words": arrays.numbers(words),
+        # Added up over there: to do it here takes longer than all the other columns.
+        "started_afters": arrays.numbers([entry.report.started_after for entry in entries]),
+        "claims": arrays.instants(claims),
+        "states": arrays.numbers([decision.state.value for decision in decisions]),
+        "outcomes": arrays.texts([decision.outcome.value for decision in decisions]),
+        "failures": arrays.numbers([decision.failures for decision in decisions]),
+        "due_ins": arrays.numbers([decision.due_in for decision in decisions]),
+        "causes": arrays.texts([decision.cause for decision in decisions]),
+        "outputs": arrays.texts([decision.output for decision in decisions]),
+        "unroutables": arrays.flags([decision.unroutable for decision in decisions]),
+        "recordeds": arrays.flags(recordeds),
+        "classes": arrays.texts([error.class_path for error in errors]),
+        "messages": arrays.texts([error.message for error in errors]),
+        "tracebacks": arrays.texts([error.traceback for error in errors]),
+        "progresses": arrays.texts(progresses),
+    }
