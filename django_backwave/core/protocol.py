@@ -171,11 +171,11 @@ class Renewed:
 
 
 @dataclass(frozen=True, slots=True)
-class Swept:
+class ChoreDone:
     """A sweep, a prune or a release of unknown rows is done; ``more``: its bound was reached."""
 
     now: float
-    command: Sweep | Prune | ReleaseUnknown
+    command: Chore | ReleaseUnknown
     more: bool
 
 
@@ -225,7 +225,7 @@ Event = (
     | Completed
     | Settled
     | Renewed
-    | Swept
+    | ChoreDone
     | CommandFailed
     | Woken
     | Paused
@@ -268,13 +268,10 @@ class Settle:
 
 
 @dataclass(frozen=True, slots=True)
-class Sweep:
-    """Dispose of lapsed leases, whoever held them."""
+class Chore:
+    """Do one slice of the regular duty with this name; ``driver.chores`` lists them."""
 
-
-@dataclass(frozen=True, slots=True)
-class Prune:
-    """Delete a slice of jobs that ended long ago."""
+    name: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -339,5 +336,5 @@ class Exit:
     stuck: tuple[Claimed, ...]
 
 
-StoreCommand = Scan | Claim | Settle | Sweep | Prune | ReleaseUnknown
+StoreCommand = Scan | Claim | Settle | Chore | ReleaseUnknown
 Command = StoreCommand | Start | Withdraw | Tell | Extend | Overdue | Stuck | Exit

@@ -1,19 +1,85 @@
-"""Ends jobs."""
+"""The one door for everything that follows when a job ends, in the transaction that ends it.
 
-from __future__ import annotations
+Every UPDATE that can end a job takes its columns from here: ORM statements through ``following``, and
+PostgreSQL's batches through ``following_sql``. A flag on the job's row says that somebody depends on its end,
+so other jobs pay nothing. The only such flag is ``awaited``, which notifies a ``wait()``.
+"""
 
+from collections.abc import Sequence
 from datetime import datetime
 from itertools import starmap
-from typing import TYPE_CHECKING, NamedTuple
+from typing import Any, NamedTuple
 from uuid import UUID
 
-from django_backwave.core.outcome import EXPIRED_CAUSE
-from django_backwave.core.states import CANCELLED, PENDING
-from django_backwave.models import Job
-from django_backwave.store.database import notify
+from django.db.models import BooleanField, Case, F, Q, SmallIntegerField, Value, When
+from django.db.models.expressions import RawSQL
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from django_backwave.core.outcome import CANCEL_CAUSE, EXPIRED_CAUSE, Decision
+from django_backwave.core.states import CANCELLED, PENDING, JobState
+from django_backwave.models import Job
+from django_backwave.models.fields import ExactTextField
+from django_backwave.store.database import clock, notify
+from django_backwave.store.database.locking import is_postgres
+
+
+def following(using: str, where: Q | None = None) -> dict[str, Any]:
+    """Return what an UPDATE must also write for jobs that end: all rows, or those matching ``where``."""
+    if not is_postgres(using) or not notify.tells():
+        return {}
+    told = RawSQL(_notifying("%s", "", "true"), [notify.ENDED], BooleanField())  # noqa: S611
+    return {"awaited": told if where is None else Case(When(where, then=told), default=F("awaited"))}
+
+
+def following_sql(has_ended: str, *, tells: bool) -> str:
+    """Return the same as a part of SET, for rows ``j`` that meet a condition. It needs ``PARAMETERS``."""
+    return f"awaited = {_notifying('%(ended)s', 'j.', has_ended) if tells else 'j.awaited'}"
+
+
+PARAMETERS = {"ended": notify.ENDED}
+
+
+def _notifying(channel: str, row: str, has_ended: str) -> str:
+    # pg_notify never returns NULL, so the flag goes down as the notification is sent.
+    sent = f"pg_notify({channel}, CAST({row}id AS text)) IS NULL"
+    return f"CASE WHEN {row}awaited AND ({has_ended}) THEN {sent} ELSE {row}awaited END"
+
+
+def decided(decision: Decision, at: datetime, using: str) -> dict[str, Any]:
+    """Return the columns that end a lease as decided, which may also end the job."""
+    has_ended = decision.state.is_terminal
+    values: dict[str, Any] = {
+        "failures": decision.failures,
+        "lease_expires_at": None,
+        "finished_at": at if has_ended else None,
+        "cause": decision.cause,
+        "worker": "",
+        "state": decision.state.value,
+    }
+    if decision.due_in is not None:
+        values["due_at"] = clock.after(at, decision.due_in)
+    return values | following(using) if has_ended else values
+
+
+def ended(state: JobState, cause: str, at: datetime, using: str) -> dict[str, Any]:
+    """Return the columns that end a job without an attempt."""
+    return {"state": state.value, "finished_at": at, "cause": cause, **following(using)}
+
+
+def cancelling(where: Q, at: Any, *, otherwise: Any, using: str) -> dict[str, Any]:
+    """Return the columns that cancel the rows that match ``where``; the others get the state ``otherwise``.
+
+    Write these last, because MySQL assigns from left to right.
+    """
+    return {
+        "finished_at": Case(When(where, then=at), default=F("finished_at")),
+        "cause": Case(
+            When(where, then=Value(CANCEL_CAUSE)), default=F("cause"), output_field=ExactTextField()
+        ),
+        **following(using, where),
+        "state": Case(
+            When(where, then=Value(CANCELLED)), default=otherwise, output_field=SmallIntegerField()
+        ),
+    }
 
 
 class Late(NamedTuple):
@@ -27,8 +93,8 @@ def cancel_late(job_ids: Sequence[UUID], *, at: datetime, using: str) -> list[La
     """Cancel jobs that were READY or WAITING just now, and late, and locked if they could be; return them."""
     if not job_ids:
         return []
-    ended = {"state": CANCELLED, "finished_at": at, "cause": EXPIRED_CAUSE}
     jobs = Job.objects.using(using).filter(pk__in=job_ids, expires_at__lte=at)
-    jobs.filter(state__in=PENDING).update(**ended, **notify.telling(using))
+    jobs.filter(state__in=PENDING).update(**ended(JobState.CANCELLED, EXPIRED_CAUSE, at, using))
     # Read back: where they could not be locked, somebody else may have been quicker.
-    return list(starmap(Late, jobs.filter(**ended).values_list("pk", "name")))
+    ours = jobs.filter(state=CANCELLED, finished_at=at, cause=EXPIRED_CAUSE)
+    return list(starmap(Late, ours.values_list("pk", "name")))

@@ -12,6 +12,7 @@ from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.outcome import Decision, Released, decide
 from django_backwave.models import Attempt
 from django_backwave.models.fields import EncodedJSON, InstantField
+from django_backwave.store import ends
 from django_backwave.store.database import clock
 from django_backwave.store.database.expressions import InstantByKey
 from django_backwave.store.database.failpoint import passing
@@ -66,21 +67,6 @@ def entry_of(report: Report, *, unroutable_grace: float) -> Entry:
     return Entry(job.key, report, decision, recorded, report.tags, report.progress)
 
 
-def columns(decision: Decision, at: datetime) -> dict[str, Any]:
-    """Return what ends a lease: the columns of the job that any decision writes."""
-    values: dict[str, Any] = {
-        "failures": decision.failures,
-        "lease_expires_at": None,
-        "finished_at": at if decision.state.is_terminal else None,
-        "cause": decision.cause,
-        "worker": "",
-        "state": decision.state.value,
-    }
-    if decision.due_in is not None:
-        values["due_at"] = clock.after(at, decision.due_in)
-    return values
-
-
 def attempt_row(
     key: AttemptKey, worker: str, started_at: datetime | None, decision: Decision, at: datetime
 ) -> Attempt:
@@ -110,10 +96,10 @@ def trim_attempts(keys: Collection[AttemptKey], *, using: str) -> None:
                 attempts.filter(number__lt=oldest_kept).delete()
 
 
-def row_values(group: list[Entry], at: datetime) -> dict[str, Any]:
+def row_values(group: list[Entry], at: datetime, using: str) -> dict[str, Any]:
     """Return what to write to the rows of a group; only their starts may differ."""
     decision = group[0].decision
-    values = columns(decision, at) | {
+    values = ends.decided(decision, at, using) | {
         "output": None if decision.output is None else EncodedJSON(decision.output),
         "unroutable_since": Coalesce("unroutable_since", Value(at, output_field=InstantField()))
         if decision.unroutable

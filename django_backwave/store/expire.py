@@ -12,12 +12,13 @@ from django_backwave.core.outcome import CANCEL_CAUSE, Abandoned, Decision, Numb
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt, Job, Lease
+from django_backwave.store import ends
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import unlocked, writing
 from django_backwave.store.database.unreadable import is_sound, past_unreadable, require
 from django_backwave.store.ends import cancel_late
-from django_backwave.store.entries import attempt_row, columns, trim_attempts
+from django_backwave.store.entries import attempt_row, trim_attempts
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -177,9 +178,7 @@ def _decide(lease: Any, outcome: Abandoned | Released, *, jitter: float) -> Deci
 
 
 def _write(lease: Lease, decision: Decision, end: _End, *, at: datetime, using: str) -> int:
-    values = columns(decision, at) | {"unroutable_since": None}
-    if decision.state.is_terminal:
-        values |= notify.telling(using)
+    values = ends.decided(decision, at, using) | {"unroutable_since": None}
     leases = Lease.objects.using(using).filter(pk=lease.pk)
     if end is _End.LAPSED:
         return int(leases.held_by(lease.worker, lease.attempt).expired(at).update(**values))

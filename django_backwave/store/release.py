@@ -11,9 +11,9 @@ from django_backwave.core.work import AttemptKey
 from django_backwave.models import Lease
 from django_backwave.store import fence
 from django_backwave.store.database import clock, notify
-from django_backwave.store.database.expressions import cancelling
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import unlocked, writing
+from django_backwave.store.ends import cancelling
 
 if TYPE_CHECKING:
     from collections.abc import Collection

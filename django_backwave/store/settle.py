@@ -135,7 +135,7 @@ def complete(
     entry = entry_of(report, unroutable_grace=0.0)
     at = clock.read(using, now)
     with by_primary_key(using):
-        if not leases.update(**row_values([entry], at), **notify.telling(using)):
+        if not leases.update(**row_values([entry], at, using)):
             return False
     passing("complete: row written")
     write_history([entry], worker, at, door="complete", using=using)

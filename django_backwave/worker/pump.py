@@ -10,18 +10,18 @@ import logging
 import queue
 import threading
 from collections import deque
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.db import DatabaseError, InterfaceError, connections
 
 from django_backwave.core.protocol import (
+    Chore,
+    ChoreDone,
     Claim,
     ClaimAnswered,
     CommandFailed,
     Event,
     Finished,
-    Prune,
     ReleaseUnknown,
     Report,
     Scan,
@@ -29,32 +29,22 @@ from django_backwave.core.protocol import (
     Settle,
     Settled,
     StoreCommand,
-    Sweep,
-    Swept,
     Tick,
-    Woken,
 )
 from django_backwave.store.claim import scan, take
 from django_backwave.store.database.errors import one_line
 from django_backwave.store.engines import engine
-from django_backwave.store.expire import SLICE as SWEEP_SLICE
-from django_backwave.store.expire import expire, expire_waiting
 from django_backwave.store.orders import Order, Taken
 from django_backwave.store.release import holds_unknown, release_unknown
-from django_backwave.store.retention import LOOKS as PRUNE_LOOKS
-from django_backwave.store.retention import SLICE as PRUNE_SLICE
-from django_backwave.store.retention import forget, prune, prune_operations, prune_workers
 from django_backwave.store.settle import settle, settle_and_take
 from django_backwave.worker import clock
+from django_backwave.worker.chores import Chores
 from django_backwave.worker.database import trouble
 from django_backwave.worker.database.connections import drop_connection, tidy
 from django_backwave.worker.database.courtesy import Courtesy
 from django_backwave.worker.database.sessions import own_connection
 
 if TYPE_CHECKING:
-    from datetime import datetime
-
-    from django_backwave.core.states import JobState
     from django_backwave.worker.worker import Worker
 
 #: The longest time, in seconds, that the pump rests: each round shows that it lives.
@@ -72,8 +62,8 @@ class Pump:
         self._thread: threading.Thread | None = None
         self._courtesy = Courtesy(worker.using)
         self._one_statement = engine(worker.using).settle_and_claim is not None
-        self._troubled: set[type] = set()  # what has failed lately
-        self._pruned: dict[JobState, datetime] = {}  # how far prunes have come
+        self._troubled: set[str] = set()  # what has failed lately
+        self._chores = Chores(worker, self)
         self.failover = trouble.Failover(worker)
         self.round_at = clock.monotonic()
         self.connection: Any = None  # over which the thread talks, for whoever cuts it
@@ -157,7 +147,7 @@ class Pump:
             failed = [command] if claim is None else [command, claim]
             return [CommandFailed(clock.monotonic(), each) for each in failed]
         # Others may work while these do not, on a full disk, say.
-        if self._troubled & {type(command), type(claim)}:
+        if self._troubled & {_name(command), _name(claim)}:
             self._troubled.clear()
             self._worker.notifier.log(logging.INFO, "action=database_back worker=%s", self._worker.name)
         return events
@@ -191,43 +181,9 @@ class Pump:
                 more = holds_unknown(known, worker=worker.name, using=using)
                 if released:
                     worker.notifier.log(logging.WARNING, "action=released_unknown count=%s", len(released))
-                return Swept(clock.monotonic(), command, more=more)
-            case Sweep():
-                return Swept(clock.monotonic(), command, more=self._sweep())
-            case Prune():
-                return Swept(clock.monotonic(), command, more=self._prune())
-
-    def _sweep(self) -> bool:
-        """Dispose of lapsed leases and late jobs; return whether there may be more."""
-        worker, using = self._worker, self._worker.using
-        leases = expire(jitter=clock.random, using=using)
-        worker.notifier.expired(leases)
-        if leases:  # their jobs are due now, and nobody else tells an idle worker
-            self.put(Woken(clock.monotonic(), None))
-        expired = expire_waiting(using=using)
-        worker.notifier.late(expired)
-        return SWEEP_SLICE in (len(leases), len(expired))
-
-    def _prune(self) -> bool:
-        """Delete what is old; return whether there may be more."""
-        worker = self._worker
-        counts = []
-        for part in (
-            prune_operations,  # they keep their jobs
-            partial(
-                prune,
-                keep_done=worker.keep_done,
-                keep_dead=worker.keep_dead,
-                past=self._pruned,
-                looks=PRUNE_LOOKS,
-            ),
-            forget,
-        ):
-            counts.append(part(using=worker.using))
-            self.round_at = clock.monotonic()
-        prune_workers(using=worker.using)
-        # Not only after a full slice: some may have to stay for now.
-        return max(counts) > PRUNE_SLICE // 2
+                return ChoreDone(clock.monotonic(), command, more=more)
+            case Chore():
+                return ChoreDone(clock.monotonic(), command, more=self._chores.do(command))
 
     def _claimed(self, command: Claim, taken: Taken, sent_at: float) -> ClaimAnswered:
         self._worker.notifier.late(taken.late)
@@ -242,14 +198,18 @@ class Pump:
         )
 
     def _trouble(self, command: StoreCommand, error: Exception) -> None:
-        self._troubled.add(type(command))
+        self._troubled.add(_name(command))
         trouble.met(error, self._worker.using)
         drop_connection(self._worker.using)
         self._worker.notifier.log(
             logging.WARNING,
             "action=database_trouble command=%s error=%s: %s",
-            type(command).__name__,
+            _name(command),
             type(error).__name__,
             one_line(error),
             exc_info=None if isinstance(error, DatabaseError | InterfaceError) else error,
         )
+
+
+def _name(command: StoreCommand | None) -> str:
+    return command.name if isinstance(command, Chore) else type(command).__name__

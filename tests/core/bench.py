@@ -7,9 +7,12 @@ from datetime import UTC, datetime
 from typing import Any
 from uuid import UUID
 
+from django_backwave.core.driver.chores import SWEEP
 from django_backwave.core.driver.driver import Driver, Options
 from django_backwave.core.outcome import Outcome, Succeeded
 from django_backwave.core.protocol import (
+    Chore,
+    ChoreDone,
     Claim,
     ClaimAnswered,
     Command,
@@ -18,7 +21,6 @@ from django_backwave.core.protocol import (
     Finished,
     Paused,
     Place,
-    Prune,
     ReleaseUnknown,
     Renewal,
     Renewed,
@@ -30,8 +32,6 @@ from django_backwave.core.protocol import (
     Start,
     StopRequested,
     StoreCommand,
-    Sweep,
-    Swept,
     Tick,
     Verdict,
     Woken,
@@ -41,7 +41,7 @@ from django_backwave.core.work import Claimed
 EPOCH = datetime(2026, 3, 1, tzinfo=UTC)
 START = 1000.0  # of the monotonic clock, whose zero means nothing
 
-STORE_COMMANDS = (Scan, Claim, Settle, Sweep, Prune, ReleaseUnknown)
+STORE_COMMANDS = (Scan, Claim, Settle, Chore, ReleaseUnknown)
 
 
 def claimed(number: int = 1, **changes: Any) -> Claimed:
@@ -131,7 +131,7 @@ class Bench:
 
     def swept(self, kind: type, *, more: bool = False) -> list[Command]:
         """Answer a sweep, a prune or a release of unknown rows."""
-        return self.feed(Swept(self.now, self._close(kind), more))
+        return self.feed(ChoreDone(self.now, self._close(kind), more))
 
     def failed(self, kind: type) -> list[Command]:
         """Let the command of this kind that is under way fail."""
@@ -162,8 +162,8 @@ class Bench:
 
     def running(self, count: int = 1, **changes: Any) -> list[Claimed]:
         """Scan, claim and start so many jobs, and answer the sweep that a worker begins with."""
-        if self.kinds() >= {Sweep}:
-            self.swept(Sweep)
+        if SWEEP in self.open:
+            self.swept(SWEEP)
         if Scan not in self.kinds():
             self.tick(max(0.0, self.driver.wake_at(self.now) - self.now))
         self.scanned(mail=0)
@@ -181,7 +181,7 @@ class Bench:
             rounds += 1
             assert rounds < 1000, "the driver asks for ticks that change nothing"
             for command in self.tick():
-                if isinstance(command, kind):
+                if _is(command, kind):
                     return command
         raise AssertionError(f"no {kind} within {within} seconds")
 
@@ -190,7 +190,7 @@ class Bench:
         return {type(command) for command in self.open}
 
     def _close(self, kind: type) -> Any:
-        command = next(command for command in self.open if isinstance(command, kind))
+        command = next(command for command in self.open if _is(command, kind))
         self.open.remove(command)
         return command
 
@@ -203,4 +203,9 @@ def only(commands: Sequence[Command], kind: type) -> Any:
 
 def of_kind(commands: Sequence[Command], kind: type) -> list[Any]:
     """Return the commands of a kind."""
-    return [command for command in commands if isinstance(command, kind)]
+    return [command for command in commands if _is(command, kind)]
+
+
+def _is(command: Command, kind: Any) -> bool:
+    """Whether a command is of a class, or is this chore."""
+    return command == kind if isinstance(kind, Chore) else isinstance(command, kind)

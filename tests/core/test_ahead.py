@@ -6,6 +6,7 @@ import pytest
 
 from django_backwave.core.driver import driver as module
 from django_backwave.core.driver.ahead import MOST, PATIENCE, WITHIN, Ahead
+from django_backwave.core.driver.chores import SWEEP
 from django_backwave.core.driver.driver import LINGER
 from django_backwave.core.driver.holding import Held, Holding
 from django_backwave.core.driver.watermarks import FROM_THE_HEAD_CAP, FROM_THE_HEAD_EVERY, SHARE, Watermarks
@@ -23,7 +24,6 @@ from django_backwave.core.protocol import (
     Settle,
     Start,
     StopReason,
-    Sweep,
     Tell,
     Withdraw,
     Withdrawn,
@@ -229,7 +229,7 @@ def test_a_queue_is_claimed_from_its_head_again_after_a_while(took, seconds):
 def quick_worker(concurrency=2, room=8, **options):
     """Return a worker whose jobs have been so quick that it has this room ahead; nothing is held."""
     bench = Bench(concurrency=concurrency, **options)
-    bench.swept(Sweep)
+    bench.swept(SWEEP)
     took = concurrency * WITHIN / room * 0.999
     bench.scanned(mail=0)
     [job] = bench.new_jobs(1)

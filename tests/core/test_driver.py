@@ -5,6 +5,7 @@ from uuid import UUID
 import pytest
 
 from django_backwave.core.driver import driver as module
+from django_backwave.core.driver.chores import PRUNE, SWEEP
 from django_backwave.core.driver.driver import LINGER, LOCKED_RETRY, MORE_QUEUES, Driver, Options
 from django_backwave.core.driver.lookout import SCAN_CAP, SCAN_SHARE
 from django_backwave.core.driver.pauses import LOOK_AGAIN, LOOK_CAP, LOOK_SHARE, Pauses
@@ -18,7 +19,6 @@ from django_backwave.core.protocol import (
     Finished,
     Paused,
     Place,
-    Prune,
     ReleaseUnknown,
     Renewal,
     Scan,
@@ -26,7 +26,6 @@ from django_backwave.core.protocol import (
     Settle,
     Start,
     StopReason,
-    Sweep,
     Tell,
     Tick,
     Verdict,
@@ -41,7 +40,7 @@ from tests.core.bench import EPOCH, START, Bench, claimed, of_kind, only, report
 def test_a_worker_begins_with_a_sweep_and_a_scan():
     bench = Bench(queues=("mail", "reports"))
 
-    assert bench.open == [Sweep(), Scan(("mail", "reports"))]
+    assert bench.open == [SWEEP, Scan(("mail", "reports"))]
 
 
 def test_a_job_is_scanned_claimed_started_and_settled():
@@ -102,7 +101,7 @@ def test_idle_polls_are_spread_by_chance(random, wait):
 def test_the_longer_a_scan_takes_the_more_rarely_a_busy_worker_looks(took, rest):
     """How long the scan had to wait for a settle or a prune says nothing about that."""
     bench = Bench()
-    bench.swept(Sweep)
+    bench.swept(SWEEP)
     bench.now += 100.0
 
     bench.feed(Scanned(bench.now, {"mail": 0}, bench.now - took))
@@ -280,7 +279,7 @@ def test_a_busy_queue_does_not_starve_one_that_comes_up():
 
 def test_max_jobs_bounds_what_is_claimed_and_ends_the_worker():
     bench = Bench(concurrency=4, max_jobs=5)
-    bench.swept(Sweep)
+    bench.swept(SWEEP)
     jobs = bench.running(4)
     claim = only(bench.finished(*jobs), Claim)
     assert (claim.limit, claim.slots) == (1, 1)
@@ -567,28 +566,28 @@ def test_the_heart_beats_three_times_a_lease_and_every_five_seconds(lease, own, 
 
 def test_a_sweep_that_reached_its_bound_goes_on_at_once():
     bench = Bench()
-    assert bench.swept(Sweep, more=True) == [Sweep()]
-    assert bench.swept(Sweep) == []
+    assert bench.swept(SWEEP, more=True) == [SWEEP]
+    assert bench.swept(SWEEP) == []
     bench.scanned()
 
-    bench.until(Sweep, within=5.0)
+    bench.until(SWEEP, within=5.0)
 
 
 def test_a_prune_that_reached_its_bound_goes_on_soon():
     bench = Bench()
     bench.scanned()
-    bench.swept(Sweep)
+    bench.swept(SWEEP)
     for wait in (60.0, 1.0):
         bench.now += wait
-        assert Prune() in bench.tick()
-        bench.swept(Prune, more=True)
+        assert PRUNE in bench.tick()
+        bench.swept(PRUNE, more=True)
 
 
 def test_a_failed_sweep_is_repeated_in_its_turn():
     bench = Bench()
-    bench.failed(Sweep)
+    bench.failed(SWEEP)
 
-    bench.until(Sweep, within=6.0)
+    bench.until(SWEEP, within=6.0)
 
 
 # Drain.
@@ -783,7 +782,7 @@ def test_a_worker_rests_while_every_command_is_under_way():
 def test_nothing_is_looked_for_before_the_pauses_are_known():
     driver = Driver(Options(), now=START, random=lambda: 0.5)
 
-    assert driver.step(Tick(START)) == [Sweep()]
+    assert driver.step(Tick(START)) == [SWEEP]
     assert driver.step(Paused(START, frozenset(), frozenset())) == [Scan(None)]
 
 
@@ -1112,7 +1111,7 @@ def test_a_drain_waits_out_its_doubt_about_a_claim():
     doubtful_until = bench.now + 2.0
     ended = False
     while not ended and bench.now < doubtful_until + 10:
-        for kind, answer in ((ReleaseUnknown, bench.swept), (Sweep, bench.swept)):
+        for kind, answer in ((ReleaseUnknown, bench.swept), (SWEEP, bench.swept)):
             if kind in bench.kinds():
                 ended = ended or bool(of_kind(answer(kind), Exit))
         if Claim in bench.kinds():

@@ -31,6 +31,8 @@ from django_backwave.core.driver.watermarks import FROM_THE_HEAD_EVERY
 from django_backwave.core.outcome import Released
 from django_backwave.core.protocol import (
     Began,
+    Chore,
+    ChoreDone,
     Claim,
     ClaimAnswered,
     Command,
@@ -43,7 +45,6 @@ from django_backwave.core.protocol import (
     Overdue,
     Paused,
     Place,
-    Prune,
     ReleaseUnknown,
     Renewal,
     Renewed,
@@ -57,8 +58,6 @@ from django_backwave.core.protocol import (
     StopRequested,
     StoreCommand,
     Stuck,
-    Sweep,
-    Swept,
     Tell,
     Tick,
     Verdict,
@@ -279,11 +278,11 @@ class World(RuleBasedStateMachine):
                 self.bring(share)
             self.time_passes(0.1)
 
-    @precondition(lambda self: self.of(Sweep, Prune, ReleaseUnknown))
+    @precondition(lambda self: self.of(Chore, ReleaseUnknown))
     @rule(more=st.booleans())
     def upkeep_is_answered(self, more: bool) -> None:
-        command = self.close(Sweep, Prune, ReleaseUnknown)
-        self.feed(Swept(self.now, command, more and not isinstance(command, ReleaseUnknown)))
+        command = self.close(Chore, ReleaseUnknown)
+        self.feed(ChoreDone(self.now, command, more and not isinstance(command, ReleaseUnknown)))
 
     @precondition(lambda self: self.open)
     @rule(data=st.data())
@@ -471,7 +470,9 @@ class World(RuleBasedStateMachine):
             case Exit(stuck):
                 self.check_exit({job.key for job in stuck})
             case _:
-                assert not self.of(type(command)), "one of a kind is under way at most"
+                assert not (command in self.open if isinstance(command, Chore) else self.of(type(command))), (
+                    "one of a kind is under way at most"
+                )
                 self.check_order(command)
                 self.open.append(command)
 
@@ -631,7 +632,7 @@ class World(RuleBasedStateMachine):
                 case Scan():
                     self.feed(Scanned(self.now, {}, self.now))
                 case _:
-                    self.feed(Swept(self.now, command, more=False))
+                    self.feed(ChoreDone(self.now, command, more=False))
 
     # Small things.
 

@@ -27,6 +27,8 @@ from django_backwave.core.outcome import (
 )
 from django_backwave.core.protocol import (
     Began,
+    Chore,
+    ChoreDone,
     Claim,
     ClaimAnswered,
     Command,
@@ -38,7 +40,6 @@ from django_backwave.core.protocol import (
     Finished,
     Overdue,
     Paused,
-    Prune,
     ReleaseUnknown,
     Renewal,
     Renewed,
@@ -52,8 +53,6 @@ from django_backwave.core.protocol import (
     StopRequested,
     StoreCommand,
     Stuck,
-    Sweep,
-    Swept,
     Tell,
     Tick,
     Verdict,
@@ -471,10 +470,10 @@ class Process:
                 return self._settling(reports, commands[1:])
             case ReleaseUnknown(known):
                 return "release", lambda _: self._release(known)
-            case Sweep():
+            case Chore("Sweep"):
                 jitter = self.world.streams.of("sweep", *self.place, self._counted).unit()
                 return "sweep", lambda _: self._sweep(jitter)
-            case Prune():
+            case Chore("Prune"):
                 keep = KEEP if self.host.prunes else None
                 prune = partial(retention.prune, keep_done=keep, keep_dead=keep, using=ALIAS)
                 return "prune", lambda _: prune()
@@ -522,9 +521,9 @@ class Process:
             case Settle():
                 return [Settled(now, dict(sorted(value.items())))]
             case ReleaseUnknown() as command:
-                return [Swept(now, command, more=value)]
-            case Sweep() | Prune() as command:
-                return [Swept(now, command, more=False)]
+                return [ChoreDone(now, command, more=value)]
+            case Chore() as command:
+                return [ChoreDone(now, command, more=False)]
         raise AssertionError(commands)
 
     def _forget(self, event: Settled) -> None:

@@ -12,9 +12,9 @@ from django.db import connection, transaction
 from django.db.models.signals import post_init
 
 from django_backwave.core.actions import ChangeResult, RequeueResult
+from django_backwave.core.driver.chores import PRUNE
 from django_backwave.core.keys import Admission
 from django_backwave.core.outcome import Released, Snoozed, Unroutable
-from django_backwave.core.protocol import Prune
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import ForeignTransaction
 from django_backwave.models import Job, Key, Tag
@@ -588,8 +588,8 @@ def test_slices(monkeypatch):
 
 def test_workers_forget_by_themselves(monkeypatch):
     """With the jobs, slice by slice; a full slice is followed by the next at once."""
-    monkeypatch.setattr(pump, "forget", partial(retention.forget, limit=2))
-    monkeypatch.setattr(pump, "PRUNE_SLICE", 2)
+    monkeypatch.setattr(retention, "forget", partial(retention.forget, limit=2))
+    monkeypatch.setattr(retention, "SLICE", 2)
     enqueue(*(keyed(f"k{number}", window="unfinished") for number in range(3)))
     for _ in range(3):
         settle()
@@ -603,7 +603,7 @@ def test_workers_forget_by_themselves(monkeypatch):
     )
     errands = pump.Pump(worker)
 
-    told = [errands._answer(Prune(), 0.0).more for _ in range(3)]
+    told = [errands._answer(PRUNE, 0.0).more for _ in range(3)]
 
     assert told == [True, False, False]
     assert not Key.objects.exists()

@@ -13,9 +13,9 @@ from django.db import IntegrityError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave.core.actions import RequeueResult
+from django_backwave.core.driver.chores import PRUNE
 from django_backwave.core.keys import Admission, Intent, OnConflict, Window
 from django_backwave.core.operation import Disposition, Resolution
-from django_backwave.core.protocol import Prune
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import CannotResolve, OperationExpired, OperationMismatch
 from django_backwave.models import Job, Key, Operation
@@ -469,15 +469,15 @@ def test_a_prune_by_hand_forgets_them_all(monkeypatch):
 
 
 def test_a_workers_errand_forgets_a_slice_and_says_when_there_is_more(monkeypatch):
-    monkeypatch.setattr(pump, "PRUNE_SLICE", 2)
-    monkeypatch.setattr(pump, "prune_operations", partial(prune_operations, limit=2))
+    monkeypatch.setattr(retention, "SLICE", 2)
+    monkeypatch.setattr(retention, "prune_operations", partial(prune_operations, limit=2))
     worker = SimpleNamespace(
         using="default", keep_done=None, keep_dead=None, options=SimpleNamespace(lease=60.0)
     )
     errands = pump.Pump(worker)
     for _ in range(3):
         carried(command())
-    assert errands._answer(Prune(), 0.0).more is True
+    assert errands._answer(PRUNE, 0.0).more is True
     assert Operation.objects.count() == 1
-    assert errands._answer(Prune(), 0.0).more is False
+    assert errands._answer(PRUNE, 0.0).more is False
     assert Operation.objects.count() == 0

@@ -34,7 +34,7 @@ if os.environ.get("BACKWAVE_TEST_USE_TZ") == "no":
     TIME_ZONE = "America/New_York"
 
 # Nobody should have to wait for these in a test.
-chores.SWEEP_EVERY = 0.5
+chores.CHORES[chores.SWEEP] = chores.CHORES[chores.SWEEP]._replace(every=0.5)
 driver.BEAT_EVERY = 1.0
 holding.TIMEOUT_GRACE = 0.7
 policy.UNROUTABLE_FIRST = 0.2

@@ -7,7 +7,8 @@ from unittest.mock import Mock
 import pytest
 from django.db import OperationalError, connection
 
-from django_backwave.core.protocol import Scan, Sweep, Withdrawn
+from django_backwave.core.driver.chores import SWEEP
+from django_backwave.core.protocol import Scan, Withdrawn
 from django_backwave.worker import clock
 from tests.worker.support import idle_worker
 
@@ -53,9 +54,9 @@ def test_no_connection_rests_through_a_back_off(monkeypatch):
             while worker.pump._errands:
                 worker.pump._round()
 
-        do(Scan(None), Sweep())
+        do(Scan(None), SWEEP)
         assert connection.connection is None
 
         monkeypatch.setattr(clock, "monotonic", lambda: now + 10)
-        do(Sweep())
+        do(SWEEP)
         assert connection.connection is not None

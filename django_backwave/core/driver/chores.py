@@ -2,21 +2,32 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
-from django_backwave.core.protocol import Prune, ReleaseUnknown, Sweep
+from django_backwave.core.protocol import Chore, ReleaseUnknown
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from django_backwave.core.protocol import Command, StoreCommand
+    from django_backwave.core.protocol import Command
     from django_backwave.core.work import AttemptKey
 
-#: Seconds between sweeps, and between prunes.
-SWEEP_EVERY, PRUNE_EVERY = 4.0, 60.0
 
-#: Seconds until a full slice of a prune is followed by the next.
-NEXT_SLICE = 1.0
+class Timing(NamedTuple):
+    """When a chore is due: about ``every`` so many seconds, or ``again`` seconds after a full slice."""
+
+    every: float
+    again: float
+    at_start: bool
+
+
+SWEEP, PRUNE = Chore("Sweep"), Chore("Prune")
+
+#: Every worker does these. ``worker/chores.py`` has the work of each.
+CHORES = {
+    SWEEP: Timing(every=4.0, again=0.0, at_start=True),
+    PRUNE: Timing(every=60.0, again=1.0, at_start=False),
+}
 
 #: Seconds before a locked row is tried again.
 LOCKED_RETRY = 0.25
@@ -28,51 +39,44 @@ class Upkeep:
     def __init__(self, now: float, random: Callable[[], float]) -> None:
         """Begin with a sweep; ``random`` draws a number in [0, 1)."""
         self._random = random
-        self._under_way: set[type] = set()
-        self._next_sweep = now
-        self._next_prune = now + PRUNE_EVERY * random()
+        self._under_way: set[Chore] = set()
+        self._due = {
+            chore: now if its.at_start else now + its.every * random() for chore, its in CHORES.items()
+        }
+        self.releasing = False
         self._doubt_until = now
         self._release_wanted = False
         self._release_at = now
 
-    # Sweeps and prunes.
-
-    def chores(self, now: float) -> list[Command]:
-        """Return the sweep and the prune that are due."""
-        commands: list[Command] = []
-        if now >= self._next_sweep and Sweep not in self._under_way:
-            self._next_sweep = now + self._spread(SWEEP_EVERY)
-            commands.append(Sweep())
-        if now >= self._next_prune and Prune not in self._under_way:
-            self._next_prune = now + self._spread(PRUNE_EVERY)
-            commands.append(Prune())
-        self._under_way.update(type(command) for command in commands)
-        return commands
+    def chores(self, now: float) -> list[Chore]:
+        """Start the chores that are due, and return them."""
+        due = [chore for chore, at in self._due.items() if now >= at and chore not in self._under_way]
+        for chore in due:
+            self._due[chore] = now + CHORES[chore].every * (0.75 + 0.5 * self._random())
+            self._under_way.add(chore)
+        return due
 
     def chores_at(self) -> list[float]:
         """Return when the next ones are due."""
-        times = {Sweep: self._next_sweep, Prune: self._next_prune}
-        return [at for kind, at in times.items() if kind not in self._under_way]
+        return [at for chore, at in self._due.items() if chore not in self._under_way]
 
-    def done(self, now: float, command: StoreCommand, *, more: bool) -> None:
-        """Take note of an answer; ``more``: the bound of a slice was reached, or rows were locked."""
-        self._under_way.discard(type(command))
-        match command:
-            case ReleaseUnknown() if more:
+    def done(self, now: float, command: Chore | ReleaseUnknown, *, more: bool) -> None:
+        """Record an answer. ``more``: the slice was full, or rows were locked."""
+        if isinstance(command, Chore):
+            self._under_way.discard(command)
+            if more:
+                self._due[command] = now + CHORES[command].again
+        else:
+            self.releasing = False
+            if more:
                 self._release_wanted, self._release_at = True, now + LOCKED_RETRY
-            case Sweep() if more:
-                self._next_sweep = now
-            case Prune() if more:
-                self._next_prune = now + NEXT_SLICE
 
-    def failed(self, command: StoreCommand) -> None:
-        """Take note that a chore was not done."""
-        self._under_way.discard(type(command))
-        if isinstance(command, ReleaseUnknown):
-            self._release_wanted = True
-
-    def _spread(self, seconds: float) -> float:
-        return seconds * (0.75 + 0.5 * self._random())
+    def failed(self, command: Chore | ReleaseUnknown) -> None:
+        """Record a failure. A chore waits for its next time, and a release is tried again."""
+        if isinstance(command, Chore):
+            self._under_way.discard(command)
+        else:
+            self.releasing, self._release_wanted = False, True
 
     # Handing back what was claimed without an answer. A claim under way would lose what it returns.
 
@@ -90,11 +94,6 @@ class Upkeep:
         self._release_wanted = True
 
     @property
-    def releasing(self) -> bool:
-        """Whether a release is under way."""
-        return ReleaseUnknown in self._under_way
-
-    @property
     def release_pending(self) -> bool:
         """Whether a release is wanted or under way."""
         return self._release_wanted or self.releasing
@@ -104,7 +103,7 @@ class Upkeep:
         if not self._release_wanted or self.releasing or now < self._release_at:
             return []
         self._release_wanted = False
-        self._under_way.add(ReleaseUnknown)
+        self.releasing = True
         return [ReleaseUnknown(frozenset(known))]
 
     def release_at(self, now: float) -> list[float]:

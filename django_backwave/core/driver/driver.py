@@ -27,6 +27,8 @@ from django_backwave.core.driver.pauses import Pauses
 from django_backwave.core.driver.watermarks import Watermarks
 from django_backwave.core.protocol import (
     Began,
+    Chore,
+    ChoreDone,
     Claim,
     ClaimAnswered,
     CommandFailed,
@@ -35,7 +37,6 @@ from django_backwave.core.protocol import (
     Extend,
     Finished,
     Paused,
-    Prune,
     ReleaseUnknown,
     Renewal,
     Renewed,
@@ -47,8 +48,6 @@ from django_backwave.core.protocol import (
     StopReason,
     StopRequested,
     Stuck,
-    Sweep,
-    Swept,
     Tell,
     Verdict,
     Withdraw,
@@ -214,7 +213,7 @@ class Driver:
                 return self._renewed(event)
             case Scanned():
                 self._scanned(event)
-            case Swept(now, command, more):
+            case ChoreDone(now, command, more):
                 self._upkeep.done(now, command, more=more)
             case CommandFailed():
                 self._failed(event)
@@ -389,7 +388,7 @@ class Driver:
                     return  # only this report waits: nothing says that the database is in trouble
             case Scan():
                 self._lookout.failed()
-            case ReleaseUnknown() | Sweep() | Prune():
+            case ReleaseUnknown() | Chore():
                 self._upkeep.failed(event.command)
         self._trouble += 1
         wait = min(TROUBLE_CAP, TROUBLE_FIRST * 2.0 ** min(self._trouble - 1, 32))

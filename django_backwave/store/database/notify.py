@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import DatabaseError, InterfaceError, connections
-from django.db.models import BooleanField, Case, F, Func, When
+from django.db.models import Func
 
 from django_backwave import conf
 from django_backwave.models.fields import InstantField
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from django.db.backends.base.base import BaseDatabaseWrapper
-    from django.db.models import Q
 
 #: What workers listen to: one channel a database. The payload is a queue's name.
 CHANNEL = "django_backwave"
@@ -111,26 +110,6 @@ def wake(payloads: Iterable[str], *, using: str) -> None:
             cursor.execute("SELECT pg_notify(%s, name) FROM unnest(%s::text[]) AS name", [CHANNEL, permits])
 
 
-class _Telling(Func):
-    """A job's ``awaited`` once it has ended: nobody waits any more, for the statement tells whoever did.
-
-    True becomes false, and NULL stays NULL: for a job that nobody waits for, nothing is sent.
-    """
-
-    output_field = BooleanField(null=True)
-
-    def resolve_expression(self, *_: Any, **__: Any) -> Any:
-        """Return itself: there is nothing in it to resolve."""
-        return self
-
-    def as_sql(self, *_: Any, **__: Any) -> Any:
-        """Name the columns as an UPDATE of the job's own table may."""
-        return telling_sql("%s", table="", ends="true"), [ENDED]
-
-
-_TELLING = _Telling()
-
-
 def tells() -> bool:
     """Whether this process sends notifications now; if not, no statement of ours asks for one."""
     return bool(conf.value("NOTIFY")) and clock.monotonic() >= _paused_until
@@ -152,28 +131,6 @@ def queue_usage(using: str) -> float:
     with connections[using].cursor() as cursor:
         cursor.execute("SELECT pg_notification_queue_usage()")
         return float(cursor.fetchone()[0])
-
-
-def telling_sql(channel: str, *, table: str = "j.", ends: str) -> str:
-    """Return what ``awaited`` becomes in an UPDATE, in PostgreSQL's words; ``ends``: whether the job ends.
-
-    A function returns nothing that is NULL, and so the comparison is false.
-    """
-    told = f"pg_notify({channel}, CAST({table}id AS text)) IS NULL"
-    return f"CASE WHEN {table}awaited AND ({ends}) THEN {told} ELSE {table}awaited END"
-
-
-def telling(using: str, *, where: Q | None = None) -> dict[str, Any]:
-    """Return what an UPDATE of jobs that end writes besides, so that whoever waits for them is told.
-
-    ``where``: of the jobs that it writes to only these end.
-    """
-    if not is_postgres(using) or not tells():
-        return {}
-    if where is None:
-        return {"awaited": _TELLING}
-    field = _TELLING.output_field
-    return {"awaited": Case(When(where, then=_TELLING), default=F("awaited"), output_field=field)}
 
 
 class Subscription:

@@ -16,9 +16,9 @@ from django_backwave.core.states import PENDING, REQUEUEABLE, UNFINISHED, JobSta
 from django_backwave.models import Action, Job
 from django_backwave.store import keys
 from django_backwave.store.database import clock, notify
-from django_backwave.store.database.expressions import cancelling
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import waiting, writing
+from django_backwave.store.ends import cancelling
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

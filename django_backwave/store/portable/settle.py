@@ -63,7 +63,7 @@ def _write_groups(
         for group in groups.values():
             attempt = group[0].key.attempt
             leases = fence.held([entry.job_id for entry in group], attempt, worker, using=using, now=now)
-            count = leases.update(**row_values(group, at))
+            count = leases.update(**row_values(group, at, using))
             if 0 < count < len(group):
                 raise _TornGroup
             matched += group if count else []

@@ -12,6 +12,7 @@ from django_backwave.core.outcome import EXPIRED_CAUSE
 from django_backwave.core.states import CANCELLED, READY, RUNNING
 from django_backwave.core.work import CLAIMED
 from django_backwave.models import Job, fields
+from django_backwave.store import ends
 from django_backwave.store.database import clock, notify
 from django_backwave.store.paused_names import Aside
 from django_backwave.store.postgres import arrays
@@ -32,7 +33,7 @@ def claim_part(order: Order, using: str, now: datetime | None) -> Part:
         "lease": order.lease,
         "slots": order.slots,
         "expired": EXPIRED_CAUSE,
-        "ended": notify.ENDED,
+        **ends.PARAMETERS,
     }
     if order.among is not None:
         values |= _window_values(order.among)
@@ -104,10 +105,6 @@ _BEYOND = """
                                            COALESCE(past.id, '00000000-0000-0000-0000-000000000000'))"""
 
 
-#: Who waits for a job that is too late is told; of any other nothing is said.
-_LATE_TOLD = notify.telling_sql("%(ended)s", ends="pick.late")
-
-
 #: Which jobs may be claimed ahead of a free slot, as ``Claimed.may_wait`` has it.
 _MAY_WAIT = "j.failures = 0 AND j.max_attempts > 1 AND j.expires_at IS NULL"
 
@@ -150,7 +147,7 @@ def _claim_sql(
                    {moment} + make_interval(secs => {clock.LEASE}) END,
                finished_at = CASE WHEN pick.late THEN {moment} ELSE j.finished_at END,
                cause = CASE WHEN pick.late THEN %(expired)s ELSE j.cause END,
-               awaited = {_LATE_TOLD if tells else "j.awaited"}
+               {ends.following_sql("pick.late", tells=tells)}
           FROM {"chosen" if choosy else "pick"} pick
          WHERE j.id = pick.id AND j.id = ANY(ARRAY(SELECT id FROM {"chosen" if choosy else "pick"}))
         RETURNING pick.late, {", ".join(f'j."{name}"' for name in CLAIMED)},

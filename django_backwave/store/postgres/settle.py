@@ -11,7 +11,7 @@ from django_backwave.core.bounds import LONGEST
 from django_backwave.core.outcome import CANCEL_CAUSE, ErrorInfo
 from django_backwave.core.states import CANCELLED, READY, SUCCEEDED, AttemptOutcome
 from django_backwave.models import Attempt, Job, Tag
-from django_backwave.store import fence
+from django_backwave.store import ends, fence
 from django_backwave.store.database import clock, notify
 from django_backwave.store.postgres import arrays
 from django_backwave.store.postgres.parts import Part, summary
@@ -22,10 +22,6 @@ if TYPE_CHECKING:
 
     from django_backwave.core.outcome import Decision
     from django_backwave.store.entries import Entry
-
-
-#: Who waits for a job is told when it ends, and of no failure that will be tried again.
-_END_TOLD = notify.telling_sql("%(ended)s", ends=f"m.cancelled OR m.state <> {READY}")
 
 
 def settle_part(entries: Sequence[Entry], using: str, now: datetime | None) -> Part:
@@ -45,7 +41,7 @@ def settle_part(entries: Sequence[Entry], using: str, now: datetime | None) -> P
         **_tag_arrays(tagged),
         "cancel_cause": CANCEL_CAUSE,
         "cancelled": AttemptOutcome.CANCELLED.value,
-        "ended": notify.ENDED,
+        **ends.PARAMETERS,
     }
     place = f"CASE WHEN cancelled OR state = {CANCELLED} THEN -place ELSE place END"
     places = f"string_agg(CAST({place} AS text), ' ')"
@@ -100,7 +96,7 @@ def _settle_sql(jobs: str, attempts: str, tags: str | None, instant: str, moment
                    progress = COALESCE({_said("progresses", "text")}, j.progress),
                    unroutable_since = CASE WHEN {_said("unroutables", "bool")}
                                       THEN COALESCE(j.unroutable_since, {moment}) END,
-                   awaited = {_END_TOLD if tells else "j.awaited"}
+                   {ends.following_sql(f"m.cancelled OR m.state <> {READY}", tells=tells)}
               FROM mine m WHERE j.id = m.id AND j.id = ANY(ARRAY(SELECT id FROM mine))
         ), history AS (
             INSERT INTO {attempts} (job_id, number, worker, started_at, finished_at, outcome,

@@ -1,0 +1,56 @@
+"""The work of each chore. The pump runs it when ``core/driver/chores.py`` says that it is due."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from functools import partial
+from typing import TYPE_CHECKING
+
+from django_backwave.core.driver.chores import PRUNE, SWEEP
+from django_backwave.core.protocol import Chore, Woken
+from django_backwave.core.states import JobState
+from django_backwave.store import expire, retention
+from django_backwave.worker import clock
+
+if TYPE_CHECKING:
+    from django_backwave.worker.pump import Pump
+    from django_backwave.worker.worker import Worker
+
+
+class Chores:
+    """One method for each chore."""
+
+    def __init__(self, worker: Worker, pump: Pump) -> None:
+        self._worker, self._pump = worker, pump
+        self._pruned: dict[JobState, datetime] = {}  # how far earlier prunes have come
+
+    def do(self, chore: Chore) -> bool:
+        """Do one slice of a chore, and return whether there may be more."""
+        return {SWEEP: self._sweep, PRUNE: self._prune}[chore]()
+
+    def _sweep(self) -> bool:
+        """End expired leases and cancel expired jobs."""
+        worker = self._worker
+        leases = expire.expire(jitter=clock.random, using=worker.using)
+        worker.notifier.expired(leases)
+        if leases:  # their jobs are due now, and nothing else wakes an idle worker
+            self._pump.put(Woken(clock.monotonic(), None))
+        late = expire.expire_waiting(using=worker.using)
+        worker.notifier.late(late)
+        return expire.SLICE in (len(leases), len(late))
+
+    def _prune(self) -> bool:
+        """Delete old rows. Operations go first, because they keep their jobs."""
+        worker, counts = self._worker, []
+        jobs = partial(
+            retention.prune,
+            keep_done=worker.keep_done,
+            keep_dead=worker.keep_dead,
+            past=self._pruned,
+            looks=retention.LOOKS,
+        )
+        for part in (retention.prune_operations, jobs, retention.forget):
+            counts.append(part(using=worker.using))
+            self._pump.round_at = clock.monotonic()
+        retention.prune_workers(using=worker.using)
+        return max(counts) > retention.SLICE // 2  # not only a full slice: some rows may be locked
