@@ -218,6 +218,31 @@ def test_only_the_store_writes() -> None:
     assert listed(found) == []
 
 
+def test_whatever_ends_a_job_goes_through_one_door() -> None:
+    """An UPDATE that sets `finished_at` by itself would skip what must follow the end."""
+    by_hand = [
+        Use(file=file, line=node.lineno, name="finished_at")
+        for file, tree in modules().items()
+        if file.startswith("store/") and file != "store/ends.py"
+        for node in ast.walk(tree)
+        if sets_finished_at(node)
+    ]
+
+    assert listed(by_hand) == []
+    assert any(map(sets_finished_at, ast.walk(modules()["store/ends.py"])))
+
+
+def sets_finished_at(node: ast.AST) -> bool:
+    match node:
+        case ast.Dict(keys):
+            return any(isinstance(key, ast.Constant) and key.value == "finished_at" for key in keys)
+        case ast.Call(func, keywords=keywords) if last_name(func) == "update":
+            return any(each.arg == "finished_at" and ast.unparse(each.value) != "None" for each in keywords)
+        case ast.JoinedStr():
+            return "finished_at = " in ast.unparse(node) and "ends.following_sql" not in ast.unparse(node)
+    return False
+
+
 def test_nothing_waits_for_a_commit() -> None:
     """A job is a row of the caller's transaction (G1), so there is nothing to do after it."""
     found = [

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.contrib import messages
@@ -16,7 +17,8 @@ from django_backwave.admin import display
 from django_backwave.admin.filters import TypedFilter
 from django_backwave.admin.paging import WINDOW, Page, Position, Walk, read_page
 from django_backwave.core.typed import read_name
-from django_backwave.store.database.unreadable import only_sound, sound_rows
+from django_backwave.models.readable import is_sound, is_unreadable
+from django_backwave.store.unreadable import require
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -82,7 +84,7 @@ class KeysetChangeList(ChangeList):
         search = self.model_admin.slow_search(self.query) if self.query.strip() else Q()
         if search is None:
             rows = self.queryset.defer(*self.model_admin.list_defer)
-            return Page(rows=sound_rows(rows, self.list_per_page))
+            return Page(rows=list(rows.readable()[: self.list_per_page]))
         page = self._page(request, search)
         for spec in () if page.rows else self._typed:
             value = spec.value() or ""
@@ -104,16 +106,19 @@ class KeysetChangeList(ChangeList):
             messages.warning(request, _("The address names no page of this list. This is the first page."))
             start, forward = None, True
 
-        def read(these: QuerySet[Any]) -> Page:
-            if these is not rows:
-                self.model_admin.tell_unreadable(request)
-            return read_page(these, walk, size=self.list_per_page, start=start, forward=forward)
-
-        page = only_sound(rows, read, lambda page: page.rows)
+        read = partial(read_page, walk=walk, size=self.list_per_page, start=start, forward=forward)
+        try:
+            page = read(rows)
+            require(all(map(is_sound, page.rows)))
+        except Exception as error:
+            if not is_unreadable(error):
+                raise
+            self.model_admin.tell_unreadable(request)
+            page = read(rows.readable())
         self._link(page, walk)
         return page
 
-    def _filtered(self, request: HttpRequest) -> QuerySet[Any]:
+    def _filtered(self, request: HttpRequest) -> Any:
         """Return the rows that a project's own filters keep: no walk knows of those."""
         rows = self.root_queryset.defer(*self.model_admin.list_defer)
         for spec in self.filter_specs:

@@ -217,6 +217,16 @@ def decide(  # noqa: C901 - a flat table of the outcomes
             )
 
 
+def under_cancel(decision: Decision) -> Decision:
+    """Return a decision for a job whose cancel was requested: all but a success ends CANCELLED (G8).
+
+    ``store/postgres/settle.py`` has the same rule in SQL.
+    """
+    if decision.state is JobState.SUCCEEDED:
+        return decision
+    return decision._replace(state=JobState.CANCELLED, cause=CANCEL_CAUSE, due_in=None)
+
+
 def timed_out(seconds: float, *, still_running: bool = False, traceback: str = "") -> TimedOut:
     """Return the outcome of a handler whose time-out of so many seconds is over.
 

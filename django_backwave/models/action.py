@@ -7,6 +7,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.core.bounds import ACTOR_LENGTH, NAME_LENGTH, QUEUE_LENGTH
 from django_backwave.models.fields import ExactCharField, InstantField
+from django_backwave.models.readable import Readable
 
 
 class Action(models.Model):
@@ -22,6 +23,8 @@ class Action(models.Model):
     queue = ExactCharField(_("queue"), max_length=QUEUE_LENGTH, blank=True, default="")
     name = ExactCharField(_("job name"), max_length=NAME_LENGTH, blank=True, default="", db_default="")
     result = models.CharField(_("result"), max_length=100, blank=True, default="")
+
+    objects = Readable.as_manager()
 
     class Meta:
         verbose_name = _("action")

@@ -9,6 +9,7 @@ from django_backwave.core.bounds import WORKER_LENGTH
 from django_backwave.core.states import AttemptOutcome
 from django_backwave.models.fields import ExactCharField, ExactTextField, InstantField
 from django_backwave.models.job import Job
+from django_backwave.models.readable import Readable
 
 OUTCOME_LABELS = {
     AttemptOutcome.SUCCEEDED: _("succeeded"),
@@ -46,6 +47,8 @@ class Attempt(models.Model):
     error_class = ExactTextField(_("error class"), blank=True, default="")
     message = ExactTextField(_("message"), blank=True, default="")
     traceback = ExactTextField(_("traceback"), blank=True, default="")
+
+    objects = Readable.as_manager()
 
     class Meta:
         verbose_name = _("attempt")

@@ -22,6 +22,7 @@ from django_backwave.models.fields import (
     JSONTextField,
 )
 from django_backwave.models.indexes import FilledIndex, PresentIndex, StateIndex
+from django_backwave.models.readable import Readable
 
 STATE_LABELS = {
     JobState.WAITING: _("waiting"),
@@ -85,6 +86,8 @@ class Job(models.Model):
     schema = ExactCharField(_("schema"), max_length=SCHEMA_LENGTH, null=True)
     # Whether somebody waits for the end, and wants to be notified of it.
     awaited = models.BooleanField(_("awaited"), null=True)
+
+    objects = Readable.as_manager()
 
     class Meta:
         """Small indexes, one a purpose, and the one rule that the database itself can hold.

@@ -11,6 +11,7 @@ from django.utils.translation import gettext_lazy as _
 from django_backwave.core.bounds import KEY_LENGTH, NAME_LENGTH, QUEUE_LENGTH
 from django_backwave.models.fields import ExactCharField, InstantField
 from django_backwave.models.indexes import FilledIndex
+from django_backwave.models.readable import Readable
 
 
 class Key(models.Model):
@@ -32,6 +33,8 @@ class Key(models.Model):
     forget_at = InstantField(_("forget at"), null=True)
     used_at = InstantField(_("used at"))
     settled_as = models.SmallIntegerField(_("settled as"), null=True)
+
+    objects = Readable.as_manager()
 
     class Meta:
         """The pruner looks for those whose window is over."""

@@ -9,12 +9,13 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.core.states import JobState
 from django_backwave.models.job import Job
+from django_backwave.models.readable import Readable
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-class LeaseQuerySet(models.QuerySet["Lease"]):
+class LeaseQuerySet(Readable["Lease"]):
     """The predicates of lease logic. Instants come in as expressions or datetimes."""
 
     def held_by(self, worker: str, attempt: int | None = None) -> LeaseQuerySet:

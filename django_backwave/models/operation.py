@@ -7,6 +7,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.ids import new_id
 from django_backwave.models.fields import InstantField
+from django_backwave.models.readable import Readable
 
 
 class Operation(models.Model):
@@ -23,6 +24,8 @@ class Operation(models.Model):
     created = models.BooleanField(_("created"), default=False)
     recorded_at = InstantField(_("recorded at"))
     deadline = InstantField(_("deadline"))
+
+    objects = Readable.as_manager()
 
     class Meta:
         """The pruner looks for those whose deadline is long over."""

@@ -7,6 +7,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.core.bounds import ACTOR_LENGTH, NAME_LENGTH
 from django_backwave.models.fields import ExactCharField, InstantField
+from django_backwave.models.readable import Readable
 
 
 class Pause(models.Model):
@@ -22,6 +23,8 @@ class Pause(models.Model):
     target = ExactCharField(_("queue or job name"), max_length=NAME_LENGTH)
     at = InstantField(_("since"))
     actor = ExactCharField(_("actor"), max_length=ACTOR_LENGTH, blank=True, default="")
+
+    objects = Readable.as_manager()
 
     class Meta:
         verbose_name = _("pause")

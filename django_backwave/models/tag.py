@@ -8,6 +8,7 @@ from django.utils.translation import gettext_lazy as _
 from django_backwave.core.bounds import TAG_KEY_LENGTH, TAG_VALUE_LENGTH
 from django_backwave.models.fields import ExactCharField
 from django_backwave.models.job import Job
+from django_backwave.models.readable import Readable
 
 
 class Tag(models.Model):
@@ -24,6 +25,8 @@ class Tag(models.Model):
     )
     key = ExactCharField(_("key"), max_length=TAG_KEY_LENGTH, blank=True, default="")
     value = ExactCharField(_("value"), max_length=TAG_VALUE_LENGTH)
+
+    objects = Readable.as_manager()
 
     class Meta:
         verbose_name = _("tag")

@@ -9,6 +9,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.core.bounds import WORKER_LENGTH
 from django_backwave.models.fields import ExactCharField, InstantField, JSONTextField
+from django_backwave.models.readable import Readable
 
 
 def _are_names(value: Any) -> bool:
@@ -28,6 +29,8 @@ class Worker(models.Model):
     names = JSONTextField(_("job names served"))
     concurrency = models.PositiveIntegerField(_("concurrency"))
     version = ExactCharField(_("version"), max_length=50)
+
+    objects = Readable.as_manager()
 
     class Meta:
         verbose_name = _("worker")

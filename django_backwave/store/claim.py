@@ -11,9 +11,9 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from django_backwave.store import paused_names
-from django_backwave.store.database.unreadable import past_unreadable
 from django_backwave.store.engines import engine
 from django_backwave.store.orders import Order, Taken, priorities, ready_jobs
+from django_backwave.store.unreadable import past_unreadable
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

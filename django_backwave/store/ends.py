@@ -65,8 +65,8 @@ def ended(state: JobState, cause: str, at: datetime, using: str) -> dict[str, An
     return {"state": state.value, "finished_at": at, "cause": cause, **following(using)}
 
 
-def cancelling(where: Q, at: Any, *, otherwise: Any, using: str) -> dict[str, Any]:
-    """Return the columns that cancel the rows that match ``where``; the others get the state ``otherwise``.
+def cancelling(where: Q, at: Any, *, using: str) -> dict[str, Any]:
+    """Return the columns that cancel the rows that match ``where``, and leave the others alone.
 
     Write these last, because MySQL assigns from left to right.
     """
@@ -77,7 +77,7 @@ def cancelling(where: Q, at: Any, *, otherwise: Any, using: str) -> dict[str, An
         ),
         **following(using, where),
         "state": Case(
-            When(where, then=Value(CANCELLED)), default=otherwise, output_field=SmallIntegerField()
+            When(where, then=Value(CANCELLED)), default=F("state"), output_field=SmallIntegerField()
         ),
     }
 

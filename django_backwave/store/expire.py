@@ -8,17 +8,25 @@ from typing import TYPE_CHECKING, Any
 
 from django.db.models import Q
 
-from django_backwave.core.outcome import CANCEL_CAUSE, Abandoned, Decision, Numbers, Released, decide
+from django_backwave.core.outcome import (
+    Abandoned,
+    Decision,
+    Numbers,
+    Released,
+    decide,
+    under_cancel,
+)
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt, Job, Lease
+from django_backwave.models.readable import is_sound
 from django_backwave.store import ends
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import unlocked, writing
-from django_backwave.store.database.unreadable import is_sound, past_unreadable, require
 from django_backwave.store.ends import cancel_late
 from django_backwave.store.entries import attempt_row, trim_attempts
+from django_backwave.store.unreadable import past_unreadable, require
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -174,7 +182,7 @@ def _decide(lease: Any, outcome: Abandoned | Released, *, jitter: float) -> Deci
         return decision
     # The attempt stays what it is in the history: the worker that held it must never read there that
     # its own late report was applied.
-    return decision._replace(state=JobState.CANCELLED, cause=CANCEL_CAUSE, due_in=None)
+    return under_cancel(decision)
 
 
 def _write(lease: Lease, decision: Decision, end: _End, *, at: datetime, using: str) -> int:

@@ -8,9 +8,9 @@ from django_backwave.core.protocol import Place
 from django_backwave.core.states import READY
 from django_backwave.core.work import Claimed
 from django_backwave.models import Job
-from django_backwave.store.database.unreadable import require
 from django_backwave.store.ends import Late
 from django_backwave.store.paused_names import Aside
+from django_backwave.store.unreadable import require
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

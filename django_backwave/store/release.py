@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from django.db.models import Q, Value
+from django.db.models import F
+from django.db.models.lookups import IsNull
 
-from django_backwave.core.states import JobState
+from django_backwave.core.outcome import Decision, under_cancel
+from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Lease
-from django_backwave.store import fence
+from django_backwave.store import ends, fence
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import unlocked, writing
-from django_backwave.store.ends import cancelling
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -34,9 +35,15 @@ def release_unknown(
     with writing(using):
         # In the order of their index: for another one, a connection that sorts nothing reads all jobs.
         leases = Lease.objects.using(using).held_by(worker).order_by("lease_expires_at")
-        rows = unlocked(leases, using=using).values_list("pk", "attempt")
-        unknown = [key for key in (AttemptKey(*row) for row in rows) if key not in known]
-        released = [key for key in unknown if _hand_back(key, worker, using=using, now=now)]
+        rows = unlocked(leases, using=using).values_list(
+            "pk", "attempt", IsNull(F("cancel_requested_at"), False)
+        )
+        held = {
+            AttemptKey(pk, attempt): under_cancel(_BACK) if asked else _BACK for pk, attempt, asked in rows
+        }
+        released = [
+            key for key in held if key not in known and _hand_back(key, held[key], worker, using, now)
+        ]
         if released:
             notify.wake({notify.ANYWHERE}, using=using)
         return released
@@ -51,15 +58,12 @@ def holds_unknown(
     return any(AttemptKey(*row) not in known for row in held)
 
 
-def _hand_back(key: AttemptKey, worker: str, *, using: str, now: datetime | None) -> int:
-    at = clock.instant(using, now)
-    asked = Q(cancel_requested_at__isnull=False)
-    count = int(
-        fence.held([key.job_id], key.attempt, worker, using=using, now=now).update(
-            lease_expires_at=None,
-            worker="",
-            **cancelling(asked, at, otherwise=Value(JobState.READY.value), using=using),
-        )
-    )
+_BACK = Decision(JobState.READY, AttemptOutcome.RELEASED, failures=0)
+
+
+def _hand_back(key: AttemptKey, decision: Decision, worker: str, using: str, now: datetime | None) -> int:
+    kept = {"failures": F("failures"), "cause": decision.cause or F("cause")}
+    values = ends.decided(decision, clock.read(using, now), using) | kept
+    count = fence.held([key.job_id], key.attempt, worker, using=using, now=now).update(**values)
     passing("release: row written")
     return count

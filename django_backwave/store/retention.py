@@ -19,8 +19,8 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import has_row_locks, patience, unlocked, writing
-from django_backwave.store.database.unreadable import past_unreadable
 from django_backwave.store.keys import farewell
+from django_backwave.store.unreadable import past_unreadable
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator

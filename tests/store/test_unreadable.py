@@ -7,10 +7,10 @@ import pytest
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
 from django_backwave.store.claim import scan
-from django_backwave.store.database.unreadable import set_aside
 from django_backwave.store.doctor import Severity, examine
 from django_backwave.store.expire import expire, expire_dead
 from django_backwave.store.operate import actions
+from django_backwave.store.unreadable import set_aside
 from tests.factories import FAILED, NOW, WORKER, after, claim, claimed, contents, ready, report, row, send
 from tests.fuzz.garbage import write
 

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 from django_backwave.instants import to_utc
 from django_backwave.models import Pause, Worker
 from django_backwave.store.database import clock
-from django_backwave.store.database.unreadable import sound_rows
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable, counted, listed
 from django_backwave.store.operate.pause import pauses
 from django_backwave.store.reads import monitor
@@ -90,7 +89,7 @@ def check_pauses(limits: Limits, *, using: str, now: datetime | None) -> Iterato
     """Tell of what has been paused for so long that it may have been forgotten."""
     before = clock.after(clock.read(using, now), -limits.pause_age)
     old = Pause.objects.using(using).filter(at__lte=before).order_by("at")
-    held = [f"{pause} since {to_utc(pause.at):%Y-%m-%d %H:%M} UTC" for pause in sound_rows(old, MOST + 1)]
+    held = [f"{pause} since {to_utc(pause.at):%Y-%m-%d %H:%M} UTC" for pause in old.readable()[: MOST + 1]]
     if held:
         yield Result(
             check="pauses",

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db import DatabaseError, connections, transaction
 
 from django_backwave.core.states import TERMINAL
-from django_backwave.store.database.unreadable import is_unreadable
+from django_backwave.models.readable import is_unreadable
 from django_backwave.store.doctor import backlog, rows, schema, server
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable
 

@@ -19,10 +19,11 @@ from uuid import UUID
 from django.db.models import Count, F, Max, Min, Q
 
 from django_backwave.core.bounds import KEPT_ATTEMPTS
-from django_backwave.core.states import FAILURES, PENDING, TERMINAL, AttemptOutcome, JobState
+from django_backwave.core.states import FAILURES, PENDING, TERMINAL, UNFINISHED, AttemptOutcome, JobState
 from django_backwave.models import Attempt, Job, Lease
 from django_backwave.models.fields import by_instant
-from django_backwave.store.database import clock, unreadable
+from django_backwave.store import unreadable
+from django_backwave.store.database import clock
 from django_backwave.store.doctor.results import Limits, Result, Severity, counted, listed
 from django_backwave.store.reads import monitor
 
@@ -116,10 +117,10 @@ _KINDS = tuple(get_type_hints(Row).values())
 
 def check_readable(limits: Limits, *, using: str) -> Iterator[Result]:
     """Tell of jobs that have not ended, and that no worker can read."""
-    found = unreadable.find_open(limits.rows + 1, using=using)
+    found = unreadable.find(Q(state__in=UNFINISHED), limits.rows + 1, using=using)
     if found:
         number = counted(len(found), "job", most=limits.rows)
-        columns = sorted({field.name for row in found for field in row.fields})
+        columns = sorted({field.name for row in found for field in row.texts})
         yield Result(
             check="unreadable-rows",
             severity=Severity.ERROR,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from django.db.models import F, Q
+from django.db.models import Q
 from django.db.models.functions import Coalesce
 
 from django_backwave.core.actions import CancelResult, RequeueResult
@@ -50,7 +50,7 @@ def cancel(
         # One UPDATE that decides for each row: two would miss a job that moves between them.
         Job.objects.using(using).filter(pk__in=states, state__in=UNFINISHED).update(
             cancel_requested_at=Coalesce("cancel_requested_at", at),
-            **cancelling(pending, at, otherwise=F("state"), using=using),
+            **cancelling(pending, at, using=using),
         )
         passing("cancel: rows written")
         results = {job_id: _cancel_result(state) for job_id, state in states.items()}

@@ -18,7 +18,6 @@ from django_backwave.store import keys
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import writing
-from django_backwave.store.database.unreadable import sound_rows
 from django_backwave.store.operate.actions import record
 
 if TYPE_CHECKING:
@@ -101,7 +100,7 @@ def _jobs(ids: list[UUID], using: str) -> list[Any]:
     """Return the jobs in the order in which they are to be run again, with their JSON as it is stored."""
     jobs = Job.objects.using(using).filter(pk__in=ids).order_by("pk")
     jobs = jobs.defer("payload", "output", "headers", "progress", "cause")
-    return sound_rows(jobs.annotate(**{f"stored_{name}": Job.as_stored(name) for name in _COPIED}))
+    return list(jobs.annotate(**{f"stored_{name}": Job.as_stored(name) for name in _COPIED}).readable())
 
 
 def _place(job: Job) -> Place:
@@ -129,7 +128,7 @@ def _unfinished(jobs: Iterable[Job], using: str) -> dict[Place, tuple[UUID, int]
 def _copies(olds: list[Any], rows: dict[Place, Key], using: str) -> list[NewJob]:
     """Return the jobs that do the same work again. They may start at any time: no ``expires`` is copied."""
     tags: dict[UUID, list[tuple[str, str]]] = {old.pk: [] for old in olds}
-    for tag in sound_rows(Tag.objects.using(using).filter(job_id__in=tags).order_by("pk")):
+    for tag in Tag.objects.using(using).filter(job_id__in=tags).order_by("pk").readable():
         tags[tag.job_id].append((tag.key, tag.value))
     return [
         NewJob(

@@ -10,7 +10,6 @@ from django_backwave.models import Action, Pause
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import writing
-from django_backwave.store.database.unreadable import sound_rows
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -28,7 +27,7 @@ class Pauses(NamedTuple):
 
 def pauses(*, using: str) -> Pauses:
     """Return what is paused. Each worker asks with each heartbeat."""
-    rows = sound_rows(Pause.objects.using(using).only("kind", "target"))
+    rows = list(Pause.objects.using(using).only("kind", "target").readable())
     queues, names = (frozenset(row.target for row in rows if row.kind == wanted) for wanted in (QUEUE, NAME))
     return Pauses(queues, names)
 

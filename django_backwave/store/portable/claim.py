@@ -15,13 +15,14 @@ from django_backwave.core.work import CLAIMED, Claimed
 from django_backwave.instants import to_utc
 from django_backwave.models import Job, Lease
 from django_backwave.models.job import JSON_COLUMNS
+from django_backwave.models.readable import stored_type
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import unlocked, writing
-from django_backwave.store.database.unreadable import require, stored_type
 from django_backwave.store.ends import cancel_late
 from django_backwave.store.orders import Order, Taken, priorities, ready_jobs
 from django_backwave.store.paused_names import Aside
+from django_backwave.store.unreadable import require
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

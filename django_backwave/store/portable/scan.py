@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from django_backwave.instants import to_utc
 from django_backwave.models.fields import by_instant
 from django_backwave.store.database import clock
-from django_backwave.store.database.unreadable import require
 from django_backwave.store.orders import priorities, ready_jobs, ready_queues
+from django_backwave.store.unreadable import require
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -6,7 +6,7 @@ from collections import defaultdict
 from functools import partial
 from typing import TYPE_CHECKING
 
-from django_backwave.core.outcome import CANCEL_CAUSE
+from django_backwave.core.outcome import under_cancel
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
@@ -89,14 +89,7 @@ def _same_values(entry: Entry) -> Hashable:
 
 
 def _under_cancel(entry: Entry) -> Entry:
-    if entry.decision.state is JobState.SUCCEEDED:
-        return entry
-    decision = entry.decision._replace(
-        state=JobState.CANCELLED,
-        failures=entry.report.job.failures,
-        outcome=AttemptOutcome.CANCELLED,
-        cause=CANCEL_CAUSE,
-        due_in=None,
-        recorded=entry.recorded,
-    )
+    decision = under_cancel(entry.decision)
+    if decision.state is JobState.CANCELLED:  # the attempt then counts as cancelled, and not as a failure
+        decision = decision._replace(outcome=AttemptOutcome.CANCELLED, failures=entry.report.job.failures)
     return entry._replace(decision=decision)

@@ -15,7 +15,6 @@ from django_backwave.core.states import AttemptOutcome
 from django_backwave.exceptions import AttemptAbandoned
 from django_backwave.models import Attempt, Job
 from django_backwave.models.fields import ExactTextField
-from django_backwave.store.database.unreadable import sound_rows
 
 _ABANDONED = AttemptAbandoned.__name__
 
@@ -28,7 +27,7 @@ def last_errors(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:
     attempts = Attempt.objects.using(using).filter(last).only("job_id", "outcome", "error_class")
     return {
         each.job_id: _ABANDONED if each.outcome == AttemptOutcome.ABANDONED else short_class(each.error_class)
-        for each in sound_rows(attempts)
+        for each in attempts.readable()
     }
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from functools import cache, partial
+from functools import cache
 from itertools import batched
 from typing import TYPE_CHECKING, Any
 
@@ -15,14 +15,12 @@ from django_backwave.core.states import JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Action, Attempt, Job, Pause, Tag, Worker
 from django_backwave.store.database import clock
-from django_backwave.store.database.unreadable import only_sound, sound_rows
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
     from datetime import datetime
     from uuid import UUID
 
-    from django.db.models import QuerySet
 
 #: How many live workers are asked about what they serve. What they do not tell is taken for served by nobody.
 MOST_WORKERS = 5_000
@@ -38,24 +36,14 @@ def find(job_id: UUID, *, using: str) -> Job | None:
 
 def find_all(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, Job]:
     """Return those of the jobs that exist, as ``find`` does."""
-    ids = tuple(job_ids)
-    every_tag = Tag.objects.using(using).all()
-
-    def read(attempts: QuerySet[Attempt], tags: QuerySet[Tag]) -> dict[UUID, Job]:
-        jobs = Job.objects.using(using)
-        jobs = jobs.prefetch_related(Prefetch("attempts", attempts), Prefetch("tags", tags))
-        return {job.pk: job for batch in batched(ids, 500) for job in jobs.filter(pk__in=batch)}
-
-    def with_sound_tags(attempts: QuerySet[Attempt]) -> dict[UUID, Job]:
-        return only_sound(every_tag, partial(read, attempts), lambda jobs: _hanging("tags", jobs))
-
-    every_attempt = Attempt.objects.using(using).order_by("number")
-    return only_sound(every_attempt, with_sound_tags, lambda jobs: _hanging("attempts", jobs))
-
-
-def _hanging(name: str, jobs: dict[UUID, Job]) -> Iterator[Any]:
-    for job in jobs.values():
-        yield from getattr(job, name).all()
+    jobs = (
+        Job.objects.using(using)
+        .prefetch_related(Prefetch("attempts", Attempt.objects.using(using).order_by("number").readable()))
+        .prefetch_related(
+            Prefetch("tags", Tag.objects.using(using).readable()),
+        )
+    )
+    return {job.pk: job for batch in batched(job_ids, 500) for job in jobs.filter(pk__in=batch)}
 
 
 def history(job_id: UUID, *, secrets: bool, using: str) -> list[Attempt]:
@@ -63,13 +51,13 @@ def history(job_id: UUID, *, secrets: bool, using: str) -> list[Attempt]:
     attempts = Attempt.objects.using(using).filter(job_id=job_id).order_by("-number")
     if not secrets:
         attempts = attempts.defer("message", "traceback")
-    return sound_rows(attempts, KEPT_ATTEMPTS)
+    return list(attempts.readable()[:KEPT_ATTEMPTS])
 
 
 def attempts_before(job_id: UUID, number: int, *, using: str) -> list[Attempt]:
     """Return the attempts of a job before this one, oldest first."""
     attempts = Attempt.objects.using(using).filter(job_id=job_id, number__lt=number)
-    return sound_rows(attempts.order_by("number"))
+    return list(attempts.order_by("number").readable())
 
 
 def is_recorded(key: AttemptKey, *, worker: str, using: str) -> bool:
@@ -80,37 +68,37 @@ def is_recorded(key: AttemptKey, *, worker: str, using: str) -> bool:
 
 def tags_of(job_id: UUID, *, using: str) -> list[Tag]:
     """Return the tags of a job."""
-    return sound_rows(Tag.objects.using(using).filter(job_id=job_id))
+    return list(Tag.objects.using(using).filter(job_id=job_id).readable())
 
 
 def actions_on(job_id: UUID, *, limit: int = 100, using: str) -> list[Action]:
     """Return what operators did to a job, newest first."""
     # No order by the key alone: it would tempt the planner to walk the whole table by it.
-    return sound_rows(Action.objects.using(using).filter(job_id=job_id).order_by("-at", "-pk"), limit)
+    return list(Action.objects.using(using).filter(job_id=job_id).order_by("-at", "-pk").readable()[:limit])
 
 
 def pauses_of(queue: str, name: str, *, using: str) -> list[Pause]:
     """Return the pauses that hold jobs of a queue and a name."""
     either = Q(kind=Pause.Kind.QUEUE, target=queue) | Q(kind=Pause.Kind.NAME, target=name)
-    return sound_rows(Pause.objects.using(using).filter(either).order_by("-kind"))
+    return list(Pause.objects.using(using).filter(either).order_by("-kind").readable())
 
 
 def actions_on_pauses(*, limit: int = 20, using: str) -> list[Action]:
     """Return what operators did to queues and job names, newest first."""
-    return sound_rows(Action.objects.using(using).filter(job_id=None).order_by("-at", "-pk"), limit)
+    return list(Action.objects.using(using).filter(job_id=None).order_by("-at", "-pk").readable()[:limit])
 
 
 def live_workers(*, using: str, now: datetime | None = None) -> list[Worker]:
     """Return the workers that were heard of lately, at most ``MOST_WORKERS``."""
     since = clock.after(clock.read(using, now), -SILENCE)
     alive = Worker.objects.using(using).filter(seen_at__gt=since)
-    return sound_rows(alive.order_by("-seen_at"), MOST_WORKERS)
+    return list(alive.order_by("-seen_at").readable()[:MOST_WORKERS])
 
 
 def workers_named(names: Iterable[str], *, using: str) -> dict[str, Worker]:
     """Return those of these workers that have a row, by name."""
     rows = Worker.objects.using(using).filter(pk__in=set(names)).defer("names")
-    return {worker.name: worker for worker in sound_rows(rows)}
+    return {worker.name: worker for worker in rows.readable()}
 
 
 def ready_lanes(*, queue: str | None = None, limit: int, using: str) -> list[tuple[str, int]]:

@@ -10,7 +10,6 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job, Lease, Pause
 from django_backwave.models.fields import by_instant
 from django_backwave.store.database import clock
-from django_backwave.store.database.unreadable import sound_rows
 from django_backwave.store.reads import monitor
 
 if TYPE_CHECKING:
@@ -51,7 +50,7 @@ class QueueLine:
 
 def paused(kind: Pause.Kind, *, using: str) -> list[Pause]:
     """Return what is paused of a kind, in order, as far as a page shows it."""
-    return sound_rows(Pause.objects.using(using).filter(kind=kind).order_by("target"), MOST_PAUSES)
+    return list(Pause.objects.using(using).filter(kind=kind).order_by("target").readable()[:MOST_PAUSES])
 
 
 def queue_lines(others: Iterable[str] = (), *, using: str, now: datetime | None = None) -> list[QueueLine]:

@@ -1,0 +1,117 @@
+"""Recognises values that don't fit their column, which only an edit by hand can cause.
+
+SQLite takes any value in any column, and MySQL takes dates of zeros. One such value fails a whole query, so
+pages and commands read with ``.readable()``. Workers quarantine such jobs: see ``store/unreadable.py``.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Self
+from uuid import UUID
+
+from django.db import DatabaseError, connections, models
+
+from django_backwave.models.fields import InstantField, JSONTextField, readable
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+
+class Readable[AnyModel: models.Model](models.QuerySet[AnyModel]):
+    """The queryset of this package's models."""
+
+    def readable(self) -> Self:
+        """Leave out rows with an unreadable value in a loaded column. Call it after ``only`` or ``defer``."""
+        mask: dict[Any, Any] = self.query.get_select_mask()
+        loaded = [field for field in self.model._meta.concrete_fields if not mask or field in mask]
+        names = [field.attname for field in at_risk(loaded, self.db)]
+        return self.exclude(Unreadable(*names)) if names else self
+
+
+def at_risk(fields: Iterable[Any], using: str) -> list[Any]:
+    """Return the fields in which this database can hold an unreadable value."""
+    vendor = connections[using].vendor
+    return [
+        each
+        for each in fields
+        if vendor == "sqlite" or (vendor == "mysql" and isinstance(each, InstantField))
+    ]
+
+
+class Unreadable(models.Func):
+    """The condition that one of these columns holds an unreadable value."""
+
+    output_field = models.BooleanField()
+
+    def as_sql(self, compiler: Any, connection: Any, *_: Any, **__: Any) -> Any:
+        """Return the SQL. SQLite first gets the function that checks for UTF-8."""
+        if connection.vendor == "sqlite":
+            connection.ensure_connection()
+            if getattr(connection, "backwave_checks_text", None) is not connection.connection:
+                connection.connection.create_function("backwave_is_text", 1, _is_text, deterministic=True)
+                connection.backwave_checks_text = connection.connection
+        columns: list[Any] = self.get_source_expressions()
+        conditions = (_unsound(each.target, compiler.compile(each)[0], connection.vendor) for each in columns)
+        return f"({' OR '.join(conditions)})", ()
+
+
+def _unsound(field: Any, column: str, vendor: str) -> str:
+    if isinstance(field, InstantField):
+        return f"{column} IS NOT NULL AND {readable(column, vendor)} IS NULL"
+    return f"{column} IS NOT NULL AND {_unsound_sqlite(getattr(field, 'target_field', field), column)}"
+
+
+_ERRORS = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
+
+
+def is_unreadable(error: Exception) -> bool:
+    """Whether an error of a read may come of a row that cannot be read."""
+    # SQLite tells of text that is no UTF-8 as an error of the database.
+    return isinstance(error, _ERRORS) or (isinstance(error, DatabaseError) and "decode" in str(error))
+
+
+def is_sound(row: models.Model) -> bool:
+    """Whether all that was read of a row is of its column's type."""
+    deferred = row.get_deferred_fields()
+    fields = (field for field in row._meta.concrete_fields if field.attname not in deferred)
+    return all(
+        isinstance(field, JSONTextField) or isinstance(getattr(row, field.attname), stored_type(field))
+        for field in fields
+    )
+
+
+def stored_type(field: Any) -> Any:
+    """Return the type that a column's values have, unless somebody has edited them by hand."""
+    target = field.target_field if isinstance(field, models.ForeignKey) else field
+    kind = next((kind for fields, kind in _KINDS.items() if isinstance(target, fields)), object)
+    return kind | None if field.null else kind
+
+
+#: What is read of fields, the narrower kind first.
+_KINDS: dict[type[models.Field[Any, Any]], Any] = {
+    InstantField: datetime,
+    models.UUIDField: UUID,
+    models.FloatField: float | int,
+    models.IntegerField: int,
+    models.CharField: str,
+    models.TextField: str,
+}
+
+
+def _unsound_sqlite(field: models.Field[Any, Any], column: str) -> str:
+    if isinstance(field, models.UUIDField):
+        return f"(typeof({column}) <> 'text' OR length({column}) <> 32 OR {column} GLOB '*[^0-9a-f]*')"
+    if isinstance(field, models.FloatField):
+        return f"typeof({column}) NOT IN ('real', 'integer')"
+    if isinstance(field, models.IntegerField | models.BooleanField):
+        return f"typeof({column}) <> 'integer'"
+    return f"(typeof({column}) <> 'text' OR NOT backwave_is_text(CAST({column} AS BLOB)))"
+
+
+def _is_text(value: bytes | None) -> bool:
+    try:
+        (value or b"").decode()
+    except UnicodeDecodeError:
+        return False
+    return True
