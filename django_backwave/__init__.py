@@ -1,4 +1,4 @@
-"""Background jobs in the application's own database: what users import.
+"""Background jobs in the application's own database. docs/architecture.md is the map of this package.
 
 Beside it there are ``operations`` (what operators do), ``exceptions``, ``signals``, and ``testing``.
 

@@ -1,4 +1,4 @@
-"""Whether anybody hears of a signal of Django's tasks: what it would tell need not be made for nobody."""
+"""Checks whether a task signal has receivers, so that no result is built for nobody."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def enqueues_are_heard() -> bool:
-    """Whether anybody wants to hear of an enqueue.
+    """Whether ``task_enqueued`` has a receiver.
 
     Django's own log lines count if they are written anywhere.
     """
@@ -23,7 +23,7 @@ def enqueues_are_heard() -> bool:
 
 
 def starts_are_heard() -> bool:
-    """Whether anybody wants to hear of a start, as ``enqueues_are_heard`` has it."""
+    """Whether ``task_started`` has a receiver, or Django's log line for it is written."""
     return has_listeners(task_started) or _is_written(logging.INFO)
 
 
@@ -33,15 +33,15 @@ def successes_are_heard() -> bool:
 
 
 def end_is_heard(state: JobState) -> bool:
-    """Whether anybody wants to hear that a job came to this end, as ``enqueues_are_heard`` has it."""
+    """Whether ``task_finished`` has a receiver, or Django's log line for this state is written."""
     level = logging.INFO if state is JobState.SUCCEEDED else logging.ERROR
     return has_listeners(task_finished) or _is_written(level)
 
 
 def _is_written(level: int) -> bool:
-    """Whether a line of Django's own comes to a handler at all.
+    """Whether Django's own log line would reach a handler.
 
-    By default the level INFO is on, and the one handler for it writes only in development: then nobody shall
+    By default the level INFO is on, and the one handler for it writes only in development: then nobody should
     pay for what nobody sees.
     """
     if not tasks_logger.isEnabledFor(level):

@@ -1,4 +1,4 @@
-"""The one module that imports ``django.tasks``: what other modules need of it comes from here.
+"""The only module that imports ``django.tasks``; all others import its names from here.
 
 Django 5.2 has no tasks of its own. There they come from the backport ``django_tasks``, which has the same
 classes, some of them under other names.

@@ -1,39 +1,4 @@
-"""Every exception that users can meet or raise.
-
-::
-
-    Exception
-    ├── BackWaveError
-    │   ├── InvalidJob (also ValueError)        a definition or an enqueue was refused; nothing was written
-    │   │   ├── InvalidArguments (also TypeError)   the arguments do not fit, or are not JSON
-    │   │   ├── InvalidOutput (also TypeError)  an output cannot be stored; the job is dead-lettered
-    │   │   └── ForeignTransaction              a transaction is open on another database only (G1)
-    │   ├── KeyConflict                         a key does not admit the enqueue; nothing was written
-    │   │   ├── DuplicateKey                        it has a generation already, or is another job's
-    │   │   └── KeyBusy                             it has a generation that is unfinished
-    │   ├── EnqueueOutcomeUnknown               the connection was lost: it may have been applied, or not
-    │   ├── OperationMismatch                   an operation's id was used for other work; nothing was written
-    │   ├── OperationExpired                    a prepared enqueue came too late; nothing was written
-    │   ├── CannotResolve (also RuntimeError)   resolve() inside a transaction
-    │   ├── SchemaMismatch                      the reader does not accept a stored job's schema
-    │   ├── InvalidHandle (also ValueError)     a text is no handle of ours
-    │   ├── CannotWait (also RuntimeError)      a wait would never end, or hold locks until it does
-    │   ├── WaitError                           a wait has ended without an output
-    │   │   ├── JobFailed                           the job is dead-lettered, or quarantined
-    │   │   ├── JobCancelled                        the job was cancelled, or has expired
-    │   │   ├── JobPruned                           there is no such job any more
-    │   │   └── WaitTimeout (also TimeoutError)     the time is up, and the job goes on
-    │   ├── DuplicateJobName                    two handlers claim one stored name
-    │   ├── NotAtomic                           a wrong use of an atomic job, or of context.atomic()
-    │   ├── NotOnce                             a wrong use of context.once()
-    │   ├── AttemptAbandoned                    in a result's errors: an attempt whose lease lapsed
-    │   └── TimedOut                            in a result's errors: an attempt whose time-out was over
-    ├── Snooze                                  raised by a handler: run later, no failure counted
-    ├── Retry                                   raised by a handler: a failure, tried again when it says
-    └── GiveUp                                  raised by a handler: dead-letter now
-    BaseException
-    └── Stopped                                 raised in a handler that must stop
-"""
+"""Every exception that users can catch or raise. docs/api.md has them in one table."""
 
 from __future__ import annotations
 
@@ -120,9 +85,8 @@ class KeyBusy(KeyConflict):
 class EnqueueOutcomeUnknown(BackWaveError):
     """The connection was lost before the database could say whether it had applied an enqueue.
 
-    ``prepared``: what was being enqueued. ``resolve()`` of each says whether it was applied, and its
-    ``enqueue()`` applies it, once. To enqueue it in any other way may do it twice. The cause is the driver's
-    error.
+    ``prepared`` has each job. Its ``resolve()`` says whether it was enqueued, and its ``enqueue()`` makes
+    sure that it exists once. A new enqueue may double it. The cause is the driver's error.
     """
 
     code = "outcome_unknown"
@@ -180,7 +144,7 @@ class InvalidHandle(BackWaveError, ValueError):
 
 
 class CannotWait(BackWaveError, RuntimeError):
-    """A wait was refused before it began, for it would never end, or hold locks until it does."""
+    """A wait was refused before it began, because it would never end, or hold locks until it does."""
 
     code = "cannot_wait"
 
@@ -291,7 +255,6 @@ class Snooze(Exception):
     """
 
     def __init__(self, delay: float | timedelta) -> None:
-        """Check the delay where it is given, inside the handler."""
         super().__init__(delay)
         self.seconds = delay_seconds("Snooze", delay)
 
@@ -299,13 +262,11 @@ class Snooze(Exception):
 class Retry(Exception):
     """Raised by a handler that failed and knows when to be tried again; the failure counts.
 
-    ``after``: seconds or a timedelta, at least 1 second, instead of the job's backoff; chance takes nothing
-    away. ``reason`` becomes the job's cause. Whatever ``retry_on`` and ``give_up_on`` say, only used up
-    failures dead-letter the job.
+    ``after``: the exact delay, as seconds or a timedelta, at least 1 second. ``reason`` becomes the job's
+    cause. It ignores ``retry_on`` and ``give_up_on``, but not ``max_attempts``.
     """
 
     def __init__(self, after: float | timedelta, reason: str = "") -> None:
-        """Check the delay where it is given, inside the handler."""
         super().__init__(after, reason)
         self.seconds = delay_seconds("Retry", after)
         self.reason = reason

@@ -30,7 +30,7 @@ class IdSource:
         return self.run(1)[0]
 
     def run(self, count: int) -> list[uuid.UUID]:
-        """Return so many ids in a row, each greater than the one before."""
+        """Return this many ids in a row, each greater than the one before."""
         millis = time.time_ns() // 1_000_000
         # The top random bit stays clear, so that counting up does not run into the time at once.
         fresh = (millis << 74) | (int.from_bytes(os.urandom(10), "big") >> 7)
@@ -55,7 +55,7 @@ def new_id() -> uuid.UUID:
 
 
 def new_ids(count: int) -> list[uuid.UUID]:
-    """Return so many new job ids, each greater than the one before."""
+    """Return this many new job ids, each greater than the one before."""
     return _source.run(count)
 
 

@@ -1,4 +1,4 @@
-"""The actions: what operators did. They outlive the jobs."""
+"""The list of operators' actions, which outlive their jobs."""
 
 from __future__ import annotations
 
@@ -53,12 +53,12 @@ class ActionAdmin(ListedAdmin):
 
     @admin.display(description=_("action"))
     def what(self, action: Action) -> str:
-        """What was done."""
+        """The operation."""
         return page.verb(action)
 
     @admin.display(description=_("job, queue or name"))
     def job(self, action: Any) -> SafeString | str:
-        """What it was done to."""
+        """The job, queue or job name."""
         if action.job_id is None:
             return action.queue or action.name or display.NOTHING
         url = address("job_change", action.job_id, site=self.admin_site.name) if action.linked else ""
@@ -66,5 +66,5 @@ class ActionAdmin(ListedAdmin):
 
     @admin.display(description=_("result"))
     def result_column(self, action: Action) -> str:
-        """What came of it."""
+        """The operation's result."""
         return page.result(action)

@@ -35,7 +35,6 @@ class KeysetChangeList(ChangeList):
     model_admin: Any
 
     def __init__(self, request: HttpRequest, *args: Any, **options: Any) -> None:
-        """Take the position from the address."""
         self._positions = {name: request.GET[name] for name in (BEFORE, AFTER) if name in request.GET}
         self.before_url = self.after_url = self.searched = ""
         self.before_label = self.after_label = ""
@@ -69,7 +68,7 @@ class KeysetChangeList(ChangeList):
 
     @property
     def other_params(self) -> dict[str, Any]:
-        """What the filter form sends besides its fields: the search, and a project's own filters."""
+        """The filter form's hidden values: the search, and a project's own filters."""
         fields = {spec.parameter_name for spec in self._typed}
         return {name: value for name, value in self.params.items() if name not in fields}
 

@@ -1,4 +1,4 @@
-"""How rows read: badges, instants, durations, JSON, and what stands where something is hidden."""
+"""Formats values for the admin: badges, instants, durations and JSON."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def two_lines(first: Any, second: Any) -> SafeString:
 
 
 def short_id(job_id: Any) -> SafeString:
-    """Return an id's end, which is chance: jobs of one minute begin alike."""
+    """Return the random end of an id: the ids of one minute all begin alike."""
     return format_html('<code title="{}">…{}</code>', job_id, str(job_id)[-SHORT_ID:])
 
 
@@ -210,7 +210,7 @@ def backoff(job: Job) -> str:
 
 
 def pretty(value: Any) -> SafeString:
-    """Return a JSON value, indented, as it stands in the row."""
+    """Return a JSON value, indented, unchanged in the row."""
     text = json.dumps(value, indent=2, ensure_ascii=False)
     return block(text.encode(errors="backslashreplace").decode())  # no page can hold a lone surrogate
 
@@ -221,7 +221,7 @@ def block(text: str) -> SafeString:
 
 
 def hidden(permission: str) -> SafeString:
-    """Return what stands in the place of something that a user may not see."""
+    """Return the placeholder for a value that the user may not see."""
     text = _("hidden: needs the permission %(permission)s") % {"permission": permission}
     return format_html('<span class="bw-hidden">{}</span>', text)
 

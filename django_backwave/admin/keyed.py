@@ -1,4 +1,4 @@
-"""What a job's page says of its key: which generation that leads to, and which there are."""
+"""The part of a job's page that shows its key and the key's generations."""
 
 from __future__ import annotations
 

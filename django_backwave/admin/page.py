@@ -1,4 +1,4 @@
-"""What a job's page says: facts, the next run, the lease, attempts and what operators did."""
+"""The contents of a job's page."""
 
 from __future__ import annotations
 
@@ -204,7 +204,7 @@ def _facts(job: Job, now: datetime) -> Facts:
 
 
 def _progress(job: Job, now: datetime, *, secrets: bool) -> Facts:
-    """Return what the handler last said of itself; its words are as secret as its output."""
+    """Return the handler's latest progress. Its message is as secret as the output."""
     progress = Progress.read(job.progress)
     if progress is None:
         return []

@@ -26,9 +26,9 @@ WINDOW = 50_000
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """Where a row stands in a walk: its instant, if the walk goes by one, and its primary key.
+    """A row's position in a walk: its instant, if the walk has one, and its primary key.
 
-    What lies beyond a ``closed`` position begins with that very row.
+    A page after a ``closed`` position includes that row.
     """
 
     at: datetime | None
@@ -86,7 +86,7 @@ class Walk:
         )
 
     def position(self, row: Model) -> Position:
-        """Return where a row stands."""
+        """Return a row's position."""
         return Position(getattr(row, self.key) if self.key else None, row.pk)
 
     def rank(self, position: Position) -> tuple[Any, Any]:
@@ -155,7 +155,7 @@ def _merged(
     found = {row.pk: row for row in rows.filter(pk__in=[place.pk for place in places[:size]])}
     shown = [(found[place.pk], place) for place in places[:size] if place.pk in found]
     for row, place in shown:
-        # A worker may have moved it in between: it stands where it stood.
+        # A worker may have changed the row since: keep its position.
         setattr(row, str(walk.key), place.at)
     return [row for row, _ in shown]
 
@@ -171,7 +171,7 @@ def _window_end(lanes: Sequence[QuerySet[Any]], walk: Walk, *, forward: bool) ->
 
 
 def _places(slices: Sequence[QuerySet[Any]], walk: Walk) -> list[Position]:
-    """Return where the rows of these slices stand; in one round trip, if the database can."""
+    """Return the positions of these slices' rows, in one round trip if the database can."""
     keys = [rows.values_list(*filter(None, (walk.key, "pk"))) for rows in slices]
     if connections[keys[0].db].features.supports_slicing_ordering_in_compound and len(keys) > 1:
         keys = [keys[0].union(*keys[1:], all=True)]

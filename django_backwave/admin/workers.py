@@ -1,4 +1,4 @@
-"""The workers: who is alive, who fell silent, what each serves."""
+"""The list of live and silent workers."""
 
 from __future__ import annotations
 

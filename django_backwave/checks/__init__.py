@@ -1,4 +1,4 @@
-"""System checks: what is wrong with settings, handlers and databases, before it is wrong at night.
+"""System checks of settings, handlers and databases.
 
 Each has an id, a hint, and a heading of the same name in docs/checks.md.
 """

@@ -1,4 +1,4 @@
-"""Checks for a deployment (``manage.py check --deploy``): what was right only while developing."""
+"""Checks for ``manage.py check --deploy``: settings that suit only development."""
 
 from __future__ import annotations
 

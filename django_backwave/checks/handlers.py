@@ -62,7 +62,7 @@ def _import_failure(error: ImportError) -> CheckMessage:
 
 def _out_of_reach(found: list[str]) -> Iterator[CheckMessage]:
     missed = _modules_with_jobs() - set(found)
-    # What setting up Django imports is imported in a worker, too.
+    # A worker also imports everything that Django's setup imports.
     setup = [type(config).__module__ for config in apps.get_app_configs()]
     setup += [config.models_module.__name__ for config in apps.get_app_configs() if config.models_module]
     if any(isinstance(config, AdminConfig) for config in apps.get_app_configs()):
@@ -102,7 +102,7 @@ def _modules_with_jobs() -> set[str]:
 def _imported_from(modules: Iterable[str], *, packages: Collection[str]) -> set[str]:
     """Return what importing these modules leads to within some packages, by their sources.
 
-    What is loaded by now says nothing: somebody else may have imported it before.
+    ``sys.modules`` can't answer this: other code may have imported a module.
     """
     led_to: set[str] = set()
     todo = list(modules)

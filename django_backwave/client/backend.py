@@ -72,10 +72,9 @@ class BackWaveBackend(Marked, BaseTaskBackend):
     ) -> JobResult:
         """Insert a job in the caller's transaction, and return its result.
 
-        A task with a key comes to the generation that exists, as its ``on_conflict`` and ``unique_for`` say.
-        Raises InvalidTask, InvalidJob, InvalidArguments or ForeignTransaction before any SQL of ours, and
-        DuplicateKey or KeyBusy where the key does not admit it; EnqueueOutcomeUnknown where the connection
-        was lost.
+        A task with a key may return an existing job, or raise DuplicateKey or KeyBusy. Raises InvalidTask,
+        InvalidJob, InvalidArguments or ForeignTransaction before any SQL, and EnqueueOutcomeUnknown if the
+        connection was lost.
         """
         from django_backwave.store import enqueue
 
@@ -90,7 +89,7 @@ class BackWaveBackend(Marked, BaseTaskBackend):
     async def aenqueue(  # type: ignore[override] # the stubs want a result as generic as the task
         self, task: AnyTask, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> JobResult:
-        """Do what ``enqueue`` does, from a coroutine."""
+        """The async version of ``enqueue``."""
         return await receipts.in_thread(self.enqueue, task, args, kwargs)
 
     def prepare(self, task: AnyTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> PreparedEnqueue:
@@ -146,7 +145,7 @@ class BackWaveBackend(Marked, BaseTaskBackend):
         return NewJob(id=new_id(), payload=text, intent=intent, **options)
 
     def _send(self, told: receipts.Enqueuing, new: Sequence[NewJob]) -> str:
-        """Say that jobs are sent now, and return where to."""
+        """Record that these jobs are being sent, and return their database."""
         using = jobs_database()
         told.sends(using, lambda: [of_plain(job, self.alias) for job in new])
         return using
@@ -187,11 +186,11 @@ class BackWaveBackend(Marked, BaseTaskBackend):
     async def aenqueue_many(
         self, task: AnyTask, calls: Iterable[tuple[Sequence[Any], Mapping[str, Any]]]
     ) -> Sequence[JobResult]:
-        """Do what ``enqueue_many`` does, from a coroutine."""
+        """The async version of ``enqueue_many``."""
         return await receipts.in_thread(self.enqueue_many, task, calls)
 
     def get_result(self, result_id: str) -> JobResult:
-        """Return the result of a job as its row stands, whether or not its handler still exists.
+        """Return a job's current result, even if its handler no longer exists.
 
         Raises TaskResultDoesNotExist for an unknown or malformed id.
         """
@@ -214,7 +213,7 @@ class BackWaveBackend(Marked, BaseTaskBackend):
         return done[job_id]
 
     async def acancel(self, result_id: str) -> CancelResult:
-        """Do what ``cancel`` does, from a coroutine."""
+        """The async version of ``cancel``."""
         return await sync_to_async(self.cancel, thread_sensitive=True)(result_id)
 
     def requeue(self, result_id: str, *, reset_failures: bool = True) -> RequeueResult:
@@ -234,7 +233,7 @@ class BackWaveBackend(Marked, BaseTaskBackend):
         return done[job_id]
 
     async def arequeue(self, result_id: str, *, reset_failures: bool = True) -> RequeueResult:
-        """Do what ``requeue`` does, from a coroutine."""
+        """The async version of ``requeue``."""
         requeue = sync_to_async(self.requeue, thread_sensitive=True)
         return await requeue(result_id, reset_failures=reset_failures)
 

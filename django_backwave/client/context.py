@@ -1,4 +1,4 @@
-"""What a running handler knows of its attempt, and the switch by which its worker reaches it."""
+"""The context that a handler gets, and the switch with which its worker stops it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from django_backwave.models import Attempt
 
     class OnceBlock(AbstractContextManager["Once"], AbstractAsyncContextManager["Once"], Protocol):
-        """What ``context.once(name)`` gives, for both kinds of handlers."""
+        """The block of ``context.once(name)``, for sync and async handlers."""
 
     type AtomicBlock = Callable[[], AbstractContextManager[Completion]]
 
@@ -40,7 +40,6 @@ class StopSwitch:
     __slots__ = ("_clock", "_lease_ends", "_told", "safe")
 
     def __init__(self, *, lease_ends: float, clock: Callable[[], float]) -> None:
-        """Begin with no reason to stop and a lease that ends then, by the clock."""
         self._lease_ends = lease_ends
         self._clock = clock
         self._told: set[StopReason] = set()
@@ -53,7 +52,7 @@ class StopSwitch:
         return new
 
     def extend(self, lease_ends: float) -> None:
-        """Move the lease's end: the database has renewed it, also if it had passed by the clock.
+        """Move the lease's end: the database has renewed it, even if it had passed by the clock.
 
         A lease that the worker told to be lost stays lost.
         """
@@ -72,15 +71,16 @@ class StopSwitch:
 
     @property
     def cancel_requested(self) -> bool:
-        """Whether the worker told of a cancel request."""
+        """Whether the worker has seen a cancel request."""
         return StopReason.CANCEL in self._told
 
     @property
     def reason(self) -> StopReason | None:
         """Why to stop, None: go on.
 
-        A lost lease comes first, for then nothing is recorded. A cancel goes before a time-out, for it ends
-        the job and not only the attempt. A time-out goes before a shutdown: the handler had its time anyway.
+        A lost lease comes first, because then nothing is recorded. A cancel goes before a time-out, because
+        it ends the job and not only the attempt. A time-out goes before a shutdown: the handler had its time
+        anyway.
         """
         if self.lease_lost:
             return StopReason.LEASE_LOST
@@ -90,18 +90,18 @@ class StopSwitch:
 
 
 class Completion:
-    """What ``context.atomic()`` gives: set ``output`` to a JSON value for the job's output."""
+    """The value of ``with context.atomic()``. Set ``output`` to the job's output."""
 
     def __init__(self) -> None:
         self.output: Any = None
 
 
 class Once:
-    """What ``context.once(name)`` gives.
+    """The value of ``with context.once(name)``.
 
-    ``first``: no earlier attempt has begun this effect. ``done``: an earlier one has ended it; if neither
-    holds, one began it and nobody knows how far it came. ``result``: what the attempt that ended it left
-    here; set it to a JSON value for the attempts to come.
+    ``first``: no earlier attempt has started this effect. ``done``: an earlier attempt has finished it. If
+    neither is true, the effect may or may not have happened. Set ``result`` to a JSON value for later
+    attempts.
     """
 
     def __init__(self, *, first: bool, done: bool, result: Any) -> None:
@@ -111,7 +111,7 @@ class Once:
 
 
 class JobContext(AnyContext):
-    """What ``takes_context`` handlers get as their first argument."""
+    """The first argument of a handler with ``takes_context=True``."""
 
     __slots__ = (
         "_atomic",
@@ -214,10 +214,9 @@ class JobContext(AnyContext):
     def atomic(self) -> AbstractContextManager[Completion]:
         """Return a block whose writes in the jobs' database and the job's success are one transaction (G7).
 
-        ``with context.atomic() as done:`` completes the job; ``done.output`` is its output, None unless set.
-        A lost lease, or an exception that leaves the block, rolls everything back. What the handler does
-        after the block is no longer covered by the lease, and changes nothing of the job. Once a job only;
-        not within a transaction on the jobs' database, and not in a job that is atomic as a whole.
+        ``with context.atomic() as done:`` completes the job, with ``done.output`` as its output. A lost lease
+        or an exception rolls everything back. Code after the block runs without a lease. Use it once, outside
+        any transaction on the jobs' database, and not in an atomic job.
         """
         return self._atomic()
 
@@ -233,7 +232,7 @@ class JobContext(AnyContext):
 
     @property
     def headers(self) -> dict[str, Any]:
-        """What the enqueuing process sent along, by the hooks in ``BACKWAVE["ON_ENQUEUE"]``."""
+        """The values that the hooks in ``BACKWAVE["ON_ENQUEUE"]`` returned for this job."""
         if self._headers is None:
             from django_backwave.core.jsontext import decode_json
 
@@ -243,7 +242,7 @@ class JobContext(AnyContext):
         return self._headers
 
     def progress(self, done: float, total: float | None = None, message: str = "") -> None:
-        """Say how far this attempt has come: ``done`` of ``total``, or of nobody knows how much.
+        """Return how far this attempt has come: ``done`` of ``total``, or of nobody knows how much.
 
         It is kept in memory and written with the next heartbeat, at most once a second, under the fence: the
         newest one wins, and no call waits. ``message`` has at most 200 characters. Raises TypeError or

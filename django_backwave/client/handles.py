@@ -1,4 +1,4 @@
-"""Handles: what leads to one generation of a job, in another process or tomorrow as well."""
+"""Signed references to one job, for use in another process or later."""
 
 from __future__ import annotations
 
@@ -53,7 +53,6 @@ class JobHandle:
     version: int = field(default=VERSION, compare=False)
 
     def __repr__(self) -> str:
-        """Say which job this is; its key, made of arguments, stays out of logs."""
         return f"<JobHandle {self}>"
 
     def __str__(self) -> str:
@@ -83,11 +82,11 @@ class JobHandle:
         return cls(**_checked(values))
 
     def get_result(self) -> JobResult:
-        """Return the job's result as its row stands.
+        """Return the job's current result.
 
         Raises TaskResultDoesNotExist if the job has been pruned, and SchemaMismatch if an enqueue with
-        ``on_conflict="replace"`` has given it another schema than the handle's, or if this
-        process defines the job and does not accept its schema.
+        ``on_conflict="replace"`` has given it another schema than the handle's, or if this process defines
+        the job and does not accept its schema.
         """
         result = backend_for(task_of(self.name), self.queue).get_result(self.id)
         if result.schema != self.schema:
@@ -103,16 +102,16 @@ class JobHandle:
     def wait(self, timeout: float | timedelta | None = None) -> Any:
         """Wait until the job has ended well, and return its output: that of this generation, and no other.
 
-        ``timeout``: seconds or a timedelta, None for ever. A failure that will be tried again ends no wait.
-        Raises CannotWait while a transaction is open, JobFailed, JobCancelled, JobPruned, SchemaMismatch,
-        and WaitTimeout while the job goes on.
+        ``timeout``: seconds or a timedelta, None forever. A failure that will be tried again ends no wait.
+        Raises CannotWait while a transaction is open, JobFailed, JobCancelled, JobPruned, SchemaMismatch, and
+        WaitTimeout while the job goes on.
         """
         from django_backwave.client import waits
 
         return waits.wait(self, timeout)
 
     async def await_(self, timeout: float | timedelta | None = None) -> Any:
-        """Do what ``wait`` does, from a coroutine, which may be cancelled at any time."""
+        """The async version of ``wait``, which may be cancelled at any time."""
         from django_backwave.client import waits
 
         return await waits.await_(self, timeout)

@@ -1,4 +1,4 @@
-"""What users import to define jobs and to enqueue them: ``@job`` and ``enqueue_many``."""
+"""Defines ``@job``, the task that it returns, and ``enqueue_many``."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from django_backwave.compat import BaseTaskBackend
 
 
-#: What a function has for its module if it was typed into a shell.
+#: The ``__module__`` of a function that was typed into a shell.
 _SHELLS = (None, "__console__", "django.core.management.commands.shell")
 
 
@@ -136,7 +136,7 @@ class BackWaveTask(Options):
         return _ours(self, "prepare").prepare(self, args, kwargs)
 
     async def aprepare(self, *args: Any, **kwargs: Any) -> PreparedEnqueue:
-        """Do what ``prepare`` does, from a coroutine."""
+        """The async version of ``prepare``."""
         return await sync_to_async(self.prepare, thread_sensitive=True)(*args, **kwargs)
 
     def get_backend(self) -> BaseTaskBackend:
@@ -144,7 +144,7 @@ class BackWaveTask(Options):
         return first_of_ours() if self.backend == OURS else task_backends[self.backend]
 
     def is_final(self, error: BaseException) -> bool:
-        """Say whether this exception of the handler, or one in a group, dead-letters the job at once."""
+        """Return whether this exception of the handler, or one in a group, dead-letters the job at once."""
         if isinstance(error, BaseExceptionGroup):
             return any(map(self.is_final, error.exceptions))
         if isinstance(error, Retry | GiveUp | InvalidOutput):
@@ -160,16 +160,16 @@ class BackWaveTask(Options):
         return self._readable(AnyTask.get_result(self, result_id))
 
     async def aget_result(self, result_id: str) -> JobResult:
-        """Do what ``get_result`` does, from a coroutine."""
+        """The async version of ``get_result``."""
         return self._readable(await AnyTask.aget_result(self, result_id))
 
     def _readable(self, result: Any) -> JobResult:
-        # What another vendor's backend returns has none.
+        # Another package's backend returns results without a schema.
         keys.expect_schema(self, result.id, getattr(result, "schema", self.schema))
         return cast("JobResult", result)
 
     if TYPE_CHECKING:
-        # What they return is ours; the code is Django's.
+        # Django implements these; only their return type is ours.
         def enqueue(self, *args: Any, **kwargs: Any) -> JobResult: ...  # noqa: D102
         async def aenqueue(self, *args: Any, **kwargs: Any) -> JobResult: ...  # noqa: D102
 
@@ -177,7 +177,7 @@ class BackWaveTask(Options):
 if TYPE_CHECKING:
 
     class TypedTask[**P, R](BackWaveTask):
-        """What a job is to a type checker: ``enqueue`` takes what its function takes, the context left out.
+        """A job for type checkers: ``enqueue`` takes the function's parameters, without the context.
 
         At run time it is a BackWaveTask. Write that in annotations of your own, where any job will do.
         """
@@ -203,8 +203,8 @@ def job(
 ) -> BackWaveTask | Callable[[Callable[..., Any]], BackWaveTask]:
     """Make a job of a module-level function; docs/api.md describes the options.
 
-    The job belongs to the first backend in TASKS that is ours. Without one it works all the same,
-    and takes every queue.
+    The job belongs to the first backend in TASKS that is ours. Without one it works anyway, and takes every
+    queue.
     """
 
     def define(function: Callable[..., Any]) -> BackWaveTask:
@@ -248,7 +248,7 @@ def _ours(task: AnyTask, what: str) -> BackWaveBackend:
 async def aenqueue_many(
     task: AnyTask, calls: Iterable[tuple[Sequence[Any], Mapping[str, Any]]]
 ) -> Sequence[JobResult]:
-    """Do what ``enqueue_many`` does, from a coroutine."""
+    """The async version of ``enqueue_many``."""
     return await in_thread(enqueue_many, task, calls)
 
 

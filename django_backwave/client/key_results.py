@@ -1,4 +1,4 @@
-"""What an enqueue with a key came to, as users see it: the results of generations, and what is in the way."""
+"""Builds the results and errors of enqueues with keys."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 #: Of these an enqueue is told: it has written what is to be done.
 WRITTEN = (Admission.NEW, Admission.REPLACE)
 
-#: What a generation must be like that does not admit an enqueue, by its on_conflict.
+#: The condition that each on_conflict sets for the existing generation.
 _ADMITTED = {"new_generation": "is settled", "replace": "has never started"}
 
 
@@ -42,7 +42,7 @@ def results_of(
 
     ``read``: also those that are new may have come further already.
     """
-    # What one call has begun, a later one of the same batch may have replaced.
+    # A later call of the same batch may have replaced a new job.
     existing = {end.job_id for end in landed if read or end.admission is not Admission.NEW}
     rows = monitor.find_all(existing, using=using) if existing else {}
     found = []

@@ -1,4 +1,4 @@
-"""What names a job's logical work: keys made of arguments, and what an enqueue asks of them."""
+"""Makes a job's key from its arguments, and checks its schema."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _FORMS = (
     "them and returns a string."
 )
 
-#: What an f-string would have filled in: a name, perhaps with attributes, items, a call or a format.
+#: A placeholder of an f-string: a name, perhaps with attributes, items, a call or a format.
 _PLACEHOLDER = re.compile(r"\{\s*[^\W\d]\w*\s*(?:[.\[(!:=][^{}]*)?\}")
 _JSON_STRING = re.compile(r'"(?:[^"\\]|\\.)*"')
 
@@ -144,8 +144,8 @@ type KeyMaker = KeyFormat | KeyFunction | FixedKey
 def intent_of(task: BackWaveTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Intent | None:
     """Return what an enqueue says of its key, None for a task without one.
 
-    Raises InvalidArguments where the arguments make no key, and InvalidJob for what cannot be one, and where
-    something is said of a key that there is not: the caller relies on what would not be.
+    Raises InvalidArguments if the arguments make no key. Raises InvalidJob for an invalid key, and for
+    ``on_conflict`` or ``unique_for`` without a key.
     """
     if task.key is None:
         if task.on_conflict is not OnConflict.RETURN or task.unique_for is not Window.FOREVER:
@@ -169,7 +169,7 @@ def key_text(key: KeyMaker | None) -> str | None:
     return None
 
 
-# What stored arguments and outputs mean.
+# Schemas.
 
 
 def misread(task: BackWaveTask, schema: str | None) -> str | None:
@@ -201,7 +201,7 @@ def with_schema(schema: str | None) -> str:
     return "without a schema" if schema is None else f"with schema {schema!r}"
 
 
-# What options may be.
+# Checks of the option ``key``.
 
 
 def as_key(value: Any, what: str) -> KeyMaker | None:

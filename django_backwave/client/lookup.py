@@ -25,7 +25,7 @@ class Marked:
 
 
 def is_ours(backend: object) -> TypeGuard[BackWaveBackend]:
-    """Say whether a backend writes jobs."""
+    """Return whether a backend writes jobs."""
     return isinstance(backend, Marked)
 
 

@@ -1,4 +1,4 @@
-"""Tags and progress: what a job says of itself, and what is refused of it where it is said."""
+"""Checks and collects a job's tags and progress."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def _plain(value: str, what: str) -> str:
 class Progress(NamedTuple):
     """How far a handler has come: ``done`` of ``total`` (None: unknown), and what it does now.
 
-    ``at`` is when it said so, by the database's clock: aware, or naive where USE_TZ is False.
+    ``at`` is the database's time of the report: aware, or naive if USE_TZ is False.
     """
 
     done: float
@@ -158,12 +158,12 @@ def _count(value: Any, what: str) -> float:
 
 
 class Notes:
-    """What a handler says while it runs, kept in memory until its worker writes it. Safe from any thread."""
+    """Keeps a handler's tags and progress until its worker writes them. Safe from any thread."""
 
     __slots__ = ("_progress", "_told", "_words", "_written")
 
     def __init__(self, *, told: Callable[[], object] | None = None) -> None:
-        """Begin with nothing said; ``told`` is called when there is progress to write."""
+        """``told`` is called when there is progress to write."""
         self._told = told
         self._words: dict[Word, None] = {}
         self._progress: Progress | None = None
@@ -196,5 +196,5 @@ class Notes:
         return None if progress is self._written else progress
 
     def wrote(self, progress: Progress) -> None:
-        """Take note that a progress was written."""
+        """Record that a progress was written."""
         self._written = progress

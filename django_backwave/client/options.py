@@ -1,4 +1,4 @@
-"""The options of a job: what there is, what may be given where, and what each may be."""
+"""The options of a job: their defaults, where each may be given, and their checks."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from django_backwave.client.notes import Tag
 
 
-#: What OPTIONS of an alias in TASKS may set for those of its jobs that do not say otherwise.
+#: The options for which an alias in TASKS can set defaults.
 PER_ALIAS = ("max_attempts", "backoff", "lease", "timeout")
 
 #: Takes the exception and the job's result; returns the delay until the next try, or None to give up.
@@ -116,9 +116,9 @@ class JobOptions(PlainOptions, total=False):
 
 
 def checked(options: Mapping[str, Any], where: str) -> dict[str, Any]:
-    """Return options as a job keeps them. Raises InvalidJob, which names the option and ``where`` it stands.
+    """Return options in their stored form. Raises InvalidJob, which names the option and ``where``.
 
-    What Django's own may be is for the backend to say.
+    The backend checks Django's own options.
     """
     ours = {
         option: _CHECKS[option](value, f"{option} of {where}")

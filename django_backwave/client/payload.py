@@ -1,6 +1,6 @@
-"""What an enqueue refuses before any SQL: the caller's transaction must not be broken by us.
+"""Checks and encodes values before any SQL, so that a refusal can't break the caller's transaction.
 
-Every message says what was wrong, shows the value, and says what is allowed or what to do.
+Every message shows the value, the rule and the remedy.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _OUTPUT_REMEDY = (
     "repeat its work."
 )
 
-#: What Django's JSON encoder turns into a string.
+#: The types that Django's JSON encoder turns into strings.
 _SPELLED = (date, time, timedelta, Decimal, UUID, Promise)
 
 

@@ -1,4 +1,4 @@
-"""Prepared enqueues: what is to be enqueued, fixed, with an id that makes a repetition harmless."""
+"""Prepared enqueues, whose fixed id makes them safe to repeat."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ LONGEST_PATIENCE = 3600.0
 @pickled_as("prepared")
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class PreparedEnqueue:
-    """An enqueue that can be repeated, by anybody who has this: all of them together make one job.
+    """An enqueue that makes one job, however often and wherever it is repeated.
 
     It can be pickled, and is text by ``dumps()``; that is not signed, so keep it where only your own code
     writes. ``until``: the deadline, in UTC. ``plain``: it stands for an enqueue that was not prepared, whose
@@ -55,7 +55,6 @@ class PreparedEnqueue:
     plain: bool = False
 
     def __repr__(self) -> str:
-        """Say which operation this is; arguments stay out of logs."""
         return f"<PreparedEnqueue {self.id} {self.job_name}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -87,11 +86,11 @@ class PreparedEnqueue:
         return by_alias(self.backend).enqueue_prepared(self)
 
     async def aenqueue(self) -> JobResult:
-        """Do what ``enqueue`` does, from a coroutine."""
+        """The async version of ``enqueue``."""
         return await in_thread(self.enqueue)
 
     def resolve(self, *, timeout: float | timedelta = PATIENCE) -> Resolution:
-        """Say whether it was applied. If it was not, it never will be from now on.
+        """Return whether it was applied. If it was not, it never will be from now on.
 
         ``timeout``: for how long it waits, seconds or a timedelta, where an insert of it is still open in
         somebody's transaction; then the answer is "unknown". Raises CannotResolve inside a transaction, and
@@ -100,7 +99,7 @@ class PreparedEnqueue:
         return by_alias(self.backend).resolve(self, _seconds(timeout))
 
     async def aresolve(self, *, timeout: float | timedelta = PATIENCE) -> Resolution:
-        """Do what ``resolve`` does, from a coroutine."""
+        """The async version of ``resolve``."""
         return await sync_to_async(self.resolve, thread_sensitive=True)(timeout=timeout)
 
     def dumps(self) -> str:
@@ -161,7 +160,7 @@ def of_plain(job: NewJob, backend: str) -> PreparedEnqueue:
 
 
 def _kept() -> float | None:
-    """Return for how many seconds a job is kept at least, after its end; None: for ever."""
+    """Return for how many seconds a job is kept at least, after its end; None: forever."""
     ages = (conf.seconds_or_none("KEEP_DONE"), conf.seconds_or_none("KEEP_DEAD"))
     return min((age for age in ages if age is not None), default=None)
 

@@ -1,4 +1,4 @@
-"""What became of an enqueue: receipts, what its errors say, and a block that knows its enqueues."""
+"""Reports whether an enqueue was committed: through receipts, errors and ``atomic()``."""
 
 from __future__ import annotations
 
@@ -38,17 +38,15 @@ if TYPE_CHECKING:
 
 @pickled_as("outcome")
 class Receipt:
-    """What is known of the commit of an enqueue."""
+    """Says whether an enqueue is known to be committed."""
 
     __slots__ = ("_confirmed", "_note", "_using", "_written")
 
     def __init__(self, using: str, note: Note | None, written: UUID | None = None) -> None:
-        """Take the database, the note of an enqueue in an open transaction, and an id that it wrote."""
         self._using, self._note, self._written = using, note, written
         self._confirmed: Confirmed | None = None
 
     def __repr__(self) -> str:
-        """Say whether it is pending; that asks nobody."""
         return f"<Receipt {'pending' if self._is_pending else 'committed'}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -105,7 +103,6 @@ class Enqueuing:
     __slots__ = ("_call", "_connection", "_pending", "_prepared", "_written")
 
     def __init__(self) -> None:
-        """Begin with nothing sent: whatever goes wrong now, nothing is applied."""
         self._pending, self._written = False, False
         self._connection: Any = None
         self._prepared: Prepared = list
@@ -114,7 +111,7 @@ class Enqueuing:
             _async_call.set(None)  # hooks and receivers may enqueue, too
 
     def sends(self, using: str, prepared: Prepared) -> None:
-        """Say what is now sent, and where to."""
+        """Return what is now sent, and where to."""
         if self._call is not None:
             self._call.sends(prepared)
         self._connection, self._prepared = connections[using], prepared
@@ -134,7 +131,7 @@ class Enqueuing:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Let an error say what became of the enqueue."""
+        """Set the disposition of an error."""
         if error is None:
             return
         if self._connection is not None:
@@ -199,7 +196,7 @@ async def in_thread[**P, R](function: Callable[P, R], *args: P.args, **kwargs: P
 
 
 class _Atomic(knowing):
-    """What ``atomic`` returns."""
+    """The block that ``atomic`` returns."""
 
     @property
     def using(self) -> str:

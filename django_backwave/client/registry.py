@@ -1,4 +1,4 @@
-"""Stored job name → task: what this process's own code defined, and so all that it may run."""
+"""Maps stored job names to the tasks that this process has defined. A worker runs no others."""
 
 from __future__ import annotations
 

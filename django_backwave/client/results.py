@@ -1,4 +1,4 @@
-"""What users hold of a job: its result, a Django TaskResult that knows the job behind it."""
+"""Builds a job's result, a Django TaskResult, from an enqueue, a claim or a row."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from django_backwave.store.keys import Landed
 
 
-#: What Django's four statuses make of a job's states.
+#: Django's status for each state.
 STATUSES: dict[JobState, TaskResultStatus] = {
     JobState.WAITING: TaskResultStatus.READY,
     JobState.READY: TaskResultStatus.READY,
@@ -57,13 +57,9 @@ STATUSES: dict[JobState, TaskResultStatus] = {
 class JobResult(AnyResult):  # type: ignore[misc] # frozen at run time, not in the stubs
     """A job as its row stood when it was read; ``refresh()`` reads it again.
 
-    ``state`` is the job's own, finer than ``status``; ``cause`` says why it ended, or failed last.
-    ``tags`` are labels, and pairs of key and value; ``progress`` is what the handler last said of itself.
-    ``key`` names the logical work of which this job is a ``generation``, within its queue; ``schema`` says
-    what its arguments mean. ``created``: whether the enqueue that returned this made the job; ``receipt``
-    says whether it is committed, and is None for a result that no enqueue returned.
-    ``errors`` has one entry for each failed attempt, ``worker_ids`` one worker for each attempt,
-    the running one included. Both reach back as far as the history is kept.
+    ``state`` is finer than Django's ``status``. ``created`` and ``receipt`` are set only on the result of an
+    enqueue. ``errors`` and ``worker_ids`` reach back as far as the history is kept. docs/api.md describes
+    every attribute.
     """
 
     state: JobState
@@ -80,12 +76,11 @@ class JobResult(AnyResult):  # type: ignore[misc] # frozen at run time, not in t
         """Leave the arguments as they are: they come out of JSON."""
 
     def __repr__(self) -> str:
-        """Say which job this is and how it stood; arguments stay out of logs."""
         return f"<JobResult {self.id} {self.task.module_path}: {self.state.label}>"
 
     @property
     def output(self) -> Any:
-        """What the handler returned; None unless the job has succeeded.
+        """The handler's return value; None unless the job has succeeded.
 
         Raises SchemaMismatch if a key has led an enqueue to an output of a schema that the task refuses.
         """
@@ -101,7 +96,7 @@ class JobResult(AnyResult):  # type: ignore[misc] # frozen at run time, not in t
 
     @property
     def handle(self) -> JobHandle:
-        """What leads to this generation of the job, in another process or tomorrow as well."""
+        """A reference to this job that another process can use."""
         task = adopt(self.task)
         return JobHandle(
             id=self.id,
@@ -125,7 +120,7 @@ class JobResult(AnyResult):  # type: ignore[misc] # frozen at run time, not in t
         return self.handle.wait(timeout)
 
     async def await_(self, timeout: float | timedelta | None = None) -> Any:
-        """Do what ``wait`` does, from a coroutine."""
+        """The async version of ``wait``."""
         self._expect(self.schema)
         return await self.handle.await_(timeout)
 
@@ -142,14 +137,14 @@ class JobResult(AnyResult):  # type: ignore[misc] # frozen at run time, not in t
                 object.__setattr__(self, field.name, getattr(fresh, field.name))
 
     async def arefresh(self) -> None:
-        """Do what ``refresh`` does, from a coroutine."""
+        """The async version of ``refresh``."""
         await sync_to_async(self.refresh, thread_sensitive=True)()
 
     def cancel(self) -> CancelResult:
         """Cancel the job (G8) and return what that did.
 
-        What has not started never starts; what runs is asked to stop. This result stays as it was
-        read until ``refresh()``. Raises TaskResultDoesNotExist if the job has been pruned.
+        A waiting job never starts, and a running one is asked to stop. This result doesn't change until
+        ``refresh()``. Raises TaskResultDoesNotExist if the job has been pruned.
         """
         return self._backend().cancel(self.id)
 
@@ -163,12 +158,12 @@ class JobResult(AnyResult):  # type: ignore[misc] # frozen at run time, not in t
         return self._backend().requeue(self.id, reset_failures=reset_failures)
 
     async def arequeue(self, *, reset_failures: bool = True) -> RequeueResult:
-        """Do what ``requeue`` does, from a coroutine."""
+        """The async version of ``requeue``."""
         requeue = sync_to_async(self.requeue, thread_sensitive=True)
         return await requeue(reset_failures=reset_failures)
 
     async def acancel(self) -> CancelResult:
-        """Do what ``cancel`` does, from a coroutine."""
+        """The async version of ``cancel``."""
         return await sync_to_async(self.cancel, thread_sensitive=True)()
 
     def _expect(self, schema: str | None) -> None:
@@ -221,7 +216,7 @@ class Enqueued(Sequence[JobResult]):
 
 
 def give_receipt(result: JobResult, receipt: Receipt | None) -> None:
-    """Let the result of an enqueue have its receipt."""
+    """Attach the receipt to an enqueue's result."""
     object.__setattr__(result, "receipt", receipt)
 
 
@@ -412,7 +407,7 @@ def _as_stored(row: Job | Claimed, task: BackWaveTask, backend: str) -> BackWave
         backend,
         **{option: getattr(row, field) for option, field in OPTIONS.items()},
         run_after=row.due_at if waits else None,
-        # A claim does not carry it: what has started expires no more.
+        # A claim doesn't return the expiry, which no longer applies to a running attempt.
         expires=getattr(row, "expires_at", None),
     )
 

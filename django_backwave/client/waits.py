@@ -39,7 +39,7 @@ logger = get_logger("waiting")
 
 
 class Shell(NamedTuple):
-    """What a wait takes from outside: its own clock in seconds, two ways to sleep, and chance in [0, 1)."""
+    """A wait's clock, its two ways to sleep, and its random numbers in [0, 1). Tests replace them."""
 
     monotonic: Callable[[], float] = clock.monotonic
     sleep: Callable[[float], object] = time.sleep
@@ -84,14 +84,14 @@ def _seconds(timeout: Any) -> float | None:
 
 
 class _Wait:
-    """One wait: what it looks at, and what it listens with."""
+    """One wait, with its polls and its listener."""
 
     def __init__(self, handle: JobHandle, timeout: float | None, shell: Shell) -> None:
         self._handle, self._timeout, self._shell = handle, timeout, shell
         self._id = UUID(handle.id)
         self._using = jobs_database()
         self._state = JobState.READY
-        self._ear: waits.Ear | None = None
+        self._listener: waits.EndListener | None = None
         self._listening = False
         self._over = False
         self._lock = threading.Lock()  # a listener that was begun in a thread may come when all is over
@@ -103,10 +103,10 @@ class _Wait:
     def __exit__(self, *_: object) -> None:
         with self._lock:
             self._over = True
-            self._hang_up()
+            self._stop_listening()
 
     def begin(self) -> None:
-        """Raise CannotWait where a wait would be in vain. Else the first look is next."""
+        """Raise CannotWait if the wait could never end."""
         if waits.transaction_is_open(self._using):
             raise CannotWait(
                 f"A transaction is open on {self._using!r}: a job that it has enqueued cannot start before "
@@ -171,41 +171,41 @@ class _Wait:
         return not self._listening and self._patience.tries_to_listen(now)
 
     def listen(self) -> None:
-        """Try to listen for the end; to be followed by a look, for it may just have come."""
+        """Try to listen for the end; to be followed by a look, because it may just have come."""
         try:
-            if self._ear is None:
-                self._take(waits.Ear.lent(self._alias or self._using))
-            self._listening = self._ear is not None and waits.mark(self._id, using=self._using)
+            if self._listener is None:
+                self._take(waits.EndListener.lent(self._alias or self._using))
+            self._listening = self._listener is not None and waits.mark(self._id, using=self._using)
         except Exception:
             self._lost()
 
-    def _take(self, ear: waits.Ear | None) -> None:
+    def _take(self, listener: waits.EndListener | None) -> None:
         with self._lock:
-            if ear is not None and self._over:
-                ear.close()
+            if listener is not None and self._over:
+                listener.close()
             else:
-                self._ear = ear
+                self._listener = listener
 
     def pause(self) -> None:
         """Pause until the next look."""
         seconds = self._next_pause()
-        if self._ear is None or not self._listening:
+        if self._listener is None or not self._listening:
             self._shell.sleep(seconds)
             return
         try:
-            self._ear.wait_for(self._id, seconds)
+            self._listener.wait_for(self._id, seconds)
         except Exception:
             self._lost()
 
     async def apause(self) -> None:
         """Pause until the next look, from a coroutine."""
-        seconds, ear = self._next_pause(), self._ear
-        if ear is None or not self._listening:
+        seconds, listener = self._next_pause(), self._listener
+        if listener is None or not self._listening:
             await self._shell.asleep(seconds)
             return
         loop, heard = asyncio.get_running_loop(), asyncio.Event()
         try:
-            loop.add_reader(ear, self._hear, ear, loop, heard)
+            loop.add_reader(listener, self._hear, listener, loop, heard)
         except NotImplementedError:  # not every event loop watches sockets
             self._lost()
             return
@@ -215,16 +215,18 @@ class _Wait:
                     await heard.wait()
         finally:
             if self._listening:
-                loop.remove_reader(ear)
+                loop.remove_reader(listener)
 
-    def _hear(self, ear: waits.Ear, loop: asyncio.AbstractEventLoop, heard: asyncio.Event) -> None:
+    def _hear(
+        self, listener: waits.EndListener, loop: asyncio.AbstractEventLoop, heard: asyncio.Event
+    ) -> None:
         """Set the event once there is something to look at."""
         try:
-            if ear.hears_of(self._id):
+            if listener.hears_of(self._id):
                 heard.set()
         except Exception:
             # At once: the descriptor of a lost connection is free, and may soon be somebody else's.
-            loop.remove_reader(ear)
+            loop.remove_reader(listener)
             self._lost()
             heard.set()
 
@@ -234,17 +236,17 @@ class _Wait:
 
     def _lost(self) -> None:
         logger.debug("action=notify_failed job=%s: the wait goes on by polling", self._id, exc_info=True)
-        self._hang_up()
+        self._stop_listening()
 
-    def _hang_up(self) -> None:
+    def _stop_listening(self) -> None:
         self._listening = False
-        ear, self._ear = self._ear, None
-        if ear is not None:
-            ear.close()
+        listener, self._listener = self._listener, None
+        if listener is not None:
+            listener.close()
 
 
 def _listening_alias(using: str) -> str | None:
-    """Return the alias over which to hear of ends, None where there is nothing to hear."""
+    """Return the alias to listen on, or None."""
     alias = alias_to_listen(using)
     return None if alias is None or cannot_listen(alias) else alias
 

@@ -1,4 +1,4 @@
-"""What operators do to jobs, queues and names: the answers that each action has."""
+"""The results of operators' actions."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 
 class CancelResult(Enum):
-    """What a cancel did to a job."""
+    """The result of a cancel."""
 
     CANCELLED = "cancelled"  # it had not been claimed: it never runs
     ASKED_TO_STOP = "asked to stop"  # it runs; its handler learns of it at the next heartbeat
@@ -18,7 +18,7 @@ class CancelResult(Enum):
 
 
 class RequeueResult(Enum):
-    """What a requeue did to a job."""
+    """The result of a requeue."""
 
     REQUEUED = "requeued"
     NOT_REQUEUEABLE = "not requeueable"  # it is not finished, or it succeeded: nothing was changed
@@ -26,7 +26,7 @@ class RequeueResult(Enum):
 
 
 class RunAgainResult(Enum):
-    """What "run again" did for a job."""
+    """The result of "run again"."""
 
     ENQUEUED = "enqueued"  # the same work is the next generation of its key, due now
     NO_KEY = "no key"  # it has no key, and so there are no generations: nothing was changed
@@ -35,7 +35,7 @@ class RunAgainResult(Enum):
 
 
 class RunAgain(NamedTuple):
-    """What "run again" did for a job, with the generation that has come of it, or that is in the way."""
+    """The result of "run again", with the new generation or the one in the way."""
 
     result: RunAgainResult
     job_id: UUID | None = None
@@ -43,7 +43,7 @@ class RunAgain(NamedTuple):
 
 
 class RescheduleResult(Enum):
-    """What a reschedule, or "run now", did to a job."""
+    """The result of a reschedule or of "run now"."""
 
     RESCHEDULED = "rescheduled"
     RUNNING = "running"  # it had been claimed: nothing was changed
@@ -51,7 +51,7 @@ class RescheduleResult(Enum):
 
 
 class ChangeResult(Enum):
-    """What a change of priority or queue did to a job."""
+    """The result of changing a job's priority or queue."""
 
     CHANGED = "changed"
     RUNNING = "running"  # it had been claimed: nothing was changed
@@ -60,14 +60,14 @@ class ChangeResult(Enum):
 
 
 class PauseResult(Enum):
-    """What a pause did to a queue or a job name."""
+    """The result of a pause."""
 
     PAUSED = "paused"
     ALREADY_PAUSED = "already paused"  # nothing was changed
 
 
 class ResumeResult(Enum):
-    """What a resume did to a queue or a job name."""
+    """The result of a resume."""
 
     RESUMED = "resumed"
     NOT_PAUSED = "not paused"  # nothing was changed

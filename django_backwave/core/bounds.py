@@ -1,4 +1,4 @@
-"""The lengths of stored words, in characters, and other bounds of columns and of checks before any SQL."""
+"""Limits of columns and options. Lengths are characters."""
 
 NAME_LENGTH = 255
 QUEUE_LENGTH = 100
@@ -16,7 +16,7 @@ LOWEST, HIGHEST = -100, 100
 #: The last attempt number: a job that has had it is not claimed any more, as there is none to rise to.
 LAST_ATTEMPT = 2**31 - 1
 
-#: What the column of failures can count to.
+#: The largest number that the column of failures holds.
 MOST_FAILURES = 2**31 - 1
 
 #: Seconds of a lease, of a time-out, until a job expires, and for which its key is taken.

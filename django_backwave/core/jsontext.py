@@ -16,7 +16,7 @@ def encode_json(value: Any) -> str:
 
 def decode_json(text: str) -> Any:
     """Decode JSON text. Raises ValueError if it is not JSON."""
-    # What ``encode_json`` made has nothing before it and nothing behind it: no need to look for that.
+    # ``encode_json`` writes no outer whitespace, so skip the search for it.
     try:
         value, end = _decoder.raw_decode(text)
         whole = end == len(text)

@@ -1,4 +1,4 @@
-"""What an enqueue with a key comes to: one decision over what is known of the key's generations.
+"""Decides whether an enqueue with a key makes, returns or replaces a job, or is refused.
 
 A queue and a key name logical work. Each run of it is a generation, 1, 2, 3 …, and a job of its own.
 """
@@ -13,7 +13,7 @@ from django_backwave.core.pickling import pickled_as
 
 @pickled_as("core.identity")
 class OnConflict(StrEnum):
-    """What an enqueue asks for where its key has a generation whose window is not over."""
+    """How to treat a generation whose window is not over."""
 
     RETURN = "return"  # that generation, untouched
     NEW_GENERATION = "new_generation"  # another run, once that one is settled
@@ -40,7 +40,7 @@ class Standing(Enum):
 
 @pickled_as("core.identity")
 class Intent(NamedTuple):
-    """What an enqueue says of its key. ``names``: the job names that are its own, former ones included."""
+    """An enqueue's key and its options. ``names``: the task's job name and aliases."""
 
     key: str
     on_conflict: OnConflict
@@ -66,7 +66,7 @@ class Current(NamedTuple):
 
 
 class Admission(Enum):
-    """What becomes of an enqueue with a key."""
+    """The decision about an enqueue with a key."""
 
     NEW = "new"
     RETURN = "return"
@@ -77,7 +77,7 @@ class Admission(Enum):
 
 
 def decide(intent: Intent, current: Current | None) -> Admission:
-    """Say what becomes of an enqueue; ``current`` is None where the key has no generation yet."""
+    """Return what becomes of an enqueue; ``current`` is None where the key has no generation yet."""
     if current is None or _is_over(intent.window, current):
         return Admission.NEW
     if current.name not in intent.names:

@@ -1,4 +1,4 @@
-"""What is known of an enqueue: of its error, of its commit, and in the end."""
+"""The answers to "was this job enqueued?": from an error, a receipt and ``resolve()``."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ RESOLVED_CAUSE = "resolved as not applied: it was never enqueued"
 
 
 class Disposition(StrEnum):
-    """What an enqueue's error says of the enqueue."""
+    """Whether an enqueue that raised may have been applied."""
 
     KNOWN_NOT_APPLIED = "known_not_applied"
     UNKNOWN = "unknown"
 
 
 class Confirmed(StrEnum):
-    """What a receipt says of the commit."""
+    """Whether an enqueue is known to be committed."""
 
     IN_TRANSACTION = "in_transaction"  # the caller's commit is pending
     COMMITTED = "committed"
@@ -30,7 +30,7 @@ class Confirmed(StrEnum):
 
 
 class Resolution(StrEnum):
-    """What became of a prepared enqueue."""
+    """Whether a prepared enqueue was applied."""
 
     APPLIED = "applied"
     NOT_APPLIED = "not_applied"  # and it never will be

@@ -15,7 +15,7 @@ CANCEL_CAUSE = "cancel requested"
 #: The cause written on every job that had not started when its time for that was over.
 EXPIRED_CAUSE = "expired"
 
-#: What the history names as the error of a time-out.
+#: The error class that is stored for a time-out.
 TIMED_OUT_CLASS = "django_backwave.exceptions.TimedOut"
 
 
@@ -47,7 +47,7 @@ class Failed:
     delay: float | None = None
 
 
-#: What becomes of an outcome that the database does not take. The history has the database's own words.
+#: Replaces an outcome that the database refuses to store.
 REFUSED = Failed(
     ErrorInfo(
         class_path="django.db.utils.DatabaseError",
@@ -118,7 +118,7 @@ Outcome = Succeeded | Failed | TimedOut | InDoubt | Cancelled | Released | Snooz
 
 
 class HasNumbers(Protocol):
-    """What a decision needs to know of a job.
+    """The numbers of a job that a decision needs.
 
     ``unroutable_for`` is how many seconds ago the job was first found unroutable, None if it was not.
     """
@@ -145,12 +145,12 @@ class Numbers:
 
 
 class Decision(NamedTuple):
-    """What to write for an outcome.
+    """The values to write for an outcome.
 
-    ``due_in``: seconds until the job is due again; None leaves its due time as it is.
-    ``unroutable``: whether the job counts as unroutable from now on (or still).
-    ``recorded``: whether the attempt gets a row in the history even if its handler never started.
-    ``hands_back``: whether another worker may take the job at once.
+    ``due_in``: seconds until the job is due again; None leaves its due time as it is. ``unroutable``: whether
+    the job counts as unroutable from now on (or still). ``recorded``: whether the attempt gets a row in the
+    history even if its handler never started. ``hands_back``: whether another worker may take the job at
+    once.
     """
 
     state: JobState
@@ -170,8 +170,8 @@ def decide(  # noqa: C901 - a flat table of the outcomes
 ) -> Decision:
     """Return what an outcome makes of a job, as long as nobody has requested its cancel.
 
-    ``jitter`` is a random number in [0, 1). Once a cancel is requested every decision but a success
-    is written as CANCELLED instead (G8); the store knows, for the flag stands on the locked row.
+    ``jitter`` is a random number in [0, 1). If the locked row shows a cancel request, the store applies
+    ``under_cancel`` to the result.
     """
     match outcome:
         case Succeeded(output):
@@ -228,9 +228,9 @@ def under_cancel(decision: Decision) -> Decision:
 
 
 def timed_out(seconds: float, *, still_running: bool = False, traceback: str = "") -> TimedOut:
-    """Return the outcome of a handler whose time-out of so many seconds is over.
+    """Return the outcome of a handler whose time-out of this many seconds is over.
 
-    ``still_running``: it was told to stop, and its code runs all the same. ``traceback`` as text, if any.
+    ``still_running``: it was told to stop, and its code runs anyway. ``traceback`` as text, if any.
     """
     message = f"it ran for longer than its time-out of {seconds:g} s"
     if still_running:

@@ -18,9 +18,9 @@ UNROUTABLE_FIRST, UNROUTABLE_CAP = 5.0, 60.0
 class Backoff:
     """Exponential backoff with a cap and jitter, stored with each job as numbers.
 
-    ``base`` is the delay in seconds after the first failure; each further failure doubles it, up to
-    ``cap`` seconds. ``jitter`` is the share (0 to 1) of the delay that chance may take away, so that
-    jobs which failed together do not come back together.
+    ``base`` is the delay in seconds after the first failure; each further failure doubles it, up to ``cap``.
+    Each delay is randomly shortened by up to the share ``jitter``, so that jobs that failed together don't
+    come back together.
     """
 
     base: float = 2.0
@@ -38,8 +38,8 @@ class Backoff:
 
     @classmethod
     def of_row(cls, base: float, cap: float, jitter: float) -> Backoff:
-        """Return what a row's numbers say, bent into range: a row made by hand must stop nobody."""
-        return cls(base=_bent(base, LONGEST), cap=_bent(cap, LONGEST), jitter=_bent(jitter, 1))
+        """Return a row's backoff. Clamp invalid numbers, so that an edited row can't stop a worker."""
+        return cls(base=_clamped(base, LONGEST), cap=_clamped(cap, LONGEST), jitter=_clamped(jitter, 1))
 
     def delay(self, failures: int, *, jitter: float) -> float:
         """Return the seconds to wait after the given number of failures (1 or more).
@@ -72,7 +72,7 @@ def delay_seconds(word: str, delay: float | timedelta) -> float:
     raise ValueError(f"{word} takes at least {SHORTEST_DELAY:g} second and less than 10**9, got {delay!r}.")
 
 
-def _bent(value: float, most: float) -> float:
+def _clamped(value: float, most: float) -> float:
     return min(max(value, 0.0), most) if value == value else 0.0  # NaN is not equal to itself
 
 

@@ -1,4 +1,4 @@
-"""What passes between the driver, the worker around it and the store: plain frozen values."""
+"""The events and commands that pass between the driver, the worker and the store."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Report(NamedTuple):
 
 
 class Verdict(Enum):
-    """What the fence said to a report."""
+    """The fence's answer to a report."""
 
     APPLIED = "applied"
     CANCELLED = "cancelled"  # applied, as CANCELLED: somebody had requested that
@@ -55,7 +55,7 @@ class Verdict(Enum):
 
 
 class Renewal(Enum):
-    """What a heartbeat learnt of one lease."""
+    """The result of renewing one lease."""
 
     RENEWED = "renewed"
     CANCEL_REQUESTED = "cancel requested"  # renewed, and the handler shall stop
@@ -122,7 +122,7 @@ class ClaimAnswered:
 
 @dataclass(frozen=True, slots=True)
 class Began:
-    """A handler that has a time-out has begun; it may run for so many seconds from now."""
+    """A handler that has a time-out has begun; it may run for this many seconds from now."""
 
     now: float
     key: AttemptKey
@@ -206,7 +206,7 @@ class Paused:
 
 @dataclass(frozen=True, slots=True)
 class StopRequested:
-    """The worker shall stop: claim nothing more, wait, hand back.
+    """The worker should stop: claim nothing more, wait, hand back.
 
     ``patient``: wait for however long what it holds may take, as at ``max_jobs``.
     """
@@ -276,7 +276,7 @@ class Chore:
 
 @dataclass(frozen=True, slots=True)
 class ReleaseUnknown:
-    """Hand back every job held under this worker's name but for the ones it knows."""
+    """Hand back every job held under this worker's name except for the ones it knows."""
 
     known: frozenset[AttemptKey]
 
@@ -314,7 +314,7 @@ class Extend:
 
 @dataclass(frozen=True, slots=True)
 class Overdue:
-    """Take note that this report was made for a handler that did not stop at its time-out.
+    """Record that this report was made for a handler that did not stop at its time-out.
 
     Its code still runs and keeps its slot; whatever it reports itself will be dropped.
     """
@@ -324,7 +324,7 @@ class Overdue:
 
 @dataclass(frozen=True, slots=True)
 class Stuck:
-    """Take note that the worker ends, and has failed: too many of its slots are overdue."""
+    """Record that the worker ends, and has failed: too many of its slots are overdue."""
 
     overdue: int
 

@@ -6,7 +6,7 @@ from enum import IntEnum, StrEnum
 
 
 class JobState(IntEnum):
-    """Where a job stands. The numbers are stored in rows: they never change."""
+    """The state of a job. The numbers are stored in rows, and never change."""
 
     WAITING = 0  # for other jobs to finish
     READY = 1  # to be claimed as soon as it is due

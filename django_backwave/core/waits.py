@@ -1,7 +1,6 @@
 """How a wait for a job spends its time: quick looks first, slower ones later, and when to listen instead.
 
-Looking is what finds the end. Whoever listens is told of it at once, and still looks every few seconds, for a
-notification may be lost.
+A wait that listens still polls every few seconds, because a notification may be lost.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ FIRST, LONGEST = 0.005, 1.0
 #: Seconds of looking after which it is worth a connection to listen.
 LISTEN_AFTER = 0.1
 
-#: Seconds between two looks of who listens.
+#: Seconds between two polls of a wait that listens.
 LISTENING = 5.0
 
 #: Seconds until the second try to listen and, as they double, between two tries at most.
@@ -25,7 +24,7 @@ class Patience:
     """One wait. All instants are seconds on the waiting process's own clock."""
 
     def __init__(self, began: float, timeout: float | None, *, may_listen: bool) -> None:
-        """Begin; ``timeout``: seconds, None for ever. ``may_listen``: whether there is something to hear."""
+        """Begin; ``timeout``: seconds, None forever. ``may_listen``: whether there is something to hear."""
         self._end = math.inf if timeout is None else began + timeout
         self._listen_at = began + LISTEN_AFTER if may_listen else math.inf
         self._retry, self._pause = RETRY_FIRST, FIRST
@@ -44,7 +43,7 @@ class Patience:
     def pause(self, now: float, *, listening: bool, chance: float) -> float:
         """Return for how many seconds to pause until the next look.
 
-        ``chance``, a number in [0, 1), takes up to a half away, so that those who began together part.
+        ``chance``, in [0, 1), shortens the pause by up to half, so that waits don't poll in step.
         """
         longest = LISTENING if listening else self._pause
         if not listening:

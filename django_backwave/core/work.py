@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 class NewJob(NamedTuple):
     """A job to be. Everything in it was checked; ``payload`` and ``headers`` are JSON text.
 
-    ``run_after`` is aware; ``tags`` are pairs of key and value, each once. ``expires``: an aware instant,
-    or so many seconds after the enqueue. One with an ``intent`` is for ``store.keys``, which gives it its
+    ``run_after`` is aware; ``tags`` are pairs of key and value, each once. ``expires``: an aware instant, or
+    this many seconds after the enqueue. One with an ``intent`` is for ``store.keys``, which gives it its
     generation.
     """
 
@@ -137,10 +137,10 @@ def _field_value(name: str, value: Any) -> Any:
 
 
 class AttemptKey(tuple[int, int]):
-    """An attempt of a job: what the fence compares, together with the worker's name.
+    """Identifies an attempt. The fence compares it, together with the worker's name.
 
     It is kept as two numbers: a job on its way is looked up by it twenty times, and a UUID computes its hash
-    anew each time.
+    again each time.
     """
 
     __slots__ = ()
@@ -150,11 +150,9 @@ class AttemptKey(tuple[int, int]):
         return tuple.__new__(cls, (job_id.int, attempt))
 
     def __getnewargs__(self) -> tuple[UUID, int]:
-        """Be copied as it was made."""
         return self.job_id, self.attempt
 
     def __repr__(self) -> str:
-        """Show the job's id as people know it."""
         return f"AttemptKey({self.job_id}, {self.attempt})"
 
     @property
@@ -169,7 +167,7 @@ class AttemptKey(tuple[int, int]):
 
 
 class _Row(NamedTuple):
-    """What ``Claimed`` has."""
+    """The fields of ``Claimed``, which is a subclass so that it can cache its key."""
 
     job_id: UUID
     name: str

@@ -10,7 +10,7 @@ from django.core.management.base import BaseCommand
 
 
 class AnsweringCommand(BaseCommand):
-    """Leaves the system checks: what they find would end it with 1, which has a meaning of its own here."""
+    """Skips the system checks: they would exit with 1, which means something else here."""
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Escape what the terminal cannot show: an error would end the command with 1, too."""

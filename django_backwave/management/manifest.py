@@ -1,4 +1,4 @@
-"""What stored jobs depend on in the code: names, schemas, signatures, queues and keys, as a file for review.
+"""Writes the names, schemas, signatures, queues and keys of all jobs to a file, and compares them.
 
 A job outlives the code that enqueued it. The file says what the last reviewed code took, so that a change
 which would strand stored jobs is seen before it is deployed. Nothing here asks a database.
@@ -24,7 +24,7 @@ VERSION = 1
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Entry:
-    """What jobs of one name depend on. Of ``signature`` only what binding looks at."""
+    """The definition of one job. ``signature`` has no annotations or default values."""
 
     aliases: tuple[str, ...]
     accepts: tuple[str | None, ...]

@@ -63,7 +63,7 @@ class JSONTextField(_Exact, _AnyTextField):
     """
 
     def from_db_value(self, value: str | None, *_: object) -> Any:
-        """Decode the stored text; if it is not JSON, return it as it stands, or it would hide its row."""
+        """Decode the stored text; if it is not JSON, return it unchanged, or it would hide its row."""
         try:
             return None if value is None else decode_json(value)
         except (RecursionError, TypeError, ValueError):
@@ -91,11 +91,10 @@ class EncodedJSON(str):
 
 
 def readable(sql: str, vendor: str = "postgresql") -> str:
-    """Return a vendor's words for an instant as far as a datetime can hold it.
+    """Return SQL that reads an instant as a value that a datetime can hold.
 
-    PostgreSQL's infinities and years that Python does not have come as the nearest that it has. What is no
-    instant at all, as people can write by hand on SQLite and MySQL, comes as NULL. To read it as it stands
-    would fail, and take everything along that is read in the same statement.
+    PostgreSQL's infinities and distant years are clamped. Invalid values on SQLite and MySQL become NULL.
+    Otherwise one such value would fail the whole query.
     """
     if vendor == "postgresql":
         bounded = f"LEAST(GREATEST({sql}, '0001-01-02Z'::timestamptz), '9999-12-30Z'::timestamptz)"
@@ -112,7 +111,7 @@ def readable(sql: str, vendor: str = "postgresql") -> str:
 def by_instant(name: str, *, descending: bool = False) -> OrderBy:
     """Order by a column that the same query selects with ``values_list``, so that an index serves.
 
-    Django would order by what is selected, which is what ``readable`` makes of the column.
+    Django would order by the selected expression, which ``readable`` has wrapped.
     """
     return OrderBy(ExpressionWrapper(F(name), output_field=InstantField()), descending=descending)
 

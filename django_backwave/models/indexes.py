@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class _PerVendor(models.Index):
-    """An index that each vendor gets in its own words."""
+    """An index whose definition depends on the database."""
 
     def create_sql(
         self,
@@ -38,7 +38,6 @@ class StateIndex(_PerVendor):
     """
 
     def __init__(self, *, states: Sequence[int], fields: Sequence[str], name: str) -> None:
-        """Take the states as stored numbers."""
         self.states = tuple(int(state) for state in states)
         super().__init__(fields=list(fields), name=name)
 

@@ -38,8 +38,8 @@ STATE_LABELS = {
 class Job(models.Model):
     """A job's work, its policy as numbers, its state, and the lease of the attempt that runs it.
 
-    Rows are written by ``django_backwave.store`` alone. Everything that a worker must know to retry,
-    expire or time out a job stands on the row, so that any worker can sweep any job.
+    Only ``django_backwave.store`` writes rows. A row holds everything needed to retry, expire or time out its
+    job, so any worker can sweep any job.
     """
 
     id = models.UUIDField(_("id"), primary_key=True, default=new_id, editable=False)
@@ -75,12 +75,12 @@ class Job(models.Model):
     finished_at = InstantField(_("finished at"), null=True)
     cause = ExactTextField(_("cause"), blank=True, default="")
     output = JSONTextField(_("output"), null=True)
-    # What the handler last said of itself: {"done", "total", "message", "at"}.
+    # The latest progress: {"done", "total", "message", "at"}.
     progress = JSONTextField(_("progress"), null=True)
-    # What the enqueuing process sent along: tenant, trace id, language.
+    # Values from the enqueuing process, such as tenant, trace id and language.
     headers = JSONTextField(_("headers"), null=True)
 
-    # Which logical work this is a run of, and which run; what its payload means.
+    # The job's unique key, its number within that key, and the schema of its payload.
     key = ExactCharField(_("key"), max_length=KEY_LENGTH, null=True)
     generation = models.PositiveIntegerField(_("generation"), null=True)
     schema = ExactCharField(_("schema"), max_length=SCHEMA_LENGTH, null=True)
@@ -92,7 +92,7 @@ class Job(models.Model):
     class Meta:
         """Small indexes, one a purpose, and the one rule that the database itself can hold.
 
-        Nobody adds, changes or deletes rows by hand; what operators may do has permissions of its own.
+        Nobody adds, changes or deletes rows by hand, so operations have their own permissions.
         """
 
         verbose_name = _("job")
@@ -153,7 +153,7 @@ class Job(models.Model):
 
     @property
     def backoff(self) -> Backoff:
-        """The job's backoff, bent into range."""
+        """The job's backoff, with invalid numbers clamped."""
         return Backoff.of_row(self.backoff_base, self.backoff_cap, self.backoff_jitter)
 
 

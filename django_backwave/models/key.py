@@ -1,4 +1,4 @@
-"""The key: what names logical work within a queue, and the generation that it leads to."""
+"""The key, which makes a job unique within its queue."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from django_backwave.models.readable import Readable
 
 
 class Key(models.Model):
-    """The last generation of a queue and key, remembered also when its job's row is gone.
+    """The last generation of a queue and key, remembered even when its job's row is gone.
 
     An enqueue locks this row first, and so enqueues of one key come one after the other. Its ``id`` is made
-    of queue and key, so there is one row for both: byte for byte, on every database.
-    ``forget_at``: when the key's window is over, None for never. ``settled_as``: how the last generation
-    ended, once its job has been pruned; until then the row stays, whatever its window.
+    of queue and key, so there is one row for both: byte for byte, on every database. ``forget_at``: when the
+    key's window is over, None for never. ``settled_as``: how the last generation ended, once its job has been
+    pruned; until then the row stays, whatever its window.
     """
 
     id = models.UUIDField(_("id"), primary_key=True, editable=False)
@@ -49,6 +49,6 @@ class Key(models.Model):
 
     @staticmethod
     def id_of(queue: str, key: str) -> UUID:
-        """Return the id of a queue and key. Neither has a NUL in it, which stands between them here."""
+        """Return the id of a queue and key. NUL can separate them, because neither contains one."""
         digest = blake2b(f"{queue}\0{key}".encode(), digest_size=16).digest()
         return UUID(bytes=digest, version=5)  # MariaDB refuses a UUID without a version

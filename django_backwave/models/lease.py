@@ -1,4 +1,4 @@
-"""The lease: a proxy of the job, for a lease is columns of the row that the fence updates."""
+"""The lease: a proxy of the job, because a lease is columns of the row that the fence updates."""
 
 from __future__ import annotations
 

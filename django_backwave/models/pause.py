@@ -14,7 +14,7 @@ class Pause(models.Model):
     """One paused queue or job name. Workers read these rows with each heartbeat."""
 
     class Kind(models.TextChoices):
-        """What is paused."""
+        """The kind of a pause's target."""
 
         QUEUE = "queue", _("queue")
         NAME = "name", _("job name")

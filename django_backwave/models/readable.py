@@ -67,7 +67,7 @@ _ERRORS = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
 
 def is_unreadable(error: Exception) -> bool:
     """Whether an error of a read may come of a row that cannot be read."""
-    # SQLite tells of text that is no UTF-8 as an error of the database.
+    # SQLite reports invalid UTF-8 as a database error.
     return isinstance(error, _ERRORS) or (isinstance(error, DatabaseError) and "decode" in str(error))
 
 

@@ -1,4 +1,4 @@
-"""The worker: what a process says of itself. For reading only, never part of the fence."""
+"""The row in which a worker describes itself. The fence never reads it."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Worker(models.Model):
 
     @classmethod
     def from_db(cls, *args: Any, **options: Any) -> Worker:
-        """Read lists of names as such: what somebody has written by hand in their place serves nothing."""
+        """Read an invalid list of names as an empty one."""
         worker: Worker = super().from_db(*args, **options)
         for field in ("queues", "excluded_queues", "names"):
             if not _are_names(vars(worker).get(field, [])) and (

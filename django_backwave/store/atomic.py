@@ -44,9 +44,9 @@ GAP = 0.12
 class _Turn:
     """SQLite has one writer at a time, and atomic jobs of a process take turns here.
 
-    Here waiting costs nothing; at BEGIN it would end in "database is locked". Between two of them the
-    database is free for as long as the first one has held it, up to ``GAP``: those who wait for it elsewhere,
-    a heartbeat or a web request, look only now and then, and would find it taken each time.
+    Waiting at BEGIN would end in "database is locked". After each job, the database stays free for as long as
+    that job held it, up to ``GAP``. Heartbeats and web requests only poll for the lock, and would otherwise
+    never find it free.
     """
 
     def __init__(self) -> None:
@@ -73,7 +73,7 @@ _turns: dict[str, _Turn] = {}
 
 
 def _turn(using: str) -> _Turn:
-    """Return the one of an alias, also if two first jobs ask for it at once."""
+    """Return the one of an alias, even if two first jobs ask for it at once."""
     return _turns.setdefault(using, _Turn())
 
 
@@ -110,8 +110,8 @@ def completing(
 ) -> Iterator[None]:
     """Run a block and the success of its job in one transaction, outermost and READ COMMITTED.
 
-    ``report`` is asked for when the block has ended. ``waits`` is called now and then while other atomic jobs
-    of this process have their turn; what it raises ends the wait.
+    ``report`` is called at the end of the block. ``waits`` is called now and then while other atomic jobs
+    have their turn, and can end the wait by raising.
 
     Raises DatabaseBusy if the transaction cannot begin, or a stranger keeps the job's row locked; LeaseGone
     if the fence refuses; NotAtomic if the block has taken the transaction away; whatever the block raises
@@ -245,13 +245,13 @@ def _guarded(job: Claimed, worker: str, using: str, now: datetime | None) -> Lea
         # Since the check at the beginning nobody could write, so a lease that ran out is still ours.
         return leases.of([job.job_id]).held_by(worker, job.attempt)
     if connections[using].vendor == "mysql":
-        # Its clock stands still from the start of a statement: wait for the lock in one of its own.
+        # MySQL's clock stops at the start of a statement, so wait for the lock in a separate one.
         list(waiting(leases.of([job.job_id]), using=using).values_list("pk"))
     return fence.held([job.job_id], job.attempt, worker, using=using, now=now)
 
 
 def _last_checks(using: str) -> None:
-    """Let deferred constraints speak now, and not in COMMIT; bound our own last statements."""
+    """Check deferred constraints before COMMIT, and limit the last statements' wait for locks."""
     if is_postgres(using):
         with connections[using].cursor() as cursor:
             # Two statements: a connection that prepares them takes one at a time.

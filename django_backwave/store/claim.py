@@ -46,7 +46,7 @@ def in_order(order: Order, took: Taken) -> Taken:
     turn = {queue: number for number, queue in enumerate(order.queues)}
     took.jobs.sort(key=lambda job: (turn[job.queue], -job.priority, job.due_at, job.job_id.int))
     full = len(took.jobs) + len(took.late) + took.passed == order.limit
-    # What was passed over is still there.
+    # Skipped jobs are still ready, so the next claim must not start behind them.
     if full or took.passed or order.among is None:
         return took._replace(past=order.past)
     return took._replace(past=order.among.past())

@@ -50,7 +50,7 @@ def insert_one(job: NewJob, *, using: str, now: datetime | None = None) -> datet
         known = clock.read(using, now)
         refuse_never_due([job], known)
     row = Job(**Job.values_of(job, known or clock.instant(using, now)))
-    # What is due at once wakes idle workers; what a virtual clock says concerns no real one.
+    # A job that is due now wakes idle workers, unless the clock is virtual.
     if job.run_after is None and now is None and notify.permitted(job.queue, using=using):
         row.enqueued_at = notify.NotifyingInstant(job.queue, known)
     # With tags it is two statements: all of it, or nothing, and no claim in between.

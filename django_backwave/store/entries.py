@@ -1,4 +1,4 @@
-"""What is written at the end of an attempt: a report, what was decided, and the columns for that."""
+"""Turns a report into the job's new columns, its attempt row and its tags."""
 
 from __future__ import annotations
 

@@ -66,7 +66,7 @@ def expire(
     ``jitter`` draws a random number in [0, 1).
     """
     # Most times there is none: no transaction is opened for that, and SQLite's one write lock is not taken.
-    # In order, for that needs the index; without, PostgreSQL may read the whole table to find none.
+    # In order, because that needs the index; without, PostgreSQL may read the whole table to find none.
     found = Lease.objects.using(using).expired(clock.statement(using, now)).order_by("lease_expires_at")
     if not found.values_list("pk", flat=True)[:1]:
         return []
@@ -88,8 +88,8 @@ def expire_dead(
     """Dispose of up to ``limit`` leases of a worker whose process has ended, lapsed or not; return them.
 
     Call this only once the process is known to be gone, which proves that its code has stopped. An attempt is
-    abandoned, as in ``expire``; if the process had ended in order (``ordered``) it is released, and no
-    failure counts, for then the only code left was that of handlers which did not hear.
+    abandoned, as in ``expire``; if the process had ended cleanly (``ordered``) it is released, and no failure
+    counts, for then the only code left was that of handlers which did not hear.
 
     Rows that somebody else has locked are passed over, and a statement that the worker had sent may commit
     after its death: so this is to be repeated for a while.
@@ -107,7 +107,7 @@ def _expire_dead(
         return _dispose(held, end, at=clock.read(using, now), jitter=jitter, using=using)
 
 
-#: What a sweep reads: garbage in other columns, written by hand, does not concern it.
+#: A sweep reads only these columns, so invalid values in others can't stop it.
 _READ = (
     *("name", "queue", "worker", "attempt", "failures", "max_attempts"),
     *("backoff_base", "backoff_cap", "backoff_jitter", "started_at"),
@@ -158,7 +158,7 @@ def expire_waiting(*, limit: int = SLICE, using: str, now: datetime | None = Non
     late: list[Late] = []
     for state in (JobState.READY.value, JobState.WAITING.value):
         rows = Job.objects.using(using).filter(state=state, expires_at__lte=clock.statement(using, now))
-        # In order, for that needs the index; without, PostgreSQL may read the whole table to find none.
+        # In order, because that needs the index; without, PostgreSQL may read the whole table to find none.
         ids = list(rows.order_by("expires_at").values_list("pk", flat=True)[: limit - len(late)])
         if not ids:  # most times: no transaction is opened for nothing
             continue

@@ -1,8 +1,7 @@
 """The fence (G4): a write to a job applies only while (worker, attempt) holds its unexpired lease.
 
-Every outcome, renewal and release of a worker starts from one of the two guards below, which say the same
-thing: ``held`` through the ORM, ``GUARD`` for a batch in PostgreSQL's own words. All four
-columns are columns of the very row that is updated.
+Every outcome, renewal and release starts from one of two equal guards: ``held`` for the ORM, and ``GUARD``
+for PostgreSQL's batches. All four columns belong to the row that is updated.
 """
 
 from __future__ import annotations
@@ -33,10 +32,9 @@ def held(
     return leases.of(job_ids).held_by(worker, attempt).live(clock.instant(using, now))
 
 
-#: The same guard for a batch: ``j`` is the job's row, ``v`` the values given for it. It stands in a
-#: sub-select that takes and holds the row's lock, and names the instant by ``{instant}``. ``+ 0`` keeps
-#: PostgreSQL from the index of leases: by statistics from before the first claim that one is empty, and a
-#: plan that leads over it is ten times slower than the primary key from then on.
+#: The same guard for a batch: ``j`` is the job's row, and ``v`` the values given for it. It runs in a
+#: sub-select that locks the row. ``+ 0`` keeps PostgreSQL from using the index of leases, which looks empty
+#: in old statistics and is ten times slower than the primary key.
 GUARD = f"""
     j.id = v.id
     AND j.state + 0 = {JobState.RUNNING.value}

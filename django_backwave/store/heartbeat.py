@@ -29,9 +29,8 @@ def renew(
 ) -> dict[AttemptKey, Renewal]:
     """Extend the live leases among these attempts, and return what was learnt of each.
 
-    ``held`` gives each attempt with the instant at which its handler started, None if it has not yet. A
-    lease is extended to the job's own lease from now, or to ``lease`` seconds where it has none. What is
-    expired or another's stays as it is. ``progress`` is JSON text for some of them, written along.
+    ``held`` maps each attempt to its handler's start, or None. A lease is extended by the job's own lease
+    from now, or else by ``lease`` seconds. ``progress`` has JSON text to write for some of them.
     """
     if not held:
         return {}
@@ -78,12 +77,12 @@ def announce(
 
 
 def withdraw(name: str, *, using: str) -> None:
-    """Delete the row of a worker that ends in order."""
+    """Delete the row of a worker that ends cleanly."""
     Worker.objects.using(using).filter(name=name).delete()
 
 
 def is_one_database(using: str, other: str, *, name: str) -> bool:
-    """Find out whether two aliases lead to one database: what is written over one is read over the other.
+    """Check whether two aliases are one database, by writing through one and reading through the other.
 
     ``name``: that of a worker which nobody else has. Its row is there for a moment only.
     """

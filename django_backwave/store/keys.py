@@ -1,9 +1,8 @@
 """Enqueue with a key: one job for each piece of logical work, however many ask for it at once.
 
-Lock order: key rows first, in the order of their ids, then job rows. Whoever locks job rows first, as the
-pruner does, must not wait for a key. What an enqueue has locked stays locked until the caller's transaction
-ends: nobody else comes in between, and a generation that was returned or replaced before its start does not
-start before the caller's change can be seen. A RUNNING job is never locked here: its worker renews it.
+Lock keys first, in the order of their ids, then jobs. Code that locks jobs first, like the pruner, must not
+wait for a key. An enqueue keeps its locks until the caller commits, so a returned or replaced job can't start
+before it sees the caller's writes. A RUNNING job is never locked here, because its worker must renew it.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ PAUSES = tuple(0.002 * 2**n for n in range(10))
 
 
 class Landed(NamedTuple):
-    """What an enqueue with a key came to, and the generation that it led to: None for a job without a key.
+    """The result of an enqueue, with the job that it led to. ``generation`` is None without a key.
 
     ``settled_as``: how that one ended, None if it has not, or if its row was deleted by hand.
     """
@@ -88,7 +87,7 @@ class _Generation(NamedTuple):
 
     @classmethod
     def of(cls, job: Job, at: datetime, *, started: bool) -> _Generation:
-        """Return a generation as its row stands. ``started``: whether an attempt of it ever has."""
+        """Return the generation in a row. ``started``: whether any attempt has started."""
         state, standing = JobState(job.state), Standing.STARTED
         if state in TERMINAL:
             standing = Standing.SETTLED
@@ -100,7 +99,7 @@ class _Generation(NamedTuple):
 
 
 def enqueue(jobs: Sequence[NewJob], *, using: str, now: datetime | None = None) -> list[Landed]:
-    """Enqueue jobs with keys, all or none, and return what each came to, in order.
+    """Enqueue jobs with keys, all or none, and return their results in order.
 
     Joins the caller's transaction, and leaves it usable whatever happens. Raises Refused for the first one
     that its key does not admit, and ForeignTransaction before any SQL.
@@ -126,7 +125,7 @@ def enqueue(jobs: Sequence[NewJob], *, using: str, now: datetime | None = None) 
 
 
 def _locked_rows(jobs: Sequence[NewJob], at: datetime, using: str) -> list[Key]:
-    """Lock the row of each key, made now where there is none; return them as they stand.
+    """Insert or lock the row of each key, and return the rows.
 
     A row made now carries the first job that asked for it.
     """
@@ -156,8 +155,8 @@ def _first(job: NewJob, at: datetime) -> Key:
 def _lock(rows: Iterable[Key], using: str) -> None:
     """Insert rows in the order of their ids; where there is one already, lock it and say that it was used.
 
-    It waits for whoever inserts the same key at the same time, and raises no error in the transaction. The
-    primary key alone is unique: MySQL would lock the gap before a duplicate of any other, and so strangers.
+    A concurrent insert of the same key makes this wait, not fail. Only the primary key is unique: with any
+    other unique index MySQL would lock a gap, and block other keys.
     """
     targets = connections[using].features.supports_update_conflicts_with_target
     Key.objects.using(using).bulk_create(
@@ -203,7 +202,7 @@ def _generations(rows: Iterable[Key], at: datetime, using: str) -> dict[UUID, li
 
     One whose job has been pruned is left out.
     """
-    # An attempt that a sweep abandoned may have started, although nobody came to say so.
+    # An abandoned attempt may have started without a heartbeat recording that.
     begun = Q(started_at__isnull=False) | Q(outcome=AttemptOutcome.ABANDONED)
     begun_before = Exists(Attempt.objects.using(using).filter(begun, job_id=OuterRef("pk")))
     found: defaultdict[UUID, dict[UUID, _Generation]] = defaultdict(dict)
@@ -252,7 +251,7 @@ def _hold_these(job_ids: Sequence[UUID], using: str) -> bool:
 def _hold_asking(jobs: QuerySet[Job], count: int, using: str) -> bool:
     """Lock them without waiting: after a wait MySQL keeps the lock, even if the savepoint is rolled back.
 
-    Whoever holds the job longer than it takes to ask is no claim, and is waited for all the same.
+    Whoever holds the job longer than it takes to ask is no claim, and is waited for anyway.
     """
     for pause in PAUSES:
         if len(unlocked(jobs, using=using).values_list("pk")) == count:
@@ -272,7 +271,7 @@ def _hold_asking(jobs: QuerySet[Job], count: int, using: str) -> bool:
 
 @dataclass(slots=True)
 class _Known:
-    """What is known of a key as a batch goes through it. ``fresh``: it has no generation yet.
+    """The state of a key during a batch. ``fresh``: it has no generation yet.
 
     ``ended``: how the last generation ended, None if it has not.
     """
@@ -305,7 +304,7 @@ class _Known:
         )
 
     def landed(self, verdict: Admission) -> Landed:
-        """Return what an enqueue came to that begins no generation."""
+        """Return the result of an enqueue that starts no generation."""
         if self.unfinished:
             first = self.unfinished[0]
             return Landed(verdict, first.job_id, first.number, first.name, first.enqueued_at)
@@ -322,14 +321,14 @@ class _Known:
         return Landed(Admission.NEW, job.id, number, job.name, at)
 
     def remember(self, window: Window | float) -> None:
-        """Keep the key as long as anybody who has used it expects."""
+        """Keep the key for the longest window that any enqueue has used."""
         end, until = _end(window, to_utc(self.row.enqueued_at)), self.row.forget_at
         if until is not None and (end is None or to_utc(until) < end):
             self.row.forget_at, self.changed = end, True
 
 
 class _Plan:
-    """What a batch of enqueues will write, decided one after the other."""
+    """Decides a batch of enqueues one by one, and collects their writes."""
 
     def __init__(self, rows: Sequence[Key], own: set[UUID], at: datetime, using: str) -> None:
         """Read the generations. ``own``: the ids of the batch's jobs, one of which a row made now carries."""
@@ -366,7 +365,7 @@ class _Plan:
         return landed
 
     def _end_late(self, known: _Known) -> None:
-        """Cancel what has expired, as a sweep would: an enqueue that came to it would come to nothing."""
+        """Cancel expired generations, so that an enqueue doesn't return a job that will never run."""
         late = {each.job_id for each in known.unfinished if each.late} - self.replaced.keys()
         if late:
             known.unfinished = [each for each in known.unfinished if each.job_id not in late]
@@ -389,7 +388,7 @@ class _Plan:
                 self.news[first.new] = same
 
     def write(self) -> None:
-        """Insert what is new, rewrite what is replaced, and the rows of keys that have changed."""
+        """Write the new jobs, the replaced jobs and the changed keys."""
         using, at = self._using, self._at
         cancel_late(sorted(self._late), at=at, using=using)
         changed = [known.row for known in self._known.values() if known.changed]
@@ -398,7 +397,7 @@ class _Plan:
         if self.news:
             write(self.news, at, using=using)
         for job_id, job in self.replaced.items():
-            # What could not be routed may be fine now.
+            # The new work may be routable even if the old was not.
             work = work_of(job, at) | {"unroutable_since": None, "cause": ""}
             Job.objects.using(using).filter(pk=job_id, state__in=PENDING).update(**work)
             Tag.objects.using(using).filter(job_id=job_id).delete()
@@ -416,7 +415,7 @@ def _intent(job: NewJob) -> Intent:
     return job.intent
 
 
-# What else must know of keys.
+# Keys in requeues, cancels and pruning.
 
 
 def hold(
@@ -454,7 +453,7 @@ def hold(
 
 
 def lock_of_pending(job_ids: Iterable[UUID], *, using: str) -> None:
-    """Lock the keys of those jobs that wait to run, for whoever is about to lock the jobs.
+    """Lock the keys of jobs that wait to run. Call this before you lock the jobs.
 
     An enqueue locks both, the key first, and the caller's transaction may go on to enqueue that very work.
     """
@@ -465,7 +464,7 @@ def lock_of_pending(job_ids: Iterable[UUID], *, using: str) -> None:
         list(waiting(rows, using=using).values_list("pk"))
 
 
-def farewell(job_ids: Collection[UUID], *, using: str) -> set[UUID]:
+def remember_outcomes(job_ids: Collection[UUID], *, using: str) -> set[UUID]:
     """Note on keys how jobs ended that are about to be deleted; return those that are to stay for now.
 
     It waits for nobody: a key that an enqueue holds keeps its job until the next time.
@@ -503,7 +502,7 @@ class _Keyed(NamedTuple):
         return Key.id_of(self.queue, self.key)
 
     def row(self, at: datetime) -> Key:
-        """Return a row for its key, for the case that somebody has deleted that by hand."""
+        """Return a row for its key, in case somebody has deleted that row by hand."""
         return Key(
             id=self.key_id,
             queue=self.queue,

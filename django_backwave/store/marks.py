@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Marked:
-    """What a mark said before this attempt came to it. ``first``: there was none."""
+    """The state of a mark before this attempt. ``first``: there was no mark."""
 
     first: bool
     done: bool = False
@@ -35,7 +35,7 @@ class Marked:
 def begin(
     key: AttemptKey, name: str, *, worker: str, using: str, now: datetime | None = None
 ) -> Marked | None:
-    """Mark an effect as begun, and return what the mark said before; None: the fence refused."""
+    """Mark an effect as begun, and return the mark's earlier state; None if the fence refused."""
     with writing(using):
         if not _held(key, worker, using=using, now=now):
             return None

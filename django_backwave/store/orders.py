@@ -9,7 +9,7 @@ from django_backwave.core.states import READY
 from django_backwave.core.work import Claimed
 from django_backwave.models import Job
 from django_backwave.store.ends import Late
-from django_backwave.store.paused_names import Aside
+from django_backwave.store.paused_names import PausedNames
 from django_backwave.store.unreadable import require
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Order(NamedTuple):
-    """What to claim: up to ``limit`` due jobs of a queue, and how.
+    """A request for up to ``limit`` due jobs of a queue.
 
     ``lease``: seconds, for jobs that have none of their own. ``slots``: how many of them may be jobs that
     may not wait for a free slot (``Claimed.may_wait``). ``without``: job names to leave alone. ``past``:
@@ -36,7 +36,7 @@ class Order(NamedTuple):
     lease: float
     without: tuple[str, ...] = ()
     past: tuple[Place, ...] = ()
-    among: Aside | None = None
+    among: PausedNames | None = None
     also: tuple[str, ...] = ()
 
     @classmethod
@@ -52,7 +52,7 @@ class Order(NamedTuple):
 
 
 class Taken(NamedTuple):
-    """What a claim took: the jobs to run, and those that it found too late.
+    """The result of a claim: the jobs to run, and the expired ones that it cancelled.
 
     ``passed``: so many more were due, and may not wait for a slot. ``past``: how far a claim that left names
     alone has looked, for the next one. If it did not come any further, either the limit or the end of the

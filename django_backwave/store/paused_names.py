@@ -37,8 +37,8 @@ class Window:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Aside:
-    """What a claim leaves aside: these names; and where it looks for others, by priority, highest first."""
+class PausedNames:
+    """The names that a claim skips, and the window that it searches in each priority, highest first."""
 
     names: tuple[str, ...]
     windows: dict[int, Window]
@@ -62,7 +62,7 @@ def look(
     *,
     using: str,
     now: datetime | None,
-) -> Aside:
+) -> PausedNames:
     """Find the windows in which the next claim of a queue looks, beyond the places ``past``."""
     begun = {place.priority: place for place in past}
     windows = {}
@@ -70,7 +70,7 @@ def look(
         due = queue.filter(priority=priority, due_at__lte=clock.statement(using, now))
         after = begun.get(priority)
         windows[priority] = Window(after=after, end=_end(due, priority, after))
-    return Aside(names=tuple(names), windows=windows)
+    return PausedNames(names=tuple(names), windows=windows)
 
 
 def _end(due: QuerySet[Job], priority: int, after: Place | None) -> Place | None:

@@ -1,7 +1,7 @@
 """Operations: that a prepared enqueue was carried out, once, or that it never will be.
 
-A row under the operation's id is written in the transaction of what it enqueues. Whoever comes next finds it,
-and waits for one that is still open elsewhere. Lock order: operation rows first, then keys, then jobs.
+The operation's row is written in the job's transaction. A repeat finds that row, or waits for it. Lock order:
+operations, then keys, then jobs.
 """
 
 from __future__ import annotations
@@ -60,14 +60,14 @@ class Command(NamedTuple):
 
 
 class Carried(NamedTuple):
-    """What carrying out a command came to. ``now``: whether it was done by this very call."""
+    """The result of a command. ``now``: whether this call enqueued it."""
 
     landed: Landed
     now: bool = False
 
 
 def carry_out(command: Command, *, using: str, now: datetime | None = None) -> Carried:
-    """Enqueue what was prepared, or find that this was done, and return what it came to.
+    """Enqueue a prepared job unless that was done before, and return the result.
 
     Joins the caller's transaction, and leaves it usable whatever happens: an insert under the same id that is
     still open elsewhere is waited for. Raises OperationMismatch, OperationExpired, keys.Refused, and
@@ -99,15 +99,14 @@ def enqueue_by_key(
 ) -> list[Landed]:
     """Enqueue jobs with keys as ``keys.enqueue`` does, so that each can be resolved afterwards.
 
-    A job tells by its id that it was enqueued. What replaces another's work leaves none: it is recorded, as
-    the ``command_of`` it would be.
+    A new job proves its enqueue by its id. A replacement leaves no new id, so it gets an operation's row.
     """
     if not any(job.intent and job.intent.on_conflict is OnConflict.REPLACE for job in jobs):
         return keys.enqueue(jobs, using=using, now=now)
     with writing(using):
         landed = keys.enqueue(jobs, using=using, now=now)
         at = clock.read(using, now)
-        # Not "unless it is there": who has been told that it was not applied must be right.
+        # A conflict must fail here: ``resolve()`` may already have answered "not applied".
         Operation.objects.using(using).bulk_create(
             _row(command_of(job), at, end)
             for job, end in zip(jobs, landed, strict=True)
@@ -160,7 +159,7 @@ def _enqueue_by_key(job: NewJob, using: str, now: datetime | None) -> Landed:
 
 
 def _record(command: Command, landed: Landed, using: str) -> None:
-    """Write into the operation's row what it came to: none of this can be seen before it is committed."""
+    """Write the result into the operation's row, which is not committed yet."""
     created = landed.job_id == command.job.id
     _rows(command, using).update(job_id=landed.job_id, generation=landed.generation, created=created)
 
@@ -183,8 +182,7 @@ def _rows(command: Command, using: str) -> Any:
 def _found(command: Command, using: str) -> Operation:
     """Return the row that was there when this call's own was to be inserted.
 
-    Not locked if that can be done without: on MySQL whoever has waited for it shares a lock with others who
-    have, and no two of them could get one of their own.
+    Avoid a lock if possible: on MySQL, all callers that waited share one, and two upgrades would deadlock.
     """
     row: Operation | None = _rows(command, using).first()
     # In a level stricter than READ COMMITTED a plain read may be of before the other's commit.
@@ -235,7 +233,7 @@ def _of_job(job: Job) -> Landed:
 
 
 def resolve(command: Command, *, timeout: float, using: str, now: datetime | None = None) -> Resolution:
-    """Say whether a prepared enqueue was applied; if it was not, see to it that it never will be.
+    """Return whether a prepared enqueue was applied. If not, make sure that it never will be.
 
     Commits by itself, and waits up to ``timeout`` seconds for an insert that is still open elsewhere. Raises
     CannotResolve inside a transaction, and OperationMismatch.
@@ -249,7 +247,7 @@ def resolve(command: Command, *, timeout: float, using: str, now: datetime | Non
     if at > command.known_until:
         return _traces(command, using)
     try:
-        with _hurried(timeout, using):
+        with _with_lock_timeout(timeout, using):
             return _settle(command, at, using)
     except OperationalError as error:
         if lock_timed_out(error) or took_too_long(error):
@@ -309,7 +307,7 @@ def _is_barrier(job: Job) -> bool:
 
 
 def _insert_unless_there(row: Model, using: str) -> bool:
-    """Insert a row, and return whether it was; wait for whoever inserts the same one at the same time.
+    """Insert a row unless it exists, and return whether it was inserted. Waits for a concurrent insert.
 
     ``bulk_create(ignore_conflicts=True)`` does not say which of the two has happened.
     """
@@ -323,8 +321,8 @@ def _insert_unless_there(row: Model, using: str) -> bool:
 
 
 @contextmanager
-def _hurried(seconds: float, using: str) -> Iterator[None]:
-    """Open a transaction in which nobody's lock is waited for longer than so many seconds."""
+def _with_lock_timeout(seconds: float, using: str) -> Iterator[None]:
+    """Open a transaction in which nobody's lock is waited for longer than this many seconds."""
     if is_postgres(using):  # it is said of a transaction, and not of a session that a pooler may share
         with committing(using), patience(seconds, using):
             yield

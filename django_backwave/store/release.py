@@ -26,11 +26,10 @@ if TYPE_CHECKING:
 def release_unknown(
     known: Collection[AttemptKey], *, worker: str, using: str, now: datetime | None = None
 ) -> list[AttemptKey]:
-    """Hand back every job that this worker holds but for the known attempts; return those handed back.
+    """Hand back every job that this worker holds except for the known attempts; return those handed back.
 
-    Rows that somebody else has locked are passed over: ``holds_unknown`` tells of them.
-    Costs no failure and leaves no attempt row: their handlers never started. Only to be called while none
-    of the worker's claims is under way. A job whose cancel was requested becomes CANCELLED.
+    Call this only while the worker has no claim under way. It counts no failure, and skips locked rows, which
+    ``holds_unknown`` finds. A job whose cancel was requested becomes CANCELLED.
     """
     with writing(using):
         # In the order of their index: for another one, a connection that sorts nothing reads all jobs.

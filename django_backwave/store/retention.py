@@ -1,4 +1,4 @@
-"""Retention: delete what ended long ago, and forget what nobody needs to know any more, in bounded slices."""
+"""Deletes old jobs, operations, keys and workers, in bounded slices."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import has_row_locks, patience, unlocked, writing
-from django_backwave.store.keys import farewell
+from django_backwave.store.keys import remember_outcomes
 from django_backwave.store.unreadable import past_unreadable
 
 if TYPE_CHECKING:
@@ -42,8 +42,8 @@ LONGEST_KEEP = 1000 * 365 * 24 * 3600.0
 #: Slices of jobs that somebody's rows protect which one prune steps over.
 STEPS = 10
 
-#: How many old jobs one statement goes through, and how many of these a worker's prune sends for each state.
-#: What somebody's rows protect stays among the old ones for ever, and there may be millions.
+#: The old jobs that one statement searches, and the statements that a worker sends for each state. Jobs that
+#: other apps protect are never deleted, and there may be millions.
 WINDOW, LOOKS = 2000, 20
 
 #: How many jobs are tried together where not all of a slice can go.
@@ -52,12 +52,10 @@ PART = 25
 #: Seconds that a prune waits for a lock on rows of other apps: less than until anybody looks for a deadlock.
 PATIENCE = 0.2
 
-#: How many such waits one prune makes in vain: then it leaves the rest to the next. Somebody may have locked
-#: a whole table, and a worker claims and settles nothing meanwhile.
+#: A prune stops after this many lock time-outs, because its worker can't claim or settle meanwhile.
 MOST_WAITS = 5
 
-#: How many transactions a worker's prune begins in vain for another reason: a table of which it knows nothing
-#: may point at every old job.
+#: A worker's prune stops after this many refused deletes: an unknown table may point at every old job.
 MOST_REFUSALS = 300
 
 _DONE = (JobState.SUCCEEDED, JobState.CANCELLED)
@@ -65,8 +63,8 @@ _DEAD = (JobState.DEAD_LETTERED, JobState.QUARANTINED)
 
 
 @dataclass(slots=True)
-class _Vain:
-    """How often one prune has tried in vain: ``waits`` for rows that somebody has locked, and ``refusals``.
+class PruneFailures:
+    """Counts the lock time-outs and refused deletes of one prune.
 
     ``most``: of refusals, None for any number. ``at``: when the job had ended that was tried last.
     """
@@ -78,10 +76,11 @@ class _Vain:
 
     @property
     def is_enough(self) -> bool:
+        """Whether the prune should stop trying."""
         return self.waits >= MOST_WAITS or (self.most is not None and self.refusals >= self.most)
 
     def note(self, error: Exception, tried: list[UUID], using: str) -> None:
-        """Take note of an error, and of the jobs that were tried, the oldest first."""
+        """Record an error, and of the jobs that were tried, the oldest first."""
         if lock_timed_out(error):
             self.waits += 1
         else:
@@ -106,19 +105,19 @@ def prune(
     """Delete up to ``limit`` jobs that ended longer ago than they are kept; return how many.
 
     ``keep_done`` is for succeeded and cancelled jobs, ``keep_dead`` for dead-lettered and quarantined ones,
-    in seconds; None keeps them for ever. Their attempts go in the same transaction, and so does whatever
+    in seconds; None keeps them forever. Their attempts go in the same transaction, and so does whatever
     another app's models hang on Job, by its own ``on_delete``; a job that it protects stays. Keys remember
     how their last job ended.
 
     ``past`` is how far the prunes before have come, written here for the next one; behind the last old job it
-    begins anew. ``looks``: how many times to look for each state, None: until there are enough, or no more.
+    begins again. ``looks``: how many times to look for each state, None: until there are enough, or no more.
     """
     past = {} if past is None else past
-    at, count, vain = clock.read(using, now), 0, _Vain(None if looks is None else MOST_REFUSALS)
+    at, count, failures = clock.read(using, now), 0, PruneFailures(None if looks is None else MOST_REFUSALS)
     free = _unprotected(at, using) & _of(queues)
     for state, end in _ends(keep_done, keep_dead, at):
-        if count < limit and not vain.is_enough:
-            count += _prune_state(state, end, free, limit - count, past, looks, vain, using)
+        if count < limit and not failures.is_enough:
+            count += _prune_state(state, end, free, limit - count, past, looks, failures, using)
     return count
 
 
@@ -129,7 +128,7 @@ def _prune_state(
     limit: int,
     past: dict[JobState, datetime],
     looks: int | None,
-    vain: _Vain,
+    failures: PruneFailures,
     using: str,
 ) -> int:
     """Go through the old jobs of a state, a window at a time, until enough of them are deleted."""
@@ -141,10 +140,10 @@ def _prune_state(
             old &= Q(finished_at__gt=past[state])
         reach = _reach(old, using)
         window = old if reach is None else old & Q(finished_at__lte=reach)
-        count += _delete_slice(window & free, limit - count, kept, vain, using=using)
-        if vain.is_enough:
-            if vain.at is not None:
-                past[state] = to_utc(vain.at)
+        count += _delete_slice(window & free, limit - count, kept, failures, using=using)
+        if failures.is_enough:
+            if failures.at is not None:
+                past[state] = to_utc(failures.at)
             break
         if count == limit:
             break
@@ -172,7 +171,7 @@ def prunable(
     using: str,
     now: datetime | None = None,
 ) -> int:
-    """Return how many jobs ``prune`` would delete by and by."""
+    """Return how many jobs ``prune`` would delete gradually."""
     jobs = Job.objects.using(using).filter(_of(queues))
     return sum(jobs.filter(old).count() for old in _old(keep_done, keep_dead, clock.read(using, now), using))
 
@@ -211,8 +210,8 @@ def _unprotected(at: datetime, using: str) -> Q:
     return free
 
 
-def _delete_slice(old: Q, limit: int, kept: list[UUID], vain: _Vain, *, using: str) -> int:
-    """Delete the oldest that can be: what others keep, by RESTRICT or through more rows, is stepped over.
+def _delete_slice(old: Q, limit: int, kept: list[UUID], failures: PruneFailures, *, using: str) -> int:
+    """Delete the oldest jobs, and skip those that other rows protect.
 
     That is written to ``kept``: to find it out, each job is tried.
     """
@@ -220,7 +219,7 @@ def _delete_slice(old: Q, limit: int, kept: list[UUID], vain: _Vain, *, using: s
     for _ in range(STEPS):
         wanted = limit - count
         ended = Job.objects.using(using).filter(old).exclude(pk__in=kept).order_by("finished_at")[:wanted]
-        ids, deleted = _delete_ended(ended, old, vain, using)
+        ids, deleted = _delete_ended(ended, old, failures, using)
         count += deleted
         if deleted == wanted or len(ids) < wanted:
             break
@@ -228,7 +227,9 @@ def _delete_slice(old: Q, limit: int, kept: list[UUID], vain: _Vain, *, using: s
     return count
 
 
-def _delete_ended(ended: QuerySet[Job], old: Q, vain: _Vain, using: str) -> tuple[list[UUID], int]:
+def _delete_ended(
+    ended: QuerySet[Job], old: Q, failures: PruneFailures, using: str
+) -> tuple[list[UUID], int]:
     """Delete jobs that nobody has locked; return these, and how many of them could go.
 
     Django may refuse it, for RESTRICT or through more rows. Or a foreign key forbids it of which this process
@@ -237,12 +238,12 @@ def _delete_ended(ended: QuerySet[Job], old: Q, vain: _Vain, using: str) -> tupl
     wait for that would hold up others, and close circles.
     """
     ids: list[UUID] = []
-    if vain.is_enough:
+    if failures.is_enough:
         return ids, 0
     try:
         with writing(using):
             ids += unlocked(ended, using=using).values_list("pk", flat=True)
-            staying = farewell(ids, using=using)
+            staying = remember_outcomes(ids, using=using)
             leaving = [pk for pk in ids if pk not in staying]
             if not leaving:
                 return ids, 0
@@ -251,11 +252,11 @@ def _delete_ended(ended: QuerySet[Job], old: Q, vain: _Vain, using: str) -> tupl
     except (IntegrityError, OperationalError) as error:
         if not (isinstance(error, IntegrityError) or lock_timed_out(error)):
             raise
-        vain.note(error, ids, using)
+        failures.note(error, ids, using)
         size = PART if len(ids) > PART else 1
         parts = batched(ids, size) if len(ids) > 1 else ()
         some = Job.objects.using(using).filter(old).order_by("finished_at")
-        return ids, sum(_delete_ended(some.filter(pk__in=part), old, vain, using)[1] for part in parts)
+        return ids, sum(_delete_ended(some.filter(pk__in=part), old, failures, using)[1] for part in parts)
 
 
 def _delete_these(old: Q, ids: list[UUID], using: str) -> int:
@@ -303,7 +304,7 @@ def forget(
 def forget_idle(
     idle_for: float, *, queues: Collection[str] = (), using: str, now: datetime | None = None
 ) -> int:
-    """Delete all keys, slice by slice, that nobody has asked for in so many seconds; return how many.
+    """Delete all keys, slice by slice, that nobody has asked for in this many seconds; return how many.
 
     Of these, too, no job must be left, and a window that has an end must be over.
     """

@@ -153,16 +153,16 @@ def _write_or_split(
         if len(entries) > 1:
             one_by_one = [_write_or_split([entry], worker=worker, using=using, now=now) for entry in entries]
             return {key: verdict for each in one_by_one for key, verdict in each.items()}
-        written = _write_or_give_way(_refused(entries[0], error), worker=worker, using=using, now=now)
+        written = _write_failure(_refused(entries[0], error), worker=worker, using=using, now=now)
         return {key: Verdict.REFUSED if it is Verdict.APPLIED else it for key, it in written.items()}
 
 
-def _write_or_give_way(
+def _write_failure(
     entry: Entry, *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, Verdict]:
     """Write a refused outcome as a failure; without its history if even that is refused.
 
-    A row with the attempt's number, made by hand, must not keep a job running for ever.
+    A row with the attempt's number, made by hand, must not keep a job running forever.
     """
     try:
         return engine(using).settle([entry], worker=worker, using=using, now=now)

@@ -1,4 +1,4 @@
-"""Tags: words on jobs, inserted with the enqueue or with an attempt's outcome, and in no other way."""
+"""Writes, trims and finds tags."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def insert_tags(tags: Mapping[UUID, Sequence[Pair]], *, using: str) -> None:
 
 
 def trim_tags(job_ids: Iterable[UUID], *, using: str) -> None:
-    """Keep the newest ``KEPT_TAGS`` tags of jobs: one that snoozes for ever must not grow for ever."""
+    """Keep the newest ``KEPT_TAGS`` tags of jobs: one that snoozes forever must not grow forever."""
     for job_id in job_ids:
         tags = Tag.objects.using(using).filter(job_id=job_id)
         # Sorted here: a connection of the worker's own sorts nothing, and would read all tags in their order.

@@ -37,7 +37,7 @@ def require(fits: bool) -> None:
 
 
 def past_unreadable[**P, Read](read: Callable[P, Read]) -> Callable[P, Read]:
-    """Let a function go past jobs that cannot be read: they are set aside, and it begins again.
+    """Decorate a door: if it fails on unreadable jobs, quarantine them and call it again.
 
     It opens its own transaction, if it needs one. Of what it is called with, ``using``, ``now`` and ``dead``,
     a worker whose process has ended, are for ``set_aside``, too.

@@ -1,7 +1,4 @@
-"""Awaited: what a wait needs of the store.
-
-It reads how a job stands, marks it as awaited, so that its end is told, and listens for that on PostgreSQL.
-"""
+"""The store's part of ``wait()``: reads a job's state, marks it as awaited, and listens for its end."""
 
 from __future__ import annotations
 
@@ -25,7 +22,7 @@ if TYPE_CHECKING:
 
 
 #: Connections that the waits of one process listen on at most; the others look from time to time.
-MOST_EARS = 8
+MOST_LISTENERS = 8
 
 #: Seconds to connect in.
 CONNECT_TIMEOUT = 5
@@ -47,7 +44,7 @@ def transaction_is_open(using: str) -> bool:
 
 
 def is_hidden(using: str) -> bool:
-    """Whether no worker can see what this connection writes: it is inside of a test's transaction."""
+    """Whether no worker can see what this connection writes: it is inside a test's transaction."""
     return connections[using].in_atomic_block
 
 
@@ -82,7 +79,7 @@ def newest(queue: str, key: str, *, using: str) -> Newest | None:
 
 
 def mark(job_id: UUID, *, using: str) -> bool:
-    """Say that somebody waits for a job, so that its end is told; return whether it will be.
+    """Mark a job as awaited, and return whether its end will send a notification.
 
     False: it has ended, or somebody else has locked its row. Waits for nobody.
     """
@@ -96,19 +93,19 @@ def mark(job_id: UUID, *, using: str) -> bool:
     return False
 
 
-_free_ears = threading.BoundedSemaphore(MOST_EARS)
+_free_listeners = threading.BoundedSemaphore(MOST_LISTENERS)
 
 
-class Ear:
+class EndListener:
     """Hears of the ends of jobs that are marked as awaited, on a connection of its own."""
 
     @classmethod
-    def lent(cls, alias: str) -> Ear | None:
-        """Connect and listen, and return that; None if there are ``MOST_EARS`` already.
+    def lent(cls, alias: str) -> EndListener | None:
+        """Connect and listen, and return that; None if there are ``MOST_LISTENERS`` already.
 
         Raises whatever the connection does.
         """
-        if not _free_ears.acquire(blocking=False):
+        if not _free_listeners.acquire(blocking=False):
             return None
         connection = _own_connection(alias)
         try:
@@ -116,7 +113,7 @@ class Ear:
             return cls(connection, notify.Subscription(alias, channel=notify.ENDED, connection=connection))
         except BaseException:
             connection.close()
-            _free_ears.release()
+            _free_listeners.release()
             raise
 
     def __init__(self, connection: BaseDatabaseWrapper, subscription: notify.Subscription) -> None:
@@ -147,7 +144,7 @@ class Ear:
         if self._closing.acquire(blocking=False):
             with contextlib.suppress(Exception):
                 self._raw.close()
-            _free_ears.release()
+            _free_listeners.release()
 
 
 def _refuse_pooler(connection: BaseDatabaseWrapper) -> None:

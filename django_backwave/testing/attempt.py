@@ -1,4 +1,4 @@
-"""One attempt in the test's own thread: a worker's, but for threads, connections and chance."""
+"""Runs one attempt as a worker does, but in the test's thread and connection, without randomness."""
 
 from __future__ import annotations
 
@@ -52,7 +52,6 @@ class Attempt(Execution):
     def __init__(
         self, job: Claimed, worker: str, *, using: str, began: Callable[[Execution], object]
     ) -> None:
-        """Take the job, and what is to be told of its start."""
         # Heartbeats keep the lease; the driver's clock is not asked about it.
         switch = StopSwitch(lease_ends=1.0, clock=lambda: 0.0)
         now = worker_clock.monotonic()
@@ -99,7 +98,7 @@ class Attempt(Execution):
         return progress.encoded(store_clock.read(self.using))
 
     def _report(self, outcome: Outcome, *, settled: bool = False) -> Report:
-        # The longest wait that chance allows: a test that moves the clock by that much has moved it enough.
+        # Always the longest backoff, so that a test knows how far to move the clock.
         return super()._report(outcome, settled=settled)._replace(jitter=0.0)
 
     def _begin(self) -> None:
@@ -108,7 +107,7 @@ class Attempt(Execution):
         super()._begin()
 
     def _in_transaction(self) -> bool:
-        # The driver would tell of the test's own transaction.
+        # The database driver would report the test's own transaction.
         connection = connections[self.using]
         return connection.in_atomic_block or not connection.autocommit
 

@@ -1,10 +1,9 @@
 """Connections of a test that are in its transaction, as handlers meet them in production: in none.
 
-A TestCase wraps each test in a transaction. A handler in a worker begins outside of any: what it writes is
-there at once, whether or not it fails later; an error of one statement spoils no other; its outermost
-``atomic()`` may be durable, and its ``on_commit`` callbacks run when that ends. One savepoint around the
-whole handler would get most of these wrong. So for a while the connection says that it is in autocommit
-mode, and does with savepoints of the test's transaction what it does with transactions otherwise.
+A TestCase wraps each test in a transaction, but a worker's handler starts outside any. There its writes
+survive a later failure, an error affects only one statement, and its outermost ``atomic()`` can be durable
+and runs callbacks. One savepoint around the handler would get most of this wrong. So the connection pretends
+to be in autocommit mode, and uses savepoints for transactions.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ if TYPE_CHECKING:
 
 logger = get_logger("testing")
 
-#: What a connection in autocommit mode says of itself. Lists are made anew each time.
+#: The attributes of a connection in autocommit mode. The lists are copied each time.
 _AUTOCOMMIT: dict[str, Callable[[], Any]] = {
     "atomic_blocks": list,
     "autocommit": lambda: True,
@@ -41,7 +40,7 @@ _NAME = "backwave_testing"
 
 @contextmanager
 def as_in_autocommit() -> Iterator[None]:
-    """Let this thread's connections that are in a transaction behave as if they were in none."""
+    """Make this thread's connections behave as if they had no transaction open."""
     with ExitStack() as stack:
         for connection in connections.all(initialized_only=True):
             if connection.in_atomic_block:

@@ -51,7 +51,7 @@ def assert_not_enqueued(db: None) -> Callable[..., None]:
 
 @pytest.fixture
 def backwave_clock(db: None) -> Iterator[Clock]:
-    """Let jobs live by a clock that stands still until the test moves it."""
+    """Replace the jobs' clock with one that only the test moves."""
     from django_backwave import testing
 
     with testing.virtual_clock() as clock:

@@ -1,4 +1,4 @@
-"""What ``run_jobs`` returns of each attempt, and what it raises."""
+"""The results and errors of ``run_jobs``."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ if TYPE_CHECKING:
     from django_backwave.client.results import JobResult
     from django_backwave.core.outcome import Outcome
 
-#: Exceptions that are a handler's own affair, besides every Exception; others are for whoever runs the tests.
+#: These count as a handler's failure, like every Exception. Others, such as Ctrl-C, end the test.
 _OF_HANDLERS = (Exception, BaseExceptionGroup, CancelledError, GeneratorExit, Stopped, SystemExit)
 
 
 class RunError(AssertionError):
-    """Jobs could not be run to an end: they bring up each other for ever, or nothing can run one of them."""
+    """Jobs could not be run to an end: they bring up each other forever, or nothing can run one of them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,4 +1,4 @@
-"""The worker's own clock and its source of chance: the only place that reads either."""
+"""The worker's only source of time and random numbers."""
 
 from __future__ import annotations
 

@@ -56,7 +56,7 @@ class Heart:
         self._news = False
         self.interval = worker.beat_every()
         self.round_at = clock.monotonic()
-        self.connection: Any = None  # over which the thread talks, for whoever cuts it
+        self.connection: Any = None  # the main thread cuts it if it hangs
 
     def hurry(self, interval: float) -> None:
         """Beat at this interval from now on, if it is shorter: a job with a short lease came in."""
@@ -64,13 +64,13 @@ class Heart:
             self._wake.set()
 
     def progress_told(self) -> None:
-        """Beat soon, for a handler has told its progress. Never waits."""
+        """Beat soon, because a handler has told its progress. Never waits."""
         if not self._news:
             self._news = True
             self._wake.set()
 
     def stop(self) -> None:
-        """Let ``run`` return."""
+        """Make ``run`` return."""
         self._wake.set()
 
     def run(self) -> None:

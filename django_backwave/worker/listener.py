@@ -1,7 +1,7 @@
-"""The listener: hears of what is enqueued on PostgreSQL, and wakes the pump.
+"""Listens for PostgreSQL's notifications, and wakes the pump.
 
-It saves time and does nothing else: the pump polls all the same, and while there is nothing to hear the
-worker works without. So whatever happens here ends no worker.
+It saves time and does nothing else: the pump polls anyway, and while there is nothing to hear the worker
+works without. So whatever happens here ends no worker.
 """
 
 from __future__ import annotations
@@ -59,30 +59,30 @@ class Listener:
         self._silent = False  # there is nothing to hear, and that was told
         self._failures = 0
         self._listens_since: float | None = None
-        self.connection: Any = None  # over which the thread talks, for whoever cuts it
+        self.connection: Any = None  # the main thread cuts it if it hangs
         self.round_at = NEVER  # since when it has waited for an answer without a bound of its own
-        self._bell, self._rope = socket.socketpair()  # who pulls the rope ends a wait
+        self._wake_reader, self._wake_writer = socket.socketpair()  # closing the writer ends a wait
 
     def stop(self) -> None:
-        """Let ``run`` return."""
-        self._rope.close()
+        """Make ``run`` return."""
+        self._wake_writer.close()
 
     def run(self) -> None:
         """Listen until the worker has ended, and connect again as often as it takes."""
-        with self._bell:
+        with self._wake_reader:
             while not self._worker.exited.is_set():
                 try:
                     if route_of(self._alias).pooled:
-                        self._stay_deaf()
+                        self._only_poll()
                         return
                     own_connection(self._alias, lease=self._worker.options.lease)
                     self._listen()
                     drop_connection(self._alias)
                 except Exception as error:
                     drop_connection(self._alias)
-                    self._fell_silent(error)
+                    self._wait_to_retry(error)
 
-    def _stay_deaf(self) -> None:
+    def _only_poll(self) -> None:
         """Wait for the worker's end: a pooler would hand a session that listens to its other clients."""
         logger.warning(
             "action=notify_unavailable worker=%s database=%s error=pooler: the worker only polls. Set "
@@ -106,7 +106,7 @@ class Listener:
         self._wake({ANYWHERE})  # who knows what was said while nobody listened
         with selectors.DefaultSelector() as selector:
             selector.register(subscription, selectors.EVENT_READ)
-            selector.register(self._bell, selectors.EVENT_READ)
+            selector.register(self._wake_reader, selectors.EVENT_READ)
             while not self._worker.exited.is_set() and not is_old(self.connection):
                 left = quiet_since + (ANSWER_IN if subscription.asked else ASK_AFTER) - clock.monotonic()
                 if selector.select(min(left, LOOK_EVERY)):
@@ -123,8 +123,8 @@ class Listener:
         for payload in payloads:
             self._worker.pump.put(Woken(clock.monotonic(), payload or None))
 
-    def _fell_silent(self, error: Exception) -> None:
-        """Say once that the worker only polls, and wait before the next try."""
+    def _wait_to_retry(self, error: Exception) -> None:
+        """Log once that the worker only polls, and wait before the next try."""
         if not self._silent:
             trouble.met(error, self._alias)
             logger.warning(
@@ -141,5 +141,5 @@ class Listener:
         wait = min(RETRY_CAP, RETRY_FIRST * 2.0 ** min(self._failures, 32))
         self._failures += 1
         with selectors.DefaultSelector() as selector:
-            selector.register(self._bell, selectors.EVENT_READ)
+            selector.register(self._wake_reader, selectors.EVENT_READ)
             selector.select(wait * (0.5 + 0.5 * clock.random()))

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 logger = get_logger("worker")
 
-#: Ours, and those by which Django tells of a failed job and of a broken receiver.
+#: Our loggers, and those with which Django reports failed jobs and broken receivers.
 _NAMES = ("django_backwave", "django.tasks", "django_tasks", "django.dispatch")
 
 

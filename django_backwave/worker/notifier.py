@@ -40,16 +40,16 @@ if TYPE_CHECKING:
     from django_backwave.store.expire import Expired
     from django_backwave.worker.running.execution import Execution
 
-    #: What to tell, and the context to tell it in; None for the thread's own.
+    #: A call and its context; None for the thread's own.
     type Item = tuple[Callable[[Signaller], None], contextvars.Context | None]
 
 logger = get_logger("worker")
 
-#: What may wait to be told of at most. Starts and successes, of which most is told, give way at half of it.
+#: The longest queue. Starts and successes, the most frequent items, are dropped at half of it.
 MOST_UNTOLD = 20_000
 
-#: While more waits than this no exceptions are kept, for each holds all that its handler had loaded: failures
-#: are told without a traceback, and the history has it.
+#: While more waits than this no exceptions are kept, because each holds all that its handler had loaded:
+#: failures are told without a traceback, and the history has it.
 MOST_ERRORS = 2_000
 
 #: Seconds after which one that is being told counts as hanging.
@@ -60,7 +60,6 @@ class Notifier:
     """Runs what it is given, in order, in its own thread."""
 
     def __init__(self, *, before: Callable[[], None] = lambda: None) -> None:
-        """Take what to call before each thing that is told."""
         self._before = before
         self._queue: queue.SimpleQueue[Item | None] = queue.SimpleQueue()
         self._untold = 0  # what was left out since the last time that this was told of
@@ -74,7 +73,7 @@ class Notifier:
         self.thread.start()
 
     def stop(self, timeout: float) -> None:
-        """Say what is left and end, within some seconds."""
+        """Return what is left and end, within some seconds."""
         self._queue.put(None)
         self.thread.join(timeout)
 
@@ -83,7 +82,7 @@ class Notifier:
         self._put(lambda _: logger.log(level, text, *values, exc_info=exc_info))
 
     def settled(self, ends: Iterable[tuple[Execution, Verdict]], *, grace: float) -> None:
-        """Tell of attempts' ends: each one line, with the traceback of a failure, and the signals."""
+        """Report attempts' ends: each one line, with the traceback of a failure, and the signals."""
         silent = not (logger.isEnabledFor(logging.INFO) or successes_are_heard())
         for execution, verdict in ends:
             # An overdue handler may end with a report of its own at any time; that one does not count.
@@ -100,35 +99,35 @@ class Notifier:
             self._put(tell, execution.context, usual=usual)
 
     def listen(self) -> None:
-        """Find out whether anybody hears of the starts to come: once for all jobs of a claim."""
+        """Check once for a whole claim whether ``task_started`` has a receiver."""
         self.hears_starts = starts_are_heard()
 
     def began(self, execution: Execution) -> None:
-        """Tell of a handler's start; called in the handler's context."""
+        """Report a handler's start; called in the handler's context."""
         if starts_are_heard() if self.hears_starts is None else self.hears_starts:
             context = contextvars.copy_context()
             self._put(lambda signaller: signaller.started(execution), context, usual=True)
 
     def expired(self, leases: list[Expired]) -> None:
-        """Tell of lapsed leases."""
+        """Report lapsed leases."""
         if leases:
             self._put(partial(_tell_expired, leases))
 
     def late(self, jobs: list[Late]) -> None:
-        """Tell of jobs that have not started in time."""
+        """Report jobs that have not started in time."""
         if jobs:
             self._put(lambda _: _log_late(jobs))
 
     def overdue(self, execution: Execution) -> None:
-        """Tell of a handler that runs on although it was told of its time-out."""
+        """Report a handler that ignores its time-out."""
         self._put(lambda _: _log_overdue(execution))
 
     def too_late(self, execution: Execution, report: Report) -> None:
-        """Tell of a handler that has ended after it was reported as timed out."""
+        """Report a handler that has ended after it was reported as timed out."""
         self._put(lambda _: _log_too_late(execution, report))
 
     def tell_if_hanging(self) -> None:
-        """Say, once, that a receiver or a log handler does not come back. Never waits: nor may who asks."""
+        """Log once that a receiver or log handler hangs. This never blocks."""
         since = self._busy_since
         if since is not None and clock.monotonic() - since > HANGING and since != self._told_of:
             self._told_of = since
@@ -143,7 +142,7 @@ class Notifier:
         *,
         usual: bool = False,
     ) -> None:
-        """Have something told; unless so much waits already that memory would not last."""
+        """Queue a call, or drop it if the queue is full."""
         if self._queue.qsize() >= (MOST_UNTOLD // 2 if usual else MOST_UNTOLD):
             self._untold += 1
         else:
@@ -169,7 +168,7 @@ class Notifier:
             connections.close_all()
 
     def _tell_of_untold(self) -> None:
-        """Say how much was left out, once there is room again."""
+        """Return how much was left out, once there is room again."""
         if self._untold and self._queue.qsize() < MOST_UNTOLD // 4:
             untold, self._untold = self._untold, 0
             logger.warning(
@@ -208,7 +207,7 @@ def _log_end(execution: Execution, report: Report, verdict: Verdict, decision: D
     elif verdict is Verdict.CANCELLED:
         word = AttemptOutcome.CANCELLED.value
     elif verdict is Verdict.LANDED:
-        # What failed came after COMMIT, in a callback of the handler's, or the reply was lost on its way.
+        # A callback failed after COMMIT, or the reply to COMMIT was lost.
         word, note, error = AttemptOutcome.SUCCEEDED.value, " note=error_after_commit", execution.error
         level = logging.WARNING
     elif isinstance(outcome, Failed | TimedOut | InDoubt):

@@ -66,14 +66,14 @@ class Pump:
         self._chores = Chores(worker, self)
         self.failover = trouble.Failover(worker)
         self.round_at = clock.monotonic()
-        self.connection: Any = None  # over which the thread talks, for whoever cuts it
+        self.connection: Any = None  # the main thread cuts it if it hangs
 
     def put(self, event: Event | Report) -> None:
         """Give the pump something to feed to the driver: events, and handlers' ends. Safe from any thread."""
         self._inbox.put(event)
 
     def order(self, command: StoreCommand) -> None:
-        """Have the pump carry out a command after those it has."""
+        """Queue a command for the store."""
         self._errands.append(command)
         if threading.current_thread() is not self._thread:
             self._inbox.put(Tick(clock.monotonic()))  # it may be resting
@@ -102,14 +102,14 @@ class Pump:
                 self._worker.feed(event)
             self._worker.exited.wait(self._courtesy.rest())
         if self._troubled and not self._errands and self._worker.backs_off():
-            # Whoever ends sessions would end this one meanwhile, and the next try would fail for that alone.
+            # An idle session may be ended during the back-off, which would fail the next try too.
             drop_connection(self._worker.using)
         self.round_at = clock.monotonic()
 
     def events(self, rest: float) -> list[Event]:
         """Wait for events, but no longer than ``rest`` seconds; handlers' ends become one event.
 
-        Safe from any thread: who feeds them in the pump's place puts a Tick, for it may have waited for them.
+        Safe from any thread. A caller other than the pump must then put a Tick, to wake the pump.
         """
         events: list[Event] = []
         reports: list[Report] = []

@@ -1,4 +1,4 @@
-"""The worker: puts the driver, its threads and the signals together, and ends in order."""
+"""The worker: puts the driver, its threads and the signals together, and ends cleanly."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from django_backwave.store.database import clock as database_clock
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.worker import clock
 from django_backwave.worker.database import pools
-from django_backwave.worker.database.connections import cut, part_at_forks
+from django_backwave.worker.database.connections import cut, separate_at_forks
 from django_backwave.worker.database.courtesy import Turn
 from django_backwave.worker.database.sessions import longest_statement
 from django_backwave.worker.heart import Heart
@@ -73,7 +73,7 @@ WATCH_EVERY = 0.1
 TOUCH_EVERY = 1.0
 
 #: Seconds between two looks at the memory in use.
-WEIGH_EVERY = 1.0
+CHECK_MEMORY_EVERY = 1.0
 
 #: Seconds beyond its time-out for which an atomic handler may keep all others from writing.
 HELD_FOR = 15.0
@@ -145,8 +145,8 @@ class Worker:
         self._watched_at = clock.monotonic()
         self._silent_since: dict[object, float] = {}  # by thread, where that was after its last round
         self._max_memory = max_memory
-        self._weighed_at = clock.monotonic()
-        self._outgrown = False
+        self._memory_checked_at = clock.monotonic()
+        self._too_large = False
         self._restore_loggers = partial(Loggers().restore, self._begun_names)
         self.notifier = Notifier(before=self._restore_loggers)
         self.pump = Pump(self)
@@ -154,15 +154,15 @@ class Worker:
         self._listener: Listener | None = None
         self._slots = Slots(options.concurrency, finished=self._finished)
 
-    # What the threads call.
+    # The threads call these.
 
     def feed(self, event: Event) -> None:
-        """Step the driver with an event and see to its commands. Safe from any thread."""
+        """Step the driver with an event, and carry out its commands. Safe from any thread."""
         if isinstance(event, ClaimAnswered):
             self.notifier.listen()
         with self._lock:
             for command in self._driver.step(event):
-                self._see_to(command)
+                self._carry_out(command)
             if isinstance(event, Settled):
                 self._tell_of_ends(event.verdicts)
             if isinstance(event, Finished):
@@ -204,7 +204,7 @@ class Worker:
     def wrote(
         self, told: Mapping[AttemptKey, tuple[Progress, str]], renewals: Mapping[AttemptKey, Renewal]
     ) -> bool:
-        """Take note of what a heartbeat has written; return whether there is something to write again."""
+        """Record what a heartbeat has written; return whether there is something to write again."""
         with self._lock:
             executions = {key: self._executions[key] for key in told if key in self._executions}
         for key, execution in executions.items():
@@ -214,7 +214,7 @@ class Worker:
         return any(execution.notes.news for execution in held)
 
     def _beating(self) -> list[Execution]:
-        # One that was overdue, and has succeeded all the same, is told of already.
+        # An overdue attempt that succeeded anyway has already been reported and removed.
         return [self._executions[key] for key in self._driver.beating() if key in self._executions]
 
     def beat_every(self) -> float:
@@ -222,7 +222,7 @@ class Worker:
         with self._lock:
             return self._driver.beat_every()
 
-    def _see_to(self, command: Command) -> None:
+    def _carry_out(self, command: Command) -> None:
         match command:
             case Start():
                 self._start(command)
@@ -275,7 +275,7 @@ class Worker:
         self._slots.submit(execution)
 
     def _reach(self, key: AttemptKey, act: Callable[[Execution], object]) -> None:
-        """Act on an attempt's execution, unless its end has been told of already, as ``_beating`` says."""
+        """Act on an attempt's execution, unless it has been removed."""
         execution = self._executions.get(key) or self._overdue.get(key)
         if execution is not None:
             act(execution)
@@ -293,7 +293,7 @@ class Worker:
         self.notifier.settled(ended, grace=self.grace)
 
     def _ended(self, report: Report) -> None:
-        """Tell of ends that no verdict follows: a success written already, or a handler that was overdue."""
+        """Report ends that no verdict follows: a success written already, or a handler that was overdue."""
         key = report.job.key
         overdue = self._overdue.pop(key, None)
         if overdue is not None and not report.settled:
@@ -319,14 +319,14 @@ class Worker:
         return job._replace(timeout_seconds=lease / 2)
 
     def _began(self, execution: Execution) -> None:
-        """Take note, in the handler's thread, that it starts: from now on its time counts."""
+        """Record, in the handler's thread, that it starts: from now on its time counts."""
         self.notifier.began(execution)
         timeout = execution.job.timeout_seconds
         if timeout is not None:
             self.feed(Began(clock.monotonic(), execution.job.key, timeout))
 
     def _completed(self, key: AttemptKey) -> None:
-        """Take note, in the handler's thread, that its atomic block has recorded the success."""
+        """Record, in the handler's thread, that its atomic block has recorded the success."""
         self.feed(Completed(clock.monotonic(), key))
 
     def _begun_names(self) -> list[str]:
@@ -352,7 +352,7 @@ class Worker:
     def run(self) -> int:
         """Work until drained, stopped, stuck or broken; return 0, or 1 if stuck or a thread died."""
         threads = self._threads()
-        part_at_forks()
+        separate_at_forks()
         pools.prepare(self.options.concurrency)
         with signals.caught(self._on_signal):
             if self._line is not None:
@@ -402,7 +402,7 @@ class Worker:
         if self._signalled_at is None:
             self._signalled_at = now
             self._signals.append(number)
-        elif now - self._signalled_at >= signals.ONE_ORDER:
+        elif now - self._signalled_at >= signals.SAME_SIGNAL_WITHIN:
             os.write(2, b"action=worker_killed reason=second_signal\n")
             os._exit(128 + number)
 
@@ -412,12 +412,12 @@ class Worker:
         return self._parent is not None and os.getppid() != self._parent
 
     def stop(self) -> None:
-        """Ask the worker to stop in order, as SIGTERM does."""
+        """Ask the worker to stop cleanly, as SIGTERM does."""
         self._signals.append(signal.SIGTERM)
 
     def _tick(self, *, stopping: bool) -> None:
         # The pump may be waiting for the database, and time-outs must not; at a stop neither must the ends of
-        # handlers, or they would seem to run for ever.
+        # handlers, or they would seem to run forever.
         now = clock.monotonic()
         for event in self.pump.events(0.0) if stopping else [Tick(now)]:
             self.feed(event)
@@ -449,7 +449,7 @@ class Worker:
             self._touch_heartbeat_file()
             self._cut_silent()
             self.notifier.tell_if_hanging()
-            self._weigh()
+            self._check_memory()
             self._tick(stopping=told)
         return None
 
@@ -496,17 +496,17 @@ class Worker:
     def recycled(self) -> bool:
         """Whether it has ended for ``max_jobs`` or ``max_memory``, so that a fresh one should go on."""
         with self._lock:
-            return self._outgrown or self._driver.limit_reached()
+            return self._too_large or self._driver.limit_reached()
 
-    def _weigh(self) -> None:
+    def _check_memory(self) -> None:
         """Claim nothing more, and end after what runs, once this process has grown too large."""
         now = clock.monotonic()
-        if self._max_memory is None or self._outgrown or now - self._weighed_at < WEIGH_EVERY:
+        if self._max_memory is None or self._too_large or now - self._memory_checked_at < CHECK_MEMORY_EVERY:
             return
-        self._weighed_at = now
+        self._memory_checked_at = now
         resident = memory.resident()
         if resident > self._max_memory:
-            self._outgrown = True
+            self._too_large = True
             with self._lock:
                 self._failed |= not self._driver.begun  # then a fresh one would fare no better
             self._feed_at_once(StopRequested(now, patient=True))
@@ -565,9 +565,9 @@ def _started_at(execution: Execution) -> datetime | None:
 def end_process(code: int) -> None:
     """End this process, whatever threads still run.
 
-    What was registered with ``atexit`` runs first, for up to ``EXIT_GRACE`` seconds: libraries send their
-    last traces and error reports there. A normal exit would join the threads of every pool that a library
-    left behind, and so hang for ever on a handler that never returns. An order to stop changes nothing now.
+    ``atexit`` functions get ``EXIT_GRACE`` seconds first, because libraries send their last traces there. A
+    normal exit would join all pools' threads, and hang on a handler that never returns. Signals are ignored
+    from here on.
     """
     late = threading.Timer(EXIT_GRACE, os._exit, [code])
     late.daemon = True

@@ -217,7 +217,7 @@ def test_until_when_a_key_is_remembered(superuser, forget_at, said):
 
 def test_the_last_generation_may_have_been_pruned(superuser):
     old, last = generation(), generation(state=JobState.DEAD_LETTERED)
-    keys.farewell([last.pk], using="default")
+    keys.remember_outcomes([last.pk], using="default")
     last.delete()
 
     leads_to = dict(page_of(superuser, old)[0].facts)["Leads to"]

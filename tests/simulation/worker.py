@@ -166,7 +166,7 @@ class Process:
     def feed(self, event: Event) -> None:
         """Step the driver, and see to its commands."""
         for command in self.driver.step(event):
-            self._see_to(command)
+            self._carry_out(command)
         if not self.alive:
             return
         self._plan_tick()
@@ -205,7 +205,7 @@ class Process:
         if number == self._ticks:
             self.feed(Tick(self.now()))
 
-    def _see_to(self, command: Command) -> None:  # noqa: C901 - a flat table of the commands
+    def _carry_out(self, command: Command) -> None:  # noqa: C901 - a flat table of the commands
         match command:
             case Start(job, lease_ends, claimed_at):
                 self._submit(job, lease_ends, claimed_at)

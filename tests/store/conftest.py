@@ -14,7 +14,7 @@ def planner(request, db):
     """Plan as on a connection of the project, and as on a worker's own, which keeps what it has planned."""
     if request.param == "worker":
         with connection.cursor() as cursor:
-            for parameter, value in plans.UNSHAKEN.items():
+            for parameter, value in plans.PLANNER_SETTINGS.items():
                 cursor.execute(f"SET LOCAL {parameter} = {value}")
 
 

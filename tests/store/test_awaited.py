@@ -22,7 +22,7 @@ from django_backwave.store.operate import actions
 from django_backwave.store.orders import Order
 from django_backwave.store.release import release_unknown
 from django_backwave.store.settle import settle_and_take
-from django_backwave.store.waits import MOST_EARS, Ear, mark
+from django_backwave.store.waits import MOST_LISTENERS, EndListener, mark
 from tests.factories import (
     FAILED,
     GRACE,
@@ -256,7 +256,7 @@ class TestMark:
 @contextmanager
 def ears():
     """Give a list, and close what is in it at the end."""
-    held: list[Ear] = []
+    held: list[EndListener] = []
     try:
         yield held
     finally:
@@ -277,7 +277,7 @@ def connections_that_listen():
 class TestEars:
     def test_it_hears_of_its_job_and_of_no_other(self):
         with ears() as held:
-            held.append(ear := Ear.lent("default"))
+            held.append(ear := EndListener.lent("default"))
             mine, other = wanted(claimed()), wanted(claimed())
             send(report(other))
             wait_until(lambda: not ear.hears_of(mine.job_id))
@@ -287,7 +287,7 @@ class TestEars:
     def test_another_jobs_end_does_not_wake_it(self):
         """It waits for as long as it was told, and is not woken by what others wait for."""
         with ears() as held:
-            held.append(ear := Ear.lent("default"))
+            held.append(ear := EndListener.lent("default"))
             other = wanted(claimed())
             send(report(other))
             began = threading.Event()
@@ -298,13 +298,13 @@ class TestEars:
     def test_there_are_so_many_and_no_more(self):
         """The others look from time to time; what is closed makes room."""
         with ears() as held:
-            held += [Ear.lent("default") for _ in range(MOST_EARS)]
-            assert Ear.lent("default") is None
+            held += [EndListener.lent("default") for _ in range(MOST_LISTENERS)]
+            assert EndListener.lent("default") is None
             held[0].close()
             held[0].close()  # as often as you like
-            held.append(Ear.lent("default"))
+            held.append(EndListener.lent("default"))
             assert held[-1] is not None
-            assert Ear.lent("default") is None
+            assert EndListener.lent("default") is None
         wait_until(lambda: connections_that_listen() == 0)
 
     def test_one_that_cannot_connect_takes_no_room(self, monkeypatch):
@@ -312,18 +312,18 @@ class TestEars:
             raise OSError("no route to host")
 
         monkeypatch.setattr(waits.notify, "Subscription", refuse)
-        for _ in range(MOST_EARS + 1):
+        for _ in range(MOST_LISTENERS + 1):
             with pytest.raises(OSError, match="no route"):
-                Ear.lent("default")
+                EndListener.lent("default")
         monkeypatch.undo()
         with ears() as held:
-            held.append(Ear.lent("default"))
+            held.append(EndListener.lent("default"))
             assert held[0] is not None
 
     def test_it_is_no_connection_of_this_thread(self):
         """The thread's own can be closed, and a pool is left alone."""
         with ears() as held:
-            held.append(ear := Ear.lent("default"))
+            held.append(ear := EndListener.lent("default"))
             job = wanted(claimed())
             connection.close()
             send(report(job))

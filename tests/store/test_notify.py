@@ -46,7 +46,7 @@ def _unthrottled(monkeypatch):
     monkeypatch.setattr(notify, "_throttle", Throttle(lambda: 0.0))
 
 
-class Ear:
+class EndListener:
     """Hears what is committed while a test runs."""
 
     def __init__(self, alias):
@@ -65,7 +65,7 @@ class Ear:
 def listening():
     """Listen on a connection of its own."""
     with second_connection() as alias:
-        yield Ear(alias)
+        yield EndListener(alias)
 
 
 @pytest.mark.only_on("postgres")

@@ -148,7 +148,7 @@ class TestPostgres:
     def test_pruning_notes_how_it_ended(self):
         job_id = land().job_id
         cancel([job_id], using="default", now=NOW)
-        assert_quick(lambda: keys.farewell([job_id], using="default"), KEY, JOB)
+        assert_quick(lambda: keys.remember_outcomes([job_id], using="default"), KEY, JOB)
 
 
 @on_sqlite
@@ -158,7 +158,7 @@ def test_sqlite_plans():
     for sql, params in [
         *statements(enqueue),
         *statements(lambda: retention.forget(using="default", now=NOW)),
-        *statements(lambda: keys.farewell([job_id], using="default")),
+        *statements(lambda: keys.remember_outcomes([job_id], using="default")),
     ]:
         if sql.startswith("INSERT"):
             continue

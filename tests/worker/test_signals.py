@@ -25,7 +25,7 @@ def test_the_first_process_has_a_handler_from_the_beginning(monkeypatch, pid, ca
     """The kernel sends it no signal for which it has none, and a stop during the start would be lost."""
     monkeypatch.setattr(os, "getpid", lambda: pid)
 
-    signals.make_mortal()
+    signals.exit_on_sigterm_as_pid_1()
 
     assert (signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL) is catches
 

@@ -2,12 +2,12 @@
 
 A job claimed ahead saves the wait for a round trip, and with it most of the time of a short job. It must
 never be hoarded: so the number follows the worker's own recent run times, slow ones at once and quick ones
-by and by, and what has waited too long all the same is handed back.
+gradually, and what has waited too long anyway is handed back.
 """
 
 from __future__ import annotations
 
-#: Seconds within which a worker shall have started what it claims ahead.
+#: Seconds within which a worker should have started what it claims ahead.
 WITHIN = 0.1
 
 #: Jobs that are claimed ahead at most, however quick they are.
@@ -19,13 +19,13 @@ PATIENCE = 0.25
 #: How much one run time counts, where it is longer than the mean of the latest, and where it is not.
 SLOWER, QUICKER = 0.3, 0.1
 
-#: What the room is multiplied by after a wrong guess, altogether at least, and after each run: run times say
-#: nothing of slots that long jobs hold.
+#: Factors for the room: after a wrong guess, their lowest product, and after each run. Run times alone miss
+#: slots that long jobs hold.
 DOUBT, LEAST, TRUST = 0.5, 1 / 64, 1.01
 
 
 class Ahead:
-    """Estimates the room ahead for a worker with so many slots."""
+    """Estimates the room ahead for a worker with this many slots."""
 
     def __init__(self, concurrency: int) -> None:
         self._concurrency = concurrency
@@ -34,7 +34,7 @@ class Ahead:
         self._cold = concurrency  # runs to come that also pay for imports and connections
 
     def ran(self, seconds: float) -> None:
-        """Take note of how long an attempt has held its slot."""
+        """Record how long an attempt has held its slot."""
         self._share = min(1.0, self._share * TRUST)
         if self._mean is None or self._cold == 0:  # what the cold ones took says nothing of the next
             self._mean = seconds
@@ -43,7 +43,7 @@ class Ahead:
         self._cold -= 1
 
     def was_wrong(self) -> None:
-        """Take note that jobs claimed ahead had to wait for too long: begin again with no room, then less."""
+        """Record that jobs claimed ahead had to wait for too long: begin again with no room, then less."""
         self._mean = None
         self._share = max(LEAST, self._share * DOUBT)
 

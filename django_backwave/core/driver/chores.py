@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class Timing(NamedTuple):
-    """When a chore is due: about ``every`` so many seconds, or ``again`` seconds after a full slice."""
+    """When a chore is due: about ``every`` this many seconds, or ``again`` seconds after a full slice."""
 
     every: float
     again: float
@@ -37,7 +37,7 @@ class Upkeep:
     """The worker's chores at the database, one of a kind under way at most."""
 
     def __init__(self, now: float, random: Callable[[], float]) -> None:
-        """Begin with a sweep; ``random`` draws a number in [0, 1)."""
+        """``random`` draws a number in [0, 1)."""
         self._random = random
         self._under_way: set[Chore] = set()
         self._due = {
@@ -78,7 +78,7 @@ class Upkeep:
         else:
             self.releasing, self._release_wanted = False, True
 
-    # Handing back what was claimed without an answer. A claim under way would lose what it returns.
+    # Handing back the jobs of a claim whose reply was lost. This must not overlap another claim.
 
     def doubt(self, until: float) -> None:
         """Hand back what is not known now, and again while a lost claim may still commit."""

@@ -35,7 +35,7 @@ class Rotation:
         return name
 
     def others(self, count: int) -> tuple[str, ...]:
-        """Return the next queues in the round, up to so many, but for the one that was served last."""
+        """Return the next queues in the round, up to so many, except for the one that was served last."""
         return tuple(islice(self._turns, min(count, len(self._turns) - 1)))
 
     def served(self, names: Iterable[str]) -> None:

@@ -1,14 +1,14 @@
 """The worker's whole logic, sans I/O: ``step(event)`` returns the commands to carry out.
 
 It holds what the worker holds, and decides when to scan, claim, settle, sweep and end. It reads no clock
-(events carry monotonic times), draws no random number (a source is handed in) and knows no database, so
-that the same logic runs in production, in tests on a virtual clock, and in a simulator.
+(events carry monotonic times), draws no random number (a source is handed in) and knows no database, so that
+the same logic runs in production, in tests on a virtual clock, and in a simulator.
 
-Invariants: no claim asks for more than the free room, which is the free slots and what may be claimed ahead
-of them; a job that may not wait for a slot is claimed for a free one only; every claim is answered once; at
-most one settle, one claim and one scan are under way; a report is written when a batch is full, when a claim
-goes out anyway, when nothing else runs, or ``LINGER`` seconds after it came in; what runs, waits or is being
-written is known to the heartbeat; what waits is handed back at a stop, at a pause, and after a while.
+It keeps these rules. A claim asks for at most the free slots plus the room ahead, and is answered once. A job
+that may not wait is claimed only for a free slot. At most one settle, one claim and one scan are under way. A
+report is written with a full batch, with a claim, when nothing else runs, or after ``LINGER`` seconds. The
+heartbeat renews every job that runs, waits or is being written. Waiting jobs are handed back at a stop, at a
+pause, and after a while.
 """
 
 from __future__ import annotations
@@ -79,13 +79,13 @@ STOP_GRACE, FLUSH_GRACE = 3.0, 5.0
 #: The first and the longest wait, in seconds, after a database error.
 TROUBLE_FIRST, TROUBLE_CAP = 0.25, 5.0
 
-#: Seconds after which a report that fails is given up also if no other has been written meanwhile.
+#: Seconds after which a report that fails is given up even if no other has been written meanwhile.
 LONGEST_KEPT = 3600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """What a worker is told at its start. Durations are seconds; ``queues`` None means all."""
+    """A worker's options. Durations are seconds; ``queues`` None means all."""
 
     queues: tuple[str, ...] | None = None
     excluded: frozenset[str] = frozenset()
@@ -105,7 +105,7 @@ class Driver:
     """Steps from event to commands. Not thread-safe: the worker around it takes turns."""
 
     def __init__(self, options: Options, *, now: float, random: Callable[[], float]) -> None:
-        """Begin with nothing held; ``random`` draws a number in [0, 1)."""
+        """``random`` draws a number in [0, 1)."""
         self.options = options
         self._random = random
         self._held = Holding()
@@ -113,7 +113,9 @@ class Driver:
         self._pauses = Pauses()
         self._watermarks = Watermarks()
         self._ahead = Ahead(options.concurrency)
-        self._wary = False  # claims passed over jobs that may not wait: the next is for free slots only
+        self._free_slots_only = (
+            False  # claims passed over jobs that may not wait: the next is for free slots only
+        )
         self._withdrawing = False
         self._claiming: Claim | None = None
         self._lookout = Lookout(now, poll=options.poll, random=random)
@@ -130,11 +132,11 @@ class Driver:
         self._told_to_stop = False
         self._exited = False
 
-    # What the worker around it asks.
+    # The worker calls these.
 
     def step(self, event: Event) -> list[Command]:
-        """Take in what happened and return what to do now, in order."""
-        commands = self._take_in(event)
+        """Process an event, and return the commands to carry out, in order."""
+        commands = self._handle(event)
         if not self._exited:
             commands += self._plan(event.now)
         return commands
@@ -191,7 +193,7 @@ class Driver:
 
     # Taking in what happened.
 
-    def _take_in(self, event: Event) -> list[Command]:  # noqa: C901 - a flat table of the events
+    def _handle(self, event: Event) -> list[Command]:  # noqa: C901 - a flat table of the events
         match event:
             case ClaimAnswered():
                 return self._claimed(event)
@@ -229,19 +231,21 @@ class Driver:
 
     def _claimed(self, event: ClaimAnswered) -> list[Command]:
         self._claiming = None
-        self._well()
+        self._database_answered()
         more = self._pauses.looked(event)
         self._watermarks.answered(event)
         # Until jobs come that may wait: else each claim ahead would only lock those that may not.
-        self._wary = event.passed > 0 or (self._wary and not any(job.may_wait for job in event.jobs))
+        self._free_slots_only = event.passed > 0 or (
+            self._free_slots_only and not any(job.may_wait for job in event.jobs)
+        )
         self._pass_turn(event, more=more)
         if self._ending:
-            # Stopped while the claim was under way: what it took goes back before anything of it starts.
+            # The worker was stopped during the claim: hand its jobs back before they start.
             if event.jobs:
                 self._upkeep.want_release()
             return []
         if event.jobs or event.late:
-            self._stirred(event.now)
+            self._saw_work(event.now)
         commands: list[Command] = []
         # Those that may not wait first: there is a free slot for each.
         for job in sorted(event.jobs, key=attrgetter("may_wait")):
@@ -253,11 +257,11 @@ class Driver:
             commands.append(Start(job, ends, event.now))
         self._started += len(event.jobs)
         self._room_since = event.now if self._room() > 0 else None
-        # What was paused while the claim was under way, and has not begun, goes back.
+        # Hand back waiting jobs that were paused during the claim.
         return commands + self._withdraw(self._pauses.covered(event.jobs))
 
     def _pass_turn(self, event: ClaimAnswered, *, more: bool) -> None:
-        """Say which queue is next after a claim; ``more``: it did not come to the end of its queue."""
+        """Choose the next queue after a claim. ``more``: the claim didn't reach the end of its queue."""
         command = event.command
         if event.passed:
             # The next claim is for free slots: one that began elsewhere would fill them, and pass over these
@@ -282,32 +286,32 @@ class Driver:
                 self._trailed(report, now)
             elif report.settled:
                 self._held.drop(held.key)
-                self._stirred(now)
+                self._saw_work(now)
             else:
                 self._held.ended(held, report, write_at)
 
     def _trailed(self, report: Report, now: float) -> None:
-        """Take note that code has ended whose outcome had been decided before."""
+        """Record that code has ended whose outcome had been decided before."""
         key = report.job.key
         if self._held.trailing.pop(key, None) is None:
             return  # this number was given twice, and has been answered for
         self._held.overdue.discard(key)
         if report.settled:
             self._held.buffered.pop(key, None)
-        self._stirred(now)
+        self._saw_work(now)
 
     def _completed(self, key: AttemptKey, now: float) -> None:
-        """Take note of a success that is recorded already. Heartbeat and time-out end with it."""
+        """Record a success that is recorded already. Heartbeat and time-out end with it."""
         if key in self._held.overdue:
             # Its report as timed out need not be written, if it can still be had.
             self._held.buffered.pop(key, None)
         else:
             self._held.trail(key)
-        self._stirred(now)
+        self._saw_work(now)
 
     def _settled(self, now: float, verdicts: Mapping[AttemptKey, Verdict]) -> None:
         self._unwritten, self._trouble, self._most = False, 0, BATCH
-        self._stirred(now)
+        self._saw_work(now)
         for key, verdict in verdicts.items():
             if verdict is Verdict.LOCKED:
                 self._held.unwritten(key, now + LOCKED_RETRY, in_doubt=False)
@@ -316,13 +320,13 @@ class Driver:
                 if verdict is Verdict.APPLIED and report is not None and report.started_after is not None:
                     self._wrote_at = now
 
-    def _well(self) -> None:
-        """Take note that the database answers; that says little while it does not take our reports."""
+    def _database_answered(self) -> None:
+        """Record that the database answers; that says little while it does not take our reports."""
         if not self._unwritten:
             self._trouble = 0
 
-    def _stirred(self, now: float) -> None:
-        self._lookout.stirred(now, busy=bool(self._rotation))
+    def _saw_work(self, now: float) -> None:
+        self._lookout.saw_work(now, busy=bool(self._rotation))
 
     def _renewed(self, event: Renewed) -> list[Command]:
         if self._upkeep.in_doubt(event.now):
@@ -345,7 +349,7 @@ class Driver:
         return commands
 
     def _scanned(self, event: Scanned) -> None:
-        self._well()
+        self._database_answered()
         closed = self._pauses.queues | self.options.excluded
         due = self._lookout.answered(event, closed=closed, busy=bool(self._rotation))
         if len(due) > 1 + MORE_QUEUES:
@@ -356,7 +360,7 @@ class Driver:
 
     def _woken(self, queue: str | None, now: float) -> None:
         if queue is None:
-            self._stirred(now)
+            self._saw_work(now)
             self._lookout.by(now)
         elif queue not in self._pauses.queues and self.options.serves(queue):
             self._rotation.add([queue])
@@ -367,9 +371,9 @@ class Driver:
             self._rotation.drop(queue)
         if not self._pauses.learn(event):
             return []
-        self._stirred(event.now)
+        self._saw_work(event.now)
         self._lookout.soon(event.now)
-        # What has begun runs on.
+        # Jobs that have started keep running.
         return self._withdraw(self._pauses.covered(held.job for held in self._held.running.values()))
 
     def _failed(self, event: CommandFailed) -> None:
@@ -395,7 +399,7 @@ class Driver:
         self._quiet_until = event.now + wait * (0.5 + 0.5 * self._random())
 
     def _doubt_row(self, key: AttemptKey, now: float) -> bool:
-        """Let a lease lapse whose report fails alone while others are written, and return whether it does.
+        """Give up a lease if only its report keeps failing, and return whether it was given up.
 
         After one lease of that the row is to blame. A sweep then decides about the job, as about one whose
         worker has died. As long as no other report can be written either, a result is kept.
@@ -428,7 +432,7 @@ class Driver:
         if not (claim or settles):
             return others
         batch = fresh[: self._most]
-        # What has failed by itself goes by itself, and behind the claim, which would fail with it.
+        # A report that failed alone is sent alone, and after the claim, which would fail with it.
         alone = bool(batch) and batch[0].alone_since < NEVER
         batch = batch[:1] if alone else [held for held in batch if held.alone_since == NEVER]
         reports = self._held.sending(batch)
@@ -464,7 +468,7 @@ class Driver:
         slots = min(room, max(0, self.options.concurrency - self._held.busy))
         queue = self._rotation.next()
         past = self._watermarks.past(queue, now)
-        # After trouble each queue by itself: a row that cannot be claimed shall stop no other.
+        # After trouble each queue by itself: a row that cannot be claimed should stop no other.
         also = () if self._trouble else self._rotation.others(MORE_QUEUES)
         self._claiming = self._pauses.claim(queue, room, slots, now, past=past, also=also)
         self._room_since = None
@@ -497,7 +501,7 @@ class Driver:
     def _end(self, now: float) -> list[Command]:
         if self.options.drain and self._drained(now):
             self._stopping = True
-        commands = self._give_way(now)
+        commands = self._stop_if_stuck(now)
         if not self._ending:
             return commands
         running = self._held.code_running()
@@ -510,7 +514,7 @@ class Driver:
             commands.append(Exit(tuple(running)))
         return commands
 
-    def _give_way(self, now: float) -> list[Command]:
+    def _stop_if_stuck(self, now: float) -> list[Command]:
         """End, as at a stop, if overdue handlers hold more than half of the slots."""
         overdue = len(self._held.overdue)
         if self._ending or overdue * 2 <= self.options.concurrency:
@@ -531,7 +535,7 @@ class Driver:
     def _past(self, now: float, grace: float) -> bool:
         return self._stop_at is not None and now >= self._stop_at + grace
 
-    # What stands where.
+    # Derived state.
 
     @property
     def _ending(self) -> bool:
@@ -541,7 +545,7 @@ class Driver:
     @property
     def _capacity(self) -> int:
         """How many jobs may be held that have not ended: the slots, and what may wait for one."""
-        return self.options.concurrency + (0 if self._wary else self._ahead.room)
+        return self.options.concurrency + (0 if self._free_slots_only else self._ahead.room)
 
     @property
     def _waiting(self) -> int:
@@ -584,7 +588,7 @@ class Driver:
 
 
 def _also_served(event: ClaimAnswered) -> tuple[str, ...]:
-    """Return the further queues that a claim came to: each up to the last one that gave it a job.
+    """Return the further queues that a claim reached, up to the last one that gave it a job.
 
     Those in between gave all that they had, and would be looked at again and again.
     """

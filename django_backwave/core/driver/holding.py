@@ -1,4 +1,4 @@
-"""What a worker holds: the attempts in its hands, by what is to be done about them, and their clocks."""
+"""The attempts that a worker holds, with the ends of their leases and time-outs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from django_backwave.core.protocol import Command
     from django_backwave.core.work import AttemptKey, Claimed
 
-#: Seconds that a handler told of its time-out has to stop: then it is reported as timed out all the same.
+#: Seconds that a handler gets to stop after its time-out, before it is reported as timed out anyway.
 TIMEOUT_GRACE = 5.0
 
 NEVER = float("inf")
@@ -61,7 +61,6 @@ class Holding:
         self._none_lapses_before = NEVER
 
     def __iter__(self) -> Iterator[Held]:
-        """Iterate over all that is held, what trails left out."""
         return chain(self.running.values(), self.buffered.values(), self.settling.values())
 
     def __contains__(self, key: AttemptKey) -> bool:
@@ -98,7 +97,7 @@ class Holding:
         self._none_lapses_before = min(self._none_lapses_before, held.lease_ends)
 
     def drop(self, key: AttemptKey) -> Held:
-        """Let an attempt go that ran, and return what was held of it."""
+        """Remove a running attempt, and return it."""
         self._timed.pop(key, None)
         return self.running.pop(key)
 
@@ -108,7 +107,7 @@ class Holding:
         self.buffered[held.key] = self.drop(held.key)
 
     def trail(self, key: AttemptKey) -> None:
-        """Let an attempt go whose success is recorded while its code runs on."""
+        """Stop holding an attempt whose success is recorded, while its handler still runs."""
         self.trailing[key] = self.drop(key).job
 
     def sending(self, batch: Sequence[Held]) -> tuple[Report, ...]:
@@ -161,7 +160,7 @@ class Holding:
     def time_outs(self, now: float, *, stopping: bool, random: Callable[[], float]) -> list[Command]:
         """Tell handlers that their time-out is over; report those that do not stop in spite of it.
 
-        ``stopping``: all were told to stop, and who stops for that has not failed (G11).
+        ``stopping``: the worker has told all handlers to stop, which is not a failure (G11).
         """
         commands: list[Command] = []
         due = [held for held in self._alarmed(stopping=stopping) if held.alarm_at <= now]

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 #: The first wait of an idle worker, in seconds; it doubles up to the poll interval.
 EAGER = 0.025
 
-#: While there is work a scan is followed by so many times as long without one, up to so many seconds.
+#: While there is work a scan is followed by this many times as long without one, up to this many seconds.
 SCAN_SHARE, SCAN_CAP = 20, 10.0
 
 
@@ -20,10 +20,10 @@ class Lookout:
     """The times of the scans, and what the latest one means."""
 
     def __init__(self, now: float, *, poll: float, random: Callable[[], float]) -> None:
-        """Begin with a scan at once.
+        """Start with a scan.
 
-        ``poll``: about the longest wait of an idle worker in seconds, for chance makes it up to a quarter
-        longer. While there is work a slow scan may be followed by up to ``SCAN_CAP`` seconds without one.
+        ``poll``: an idle worker's longest wait in seconds, varied randomly by a quarter. A busy worker may
+        wait up to ``SCAN_CAP`` seconds after a slow scan.
         """
         self._poll = poll
         self._random = random
@@ -35,11 +35,11 @@ class Lookout:
         self.next_at = now
 
     def sent(self) -> None:
-        """Take note that a scan is under way."""
+        """Record that a scan is under way."""
         self.scanning = self._calm = True
 
     def failed(self) -> None:
-        """Take note that a scan was not answered."""
+        """Record that a scan was not answered."""
         self.scanning = False
 
     def answered(self, event: Scanned, *, closed: Collection[str], busy: bool) -> list[str]:
@@ -55,7 +55,7 @@ class Lookout:
         self._idle = 0 if due else self._idle + 1
         wait = min(self._poll, EAGER * 2.0 ** min(self._idle, 32))
         wait = self._poll if due else wait * (0.75 + 0.5 * self._random())
-        # Behind an old snapshot a scan may be dear; then it must not take most of the time.
+        # Behind an old snapshot a scan may be slow; then it must not take most of the time.
         rest = min(SCAN_SHARE * (event.now - event.sent_at), SCAN_CAP) if due or busy else 0.0
         soonest = min([wait, *(later for later in seconds.values() if later > 0)])
         self.next_at = event.now + max(rest, soonest)
@@ -69,7 +69,7 @@ class Lookout:
         """Look again in a moment."""
         self.by(now + EAGER)
 
-    def stirred(self, now: float, *, busy: bool) -> None:
+    def saw_work(self, now: float, *, busy: bool) -> None:
         """Look again soon: where there was work there may be more, and what ran may have enqueued."""
         self.fresh = self._calm = False
         self._idle = 0
@@ -77,13 +77,13 @@ class Lookout:
             self.soon(now)
 
     def told(self, queue: str) -> None:
-        """Take note that a wake-up has told of a queue."""
+        """Record a notification for a queue."""
         self._told.add(queue)
 
     def came_short(self, queue: str, now: float, *, busy: bool) -> None:
-        """Take note that a queue had less than was asked of it.
+        """Record that a queue had less than was asked of it.
 
-        Look again soon if a wake-up told of it: not each job is told of, and one may be under way.
+        After a notification, scan again soon: not every enqueue sends one.
         """
         if queue in self._told:
             self._told.discard(queue)

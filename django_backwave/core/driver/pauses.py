@@ -1,10 +1,8 @@
-"""What operators have paused, as one worker knows it, and how far its claims have looked past paused names.
+"""A worker's copy of the pauses, and how far its claims have searched past paused names.
 
-A paused queue is neither claimed from nor looked at. A paused name stands in the way: no index finds "the
-first due job of any other name", so each claim looks at a bounded number of jobs and says how far it came.
-The next one goes on from there. Such places are hints: they are forgotten when what is paused changes, when
-jobs are handed back, and a while after a claim came through to jobs that it may take, or to the end of the
-queue, for a job may have come up before them.
+No index finds the first due job of any other name, so each claim searches a bounded number of jobs, and the
+next continues from there. These places are only hints, because a job may appear before them. They are dropped
+when the pauses change, when jobs are handed back, and a while after a claim has got through.
 """
 
 from __future__ import annotations
@@ -20,14 +18,14 @@ if TYPE_CHECKING:
     from django_backwave.core.work import AttemptKey, Claimed
 
 #: Seconds after which a queue is looked through from its head again while names are paused, at least and at
-#: most; and in between so many times as long as the way there has taken, or a flood of paused jobs would take
-#: most of the time.
+#: most; and in between this many times as long as the way there has taken, or a flood of paused jobs would
+#: take most of the time.
 LOOK_AGAIN, LOOK_CAP = 30.0, 300.0
 LOOK_SHARE = 10
 
 
 class Pauses:
-    """What is paused; nothing is known until the first heartbeat has read it."""
+    """The paused queues and names, which are unknown until the first heartbeat."""
 
     def __init__(self) -> None:
         self.known = False

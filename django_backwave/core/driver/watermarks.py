@@ -1,10 +1,9 @@
 """How far claims have come in each queue: a hint that spares the next one the way over jobs that are gone.
 
-While an old snapshot is open somewhere, PostgreSQL keeps the index entries of all that was claimed since, and
-every claim that began at the head of the queue would walk over them. A hint can hide a job that came up
-before it, so it is short-lived: it goes when a claim comes back short, when jobs are handed back, and after a
-second; or later, if a claim from the head has become so dear that it would take a good part of the time. A
-wake-up leaves it alone: what is enqueued while others wait is due after them.
+While an old snapshot is open, PostgreSQL keeps the index entries of claimed jobs, and every claim from the
+front of the queue would read them. A hint can hide a job that appears before it, so it is dropped when a
+claim comes back short, when jobs are handed back, and after a second, or longer if claims are slow. A
+notification leaves it alone, because a new job is due after the waiting ones.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from django_backwave.core.protocol import Place
 if TYPE_CHECKING:
     from django_backwave.core.protocol import ClaimAnswered
 
-#: Seconds after which a queue is claimed from its head again, at least and at most; and in between so many
+#: Seconds after which a queue is claimed from its head again, at least and at most; and in between this many
 #: times as long as such a claim has taken.
 FROM_THE_HEAD_EVERY, FROM_THE_HEAD_CAP = 1.0, 15.0
 SHARE = 30
@@ -36,7 +35,7 @@ class Watermarks:
         return tuple(self._places.get(queue, {}).values())
 
     def answered(self, event: ClaimAnswered) -> None:
-        """Take note of how far a claim has come; only one that took all from its first queue says so."""
+        """Record how far a claim has come; only one that took all from its first queue says so."""
         queue = event.command.queue
         if len(event.jobs) < event.command.limit or event.jobs[-1].queue != queue:
             self.drop(queue)

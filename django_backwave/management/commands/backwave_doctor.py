@@ -17,7 +17,7 @@ from django_backwave.store.doctor import Limits, Severity, examine
 if TYPE_CHECKING:
     from django_backwave.store.doctor import Result
 
-#: What the command ends with: as monitoring systems have it, 3 means that nothing can be said.
+#: The exit codes of monitoring plugins, where 3 means unknown.
 EXIT_CODES = {Severity.WARNING: 1, Severity.ERROR: 2}
 CANNOT_TELL = 3
 

@@ -1,4 +1,4 @@
-"""``manage.py backwave_manifest``: what stored jobs depend on in the code, kept in a file and compared."""
+"""``manage.py backwave_manifest``: finds code changes that would break stored jobs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``manage.py backwave_prune``: delete what ended long ago, besides what the workers delete by themselves."""
+"""``manage.py backwave_prune``: deletes old jobs and keys on demand."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from django.db.models import Expression
 
-#: Who tells the time of each alias where no instant is given, in the place of its database: for tests only.
+#: Replaces the databases' clocks in tests.
 _told_by: Callable[[str], datetime] | None = None
 
 
@@ -59,7 +59,7 @@ def instant(using: str, now: datetime | None = None) -> Expression:
 
 
 def statement(using: str, now: datetime | None = None) -> Expression:
-    """Return the instant for range conditions: what is due, lapsed or old."""
+    """Return the instant for range conditions, which an index can serve."""
     return _expression(_STATEMENT, using, now)
 
 
@@ -75,12 +75,12 @@ def _expression(real: Expression, using: str, now: datetime | None) -> Expressio
 
 
 def instant_sql(now: datetime | None) -> str:
-    """Return the real instant in PostgreSQL's words; ``%(now)s`` stands for a virtual one."""
+    """Return the real instant as PostgreSQL's SQL, or ``%(now)s`` for a virtual one."""
     return "clock_timestamp()" if now is None else "%(now)s::timestamptz"
 
 
 def moment_sql(now: datetime | None) -> str:
-    """Return the real instant in PostgreSQL's words, read once for all rows where it stands.
+    """Return the real instant as PostgreSQL's SQL, read once for all rows.
 
     For statements that wait for nobody, so that their rows are written at one moment.
     """
@@ -88,7 +88,7 @@ def moment_sql(now: datetime | None) -> str:
 
 
 def statement_sql(now: datetime | None) -> str:
-    """Return the instant for range conditions in PostgreSQL's words."""
+    """Return the instant for range conditions as PostgreSQL's SQL."""
     return "statement_timestamp()" if now is None else "%(now)s::timestamptz"
 
 
@@ -113,9 +113,9 @@ def read(using: str, now: datetime | None = None) -> datetime:
 
 @contextmanager
 def told_by(tell: Callable[[str], datetime] | None) -> Iterator[None]:
-    """Let a function tell the time in this process for a while, or the databases again: for tests.
+    """Replace the databases' clocks in this process with a function, or restore them with None.
 
-    The doors for workers write PostgreSQL's own words, and are to be handed the instant all the same.
+    PostgreSQL's raw statements ignore it, so a test must still pass ``now`` to a worker's doors.
     """
     global _told_by
     before, _told_by = _told_by, tell
@@ -138,8 +138,8 @@ def ahead(using: str) -> float:
     return min(0.0, (after_ - there).total_seconds())
 
 
-#: A job's lease in PostgreSQL's words, within its bounds: only a row written by hand is beyond them, and must
-#: stop nobody. NaN is more than any number there.
+#: A job's lease as PostgreSQL's SQL, clamped so that an edited row can't stop a worker. NaN counts as the
+#: largest number there.
 LEASE = f"LEAST(GREATEST(COALESCE(j.lease_seconds, %(lease)s), 0), {LONGEST:f})"
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)

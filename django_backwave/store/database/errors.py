@@ -1,4 +1,4 @@
-"""What a database error means for the batch that met it."""
+"""Classifies the errors of all database drivers."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ _POSTGRES_CANCELED, _MYSQL_OVERTIME = "57014", frozenset({1969, 3024})
 
 _POSTGRES_DEADLOCK, _MYSQL_DEADLOCK = "40P01", 1213
 
-#: What PostgreSQL says, as prefixes of its codes, when it cannot say whether it has committed: connection
-#: exceptions, a statement whose completion is unknown, a shutdown, a failing disk, an internal error.
+#: Prefixes of PostgreSQL's codes that leave a commit in doubt: connection errors, unknown completion,
+#: shutdown, disk failure, internal error.
 _POSTGRES_DOUBTS = ("08", "40003", "57P", "58", "XX")
 
 #: The same for MySQL and MariaDB: all errors of the client's side, a server that shuts down, or hangs up.
@@ -70,10 +70,9 @@ def notify_queue_full(error: BaseException) -> bool:
 
 
 def in_doubt(error: BaseException) -> bool:
-    """Whether a statement, or COMMIT, that raised this may have been carried out all the same.
+    """Whether a statement, or COMMIT, that raised this may have been carried out anyway.
 
-    It may, unless the server has said that it was not, or nothing was sent to it: the connection was lost
-    before the answer came, or something else broke in meanwhile.
+    It was not carried out only if the server said so, or if nothing was sent.
     """
     if isinstance(error, (SynchronousOnlyOperation, *_REFUSALS)):
         return False
@@ -86,7 +85,7 @@ def in_doubt(error: BaseException) -> bool:
     number = error.args[0] if error.args else None
     if isinstance(number, int):
         return number in _MYSQL_CLIENT or number in _MYSQL_DOUBTS
-    # A driver that has lost the server says so in its own words, and gives no code.
+    # A driver that has lost the server gives no code.
     return isinstance(error, OperationalError | InterfaceError)
 
 

@@ -21,7 +21,6 @@ class InstantByKey(Expression):
     """
 
     def __init__(self, column: str, instants: Mapping[UUID, datetime]) -> None:
-        """Take the column that is kept, and the instants by key."""
         super().__init__(output_field=InstantField())
         self._column = column
         self._instants = instants

@@ -52,14 +52,14 @@ def passing(point: str) -> None:
 
 
 def arm(point: str, action: Callable[[], None]) -> None:
-    """Let ``action`` happen whenever somebody passes there."""
+    """Call ``action`` whenever the code passes this point."""
     if point not in POINTS:
         raise ValueError(f"there is no failpoint {point!r}")
     _armed[point] = action
 
 
 def disarm() -> None:
-    """Let nothing happen anywhere."""
+    """Remove all actions."""
     _armed.clear()
 
 

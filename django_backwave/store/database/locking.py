@@ -82,7 +82,7 @@ def writing(using: str) -> Iterator[None]:
 
 @contextmanager
 def patience(seconds: float, using: str) -> Iterator[None]:
-    """Wait for nobody's lock longer than so many seconds; on PostgreSQL this needs a transaction."""
+    """Wait for nobody's lock longer than this many seconds; on PostgreSQL this needs a transaction."""
     connection = connections[using]
     millis = max(1, round(seconds * 1000))
     ask, tell = _PATIENCE[connection.vendor]

@@ -1,8 +1,8 @@
-"""Notifications on PostgreSQL: an enqueue wakes idle workers, the end of a job who waits for it.
+"""Notifications on PostgreSQL: an enqueue wakes idle workers, and the end of a job wakes its waits.
 
 Each is sent with the commit of what it tells, and with a rollback not at all (G1). It only saves time:
-workers and waiters poll all the same, so one that is left out, lost or late costs a wait, never a job.
-But while the server's queue of notifications is full, a transaction that sends one cannot commit.
+workers and waiters poll anyway, so one that is left out, lost or late costs a wait, never a job. But while
+the server's queue of notifications is full, a transaction that sends one cannot commit.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 
     from django.db.backends.base.base import BaseDatabaseWrapper
 
-#: What workers listen to: one channel a database. The payload is a queue's name.
+#: The channel for workers. The payload is a queue's name.
 CHANNEL = "django_backwave"
 
-#: What is listened to for the ends of jobs that somebody waits for. The payload is a job's id.
+#: The channel for waits. The payload is a job's id.
 ENDED = "django_backwave_ended"
 
 #: The payload that names no queue: there is something due somewhere.
@@ -48,19 +48,22 @@ _paused_until = -math.inf
 
 
 class Throttle:
-    """Says which notifications to leave out, for each takes a lock on the whole database at its commit.
+    """Says which notifications to leave out, because each takes a lock on the whole database at its commit.
 
     One that is counted may come late or never, because its transaction goes on or rolls back. So a burst goes
     through first, and one is left out only where many others were sent just before.
     """
 
     def __init__(self, now: Callable[[], float]) -> None:
-        """Begin with nothing sent; ``now`` returns a monotonic time in seconds."""
+        """``now`` returns a monotonic time in seconds."""
         self._now = now
         self._used_until: dict[tuple[str, str], float] = {}
 
     def permits(self, using: str, payload: str) -> bool:
-        """Say whether one more may be sent now, and count it. From several threads it may permit one more."""
+        """Return whether one more may be sent now, and count it.
+
+        From several threads it may permit one more.
+        """
         now, key = self._now(), (using, payload)
         used_until = max(now, self._used_until.get(key, now))
         if used_until - now > SPACING * (BURST - 0.5):
@@ -80,7 +83,6 @@ class NotifyingInstant(Func):
     output_field = InstantField()
 
     def __init__(self, payload: str, at: datetime | None = None) -> None:
-        """Notify with this payload, and be this instant, or the real one when the statement runs."""
         super().__init__()
         self._at = ("CLOCK_TIMESTAMP()", []) if at is None else ("%s::timestamptz", [at])
         self._payload = payload
@@ -178,7 +180,7 @@ def alias_to_listen(using: str) -> str | None:
 
 
 def cannot_listen(using: str) -> str | None:
-    """Say why this process cannot listen on an alias, None if it can."""
+    """Return why this process cannot listen on an alias, None if it can."""
     if not is_postgres(using):
         return "it is not PostgreSQL"
     from django.db.backends.postgresql.psycopg_any import is_psycopg3  # which needs a driver

@@ -1,4 +1,4 @@
-"""Transactions whose end is known: what an error of COMMIT says, and of which enqueues it says it.
+"""Transactions that report whether a failed COMMIT may have applied their enqueues.
 
 Needs no models, so that a block can be used as a decorator before the app registry is ready.
 """
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from django_backwave.client.prepared import PreparedEnqueue
 
-    #: What is being enqueued, made only if somebody has to know.
+    #: Builds the prepared enqueues, which are needed only after an error.
     type Prepared = Callable[[], list[PreparedEnqueue]]
 
 
@@ -35,7 +35,7 @@ def in_transaction(connection: BaseDatabaseWrapper) -> bool:
     return connection.connection is not None and not connection.autocommit
 
 
-#: What calls the callbacks of a transaction that has committed.
+#: The code of Django's function that runs callbacks after a commit.
 _CALLBACKS = BaseDatabaseWrapper.run_and_clear_commit_hooks.__code__
 
 
@@ -56,7 +56,7 @@ def is_pending(connection: BaseDatabaseWrapper) -> bool:
 
 
 def dispose(error: BaseException, disposition: Disposition) -> None:
-    """Let an error say what became of the enqueue that it leaves."""
+    """Set an error's disposition."""
     with suppress(AttributeError, TypeError):  # it takes no attributes
         error.disposition = disposition  # type: ignore[attr-defined]
 
@@ -70,7 +70,7 @@ def dispose_statement(error: BaseException, using: str) -> None:
 
 
 def drop_lost(error: BaseException, connection: BaseDatabaseWrapper) -> None:
-    """Close a connection that was lost outside of a transaction, so that what follows opens another one.
+    """Close a connection that was lost outside a transaction, so that what follows opens another one.
 
     Django would keep it until the request ends, and a command has no request.
     """
@@ -82,7 +82,7 @@ def drop_lost(error: BaseException, connection: BaseDatabaseWrapper) -> None:
 
 @contextmanager
 def dropping_lost(using: str) -> Iterator[None]:
-    """Let an error of a lost connection leave none behind, so that to try again is of use."""
+    """Close the connection if the block loses it, so that a retry gets a new one."""
     try:
         yield
     except Exception as error:
@@ -106,8 +106,8 @@ class committing(transaction.Atomic):  # noqa: N801 - it is used as Django's fun
             try:
                 super().__exit__(kind, error, traceback)
             except Exception as failure:
-                # Django connects anew at the end of a block whose connection was lost. If that fails too,
-                # it must not hide what has ended the block.
+                # Django connects again at the end of a block whose connection was lost. If that fails too, it
+                # must not hide what has ended the block.
                 if error is None or not is_of_database(failure):
                     raise
 
@@ -125,7 +125,7 @@ def _ending(connection: BaseDatabaseWrapper, kind: type[BaseException] | None) -
     if commits:
         # A callback that failed earlier may have left it up: then they are called after a failed COMMIT, too.
         connection.run_commit_hooks_on_set_autocommit_on = False
-        # Before all others, for each of them may fail, and open transactions of its own.
+        # Before all others, because each of them may fail, and open transactions of its own.
         connection.run_on_commit.insert(0, (set(), partial(landed.append, True), False))
     try:
         yield landed
@@ -142,10 +142,9 @@ def _is_sound(connection: BaseDatabaseWrapper) -> bool:
 
 
 class Note:
-    """What one call has enqueued within a transaction. ``committed``: whether that is known to be."""
+    """The jobs of one enqueue in an open transaction, and whether they are known to be committed."""
 
     def __init__(self, enqueued: Prepared) -> None:
-        """Keep how to say what it was."""
         self.enqueued, self.committed = enqueued, False
 
 
@@ -173,12 +172,12 @@ class _Block:
         return done
 
 
-#: The open blocks of each connection, None for one inside of another. A connection belongs to one thread.
+#: The open blocks of each connection, None for one inside another. A connection belongs to one thread.
 _blocks: WeakKeyDictionary[BaseDatabaseWrapper, list[_Block | None]] = WeakKeyDictionary()
 
 
 def note(connection: BaseDatabaseWrapper, enqueued: Prepared) -> Note:
-    """Take note of an enqueue in an open transaction; the block that commits it will know."""
+    """Record an enqueue in an open transaction; the block that commits it will know."""
     made = Note(enqueued)
     block = next((block for block in reversed(_blocks.get(connection, ())) if block), None)
     if block is not None:
@@ -189,8 +188,8 @@ def note(connection: BaseDatabaseWrapper, enqueued: Prepared) -> Note:
 class knowing(transaction.Atomic):  # noqa: N801 - it is used as Django's function is
     """A block that knows its enqueues: they are committed, or its COMMIT raises EnqueueOutcomeUnknown.
 
-    It keeps nothing of its own, so that it serves as a decorator, in any thread. A block inside of it, ours
-    or Django's, is a part of it.
+    It keeps nothing of its own, so that it serves as a decorator, in any thread. A block inside it, ours or
+    Django's, is a part of it.
     """
 
     def __enter__(self) -> None:
@@ -249,7 +248,7 @@ def outcome_unknown(prepared: list[PreparedEnqueue], using: str) -> EnqueueOutco
 def is_durable(using: str) -> bool:
     """Whether a commit on this connection is on disk when it returns, by the database's settings.
 
-    What the disk, a replica or a file system does with it is not asked.
+    Disks, replicas and file systems are not checked.
     """
     connection = connections[using]
     with connection.cursor() as cursor:

@@ -1,8 +1,7 @@
 """The doctor: reads that tell whether a database keeps what the package promises. Nothing here writes.
 
-``results`` has the words, ``rows`` the invariants of single jobs and their history, ``backlog`` what waits
-and who serves it, ``server`` what the database itself is busy with, ``schema`` tables and indexes;
-``examine`` makes all checks, each within its bounds.
+``examine`` runs all checks and returns ``results``. The checks are in ``rows`` (single jobs and their
+history), ``backlog`` (waiting jobs), ``server`` and ``schema``.
 """
 
 from django_backwave.store.doctor.examine import examine

@@ -1,4 +1,4 @@
-"""What waits, and whether anybody serves it: late jobs, queues, names, pauses, silent workers."""
+"""Checks for late jobs, unserved queues and names, old pauses and silent workers."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def oldest_due(rows: list[Row], *, using: str, now: datetime | None) -> dict[str
 
 
 def check_late(ages: dict[str, float], limits: Limits) -> Iterator[Result]:
-    """Tell of queues whose oldest due job has been due for long."""
+    """Report queues whose oldest due job has been due for long."""
     late = [queue for queue, age in ages.items() if age > limits.due_age]
     if late:
         worst = max(late, key=lambda queue: ages[queue])
@@ -53,7 +53,7 @@ def check_late(ages: dict[str, float], limits: Limits) -> Iterator[Result]:
 def check_served(
     ages: dict[str, float], limits: Limits, *, using: str, now: datetime | None
 ) -> Iterator[Result]:
-    """Tell of queues with due jobs that no live worker serves."""
+    """Report queues with due jobs that no live worker serves."""
     late = [queue for queue, age in ages.items() if age > limits.unserved]
     unserved = unserved_queues(late, monitor.live_workers(using=using, now=now))
     if unserved:
@@ -68,7 +68,7 @@ def check_served(
 def check_names(
     rows: list[Row], known: Collection[str] | None, *, using: str, now: datetime | None
 ) -> Iterator[Result]:
-    """Tell of jobs, ready or running, whose names neither this code nor a live worker knows."""
+    """Report jobs, ready or running, whose names neither this code nor a live worker knows."""
     if known is None:
         raise Unavailable("the modules that define handlers cannot be imported; run manage.py check")
     workers = monitor.live_workers(using=using, now=now)
@@ -86,7 +86,7 @@ def check_names(
 
 
 def check_pauses(limits: Limits, *, using: str, now: datetime | None) -> Iterator[Result]:
-    """Tell of what has been paused for so long that it may have been forgotten."""
+    """Report what has been paused for so long that it may have been forgotten."""
     before = clock.after(clock.read(using, now), -limits.pause_age)
     old = Pause.objects.using(using).filter(at__lte=before).order_by("at")
     held = [f"{pause} since {to_utc(pause.at):%Y-%m-%d %H:%M} UTC" for pause in old.readable()[: MOST + 1]]
@@ -101,7 +101,7 @@ def check_pauses(limits: Limits, *, using: str, now: datetime | None) -> Iterato
 
 
 def check_silent(limits: Limits, *, using: str, now: datetime | None) -> Iterator[Result]:
-    """Tell of workers that lately fell silent and have not ended in order."""
+    """Report workers that lately fell silent and have not ended cleanly."""
     at = clock.read(using, now)
     lately = (clock.after(at, -limits.silent_age), clock.after(at, -SILENCE))
     rows = Worker.objects.using(using).filter(seen_at__range=lately).order_by("-seen_at")

@@ -1,4 +1,4 @@
-"""What a check finds: its severity, one line with numbers, and a remedy."""
+"""The result of a check: its severity, one line with numbers, and a remedy."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Unavailable(Exception):
 
 
 def counted(number: int, one: str, many: str = "", *, most: int | None = None) -> str:
-    """Say how many: ``1 job``, ``3 jobs``; ``at least 1,000 jobs`` if that is the ``most`` looked at."""
+    """Return how many: ``1 job``, ``3 jobs``; ``at least 1,000 jobs`` if that is the ``most`` looked at."""
     word = one if number == 1 else many or f"{one}s"
     return f"{number:,} {word}" if most is None or number <= most else f"at least {most:,} {word}"
 

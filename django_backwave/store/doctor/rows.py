@@ -1,9 +1,9 @@
 """Invariants of single jobs: state, lease, and a history that adds up (G3, G4, G5, G6, G8).
 
-A rule stands here only if no sequence of the store's own doors can break it, whatever operators do. So
-``failures`` has no lower bound by the history: a requeue sets it to 0 and need not leave a trace.
+Add a rule only if no sequence of the store's operations can break it. For example, ``failures`` has no lower
+bound, because a requeue resets it without a trace.
 
-No snapshot is held over the statements, for that would slow the claims down. A job's history is written
+No snapshot is held over the statements, because that would slow the claims down. A job's history is written
 together with a change of its row, so what a first look finds is believed only if the row has not moved on
 when the history has been read.
 """
@@ -40,7 +40,7 @@ MOST_LANES = 900
 
 
 class Row(NamedTuple):
-    """What the rules read of a job."""
+    """The columns of a job that the rules need."""
 
     pk: UUID
     name: str
@@ -57,13 +57,13 @@ class Row(NamedTuple):
 
     @property
     def moved_by(self) -> tuple[int, int, int]:
-        """What changes whenever the job's history does."""
+        """Values that change whenever the job's history does."""
         return self.state, self.attempt, self.failures
 
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """What the rules read of a job's attempts. ``last``: the outcome recorded for its present number."""
+    """A summary of a job's attempts. ``last``: the outcome recorded for its current number."""
 
     rows: int = 0
     lowest: int = 0
@@ -100,7 +100,8 @@ def running_rows(limits: Limits, *, using: str) -> list[Row]:
 def finished_rows(state: JobState, limits: Limits, *, using: str) -> list[Row]:
     """Return the jobs of a terminal state that ended last, after those of which nobody knows when."""
     jobs = Job.objects.using(using).filter(state=state.value)
-    # In order, for that needs the index: there are ready jobs without such a time, which mislead the planner.
+    # In order, because that needs the index: there are ready jobs without such a time, which mislead the
+    # planner.
     undated = _read(jobs.filter(finished_at=None).order_by(by_instant("finished_at"))[: limits.rows])
     dated = jobs.filter(finished_at__isnull=False).order_by(by_instant("finished_at", descending=True))
     return undated + _read(dated[: limits.rows - len(undated)])
@@ -111,12 +112,12 @@ def _read(jobs: QuerySet[Job] | QuerySet[Lease]) -> list[Row]:
     return [Row._make(values) for values in rows if all(map(isinstance, values, _KINDS))]
 
 
-#: What a row's values are, unless somebody has written by hand what they cannot be.
+#: The types of a row's values, unless somebody has edited them by hand.
 _KINDS = tuple(get_type_hints(Row).values())
 
 
 def check_readable(limits: Limits, *, using: str) -> Iterator[Result]:
-    """Tell of jobs that have not ended, and that no worker can read."""
+    """Report jobs that have not ended, and that no worker can read."""
     found = unreadable.find(Q(state__in=UNFINISHED), limits.rows + 1, using=using)
     if found:
         number = counted(len(found), "job", most=limits.rows)
@@ -134,7 +135,7 @@ def check_readable(limits: Limits, *, using: str) -> Iterator[Result]:
 
 
 def check_lapsed(limits: Limits, *, using: str, now: datetime | None) -> Iterator[Result]:
-    """Tell of leases that were over long ago and that no worker has swept."""
+    """Report leases that were over long ago and that no worker has swept."""
     at = clock.read(using, now)
     over = (
         Lease.objects.using(using)

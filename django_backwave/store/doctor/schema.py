@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 APP = "django_backwave"
 MODELS: tuple[type[Model], ...] = (Job, Attempt, Worker, Action, Tag, Mark, Pause, Key, Operation)
 
-# What CREATE INDEX CONCURRENTLY leaves behind when it fails, and constraints that were never validated.
+# Finds indexes from a failed CREATE INDEX CONCURRENTLY, and constraints that were never validated.
 _INVALID = """
     SELECT indexrelid::regclass::text FROM pg_index WHERE indrelid = %s::regclass AND NOT indisvalid
      UNION ALL
@@ -49,7 +49,7 @@ def gaps(*, using: str) -> list[str]:
 
 
 def check_migrations(*, using: str) -> Iterator[Result]:
-    """Tell of migrations of this package that the database has not seen."""
+    """Report migrations of this package that the database has not seen."""
     executor = MigrationExecutor(connections[using])
     if APP not in executor.loader.migrated_apps:
         raise Unavailable(f"MIGRATION_MODULES switches the migrations of {APP} off")
@@ -65,7 +65,7 @@ def check_migrations(*, using: str) -> Iterator[Result]:
 
 
 def check_schema(*, using: str) -> Iterator[Result]:
-    """Tell of indexes and constraints that the migrations made and that are not there, or not valid."""
+    """Report indexes and constraints that the migrations made and that are not there, or not valid."""
     missing = [name for model in MODELS for name in _missing(model, using)]
     if missing:
         yield Result(

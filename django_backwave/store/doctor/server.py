@@ -1,4 +1,4 @@
-"""What the database itself is busy with: dead rows, old transactions, its clock, notifications, standbys."""
+"""Checks of the server: dead rows, old transactions, its clock, notifications and standbys."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ _STANDBYS = """
 
 
 def check_dead_rows(limits: Limits, *, using: str) -> Iterator[Result]:
-    """Tell of a jobs' table that is not vacuumed, or of InnoDB's history that is not purged."""
+    """Report a jobs' table that is not vacuumed, or of InnoDB's history that is not purged."""
     vendor = connections[using].vendor
     if vendor == "postgresql":
         yield from _dead_tuples(limits, using)
@@ -84,7 +84,7 @@ def _undo_history(limits: Limits, using: str) -> Iterator[Result]:
 
 
 def check_transactions(limits: Limits, *, using: str) -> Iterator[Result]:
-    """Tell of a transaction that is open for so long that dead rows gather behind it."""
+    """Report a transaction that is open for so long that dead rows gather behind it."""
     vendor = connections[using].vendor
     if vendor == "sqlite":
         raise Unavailable("SQLite does not report other connections' transactions")
@@ -104,7 +104,7 @@ def check_transactions(limits: Limits, *, using: str) -> Iterator[Result]:
 
 
 def check_clock(limits: Limits, *, using: str) -> Iterator[Result]:
-    """Tell of a host whose clock differs from the database's."""
+    """Report a host whose clock differs from the database's."""
     if connections[using].vendor == "sqlite":
         raise Unavailable("SQLite has no clock but this host's")
     off = clock.ahead(using)
@@ -119,7 +119,7 @@ def check_clock(limits: Limits, *, using: str) -> Iterator[Result]:
 
 
 def check_notifications(limits: Limits, *, using: str) -> Iterator[Result]:
-    """Tell of a NOTIFY queue that fills up; the question frees what all listeners have read."""
+    """Report a NOTIFY queue that fills up; the question frees what all listeners have read."""
     if connections[using].vendor != "postgresql" or not notify.tells():
         return
     share = notify.queue_usage(using)
@@ -134,7 +134,7 @@ def check_notifications(limits: Limits, *, using: str) -> Iterator[Result]:
 
 
 def check_standbys(*, using: str) -> Iterator[Result]:
-    """Tell of standbys that may lack the latest commits when they are promoted."""
+    """Report standbys that may lack the latest commits when they are promoted."""
     vendor = connections[using].vendor
     if vendor == "mysql":
         raise Unavailable("only PostgreSQL is asked for its standbys")

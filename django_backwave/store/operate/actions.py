@@ -1,4 +1,4 @@
-"""What operators do to jobs: cancel and requeue, each recorded with its effect.
+"""Cancels and requeues jobs, and records operators' actions.
 
 ``adjust`` has what they change of jobs that wait, ``pause`` queues and names, ``matching`` many jobs at once.
 """
@@ -38,10 +38,9 @@ def cancel(
 ) -> dict[UUID, CancelResult]:
     """Cancel jobs (G8), and return what that did to each one that exists.
 
-    READY and WAITING jobs are CANCELLED at once. A RUNNING job's row is flagged: its handler learns of it
-    at its next heartbeat, and unless it succeeds first the job ends CANCELLED. Finished jobs stay as they
-    are, and so do those that are not ``matching`` any more. Joins the caller's transaction. What was done is
-    recorded under ``actor``, if that is given.
+    READY and WAITING jobs are CANCELLED at once. A RUNNING job gets a flag, which its next heartbeat reads.
+    Jobs that have finished, or are no longer ``matching``, don't change. Joins the caller's transaction, and
+    records an Action if ``actor`` is given.
     """
     with writing(using):
         states = locked_states(job_ids, using, matching)
@@ -78,10 +77,9 @@ def requeue(
 ) -> dict[UUID, RequeueResult]:
     """Send dead-lettered, quarantined and cancelled jobs back, due now; return what that did to each.
 
-    A job with a key stays as it is while another generation of that key is unfinished.
-    ``failures`` becomes 0 unless ``reset_failures`` is false; ``attempt`` stays as it is, for it is the
-    fence's epoch and never falls. What is not ``matching`` any more stays as it is. Joins the caller's
-    transaction. What was done is recorded under ``actor``, if that is given.
+    A job doesn't change if another generation of its key is unfinished, or if it is no longer ``matching``.
+    ``attempt`` is never reset, because the fence relies on it. Joins the caller's transaction, and records an
+    Action if ``actor`` is given.
     """
     with writing(using):
         ids = list(job_ids)

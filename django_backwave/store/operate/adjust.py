@@ -1,4 +1,4 @@
-"""What operators change of jobs that wait to run: when, how urgent, where. Recorded with its effect."""
+"""Changes the due time, priority or queue of jobs that wait to run."""
 
 from __future__ import annotations
 
@@ -23,10 +23,9 @@ if TYPE_CHECKING:
 def reschedule(
     job_ids: Iterable[UUID], due_at: datetime, *, actor: str = "", using: str, now: datetime | None = None
 ) -> dict[UUID, RescheduleResult]:
-    """Let READY and WAITING jobs come due at another time; return what that did to each that exists.
+    """Set the due time of READY and WAITING jobs; return the result for each that exists.
 
-    A job that has been claimed keeps its time. Joins the caller's transaction. What was done is recorded
-    under ``actor``, if that is given.
+    Joins the caller's transaction, and records an Action if ``actor`` is given.
     """
     when = f"rescheduled to {to_utc(due_at):%Y-%m-%d %H:%M:%S} UTC"
     with writing(using):
@@ -38,7 +37,7 @@ def reschedule(
 def run_now(
     job_ids: Iterable[UUID], *, actor: str = "", using: str, now: datetime | None = None
 ) -> dict[UUID, RescheduleResult]:
-    """Let READY and WAITING jobs be due now; else as ``reschedule``."""
+    """Reschedule jobs to now."""
     with writing(using):
         values = {"due_at": clock.instant(using, now)}
         states = _adjust("run_now", job_ids, values, "due now", actor=actor, using=using, now=now)
@@ -56,7 +55,8 @@ def change(
 ) -> dict[UUID, ChangeResult]:
     """Give READY and WAITING jobs another priority, another queue, or both; else as ``reschedule``.
 
-    The queue of a job with a key stays, for the key names work of that queue: such a job is left as it is.
+    The queue of a job with a key stays, because the key names work of that queue: such a job is left as it
+    is.
     """
     values = {name: value for name, value in (("priority", priority), ("queue", queue)) if value is not None}
     if not values:

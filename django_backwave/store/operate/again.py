@@ -46,10 +46,9 @@ def run_again(
 ) -> dict[UUID, RunAgain]:
     """Enqueue the work of jobs once more, due now, and return what that did for each one that exists.
 
-    A job with a key whose generations are all settled has its next generation: a new job with the payload,
-    headers, tags, schema, priority and policy of this one, which stays as it is. Of several generations of
-    one key the newest is run again. ``names`` gives all names of the task that has a job name. Joins the
-    caller's transaction. What was done is recorded under ``actor``, if that is given, for both jobs.
+    If all generations of a job's key have ended, a copy of the job becomes the next one. Of several jobs with
+    one key, only the newest is copied. ``names`` returns a job name's aliases. Joins the caller's
+    transaction, and records an Action for both jobs if ``actor`` is given.
     """
     with writing(using):
         ids = list(job_ids)
@@ -83,7 +82,7 @@ def _result(
 def _refusals(
     refused: list[Job], results: dict[UUID, RunAgainResult], rows: dict[Place, Key], using: str
 ) -> dict[UUID, RunAgain]:
-    """Say of each job that was refused which generation is in the way, if there is one."""
+    """Return the generation that is in the way of each refused job, if there is one."""
     unfinished = _unfinished(refused, using)
     told = {}
     for old in refused:
@@ -93,7 +92,7 @@ def _refusals(
     return told
 
 
-# What is read: keys are locked, so that no generation of them begins meanwhile.
+# Reads. The keys are locked, so no new generation can start meanwhile.
 
 
 def _jobs(ids: list[UUID], using: str) -> list[Any]:
@@ -122,7 +121,7 @@ def _unfinished(jobs: Iterable[Job], using: str) -> dict[Place, tuple[UUID, int]
     return {(queue, key or ""): (pk, generation or 0) for queue, key, pk, generation in rows}
 
 
-# What is written.
+# Writes.
 
 
 def _copies(olds: list[Any], rows: dict[Place, Key], using: str) -> list[NewJob]:

@@ -34,13 +34,13 @@ if TYPE_CHECKING:
 #: How many jobs one step changes, and how many rows it looks at, at most.
 SLICE, WINDOW = 1000, 20_000
 
-#: How far a count goes: so many jobs, in so many windows.
+#: How far a count goes: this many jobs, in so many windows.
 MOST_COUNTED, MOST_WINDOWS = 10_000, 25
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Step:
-    """What one step did to each job that it met, and where the next one goes on; None: nowhere."""
+    """The result for each job of a step, and where the next step starts; None if all is done."""
 
     results: Mapping[UUID, Enum]
     before: UUID | None

@@ -35,10 +35,9 @@ def pauses(*, using: str) -> Pauses:
 def pause(
     kind: Pause.Kind, target: str, *, actor: str = "", using: str, now: datetime | None = None
 ) -> PauseResult:
-    """Let workers claim nothing of a queue, or of a job name, from their next heartbeat on.
+    """Stop workers from claiming a queue or job name, from their next heartbeat on.
 
-    What runs goes on. Joins the caller's transaction. Each call is recorded, for there is no other trace of a
-    pause once it is over.
+    Joins the caller's transaction. Every call is recorded, because a past pause leaves no other trace.
     """
     with writing(using):
         values = {"at": clock.instant(using, now), "actor": actor[:ACTOR_LENGTH]}
@@ -52,7 +51,7 @@ def pause(
 def resume(
     kind: Pause.Kind, target: str, *, actor: str = "", using: str, now: datetime | None = None
 ) -> ResumeResult:
-    """Let workers claim of a queue, or of a job name, again. As for ``pause`` each call is recorded."""
+    """End a pause, and record the call."""
     with writing(using):
         deleted, _ = Pause.objects.using(using).filter(kind=kind, target=target).delete()
         result = ResumeResult.RESUMED if deleted else ResumeResult.NOT_PAUSED

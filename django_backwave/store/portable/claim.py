@@ -21,7 +21,7 @@ from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import unlocked, writing
 from django_backwave.store.ends import cancel_late
 from django_backwave.store.orders import Order, Taken, priorities, ready_jobs
-from django_backwave.store.paused_names import Aside
+from django_backwave.store.paused_names import PausedNames
 from django_backwave.store.unreadable import require
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ def _pick(order: Order, at: datetime, using: str) -> list[_Pick]:
     return list(picked.values())
 
 
-def _due(queue: str, at: datetime, using: str, among: Aside | None) -> Iterator[QuerySet[Job]]:
+def _due(queue: str, at: datetime, using: str, among: PausedNames | None) -> Iterator[QuerySet[Job]]:
     """Yield a queue's due jobs, priority by priority, or in smaller parts while names are paused."""
     for priority in among.windows if among else priorities(queue, using):
         due = ready_jobs(using).filter(
@@ -85,7 +85,7 @@ def _due(queue: str, at: datetime, using: str, among: Aside | None) -> Iterator[
 
 
 def _take(picked: list[UUID], *, worker: str, lease: float, at: datetime, using: str) -> list[Claimed]:
-    """Take the jobs picked, but for those that somebody else took where they could not be locked."""
+    """Take the jobs picked, except for those that somebody else took where they could not be locked."""
     rows = ready_jobs(using).filter(pk__in=picked).values_list(*_SELECTED)
     groups: defaultdict[tuple[int, float], list[Claimed]] = defaultdict(list)
     for row in rows:

@@ -14,7 +14,7 @@ from django_backwave.core.work import CLAIMED
 from django_backwave.models import Job, fields
 from django_backwave.store import ends
 from django_backwave.store.database import clock, notify
-from django_backwave.store.paused_names import Aside
+from django_backwave.store.paused_names import PausedNames
 from django_backwave.store.postgres import arrays
 from django_backwave.store.postgres.parts import Part, summary
 
@@ -76,7 +76,7 @@ _LEVELS = f"""level(priority) AS (
         )"""
 
 
-#: The same for many queues, each to its end before the next begins: what is due may stand at its lowest.
+#: The same for many queues, one after the other: due jobs may have a queue's lowest priority.
 _LEVELS_OF_MANY = f"""level AS MATERIALIZED (
             SELECT given.queue, lane.priority
               FROM unnest(%(queues)s::varchar[]) AS given(queue) CROSS JOIN LATERAL (
@@ -185,7 +185,7 @@ _IN_WINDOW = """
     AND j.name <> ALL(%(without)s::varchar[])"""
 
 
-def _window_values(among: Aside) -> dict[str, Any]:
+def _window_values(among: PausedNames) -> dict[str, Any]:
     """Return the parameters of a claim that looks past paused names."""
     after = [window.after for window in among.windows.values()]
     end = [window.end for window in among.windows.values()]

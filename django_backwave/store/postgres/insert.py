@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 def insert(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
     """Insert jobs with one statement and a few arrays: a model instance for each costs five times as much.
 
-    What is the same in all of them is sent once; what an enqueue does not give is the model's default.
+    A value that all jobs share is sent once. Other columns get the model's default.
     """
     connection = connections[using]
     quoted = connection.ops.quote_name

@@ -1,14 +1,10 @@
 """Plans: on a worker's own connection PostgreSQL plans a statement once, and keeps the plan.
 
-To plan a claim, or a settle, takes longer than to carry it out, and a worker repeats the same few for as long
-as it runs. So they are prepared by name, and executed by that name from then on. The name holds a digest of
-the text: whatever stands between us and the server, no statement can ever run as another one.
+Planning a claim or settle takes longer than running it, so these statements are prepared by name. The name
+contains a digest of the text, so not even a pooler can mix two of them up.
 
-A kept plan may be older than the rows that it meets. What makes that safe is ``UNSHAKEN``: where no table is
-read whole, and nothing sorted that an index has in order, a plan that was made for empty tables is right for
-full ones, too. Where these settings did not take effect (a pooler swallowed them), and where the server does
-not know a name that it was given (the pooler gives each transaction another session), nothing is kept, and
-statements are sent as they are.
+``PLANNER_SETTINGS`` forbids table scans and sorts, so a plan made for empty tables also suits full ones.
+If a pooler drops these settings or changes the session, statements are sent unprepared.
 """
 
 from __future__ import annotations
@@ -32,17 +28,16 @@ KEPT = "BACKWAVE_KEEPS_PLANS"
 
 #: Parameters of a session whose plans do not depend on how full the tables are just now, nor on the values of
 #: the moment. Our statements find each row by an index, and end in milliseconds: to compile one takes longer.
-UNSHAKEN = {
+PLANNER_SETTINGS = {
     "plan_cache_mode": "force_generic_plan",
     "enable_seqscan": "off",
     "enable_sort": "off",
     "jit": "off",
 }
 
-#: What says that names do not stay with us, that a migration has changed what a statement returns, or that
-#: the project's own cursors send parameters apart from the text, which EXECUTE does not take: an unknown
-#: name, one that is taken, "cached plan must not change result type", no parameter $1, no type for it.
-_SHAKEN = frozenset({"26000", "42P05", "0A000", "42P02", "42P18"})
+#: Errors after which no plans are kept: an unknown or duplicate name (a pooler), a changed result type (a
+#: migration), and a missing or untyped parameter (server-side binding).
+_PLAN_ERRORS = frozenset({"26000", "42P05", "0A000", "42P02", "42P18"})
 
 _PARAMETER = re.compile(r"%\((\w+)\)s")
 
@@ -85,24 +80,24 @@ def _names_of(connection: Any) -> set[str] | None:
     connection.ensure_connection()
     raw = connection.connection
     if raw not in _names:
-        _names[raw] = set() if _is_unshaken(connection) else None
+        _names[raw] = set() if _has_planner_settings(connection) else None
     return _names[raw]
 
 
 def took_parameters(connection: Any) -> bool:
-    """Whether the server got ``UNSHAKEN`` from a connection's start-up parameters: a pooler swallows them."""
+    """Whether the server got ``PLANNER_SETTINGS`` at start-up: a pooler drops them."""
     with connection.cursor() as cursor:
         cursor.execute(
-            "SELECT 1 FROM pg_settings WHERE name = ANY(%s) AND source = 'client'", [list(UNSHAKEN)]
+            "SELECT 1 FROM pg_settings WHERE name = ANY(%s) AND source = 'client'", [list(PLANNER_SETTINGS)]
         )
         return cursor.fetchone() is not None
 
 
-def _is_unshaken(connection: Any) -> bool:
+def _has_planner_settings(connection: Any) -> bool:
     with connection.cursor() as cursor:
-        settings = ", ".join(["current_setting(%s)"] * len(UNSHAKEN))
-        cursor.execute(f"SELECT {settings}", list(UNSHAKEN))
-        return bool(cursor.fetchone() == tuple(UNSHAKEN.values()))
+        settings = ", ".join(["current_setting(%s)"] * len(PLANNER_SETTINGS))
+        cursor.execute(f"SELECT {settings}", list(PLANNER_SETTINGS))
+        return bool(cursor.fetchone() == tuple(PLANNER_SETTINGS.values()))
 
 
 def _execute(
@@ -114,7 +109,7 @@ def _execute(
             names.add(statement.name)
         cursor.execute(statement.execute, [values[parameter] for parameter in statement.parameters])
     except DatabaseError as error:
-        if sqlstate(error) not in _SHAKEN:
+        if sqlstate(error) not in _PLAN_ERRORS:
             raise
         # It was refused before it did anything.
         _names[cursor.db.connection] = None

@@ -49,8 +49,8 @@ def settle_part(entries: Sequence[Entry], using: str, now: datetime | None) -> P
     return Part("settle", tables, select, values)
 
 
-def _said(column: str, kind: str, row: str = "m") -> str:
-    """Return what a report says in a column, where each thing is said once; ``word``: its place there."""
+def _reported(column: str, kind: str, row: str = "m") -> str:
+    """Return SQL for a report's value. Equal values are sent once, and ``word`` is their index."""
     return f"(%({column})s::{kind}[])[{row}.word]"
 
 
@@ -68,9 +68,9 @@ def _settle_sql(jobs: str, attempts: str, tags: str | None, instant: str, moment
             ON CONFLICT DO NOTHING
         )"""
     return f"""mine AS MATERIALIZED (
-            SELECT v.id, v.attempt, v.word, v.place, {_said("states", "smallint", "v")} AS state,
-                   held.asked AND {_said("states", "smallint", "v")} <> {SUCCEEDED} AS cancelled,
-                   {_said("claims", "timestamptz", "v")}
+            SELECT v.id, v.attempt, v.word, v.place, {_reported("states", "smallint", "v")} AS state,
+                   held.asked AND {_reported("states", "smallint", "v")} <> {SUCCEEDED} AS cancelled,
+                   {_reported("claims", "timestamptz", "v")}
                    + make_interval(secs => v.started_after) AS started_at
               FROM unnest(%(ids)s::uuid[], %(numbers)s::int[], %(words)s::int[], %(started_afters)s::float8[])
                    WITH ORDINALITY AS v(id, attempt, word, started_after, place)
@@ -82,19 +82,19 @@ def _settle_sql(jobs: str, attempts: str, tags: str | None, instant: str, moment
         ), settled AS (
             UPDATE {jobs} j
                SET state = CASE WHEN m.cancelled THEN {CANCELLED} ELSE m.state END,
-                   failures = CASE WHEN m.cancelled THEN j.failures ELSE {_said("failures", "int")} END,
-                   due_at = CASE WHEN m.cancelled OR {_said("due_ins", "float8")} IS NULL THEN j.due_at
+                   failures = CASE WHEN m.cancelled THEN j.failures ELSE {_reported("failures", "int")} END,
+                   due_at = CASE WHEN m.cancelled OR {_reported("due_ins", "float8")} IS NULL THEN j.due_at
                             ELSE {moment}
-                                 + make_interval(secs => LEAST({_said("due_ins", "float8")}, {LONGEST:f}))
+                                 + make_interval(secs => LEAST({_reported("due_ins", "float8")}, {LONGEST:f}))
                             END,
                    worker = '', lease_expires_at = NULL,
                    started_at = COALESCE(m.started_at, j.started_at),
                    finished_at = CASE WHEN NOT m.cancelled AND m.state = {READY} THEN NULL
                                  ELSE {moment} END,
-                   cause = CASE WHEN m.cancelled THEN %(cancel_cause)s ELSE {_said("causes", "text")} END,
-                   output = {_said("outputs", "text")},
-                   progress = COALESCE({_said("progresses", "text")}, j.progress),
-                   unroutable_since = CASE WHEN {_said("unroutables", "bool")}
+                   cause = CASE WHEN m.cancelled THEN %(cancel_cause)s ELSE {_reported("causes", "text")} END,
+                   output = {_reported("outputs", "text")},
+                   progress = COALESCE({_reported("progresses", "text")}, j.progress),
+                   unroutable_since = CASE WHEN {_reported("unroutables", "bool")}
                                       THEN COALESCE(j.unroutable_since, {moment}) END,
                    {ends.following_sql(f"m.cancelled OR m.state <> {READY}", tells=tells)}
               FROM mine m WHERE j.id = m.id AND j.id = ANY(ARRAY(SELECT id FROM mine))
@@ -102,10 +102,10 @@ def _settle_sql(jobs: str, attempts: str, tags: str | None, instant: str, moment
             INSERT INTO {attempts} (job_id, number, worker, started_at, finished_at, outcome,
                    error_class, message, traceback)
             SELECT m.id, m.attempt, %(worker)s, m.started_at, {moment},
-                   CASE WHEN m.cancelled THEN %(cancelled)s ELSE {_said("outcomes", "varchar")} END,
-                   {_said("classes", "text")}, {_said("messages", "text")},
-                   {_said("tracebacks", "text")}
-              FROM mine m WHERE {_said("recordeds", "bool")}
+                   CASE WHEN m.cancelled THEN %(cancelled)s ELSE {_reported("outcomes", "varchar")} END,
+                   {_reported("classes", "text")}, {_reported("messages", "text")},
+                   {_reported("tracebacks", "text")}
+              FROM mine m WHERE {_reported("recordeds", "bool")}
         ){tagged if tags else ""}"""
 
 
@@ -123,7 +123,7 @@ _NO_ERROR = ErrorInfo(class_path="", message="", traceback="")
 
 
 def _arrays(entries: Sequence[Entry]) -> dict[str, str]:
-    """Return the columns of a batch, and of what its reports say only what differs.
+    """Return a batch as arrays, with each distinct decision only once.
 
     The jobs of a busy worker mostly were claimed together, and have succeeded with nothing to tell.
     """

@@ -1,4 +1,4 @@
-"""What is known of keys and their generations, for people who look. Reads only, each along an index."""
+"""Reads keys and their generations for the admin, always by an index."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from uuid import UUID
 
 
-#: Nothing that a job carries, nor what its errors said.
+#: No column here may hold a secret.
 _SHOWN = (
     "name",
     "queue",

@@ -1,4 +1,4 @@
-"""Reads: what people and results ask about jobs. From the write alias, for a replica may lag behind."""
+"""Reads jobs, attempts and workers. Use the write alias, because a replica may lag behind."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from uuid import UUID
 
 
-#: How many live workers are asked about what they serve. What they do not tell is taken for served by nobody.
+#: The most live workers that are read. Queues that only further workers serve count as unserved.
 MOST_WORKERS = 5_000
 
 #: Seconds of silence after which a worker no longer counts as alive: three of its announcements.
@@ -47,7 +47,7 @@ def find_all(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, Job]:
 
 
 def history(job_id: UUID, *, secrets: bool, using: str) -> list[Attempt]:
-    """Return the newest attempts of a job, newest first; without ``secrets``, without what errors said."""
+    """Return a job's attempts, newest first. Messages and tracebacks need ``secrets``."""
     attempts = Attempt.objects.using(using).filter(job_id=job_id).order_by("-number")
     if not secrets:
         attempts = attempts.defer("message", "traceback")
@@ -61,7 +61,7 @@ def attempts_before(job_id: UUID, number: int, *, using: str) -> list[Attempt]:
 
 
 def is_recorded(key: AttemptKey, *, worker: str, using: str) -> bool:
-    """Whether the history has a worker's attempt, or so many newer ones that it may have made way."""
+    """Whether the history has a worker's attempt, or this many newer ones that it may have made way."""
     there = Q(number=key.attempt, worker=worker) | Q(number__gte=key.attempt + KEPT_ATTEMPTS)
     return Attempt.objects.using(using).filter(there, job_id=key.job_id).exists()
 

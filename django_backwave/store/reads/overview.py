@@ -1,4 +1,4 @@
-"""What an operator asks at a glance: queues, workers, and what nobody serves. Reads only."""
+"""Reads the numbers of ``backwave_status``."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def overview(
     using: str,
     now: datetime | None = None,
 ) -> Overview:
-    """Count what stands in each queue, and find the queues and job names that no live worker serves.
+    """Count the jobs of each queue, and find the queues and job names that no live worker serves.
 
     No read looks at more than ``most`` jobs, unless ``all_dead`` or ``all_names`` asks for all. Jobs that
     succeeded or were cancelled are not counted: there may be millions of them.

@@ -1,4 +1,4 @@
-"""What the page of queues asks: numbers that end at a bound, and what is paused. Reads only."""
+"""Reads bounded counts and pauses for the page of queues."""
 
 from __future__ import annotations
 

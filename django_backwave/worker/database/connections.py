@@ -54,7 +54,7 @@ def drop_connection(using: str) -> None:
             connection.connection.close()  # or the pool would give it to the next handler
         connection.close()
     if connection.connection is not None or connection.in_atomic_block:
-        # It cannot even be closed: leave it to the garbage collector and begin anew.
+        # It cannot even be closed: leave it to the garbage collector and begin again.
         settings = connection.settings_dict
         del connections[using]
         connections[using].settings_dict = settings
@@ -71,7 +71,7 @@ def tidy(using: str) -> None:
 def cut(connection: Any) -> bool:
     """Break a connection over which another thread waits for an answer; return whether that was possible.
 
-    For PostgreSQL, whose driver waits for ever where the network is well and the server says nothing.
+    For PostgreSQL, whose driver waits forever where the network is well and the server says nothing.
     """
     twin = None if connection is None else _socket_of(connection)
     if twin is None:
@@ -82,7 +82,7 @@ def cut(connection: Any) -> bool:
 
 
 #: When each connection was opened.
-_born: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
+_opened_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
 
 
 #: A connection that was opened before this instant may lead to a server that has been replaced.
@@ -92,11 +92,11 @@ _doubting = threading.Lock()
 
 def opened_at(connection: Any) -> float:
     """Return when a connection was opened, by the monotonic clock."""
-    return _born.setdefault(connection, clock.monotonic())
+    return _opened_at.setdefault(connection, clock.monotonic())
 
 
 def doubt_older(instant: float) -> None:
-    """Have all threads replace the connections opened before an instant, ahead of their next job or round."""
+    """Make all threads replace connections older than an instant, before their next job or round."""
     global _doubted_at
     with _doubting:
         pools.renew()
@@ -109,30 +109,30 @@ def is_old(connection: Any) -> bool:
     return (born < _doubted_at and connection.vendor != "sqlite") or clock.monotonic() - born > LONGEST_LIFE
 
 
-#: What the process inherits that this thread is forking, or what it has inherited itself.
+#: Keeps the parent's connections alive in a fork.
 _inherited = threading.local()
 
 
 @cache
-def part_at_forks() -> None:
+def separate_at_forks() -> None:
     """Give each process that a handler forks connections of its own, and have it leave ours alone.
 
-    Two processes that talk over one socket take each other's answers, or wait for them for ever. And a
-    connection that is freed may take leave of the server, as mysqlclient's does: in a fork that would befall
+    Two processes that talk over one socket take each other's answers, or wait for them forever. And a
+    connection that is freed may take leave of the server, as mysqlclient's does: in a fork that would hit
     those of all other threads.
     """
-    os.register_at_fork(before=_hold, after_in_parent=_let_go, after_in_child=_begin_anew)
+    os.register_at_fork(before=_hold, after_in_parent=_let_go, after_in_child=_reset_in_child)
 
 
 def _hold() -> None:
-    _inherited.connections = [reference() for reference in _born.keyrefs()]
+    _inherited.connections = [reference() for reference in _opened_at.keyrefs()]
 
 
 def _let_go() -> None:
     _inherited.connections = None
 
 
-def _begin_anew() -> None:
+def _reset_in_child() -> None:
     for connection in connections.all(initialized_only=True):
         del connections[connection.alias]
     for settings in connections.settings.values():
@@ -151,7 +151,7 @@ _opened = _Opened()
 
 @receiver(connection_created, dispatch_uid="django_backwave.connections")
 def _note_opened(connection: Any, **_: Any) -> None:
-    _born[connection] = clock.monotonic()
+    _opened_at[connection] = clock.monotonic()
     if _opened.connections is not None:
         _opened.connections.add(connection)
 
@@ -160,8 +160,8 @@ def _in_use() -> list[Any]:
     """Return the aliases' connections that this thread has open.
 
     Noted as they are opened: to ask Django for them costs a job more than to read its arguments and to call
-    its handler. It is asked all the same now and then, for somebody else's receiver may have failed before
-    ours was called.
+    its handler. It is asked anyway now and then, for somebody else's receiver may have failed before ours was
+    called.
     """
     noted, now = _opened.connections, clock.monotonic()
     if noted is None or now - _opened.asked_at >= ASK_AFTER:
@@ -183,7 +183,7 @@ def _has_alias(connection: Any) -> bool:
 class Hygiene:
     """Keeps a handler thread's connections fit, as Django does between requests.
 
-    Unlike there a connection outlives the job also when CONN_MAX_AGE is 0, and costs no round trip per job:
+    Unlike there a connection outlives the job even when CONN_MAX_AGE is 0, and costs no round trip per job:
     it is asked whether it works only after an error, or when it has not been used for a while.
     """
 
@@ -215,7 +215,7 @@ class Hygiene:
 
         ``failed_on``: the alias of the jobs' database, if the handler has failed or was put off.
         """
-        self._drop_all_but(_clean if failed_on is None else _blameless)
+        self._drop_all_but(_clean if failed_on is None else _clean_without_errors)
         self._used_at = clock.monotonic()
         if failed_on is not None:
             connection = connections[failed_on]
@@ -249,7 +249,7 @@ def _answers(connection: Any) -> bool:
 
 @contextmanager
 def _bounded(connection: Any) -> Iterator[None]:
-    """Have the system give a connection up within the block if nobody takes what is sent over it.
+    """Within the block, make the system drop a connection whose peer doesn't acknowledge data.
 
     By itself it tries for a quarter of an hour. Only Linux has such a bound.
     """
@@ -310,7 +310,7 @@ def _clean(connection: Any) -> bool:
     return True
 
 
-def _blameless(connection: Any) -> bool:
+def _clean_without_errors(connection: Any) -> bool:
     """Return whether the next job may use a connection over which a handler may have failed.
 
     One to a server that a switch-over has made read-only still answers, and would fail job after job.

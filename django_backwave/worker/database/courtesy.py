@@ -1,10 +1,8 @@
 """Courtesy: where one connection writes at a time, leave the others time to write.
 
-SQLite keeps no queue of those who wait for its one lock: each looks again after a while, and a writer that
-comes back at once is met by nobody. A few busy workers could so keep a web request from writing until its
-patience ends ("database is locked"). So a worker rests after each write for as long as it has had the lock,
-and for much longer than it had to wait itself: then the lock is free for about half of the time, however
-many workers there are.
+Writers poll for SQLite's lock, so a few busy workers could keep a web request out until it fails with
+"database is locked". After each write, a worker therefore rests for as long as it held the lock, plus several
+times its own wait. That leaves the lock free about half of the time, with any number of workers.
 """
 
 from __future__ import annotations
@@ -24,24 +22,23 @@ if TYPE_CHECKING:
 #: How many times as long as it has waited for the lock a worker rests, and the longest rest in seconds.
 PER_WAIT, LONGEST = 4.0, 1.0
 
-#: Seconds after which a thread that waits for its turn writes all the same: the database keeps order anyway.
+#: Seconds after which a thread that waits for its turn writes anyway: the database keeps order anyway.
 PATIENCE = 1.0
 
 
 class Turn:
-    """What the threads of one worker hold while they write, where one connection writes at a time.
+    """Lets the threads of one worker write in turn on SQLite.
 
-    It spares them the waits of those who only look again after a while, and the rest after such a wait. It
-    guards nothing: whoever has waited for ``PATIENCE`` seconds goes on without it.
+    That is quicker than polling for the database's lock. It protects nothing: after ``PATIENCE`` seconds, a
+    thread writes without it.
     """
 
     def __init__(self, using: str) -> None:
-        """Let all go on at once where rows have locks of their own."""
         self._lock = None if has_row_locks(using) else threading.Lock()
 
     @contextmanager
     def taken(self, *, within: float = PATIENCE) -> Iterator[None]:
-        """Have the turn within the block, unless somebody keeps it for more than so many seconds."""
+        """Hold the turn during the block, unless it doesn't come ``within`` this many seconds."""
         if self._lock is None:
             yield
             return
@@ -54,7 +51,7 @@ class Turn:
 
 
 class Courtesy:
-    """Measures the writes of one thread on one connection, and says for how long it shall rest."""
+    """Measures the writes of one thread on one connection, and says for how long it should rest."""
 
     def __init__(self, using: str) -> None:
         """Measure nothing where rows have locks of their own: there writers meet only on a row."""

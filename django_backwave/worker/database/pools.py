@@ -24,7 +24,7 @@ _queried = contextvars.ContextVar("backwave_queried", default=False)
 
 
 def prepare(concurrency: int) -> None:
-    """Compare each pool with what a worker needs, and say what to set."""
+    """Warn about each pool that is too small for this worker."""
     tasks = filter(None, map(registry.resolve, registry.names()))
     # Threads and async slots keep a connection each, and so does the notifier.
     needed = concurrency * len({registry.is_async(task) for task in tasks}) + 1

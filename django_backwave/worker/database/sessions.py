@@ -26,7 +26,7 @@ LONGEST_STATEMENT = 30.0
 
 
 class Route(NamedTuple):
-    """What an alias of PostgreSQL does with start-up parameters.
+    """How a PostgreSQL alias treats start-up parameters.
 
     ``inherited``: those that libpq takes from PGOPTIONS or a service file, but only if it is given none.
     ``pooled``: a pooler refuses or swallows ours, so none are sent.
@@ -94,7 +94,7 @@ def second_connection(using: str, *, lease: float) -> Iterator[str]:
 def survey(using: str) -> Route:
     """Find out an alias's route, and remember it for our connections. Raises if the server is out of reach.
 
-    It goes by trial, because each pooler has other words for its refusal.
+    It tries them out, because each pooler refuses them with another message.
     """
     _routes[using] = _tried(using) if is_postgres(using) else Route()
     return _routes[using]
@@ -106,7 +106,7 @@ def route_of(using: str) -> Route:
 
 
 def _tried(using: str) -> Route:
-    # More than once: a server that is short of connections refuses some by chance.
+    # Try several times: a server that is short of connections refuses some at random.
     for _ in range(3):
         with _probe(using, Route(pooled=True)) as plain:
             inherited = plain.connection.info.options
@@ -132,7 +132,7 @@ def _postgres(options: dict[str, Any], longest: float, route: Route) -> None:
         "lock_timeout": millis,
         "idle_in_transaction_session_timeout": millis,
         "default_transaction_isolation": "read\\ committed",
-        **plans.UNSHAKEN,
+        **plans.PLANNER_SETTINGS,
     }
     if not route.pooled:
         ours = " ".join(f"-c {parameter}={value}" for parameter, value in parameters.items())

@@ -1,4 +1,4 @@
-"""What the whole worker does when one of its threads has trouble with the database."""
+"""Makes the whole worker react when one of its threads has trouble with the database."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _met_at = -math.inf
 
 
 def met(error: BaseException, using: str) -> None:
-    """Take note of an error: another server may have taken over, while the old one still answers."""
+    """Record an error: another server may have taken over, while the old one still answers."""
     global _met_at
     if notify_queue_full(error):
         notify.pause(using)
@@ -54,7 +54,7 @@ class Failover:
         self.recorded: tuple[AttemptKey, float] | None = None
 
     def follow(self, connection: BaseDatabaseWrapper) -> None:
-        """Connect the pump, and see to what a new connection means. Raises whatever the connection does."""
+        """Connect the pump, and check for a failover if the connection is new. Raises connection errors."""
         connection.ensure_connection()
         before, now = self._opened_at, opened_at(connection)
         if before is not None and before != now:

@@ -1,9 +1,9 @@
 """A worker in a child process, and the line between it and its supervisor.
 
-The line is a pair of connected sockets. The child says its name on it before its first claim, ``beat`` about
-once a second while its own threads make progress, and that it ended, if it ended in order. The supervisor
-says nothing: it closes its side for a stop, and when it is gone the system does that. What was said stays
-readable after the child's death, so whoever may hold a lease has been named.
+The line is a socket pair. The child sends its name before its first claim, ``beat`` once a second while it
+makes progress, and a last word if it ends cleanly. The supervisor sends nothing, and closes its side to stop
+the child. Messages stay readable after the child's death, so the supervisor knows every name that may hold a
+lease.
 
 An order to stop goes over the line and not by a signal, for the second signal kills a worker at once: Ctrl-C
 reaches a whole process group, and a service manager may signal every process, too.
@@ -32,7 +32,7 @@ VARIABLE = "BACKWAVE_LINE"
 
 
 class End(Enum):
-    """How a worker has ended in order."""
+    """How a worker has ended cleanly."""
 
     ENDED = "ended"
     RECYCLED = "recycled"  # a fresh one should go on
@@ -45,7 +45,7 @@ class Line:
     def inherited(cls) -> Line | None:
         """Return the line that this process was given, None if it is no child. To be asked once.
 
-        No program that a handler starts shall believe that it is one.
+        No program that a handler starts should believe that it is one.
         """
         number = os.environ.pop(VARIABLE, None)
         return None if number is None else cls(socket.socket(fileno=int(number)))
@@ -69,15 +69,15 @@ class Line:
         return self._cut
 
     def started(self, name: str) -> None:
-        """Say that the worker begins, and under which name its leases will be."""
+        """Send the name under which the worker will hold its leases."""
         self._say(f"started {name}")
 
     def touch(self) -> None:
-        """Say that the worker's own threads make progress; for it, the line is its heartbeat file."""
+        """Send a beat. A child uses the line as its heartbeat file."""
         self._say("beat")
 
     def ended(self, *, recycled: bool) -> None:
-        """Say that the worker has ended in order, and whether a fresh one should go on."""
+        """Report a clean end, and whether a new child should replace this one."""
         self._say((End.RECYCLED if recycled else End.ENDED).value)
 
     def _say(self, words: str) -> None:
@@ -87,10 +87,9 @@ class Line:
 
 
 class Child:
-    """The supervisor's side: a process, and what it has said."""
+    """The supervisor's side: a process and its messages."""
 
     def __init__(self, command: list[str]) -> None:
-        """Start the process; OSError if the system refuses."""
         self._line, theirs = socket.socketpair()
         self._line.setblocking(False)
         try:
@@ -111,17 +110,17 @@ class Child:
         self.end: End | None = None
 
     def listen(self) -> int | None:
-        """Take in what the child has said; return its exit code once it has ended, a signal's negative."""
+        """Read the child's messages, and return its exit code if it has ended; negative for a signal."""
         code = self._process.poll()  # before: what it says last is read then, too
         with contextlib.suppress(OSError):
             while heard := self._line.recv(4096):
                 self._heard += heard
         *lines, self._heard = self._heard.split(b"\n")
         for line in lines:
-            self._take_in(line.decode())
+            self._handle(line.decode())
         return code
 
-    def _take_in(self, line: str) -> None:
+    def _handle(self, line: str) -> None:
         word, _, rest = line.partition(" ")
         if word == "started":
             self.name = rest
@@ -130,7 +129,7 @@ class Child:
         self.beat_at = clock.monotonic()
 
     def stop(self) -> None:
-        """Have the child stop in order; once is enough."""
+        """Ask the child to stop cleanly."""
         with contextlib.suppress(OSError):
             self._line.shutdown(socket.SHUT_WR)
 

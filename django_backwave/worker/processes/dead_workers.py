@@ -1,9 +1,8 @@
-"""What dead workers have left: leases under their names, which the supervisor settles.
+"""Releases or fails the jobs of child processes that have exited.
 
-A dead process is proof that its code has stopped. So its leases are settled at once, and not when they lapse:
-as abandoned, unless the worker had said that it ended in order. A statement that it had sent may commit after
-its death, so that is repeated for as long as one lease; what comes even later lapses, and is swept like any
-other.
+Their code has stopped, so their leases end at once: released after a clean end, abandoned otherwise. A claim
+may still commit after the process has died, so this is repeated for one lease. The sweep handles anything
+later.
 """
 
 from __future__ import annotations
@@ -44,8 +43,8 @@ TELL_PATIENCE = 5.0
 
 
 @dataclass(slots=True)
-class _Estate:
-    """What one worker may have left."""
+class _Dead:
+    """A dead worker that may still hold leases."""
 
     name: str
     ordered: bool
@@ -54,19 +53,19 @@ class _Estate:
     wait: float = WAIT_FIRST
 
 
-class Estates:
+class DeadWorkers:
     """Settles them, on a connection that is open only meanwhile."""
 
     def __init__(self, *, using: str, lease: float, jitter: Callable[[], float]) -> None:
-        """Begin with none. ``jitter`` draws a random number in [0, 1)."""
+        """``jitter`` draws a random number in [0, 1)."""
         self._using = using
         self._lease = lease
         self._jitter = jitter
-        self._left: list[_Estate] = []
+        self._left: list[_Dead] = []
 
     def add(self, name: str, now: float, *, ordered: bool) -> None:
         """Take charge of what a worker of this name has left, for as long as one lease."""
-        self._left.append(_Estate(name, ordered, until=now + self._lease, settle_at=now))
+        self._left.append(_Dead(name, ordered, until=now + self._lease, settle_at=now))
 
     def is_lost(self, name: str) -> bool:
         """Whether a worker holds no lease any more; not while the database does not say so."""
@@ -78,34 +77,34 @@ class Estates:
 
     def settle(self, now: float) -> None:
         """Settle what is due to be looked at."""
-        self._settle([estate for estate in self._left if estate.settle_at <= now], now)
+        self._settle([dead for dead in self._left if dead.settle_at <= now], now)
 
     def settle_all(self, now: float) -> None:
         """Settle what is there, once, before the supervisor ends."""
         self._settle(self._left, now)
 
-    def _settle(self, estates: list[_Estate], now: float) -> None:
-        if not estates:
+    def _settle(self, workers: list[_Dead], now: float) -> None:
+        if not workers:
             return
         try:
             with self._connected():
-                for estate in estates:
-                    self._settle_one(estate)
-                    estate.settle_at, estate.wait = min(now + estate.wait, estate.until), estate.wait * 2
+                for dead in workers:
+                    self._settle_one(dead)
+                    dead.settle_at, dead.wait = min(now + dead.wait, dead.until), dead.wait * 2
         except Exception as error:  # of the database; whatever it is, it is tried again
-            for estate in estates:
-                estate.settle_at = max(estate.settle_at, now + WAIT_TROUBLE)
-                estate.until = max(estate.until, estate.settle_at)
+            for dead in workers:
+                dead.settle_at = max(dead.settle_at, now + WAIT_TROUBLE)
+                dead.until = max(dead.until, dead.settle_at)
             logger.warning(
                 "action=database_trouble command=settle_dead error=%s: %s",
                 type(error).__name__,
                 one_line(error),
             )
-        self._left = [estate for estate in self._left if now < estate.until]
+        self._left = [dead for dead in self._left if now < dead.until]
 
     @contextmanager
     def _connected(self) -> Iterator[None]:
-        """Have a connection within the block, and no longer than the server may take to answer.
+        """Open a connection for the block, and cut it if the server doesn't answer in time.
 
         The supervisor has no other thread that would notice, and would neither replace a child nor stop.
         """
@@ -122,13 +121,13 @@ class Estates:
             late.cancel()
             drop_connection(self._using)
 
-    def _settle_one(self, estate: _Estate) -> None:
+    def _settle_one(self, dead: _Dead) -> None:
         more = True
         while more:
-            ended = expire_dead(estate.name, ordered=estate.ordered, jitter=self._jitter, using=self._using)
-            _tell(ended, ordered=estate.ordered)
+            ended = expire_dead(dead.name, ordered=dead.ordered, jitter=self._jitter, using=self._using)
+            _tell(ended, ordered=dead.ordered)
             more = len(ended) == SLICE
-        withdraw(estate.name, using=self._using)
+        withdraw(dead.name, using=self._using)
 
 
 def _tell(ended: list[Expired], *, ordered: bool) -> None:

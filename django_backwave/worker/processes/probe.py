@@ -1,4 +1,4 @@
-"""What a liveness probe looks at: a file that is touched as long as the worker makes progress."""
+"""The file that a liveness probe watches."""
 
 from __future__ import annotations
 

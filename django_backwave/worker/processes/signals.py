@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-#: Seconds after the first signal in which others belong to the same order. Who signals all processes, as
-#: systemd does by default, reaches a worker twice if a wrapper such as ``uv run`` passes on what it gets.
-ONE_ORDER = 1.0
+#: Signals within this many seconds count as one. systemd signals all processes by default, so a worker gets
+#: two if a wrapper such as ``uv run`` forwards its own.
+SAME_SIGNAL_WITHIN = 1.0
 
-#: What is caught, each with what it did before.
+#: The previous handler of each signal that is caught.
 _caught: dict[int, Any] = {}
 _forking = threading.local()
 
 
-def make_mortal() -> None:
-    """Let SIGTERM end this process from now on also if it is the first one of a container.
+def exit_on_sigterm_as_pid_1() -> None:
+    """Make SIGTERM end this process, even if it is PID 1 in a container.
 
     The kernel sends that one no signal for which it has no handler, and the order to stop would be lost.
     """
@@ -32,7 +32,7 @@ def make_mortal() -> None:
 
 @contextmanager
 def caught(handler: Callable[[int, Any], object]) -> Iterator[None]:
-    """Call a handler at SIGTERM and SIGINT within the block; in the main thread, for no other can."""
+    """Call a handler at SIGTERM and SIGINT within the block; in the main thread, because no other can."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -55,9 +55,9 @@ def _let_go() -> None:
 
 @cache
 def _watch_forks() -> None:
-    # Whoever terminates a process that he has forked waits for its end. Python forgets signals that come
-    # before a child has put itself in order, so they are held up for so long.
-    os.register_at_fork(before=_hold_up, after_in_parent=_let_through, after_in_child=_begin_anew)
+    # Python drops signals that reach a child right after the fork, and a parent that sent SIGTERM would wait
+    # forever. So block them until the child is ready.
+    os.register_at_fork(before=_hold_up, after_in_parent=_let_through, after_in_child=_reset_in_child)
 
 
 def _hold_up() -> None:
@@ -68,6 +68,6 @@ def _let_through() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask)
 
 
-def _begin_anew() -> None:
+def _reset_in_child() -> None:
     _let_go()
     _let_through()

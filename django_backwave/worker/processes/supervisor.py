@@ -2,11 +2,10 @@
 
 It has one thread, keeps no connection, and runs no job. Ten times a second it looks at its children.
 
-The first child is started alone. If that one does not come up, the others would not either: the supervisor
-ends with its exit code, and the reason stands in the log once. A child that ends unexpectedly later is
-started again, at first after a second, then after more and more.
+The first child starts alone. If it fails, the others would too, so the supervisor exits with its code. A
+child that dies later is restarted, with a growing delay.
 
-What the dead have left is settled at once; see `dead_workers.py`.
+``dead_workers.py`` ends a dead child's leases at once.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from django_backwave.logs import get_logger
 from django_backwave.worker import clock
 from django_backwave.worker.processes import signals
 from django_backwave.worker.processes.child import Child, End
-from django_backwave.worker.processes.dead_workers import Estates
+from django_backwave.worker.processes.dead_workers import DeadWorkers
 from django_backwave.worker.processes.probe import HeartbeatFile
 
 if TYPE_CHECKING:
@@ -45,7 +44,7 @@ STEADY = 60.0
 SILENCE = 5.0
 
 #: Seconds without a beat, beyond a lease, after which it is killed: code that keeps the interpreter to itself
-#: stops all of it, and what it ran is lost by then, but for a job with a longer lease of its own.
+#: stops all of it, and what it ran is lost by then, except for a job with a longer lease of its own.
 FROZEN = 60.0
 
 #: Seconds that a child has, after its own graces, to say its last and end its process.
@@ -92,7 +91,7 @@ class Supervisor:
         self._parent = parent
         self._jitter = jitter
         self._seats = [_Seat() for _ in range(processes)]
-        self._estates = Estates(using=using, lease=lease, jitter=jitter)
+        self._dead_workers = DeadWorkers(using=using, lease=lease, jitter=jitter)
         self._proven = False  # a child has come up
         self._asked = False
         self._signals: list[int] = []
@@ -112,14 +111,14 @@ class Supervisor:
                 while not self._over():
                     self._round(clock.monotonic())
                     self.exited.wait(WATCH_EVERY)
-                self._estates.settle_all(clock.monotonic())
+                self._dead_workers.settle_all(clock.monotonic())
         finally:
             self.exited.set()
         logger.info("action=supervisor_stopped pid=%s code=%s", os.getpid(), self._code)
         return self._code
 
     def stop(self) -> None:
-        """Ask for a stop in order, as SIGTERM does. Safe from any thread."""
+        """Ask for a stop cleanly, as SIGTERM does. Safe from any thread."""
         self._asked = True
 
     @property
@@ -132,7 +131,7 @@ class Supervisor:
         if self._signalled_at is None:
             self._signalled_at = now
             self._signals.append(number)
-        elif now - self._signalled_at >= signals.ONE_ORDER:
+        elif now - self._signalled_at >= signals.SAME_SIGNAL_WITHIN:
             for child in self._children():
                 child.kill()
             os.write(2, b"action=worker_killed reason=second_signal\n")
@@ -155,7 +154,7 @@ class Supervisor:
             self._start_due(now)
         elif now >= self._kill_at:
             self._kill_the_rest()
-        self._estates.settle(now)
+        self._dead_workers.settle(now)
         self._touch_heartbeat_file(now)
 
     # Starts and ends.
@@ -171,7 +170,7 @@ class Supervisor:
                 break
 
     def _look_at(self, seat: _Seat, child: Child, now: float) -> None:
-        """Take in what a child has said, and see to its end."""
+        """Read a child's messages, and handle its end."""
         code = child.listen()
         self._proven = self._proven or child.name is not None
         if code is None:
@@ -181,7 +180,7 @@ class Supervisor:
         seat.child = None
         ordered = child.end is not None  # what comes after it, such as atexit functions, concerns no job
         if child.name is not None:
-            self._estates.add(child.name, now, ordered=ordered)
+            self._dead_workers.add(child.name, now, ordered=ordered)
         if self._kill_at is not None:
             if not ordered and child.name is not None:
                 self._code = 1
@@ -198,7 +197,7 @@ class Supervisor:
         """Kill a child that makes no progress, unless a job of its own still has a longer lease."""
         if child.name is None or child.beat_at is None or now - child.beat_at <= self._frozen_after:
             return
-        if not self._estates.is_lost(child.name):
+        if not self._dead_workers.is_lost(child.name):
             child.beat_at = now - self._frozen_after + SILENCE  # when that is asked again
             return
         child.kill()  # the next round sees to the rest
@@ -206,11 +205,11 @@ class Supervisor:
         logger.error("action=child_frozen worker=%s: it made no progress, and was killed", child.name)
 
     def _died(self, seat: _Seat, how: str, now: float, *, child: Child | None = None, code: int = 1) -> None:
-        """Take note of an end that nobody had asked for, and decide when to start again."""
+        """Record an end that nobody had asked for, and decide when to start again."""
         seat.deaths += 1
         begun = child is not None and child.name is not None
         if not self._proven or (self._drain and not begun):
-            # What keeps one from coming up keeps all; and a drain cannot wait until somebody has mended it.
+            # If one child can't start, none can, and a drain can't wait for a fix.
             logger.critical("action=child_not_started %s: it is not tried again", how)
             self._code = max(1, code)
             seat.closed = True

@@ -36,8 +36,8 @@ logger = get_logger("worker")
 YIELD_EVERY = 0.002
 
 
-class _Offspring:
-    """What the handler of a context has begun: tasks, and calls in other threads."""
+class _Started:
+    """The tasks and thread calls that one handler has started."""
 
     __slots__ = ("calls", "tasks")
 
@@ -55,23 +55,21 @@ class _Offspring:
             await asyncio.wait(left, return_when=asyncio.FIRST_COMPLETED)
 
 
-_offspring: contextvars.ContextVar[_Offspring | None] = contextvars.ContextVar(
-    "backwave_offspring", default=None
-)
+_started: contextvars.ContextVar[_Started | None] = contextvars.ContextVar("backwave_offspring", default=None)
 
 
 @contextmanager
 def _alone() -> Iterator[None]:
-    """Begin tasks that are nobody's offspring."""
-    token = _offspring.set(None)
+    """Begin tasks that belong to no handler."""
+    token = _started.set(None)
     try:
         yield
     finally:
-        _offspring.reset(token)
+        _started.reset(token)
 
 
 class _Kept(threading.local):
-    """What keeps the connections of each of the loop's threads fit."""
+    """The ``Hygiene`` of each of the loop's threads."""
 
     def __init__(self) -> None:
         self.hygiene = Hygiene()
@@ -97,14 +95,14 @@ class _Threads(ThreadPoolExecutor):
 
     def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future = super().submit(_fit, function, *args, **kwargs)
-        offspring = _offspring.get()
-        if offspring is not None:
-            offspring.calls.add(future)
-            future.add_done_callback(offspring.calls.discard)
+        started = _started.get()
+        if started is not None:
+            started.calls.add(future)
+            future.add_done_callback(started.calls.discard)
         return future
 
     def close(self) -> None:
-        """Have each thread close its connections, and wait for its end."""
+        """Close each thread's connections, and wait for the threads to end."""
         count = len(self._threads)
         together = threading.Barrier(max(1, count))  # so that no thread takes two of these calls
 
@@ -122,7 +120,6 @@ class Coroutines:
     """Runs async handlers, as many at once as are submitted, each in a slot that is used again."""
 
     def __init__(self, *, ended: Callable[[Report], Execution | None]) -> None:
-        """Take the callback for ended attempts; what it returns runs next in the same slot."""
         self._ended = ended
         self._loop = asyncio.new_event_loop()
         self._loop.set_task_factory(_task_factory)
@@ -144,7 +141,7 @@ class Coroutines:
         self._loop.call_soon_threadsafe(self._place, execution)
 
     def stop(self) -> None:
-        """Have the slots close their connections and end, once they have nothing to run; then the loop."""
+        """End the slots once they are idle, close their connections, and then end the loop."""
         self._stopping = True
         self._loop.call_soon_threadsafe(self._loop.stop)
 
@@ -216,8 +213,8 @@ class Coroutines:
                 await _in_thread(connections.close_all)
 
     async def _attempt(self, execution: Execution, context: contextvars.Context) -> Report:
-        offspring = _Offspring()
-        context.run(_offspring.set, offspring)
+        started = _Started()
+        context.run(_started.set, started)
         # Begins at once: a handler that never waits costs no round of the loop.
         task = asyncio.Task(execution.arun(), loop=self._loop, context=context, eager_start=True)
         if task.done():  # it never waited
@@ -229,16 +226,16 @@ class Coroutines:
             report = await self._undisturbed(task)
             execution.interrupt = None
         told: set[asyncio.Task[Any]] = set()
-        while offspring:
-            for one in offspring.tasks - told:  # once: a second time would end its clean-up
+        while started:
+            for one in started.tasks - told:  # once: a second time would end its clean-up
                 one.cancel()
-            told |= offspring.tasks
-            await self._undisturbed(offspring.wait())
+            told |= started.tasks
+            await self._undisturbed(started.wait())
         # A task may count as cancelled although it has returned: a TaskGroup that fails cancels its parent.
         return report or execution.report or execution.never_ran()
 
     async def _undisturbed[T](self, work: Coroutine[Any, Any, T] | asyncio.Task[T]) -> T | None:
-        """Wait for something to end, whoever cancels this slot; None if it was itself cancelled.
+        """Wait for work even if this slot is cancelled. Return None if the work itself was cancelled.
 
         A handler may cancel every task of the loop. It must not take the slots of others with it.
         """
@@ -273,8 +270,8 @@ def _task_factory(
     """Make tasks as asyncio does, and note those that a handler begins."""
     context = options.get("context")
     task = asyncio.Task(coroutine, loop=loop, **options)
-    offspring = context.get(_offspring) if context is not None else _offspring.get()
-    if offspring is not None:
-        offspring.tasks.add(task)
-        task.add_done_callback(offspring.tasks.discard)
+    started = context.get(_started) if context is not None else _started.get()
+    if started is not None:
+        started.tasks.add(task)
+        task.add_done_callback(started.tasks.discard)
     return task

@@ -77,15 +77,11 @@ TURN_PATIENCE = 5.0
 class Execution:
     """An attempt that this worker runs. Its instants are monotonic seconds.
 
-    ``using``: the alias by which the handler knows the jobs' database; ``marks_using``: the one by which
-    marks are written, if that is another. ``taken_at``: when it got its slot, ``started_at``: when its
-    handler began.
-    ``interrupt``: what cancels the handler while it runs, if it is async. ``completed``: told when an atomic
-    block has recorded the success while the handler goes on. ``began``: told when the handler starts, in its
-    context. ``overdue``: the report made for it when it had not stopped at its time-out. ``notes``: what the
-    handler says meanwhile; ``progress_told`` is told when there is progress among that. ``around``: the
-    project's context managers around the handler. ``recorded``: the report that an atomic completion has
-    written. ``context``: a copy of the handler's context, made at its end.
+    ``using`` is the handler's alias for the jobs' database, and ``marks_using`` the worker's. ``taken_at`` is
+    when the attempt got its slot. The callbacks ``began``, ``progress_told`` and ``completed`` report the
+    handler's start, its progress and the end of its atomic block. ``interrupt`` cancels an async handler.
+    ``overdue`` is the report for an ignored time-out, and ``recorded`` the one that an atomic completion
+    wrote. ``context`` is a copy of the handler's context at its end.
     """
 
     job: Claimed
@@ -285,14 +281,14 @@ class Execution:
             raise Stopped(self.switch.reason)
 
     def _waits_to_begin(self) -> None:
-        """Give the slot back after a while: what has not begun costs no failure if it is handed back."""
+        """Give up the slot after a while. A job that hasn't started counts no failure."""
         self._stop_if_told()
         if self.taken_at is not None and clock.monotonic() - self.taken_at >= TURN_PATIENCE:
             raise _NotItsTurn
 
     @contextmanager
     def _block(self, task: BackWaveTask) -> Iterator[Completion]:
-        """Be ``context.atomic()``."""
+        """Implement ``context.atomic()``."""
         self._refuse_block(task)
         done = Completion()
         try:
@@ -318,7 +314,7 @@ class Execution:
             )
 
     def _once(self, task: BackWaveTask, name: str) -> OnceBlock:
-        """Be ``context.once(name)``."""
+        """Implement ``context.once(name)``."""
         return OnceBlock(
             name,
             job=self.job,
@@ -398,7 +394,7 @@ class Execution:
     def _ended(self, outcome: Outcome) -> Report:
         self.ended_at = clock.monotonic()
         if self._doubtful and not isinstance(outcome, InDoubt):
-            # The handler went on after its block had failed in COMMIT: what it made of that does not count.
+            # The handler caught the failed COMMIT of its block, so its own outcome doesn't count.
             outcome = InDoubt(describe(self.error or NotAtomic("the commit of context.atomic() failed")))
         if self.landed and not isinstance(outcome, Succeeded):
             self._log_after_completion("how it ended")

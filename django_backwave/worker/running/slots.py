@@ -1,7 +1,7 @@
 """The slots: as many attempts run at once as there are slots, in threads or on the event loop; others wait.
 
-Whoever ends an attempt takes up the next one that waits, without asking the pump. Until then it can be
-taken back.
+The thread that ends an attempt starts the next one, without asking the pump. Until then, a waiting attempt
+can be withdrawn.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ class Slots:
     """Runs attempts in the order in which they are submitted, a bounded number at once."""
 
     def __init__(self, count: int, *, finished: Callable[[Report], None]) -> None:
-        """Take the callback for ended attempts; it is called in the thread that has run them."""
         self._finished = finished
         self._lock = threading.Lock()
         self._free = count
@@ -41,7 +40,7 @@ class Slots:
         return [*self._handlers.threads, self._coroutines.thread]
 
     def stop(self) -> None:
-        """Let the threads end, each once its handler has."""
+        """End each thread once its handler has ended."""
         self._handlers.stop()
         self._coroutines.stop()
 

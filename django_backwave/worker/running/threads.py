@@ -25,17 +25,16 @@ if TYPE_CHECKING:
 
 
 class Work:
-    """What waits for a thread: first in, first out.
+    """The attempts that wait for a thread, first in, first out.
 
-    It wakes one thread at a time, and who comes for work wakes the next one if there is more. So handlers
-    that wait for something run side by side at once. Those that are over in no time are run by the few
-    threads that are awake: ten that woke for them together would only wait for each other.
+    It wakes one thread, which wakes the next if there is more work. So slow handlers run side by side at
+    once, and quick ones share the few threads that are awake: ten threads would only compete.
     """
 
     def __init__(self) -> None:
         self._items: deque[Execution | None] = deque()
-        self._bell = threading.Condition()
-        self._rung = False  # and whoever it was for has not come yet
+        self._has_work = threading.Condition()
+        self._waking = False  # and whoever it was for has not come yet
 
     def put(self, execution: Execution | None) -> None:
         """Add an attempt, or None for a thread that is to end. Safe from any thread."""
@@ -43,7 +42,7 @@ class Work:
         self._wake_another()
 
     def get(self, *, after: Execution | None = None) -> Execution | None:
-        """Return the next attempt; sleep until there is one. ``after``: what to add first, as the last."""
+        """Append ``after``, then wait for the next attempt and return it."""
         if after is not None:
             self._items.append(after)
         while True:
@@ -57,17 +56,17 @@ class Work:
                 return execution
 
     def _sleep(self) -> None:
-        with self._bell:
-            self._rung = False  # also if it was when nobody slept
+        with self._has_work:
+            self._waking = False  # also if it was when nobody slept
             while not self._items:
-                self._bell.wait()
-                self._rung = False
+                self._has_work.wait()
+                self._waking = False
 
     def _wake_another(self) -> None:
-        if not self._rung:  # else somebody is about to look for work, and finds this, too
-            with self._bell:
-                self._rung = True
-                self._bell.notify()
+        if not self._waking:  # else somebody is about to look for work, and finds this, too
+            with self._has_work:
+                self._waking = True
+                self._has_work.notify()
 
 
 class HandlerThreads:
@@ -77,7 +76,6 @@ class HandlerThreads:
     """
 
     def __init__(self, count: int, *, ended: Callable[[Report], Execution | None]) -> None:
-        """Take the callback for ended attempts; what it returns has the slot that is free now."""
         self._ended = ended
         self._work = Work()
         self.threads = [
@@ -95,7 +93,7 @@ class HandlerThreads:
         self._work.put(execution)
 
     def stop(self) -> None:
-        """Have each thread close its connections and end, once it has nothing to run."""
+        """End each thread once it is idle, and close its connections."""
         for _ in self.threads:
             self._work.put(None)
 
@@ -106,7 +104,7 @@ class HandlerThreads:
         following: Execution | None = None
         while (execution := self._work.get(after=following)) is not None:
             run = execution.run if hygiene.before() else execution.put_off
-            # A copy for each job: what one activates (language, time zone) the next never sees.
+            # Each job gets a copy, so that its language and time zone don't reach the next.
             report = base.copy().run(run)
             if os.getpid() != process:
                 os._exit(0)  # a child that the handler forked, and that came back here
@@ -137,7 +135,7 @@ def touch_shared() -> None:
 
 
 def usable(handler: Any) -> dict[str, Any]:
-    """Open the aliases of CACHES or TASKS, and return those that can be: a broken one fails who uses it."""
+    """Open the aliases of CACHES or TASKS, and return those that work. A broken one fails only when used."""
     opened = {}
     for alias in handler.settings:
         with suppress(ImproperlyConfigured, ImportError):
