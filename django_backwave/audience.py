@@ -1,17 +1,12 @@
 """Checks whether a task signal has receivers, so that no result is built for nobody."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING
 
+from django.dispatch import Signal
 from django.utils.log import RequireDebugFalse, RequireDebugTrue
 
 from django_backwave.compat import LOG_RECEIVERS, task_enqueued, task_finished, task_started, tasks_logger
 from django_backwave.core.states import JobState
-
-if TYPE_CHECKING:
-    from django.dispatch import Signal
 
 
 def enqueues_are_heard() -> bool:

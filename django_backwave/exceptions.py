@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import copyreg
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from django_backwave.core.operation import Disposition
 from django_backwave.core.policy import delay_seconds
+from django_backwave.core.protocol import StopReason
+from django_backwave.core.states import JobState
 
 if TYPE_CHECKING:
-    from datetime import timedelta
-
     from django_backwave.client.handles import JobHandle
     from django_backwave.client.prepared import PreparedEnqueue
     from django_backwave.client.results import JobResult
-    from django_backwave.core.protocol import StopReason
-    from django_backwave.core.states import JobState
 
 
 class BackWaveError(Exception):

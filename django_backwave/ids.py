@@ -1,7 +1,5 @@
 """Job ids: UUID version 7, made by the client and rising within a process."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

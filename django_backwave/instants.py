@@ -1,16 +1,10 @@
 """Instants at the rim: inside the package they are aware and in UTC, users see them as Django does."""
 
-from __future__ import annotations
-
 import zoneinfo
-from datetime import UTC
-from typing import TYPE_CHECKING
+from datetime import UTC, datetime
 
 from django.conf import settings
 from django.utils import timezone
-
-if TYPE_CHECKING:
-    from datetime import datetime
 
 
 def to_rim(value: datetime) -> datetime:

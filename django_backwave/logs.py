@@ -1,7 +1,5 @@
 """The package's loggers. They quote values, so that a line's ``field=value`` pairs can always be parsed."""
 
-from __future__ import annotations
-
 import json
 import logging
 import re

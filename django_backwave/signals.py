@@ -5,8 +5,6 @@ Sent by a worker after the write, with the backend's class as sender and these k
 and harms nothing.
 """
 
-from __future__ import annotations
-
 from django.dispatch import Signal
 
 #: An attempt failed, and the job will be tried again. Also ``error`` (the exception, or None), ``failures``,

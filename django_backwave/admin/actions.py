@@ -1,23 +1,18 @@
 """The list of operators' actions, which outlive their jobs."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 from django.contrib import admin
+from django.http import HttpRequest
 from django.utils.html import format_html
+from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy as _
 
 from django_backwave.admin import display, page
 from django_backwave.admin.base import ListedAdmin
 from django_backwave.admin.links import address, linked
 from django_backwave.models import Action
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from django.http import HttpRequest
-    from django.utils.safestring import SafeString
 
 
 @admin.register(Action)

@@ -1,14 +1,14 @@
 """A changelist that pages by key."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.contrib import messages
 from django.contrib.admin.views.main import ChangeList
-from django.db.models import Q
+from django.db.models import Q, QuerySet
+from django.http import HttpRequest
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
@@ -19,12 +19,6 @@ from django_backwave.admin.paging import WINDOW, Page, Position, Walk, read_page
 from django_backwave.core.typed import read_name
 from django_backwave.models.readable import is_sound, is_unreadable
 from django_backwave.store.unreadable import require
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from django.db.models import QuerySet
-    from django.http import HttpRequest
 
 BEFORE, AFTER = "before", "after"
 

@@ -1,30 +1,22 @@
 """Formats values for the admin: badges, instants, durations and JSON."""
 
-from __future__ import annotations
-
 import json
+from collections.abc import Iterable
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.utils import timezone
 from django.utils.html import format_html, format_html_join
-from django.utils.safestring import mark_safe
+from django.utils.safestring import SafeString, mark_safe
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave.client.notes import Progress
+from django_backwave.client.notes import Progress, Word
 from django_backwave.core.states import JobState
 from django_backwave.core.typed import SHORT_ID, Name
 from django_backwave.instants import to_utc
+from django_backwave.models import Job
 from django_backwave.models.job import STATE_LABELS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from django.utils.safestring import SafeString
-
-    from django_backwave.client.notes import Word
-    from django_backwave.models import Job
 
 NOTHING = "\N{EN DASH}"
 

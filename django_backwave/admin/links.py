@@ -1,18 +1,13 @@
 """Links to our pages, on the site of the admin on which they are shown: a site may have only some of them."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
 from django.contrib.admin.utils import quote
+from django.http import QueryDict
 from django.urls import NoReverseMatch, reverse
 from django.utils.html import format_html
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from django.http import QueryDict
-    from django.utils.safestring import SafeString
+from django.utils.safestring import SafeString
 
 
 def address(page: str, *keys: Any, site: str, query: QueryDict | Mapping[str, Any] | None = None) -> str:

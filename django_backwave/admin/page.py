@@ -1,29 +1,23 @@
 """The contents of a job's page."""
 
-from __future__ import annotations
-
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from datetime import datetime
+from typing import Any
+from uuid import UUID
 
 from django.utils import timezone
+from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from django_backwave.admin import display
 from django_backwave.admin.base import VIEW_PAYLOAD
 from django_backwave.client.notes import Progress, Word
 from django_backwave.core.states import FAILURES, PENDING, REQUEUEABLE, UNFINISHED, AttemptOutcome, JobState
+from django_backwave.models import Attempt, Job, Worker
 from django_backwave.models.action import Action
 from django_backwave.models.pause import Pause
 from django_backwave.store.reads import monitor
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from datetime import datetime
-    from uuid import UUID
-
-    from django.utils.safestring import SafeString
-
-    from django_backwave.models import Attempt, Job, Worker
 
 Facts = list[tuple[str, Any]]
 

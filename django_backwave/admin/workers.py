@@ -1,11 +1,11 @@
 """The list of live and silent workers."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.contrib import admin
+from django.http import HttpRequest
 from django.utils.html import format_html
+from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
@@ -15,10 +15,6 @@ from django_backwave.admin.links import address, linked
 from django_backwave.admin.paging import Walk
 from django_backwave.models import Worker
 from django_backwave.store.reads.monitor import SILENCE
-
-if TYPE_CHECKING:
-    from django.http import HttpRequest
-    from django.utils.safestring import SafeString
 
 
 @admin.register(Worker)

@@ -1,7 +1,5 @@
 """Checks for ``manage.py check --deploy``: settings that suit only development."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.conf import settings

@@ -1,14 +1,14 @@
 """Checks of the handlers: their names, and whether a worker finds them."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import sys
 from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from importlib.util import resolve_name
-from typing import TYPE_CHECKING, Any
+from types import ModuleType
+from typing import Any
 
 from django.apps import apps
 from django.conf import settings
@@ -19,10 +19,6 @@ from django.urls import get_resolver
 from django_backwave.checks.settings import is_names
 from django_backwave.client import discovery, registry
 from django_backwave.exceptions import DuplicateJobName
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
-    from types import ModuleType
 
 
 @register()

@@ -1,8 +1,7 @@
 """Checks of the settings: the keys and values of ``BACKWAVE``, and what ``TASKS`` says of our backend."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from typing import Any
 
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning, register
@@ -14,9 +13,6 @@ from django_backwave.client.backend import BackWaveBackend
 from django_backwave.client.options import alias_defaults
 from django_backwave.compat import InvalidTaskBackend, task_backends
 from django_backwave.core.policy import duration
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 
 @register()

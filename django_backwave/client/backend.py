@@ -7,6 +7,7 @@ the store are imported where they are used.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
 from inspect import isasyncgenfunction, isgeneratorfunction
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
@@ -31,7 +32,9 @@ from django_backwave.compat import (
     task_enqueued,
 )
 from django_backwave.conf import jobs_database
-from django_backwave.core.actions import RequeueResult
+from django_backwave.core.actions import CancelResult, RequeueResult
+from django_backwave.core.keys import Intent
+from django_backwave.core.operation import Resolution
 from django_backwave.core.pickling import pickled_as
 from django_backwave.core.policy import Backoff
 from django_backwave.core.work import OPTIONS, NewJob
@@ -39,12 +42,7 @@ from django_backwave.exceptions import InvalidArguments, InvalidJob
 from django_backwave.ids import new_id, new_ids
 
 if TYPE_CHECKING:
-    from datetime import datetime
-
     from django_backwave.client.results import JobResult
-    from django_backwave.core.actions import CancelResult
-    from django_backwave.core.keys import Intent
-    from django_backwave.core.operation import Resolution
 
 
 @pickled_as("backend")
@@ -214,7 +212,7 @@ class BackWaveBackend(Marked, BaseTaskBackend):
 
     async def acancel(self, result_id: str) -> CancelResult:
         """The async version of ``cancel``."""
-        return await sync_to_async(self.cancel, thread_sensitive=True)(result_id)
+        return await sync_to_async(self.cancel)(result_id)
 
     def requeue(self, result_id: str, *, reset_failures: bool = True) -> RequeueResult:
         """Send a finished job back and say what that did.
@@ -234,7 +232,7 @@ class BackWaveBackend(Marked, BaseTaskBackend):
 
     async def arequeue(self, result_id: str, *, reset_failures: bool = True) -> RequeueResult:
         """The async version of ``requeue``."""
-        requeue = sync_to_async(self.requeue, thread_sensitive=True)
+        requeue = sync_to_async(self.requeue)
         return await requeue(result_id, reset_failures=reset_failures)
 
     def _enqueued(

@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import hashlib
 import math
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import TYPE_CHECKING, Any, Protocol
+from uuid import UUID
 
 from django_backwave.client.notes import Notes, Progress
 from django_backwave.compat import AnyContext
 from django_backwave.core.protocol import StopReason
+from django_backwave.core.work import Claimed
 from django_backwave.exceptions import Stopped
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from contextlib import AbstractAsyncContextManager, AbstractContextManager
-    from uuid import UUID
-
     from django_backwave.client.jobs import BackWaveTask
     from django_backwave.client.results import JobResult
-    from django_backwave.core.work import Claimed
     from django_backwave.models import Attempt
 
     class OnceBlock(AbstractContextManager["Once"], AbstractAsyncContextManager["Once"], Protocol):

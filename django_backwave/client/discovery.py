@@ -3,11 +3,11 @@
 These are ``jobs`` and ``tasks`` of every installed app, and the modules in ``BACKWAVE["MODULES"]``.
 """
 
-from __future__ import annotations
-
 import threading
+from collections.abc import Callable, Iterator
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from types import ModuleType
+from typing import Any
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
@@ -18,10 +18,6 @@ from django_backwave.client import registry
 from django_backwave.client.jobs import BackWaveTask, adopt
 from django_backwave.compat import Task
 from django_backwave.logs import get_logger
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from types import ModuleType
 
 logger = get_logger("results")  # whoever reads a result hears of it
 

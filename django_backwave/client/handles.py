@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass, field
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
@@ -16,8 +17,6 @@ from django_backwave.core.pickling import pickled_as
 from django_backwave.exceptions import InvalidHandle, SchemaMismatch
 
 if TYPE_CHECKING:
-    from datetime import timedelta
-
     from django_backwave.client.results import JobResult
 
 #: The version of what a text of a handle says.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
@@ -12,15 +12,13 @@ from django.utils.module_loading import import_string
 
 from django_backwave import conf
 from django_backwave.client.payload import plain_json, shown
+from django_backwave.compat import AnyTask
 from django_backwave.core.bounds import HEADERS_SIZE
 from django_backwave.core.jsontext import encode_json
 from django_backwave.exceptions import InvalidJob
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
     from django_backwave.client.context import JobContext
-    from django_backwave.compat import AnyTask
 
 
 class Hook:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from inspect import iscoroutinefunction, isfunction, unwrap
 from pkgutil import resolve_name
@@ -23,22 +24,15 @@ from django_backwave.client.options import (
 )
 from django_backwave.client.payload import shown
 from django_backwave.client.receipts import in_thread
-from django_backwave.compat import (
-    AnyTask,
-    Task,
-    task_backends,
-)
+from django_backwave.compat import AnyTask, BaseTaskBackend, Task, task_backends
 from django_backwave.core.pickling import pickled_as
 from django_backwave.exceptions import GiveUp, InvalidJob, InvalidOutput, Retry
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
-
     from django_backwave.client.backend import BackWaveBackend
     from django_backwave.client.context import JobContext
     from django_backwave.client.prepared import PreparedEnqueue
     from django_backwave.client.results import JobResult
-    from django_backwave.compat import BaseTaskBackend
 
 
 #: The ``__module__`` of a function that was typed into a shell.
@@ -137,7 +131,7 @@ class BackWaveTask(Options):
 
     async def aprepare(self, *args: Any, **kwargs: Any) -> PreparedEnqueue:
         """The async version of ``prepare``."""
-        return await sync_to_async(self.prepare, thread_sensitive=True)(*args, **kwargs)
+        return await sync_to_async(self.prepare)(*args, **kwargs)
 
     def get_backend(self) -> BaseTaskBackend:
         """Return the backend as TASKS names it now."""

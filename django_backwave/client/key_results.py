@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from django_backwave.client import results
 from django_backwave.client.payload import shown
+from django_backwave.compat import AnyTask
 from django_backwave.core.keys import Admission
-from django_backwave.exceptions import DuplicateKey, KeyBusy
+from django_backwave.core.work import NewJob
+from django_backwave.exceptions import DuplicateKey, KeyBusy, KeyConflict
 from django_backwave.store.reads import generations, monitor
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from django_backwave.client.backend import BackWaveBackend
     from django_backwave.client.receipts import Receipt
     from django_backwave.client.results import JobResult
-    from django_backwave.compat import AnyTask
-    from django_backwave.core.work import NewJob
-    from django_backwave.exceptions import KeyConflict
     from django_backwave.store.keys import Landed, Refused
 
 #: Of these an enqueue is told: it has written what is to be done.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from inspect import iscoroutinefunction
 from string import Formatter
@@ -16,8 +16,6 @@ from django_backwave.core.pickling import pickled_as
 from django_backwave.exceptions import InvalidArguments, InvalidJob, SchemaMismatch
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from django_backwave.client.jobs import BackWaveTask
 
 _FORMS = (

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import cache
 from typing import TYPE_CHECKING, TypeGuard, cast
 
 from django.utils.module_loading import import_string
 
-from django_backwave.compat import task_backends
+from django_backwave.compat import AnyTask, task_backends
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from django_backwave.client.backend import BackWaveBackend
-    from django_backwave.compat import AnyTask
 
 #: The backend of a job that names none: the first in TASKS that is ours, else one that needs no
 #: entry there and allows every queue.

@@ -1,7 +1,5 @@
 """The queues and job names that exist, to compare with what somebody typed."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from django_backwave.client import discovery, registry

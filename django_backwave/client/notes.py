@@ -1,11 +1,9 @@
 """Checks and collects a job's tags and progress."""
 
-from __future__ import annotations
-
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
 from django_backwave.client.payload import plain_json, shown
 from django_backwave.core.bounds import (
@@ -18,11 +16,8 @@ from django_backwave.core.bounds import (
 from django_backwave.core.pickling import pickled_as
 from django_backwave.instants import to_rim
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    #: A label, or a key and its value: as users write tags, and read them.
-    type Tag = str | tuple[str, str]
+#: A label, or a key and its value: as users write tags, and read them.
+type Tag = str | tuple[str, str]
 
 _FORMS = 'A tag is a label, "vip", or a pair of key and value, ("customer", "7").'
 

@@ -3,8 +3,6 @@
 Every message shows the value, the rule and the remedy.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from datetime import date, datetime, time, timedelta

@@ -15,18 +15,16 @@ from django_backwave.client.lookup import by_alias
 from django_backwave.client.payload import shown
 from django_backwave.client.receipts import in_thread
 from django_backwave.core.jsontext import decode_json, encode_json
-from django_backwave.core.operation import DEADLINE, REMEMBERED
+from django_backwave.core.operation import DEADLINE, REMEMBERED, Resolution
 from django_backwave.core.pickling import pickled_as
 from django_backwave.core.policy import duration
-from django_backwave.core.work import from_json, to_json
+from django_backwave.core.work import NewJob, from_json, to_json
 from django_backwave.exceptions import InvalidJob
 from django_backwave.ids import made_at
 from django_backwave.instants import to_rim
 
 if TYPE_CHECKING:
     from django_backwave.client.results import JobResult
-    from django_backwave.core.operation import Resolution
-    from django_backwave.core.work import NewJob
     from django_backwave.store.prepared import Command
 
 #: Of the text that ``dumps`` writes.
@@ -100,7 +98,7 @@ class PreparedEnqueue:
 
     async def aresolve(self, *, timeout: float | timedelta = PATIENCE) -> Resolution:
         """The async version of ``resolve``."""
-        return await sync_to_async(self.resolve, thread_sensitive=True)(timeout=timeout)
+        return await sync_to_async(self.resolve)(timeout=timeout)
 
     def dumps(self) -> str:
         """Return it as JSON text."""

@@ -1,12 +1,12 @@
 """Reports whether an enqueue was committed: through receipts, errors and ``atomic()``."""
 
-from __future__ import annotations
-
 import threading
 from asyncio import CancelledError
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Self, overload
+from types import TracebackType
+from typing import Any, Self, overload
 from uuid import UUID
 
 from asgiref.sync import sync_to_async
@@ -19,6 +19,8 @@ from django_backwave.core.operation import Confirmed, Disposition
 from django_backwave.core.pickling import pickled_as
 from django_backwave.store.database.errors import in_doubt, is_of_database
 from django_backwave.store.database.transactions import (
+    Note,
+    Prepared,
     dispose,
     drop_lost,
     in_transaction,
@@ -28,12 +30,6 @@ from django_backwave.store.database.transactions import (
     note,
     outcome_unknown,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from types import TracebackType
-
-    from django_backwave.store.database.transactions import Note, Prepared
 
 
 @pickled_as("outcome")
@@ -84,7 +80,7 @@ class Receipt:
 
     async def aconfirmed(self) -> Confirmed:
         """Return what ``confirmed`` says, in a coroutine, which must not ask a database itself."""
-        return await sync_to_async(lambda: self.confirmed, thread_sensitive=True)()
+        return await sync_to_async(lambda: self.confirmed)()
 
 
 @pickled_as("outcome")
@@ -189,7 +185,7 @@ async def in_thread[**P, R](function: Callable[P, R], *args: P.args, **kwargs: P
             _async_call.reset(token)
 
     try:
-        return await sync_to_async(enqueue, thread_sensitive=True)()
+        return await sync_to_async(enqueue)()
     except CancelledError as error:
         call.cancel(error)
         raise

@@ -5,16 +5,15 @@ from __future__ import annotations
 import inspect
 import sys
 import threading
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
+from django_backwave.compat import AnyTask
 from django_backwave.exceptions import DuplicateJobName
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
     from django_backwave.client.jobs import BackWaveTask
-    from django_backwave.compat import AnyTask
 
 
 class Registry:

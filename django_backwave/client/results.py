@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, cast, overload
 
 from asgiref.sync import sync_to_async
@@ -14,27 +14,21 @@ from django_backwave.client.discovery import task_of
 from django_backwave.client.handles import JobHandle
 from django_backwave.client.jobs import BackWaveTask, adopt
 from django_backwave.client.lookup import OURS, backend_for, first_of_ours
-from django_backwave.client.notes import Progress, Word
+from django_backwave.client.notes import Progress, Tag, Word
 from django_backwave.compat import AnyResult, AnyTask, TaskError, TaskResultStatus
+from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.keys import Admission
-from django_backwave.core.outcome import CANCEL_CAUSE
+from django_backwave.core.outcome import CANCEL_CAUSE, ErrorInfo
 from django_backwave.core.pickling import pickled_as
 from django_backwave.core.states import FAILURES, AttemptOutcome, JobState
-from django_backwave.core.work import OPTIONS
+from django_backwave.core.work import OPTIONS, Claimed, NewJob
 from django_backwave.exceptions import AttemptAbandoned
 from django_backwave.instants import to_rim
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from datetime import datetime
-
     from django_backwave.client.backend import BackWaveBackend
-    from django_backwave.client.notes import Tag
     from django_backwave.client.receipts import Receipt
-    from django_backwave.core.actions import CancelResult, RequeueResult
-    from django_backwave.core.outcome import ErrorInfo
-    from django_backwave.core.work import Claimed, NewJob
     from django_backwave.models import Attempt, Job
     from django_backwave.store.keys import Landed
 
@@ -138,7 +132,7 @@ class JobResult(AnyResult):  # type: ignore[misc] # frozen at run time, not in t
 
     async def arefresh(self) -> None:
         """The async version of ``refresh``."""
-        await sync_to_async(self.refresh, thread_sensitive=True)()
+        await sync_to_async(self.refresh)()
 
     def cancel(self) -> CancelResult:
         """Cancel the job (G8) and return what that did.
@@ -159,12 +153,12 @@ class JobResult(AnyResult):  # type: ignore[misc] # frozen at run time, not in t
 
     async def arequeue(self, *, reset_failures: bool = True) -> RequeueResult:
         """The async version of ``requeue``."""
-        requeue = sync_to_async(self.requeue, thread_sensitive=True)
+        requeue = sync_to_async(self.requeue)
         return await requeue(reset_failures=reset_failures)
 
     async def acancel(self) -> CancelResult:
         """The async version of ``cancel``."""
-        return await sync_to_async(self.cancel, thread_sensitive=True)()
+        return await sync_to_async(self.cancel)()
 
     def _expect(self, schema: str | None) -> None:
         """Raise SchemaMismatch where the task has a schema and does not take this one."""

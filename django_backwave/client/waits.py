@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import threading
 import time
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
@@ -30,8 +31,6 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.notify import alias_to_listen, cannot_listen
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
     from django_backwave.client.handles import JobHandle
     from django_backwave.client.results import JobResult
 

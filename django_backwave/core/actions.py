@@ -1,12 +1,8 @@
 """The results of operators' actions."""
 
-from __future__ import annotations
-
 from enum import Enum
-from typing import TYPE_CHECKING, NamedTuple
-
-if TYPE_CHECKING:
-    from uuid import UUID
+from typing import NamedTuple
+from uuid import UUID
 
 
 class CancelResult(Enum):

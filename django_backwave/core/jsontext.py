@@ -1,7 +1,5 @@
 """JSON text as it is stored: compact, and exactly what was encoded."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -3,8 +3,6 @@
 A queue and a key name logical work. Each run of it is a generation, 1, 2, 3 …, and a job of its own.
 """
 
-from __future__ import annotations
-
 from enum import Enum, StrEnum
 from typing import NamedTuple
 

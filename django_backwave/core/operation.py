@@ -1,7 +1,5 @@
 """The answers to "was this job enqueued?": from an error, a receipt and ``resolve()``."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 #: Seconds for which a prepared enqueue may be carried out, unless it says otherwise.

@@ -1,7 +1,5 @@
 """Decide first, write after: an outcome and a job's numbers give the one thing to write."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 

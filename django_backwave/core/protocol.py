@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from enum import Enum
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from uuid import UUID
 
-from django_backwave.core.outcome import REFUSED
+from django_backwave.core.outcome import REFUSED, Outcome
 from django_backwave.core.work import AttemptKey, Claimed
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from django_backwave.core.outcome import Outcome
 
 
 class Report(NamedTuple):

@@ -3,8 +3,6 @@
 Only what binding looks at counts: order, names and kinds of parameters, and which of them have a default.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from inspect import Parameter, Signature

@@ -1,7 +1,5 @@
 """The states of a job, the outcomes of an attempt, and the one table of legal moves."""
 
-from __future__ import annotations
-
 from enum import IntEnum, StrEnum
 
 

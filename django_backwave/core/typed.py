@@ -1,7 +1,5 @@
 """Reads names and job ids as people type and paste them."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Collection

@@ -3,8 +3,6 @@
 A wait that listens still polls every few seconds, because a notification may be lost.
 """
 
-from __future__ import annotations
-
 import math
 
 #: Seconds until the second look and, as they double, between two looks at most.

@@ -4,20 +4,16 @@ The INSERT, a replace, a copy, the claim's SQL, a prepared enqueue's JSON and a 
 the records here. A new option needs a field in ``NewJob`` and ``_Row``, and a line in ``OPTIONS``.
 """
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from dataclasses import astuple
 from datetime import datetime, timedelta
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self
 from uuid import UUID
 
 from django_backwave.core.keys import Intent, OnConflict, Window
 from django_backwave.core.pickling import pickled_as
 from django_backwave.core.policy import Backoff
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 @pickled_as("store.enqueue")

@@ -1,7 +1,5 @@
 """Commands that answer by their exit code."""
 
-from __future__ import annotations
-
 import io
 import sys
 from typing import Any

@@ -1,11 +1,9 @@
 """Parsers of command-line values, each with a message that names the value and the rule."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Sequence
 
 from django.core.management.base import CommandError
 
@@ -13,9 +11,6 @@ from django_backwave.client.names import known_queues, warn_if_unknown
 from django_backwave.client.payload import shown
 from django_backwave.core.bounds import QUEUE_LENGTH
 from django_backwave.core.typed import cleaned, read_name
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
 
 LONGEST = 10**7  # seconds
 MOST_DAYS = 100_000

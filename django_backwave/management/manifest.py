@@ -4,19 +4,14 @@ A job outlives the code that enqueued it. The file says what the last reviewed c
 which would strand stored jobs is seen before it is deployed. Nothing here asks a database.
 """
 
-from __future__ import annotations
-
 import json
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django_backwave.client import keys, registry
+from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.signature import as_text, breach, from_text
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from django_backwave.client.jobs import BackWaveTask
 
 #: Of the file's form.
 VERSION = 1

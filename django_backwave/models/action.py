@@ -1,7 +1,5 @@
 """The action: who did what to which job, queue or job name, and when."""
 
-from __future__ import annotations
-
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 

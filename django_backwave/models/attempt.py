@@ -1,7 +1,5 @@
 """The attempt: one claimed try of a job, written once, with its outcome."""
 
-from __future__ import annotations
-
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 

@@ -7,15 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
 from django.db import models
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import ExpressionWrapper, F, OrderBy
+from django.db.models.expressions import Combinable
 
 from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.instants import to_rim, to_utc
-
-if TYPE_CHECKING:
-    from django.db.backends.base.base import BaseDatabaseWrapper
-    from django.db.models.expressions import Combinable
-
 
 # Type checkers know fields as generic in what is set and what is got; at run time they are not.
 if TYPE_CHECKING:

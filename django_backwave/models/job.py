@@ -1,7 +1,5 @@
 """The job: one unit of work, one row, one id for its whole life."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import models
@@ -106,9 +104,7 @@ class Job(models.Model):
         )
         indexes = (
             StateIndex(
-                name="backwave_claim",
-                states=[JobState.READY],
-                fields=["queue", "priority", "due_at", "id"],
+                name="backwave_claim", states=[JobState.READY], fields=["queue", "priority", "due_at", "id"]
             ),
             StateIndex(name="backwave_lease", states=[JobState.RUNNING], fields=["lease_expires_at"]),
             PresentIndex(

@@ -1,7 +1,5 @@
 """The key, which makes a job unique within its queue."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from uuid import UUID
 

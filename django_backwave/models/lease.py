@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, ClassVar
+from collections.abc import Sequence
+from typing import Any, ClassVar
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
@@ -10,9 +11,6 @@ from django.utils.translation import gettext_lazy as _
 from django_backwave.core.states import JobState
 from django_backwave.models.job import Job
 from django_backwave.models.readable import Readable
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 class LeaseQuerySet(Readable["Lease"]):

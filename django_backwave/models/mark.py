@@ -1,7 +1,5 @@
 """The mark: whether an effect outside the database was begun, or done, by an earlier attempt of a job."""
 
-from __future__ import annotations
-
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 

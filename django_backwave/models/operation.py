@@ -1,7 +1,5 @@
 """The operation: that a prepared enqueue was carried out, or never will be."""
 
-from __future__ import annotations
-
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 

@@ -1,7 +1,5 @@
 """The pause: a queue or a job name of which workers claim nothing for now."""
 
-from __future__ import annotations
-
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 

@@ -6,16 +6,14 @@ pages and commands read with ``.readable()``. Workers quarantine such jobs: see 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 from uuid import UUID
 
 from django.db import DatabaseError, connections, models
 
 from django_backwave.models.fields import InstantField, JSONTextField, readable
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 
 class Readable[AnyModel: models.Model](models.QuerySet[AnyModel]):

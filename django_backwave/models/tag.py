@@ -1,7 +1,5 @@
 """The tag: a word on a job, to find it by. A label has an empty key."""
 
-from __future__ import annotations
-
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 

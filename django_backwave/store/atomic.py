@@ -4,32 +4,27 @@ The one case in which effects happen exactly once: the fenced UPDATE is the last
 either both are there or neither is. A worker whose lease is lost commits nothing, the handler's writes too.
 """
 
-from __future__ import annotations
-
 import threading
 import time
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any
+from datetime import datetime
+from typing import Any
 
 from django.db import InterfaceError, OperationalError, connections
 
 from django_backwave.core.operation import Disposition
+from django_backwave.core.protocol import Report
+from django_backwave.core.work import Claimed
 from django_backwave.exceptions import NotAtomic
 from django_backwave.models import Lease
+from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, lost_deadlock, notify_queue_full, one_line
 from django_backwave.store.database.locking import is_postgres, waiting
 from django_backwave.store.database.transactions import committing
 from django_backwave.store.settle import complete
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from datetime import datetime
-
-    from django_backwave.core.protocol import Report
-    from django_backwave.core.work import Claimed
-    from django_backwave.models.lease import LeaseQuerySet
 
 #: Milliseconds that the fenced UPDATE waits for a stranger's lock on the job's row.
 LOCK_WAIT = 10_000

@@ -5,18 +5,13 @@ next: an index on (queue, priority, due time) serves each of these steps, howeve
 priority are due only later, and on MySQL a sort that no index serves would lock every row it reads.
 """
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 from django_backwave.store import paused_names
 from django_backwave.store.engines import engine
 from django_backwave.store.orders import Order, Taken, priorities, ready_jobs
 from django_backwave.store.unreadable import past_unreadable
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 @past_unreadable

@@ -1,9 +1,9 @@
 """Enqueue: plain inserts on the jobs' connection, in whatever transaction the caller has open (G1)."""
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any
+from datetime import datetime
+from typing import Any
 
 from django.conf import settings
 from django.db import connections, transaction
@@ -24,11 +24,6 @@ from django_backwave.store.database.transactions import (
 )
 from django_backwave.store.engines import engine
 from django_backwave.store.tags import insert_tags
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-    from datetime import datetime
-
 
 #: Rows per INSERT of ``insert_many``, and characters of payloads and headers; of one job it takes all.
 #: MariaDB takes a statement of 16 MB as it comes, in which a character may have four bytes.

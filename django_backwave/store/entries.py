@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from datetime import datetime
+from typing import Any, NamedTuple
+from uuid import UUID
 
 from django.db.models import Value
 from django.db.models.functions import Coalesce
 
 from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.outcome import Decision, Released, decide
+from django_backwave.core.protocol import Report
+from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt
 from django_backwave.models.fields import EncodedJSON, InstantField
 from django_backwave.store import ends
@@ -17,13 +21,6 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.expressions import InstantByKey
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.tags import insert_tags, trim_tags
-
-if TYPE_CHECKING:
-    from datetime import datetime
-    from uuid import UUID
-
-    from django_backwave.core.protocol import Report
-    from django_backwave.core.work import AttemptKey
 
 
 class Entry(NamedTuple):

@@ -2,39 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import datetime
 from enum import Enum
-from typing import TYPE_CHECKING, Any
+from typing import Any
+from uuid import UUID
 
 from django.db.models import Q
 
-from django_backwave.core.outcome import (
-    Abandoned,
-    Decision,
-    Numbers,
-    Released,
-    decide,
-    under_cancel,
-)
+from django_backwave.core.outcome import Abandoned, Decision, Numbers, Released, decide, under_cancel
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt, Job, Lease
+from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.models.readable import is_sound
 from django_backwave.store import ends
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import unlocked, writing
-from django_backwave.store.ends import cancel_late
+from django_backwave.store.ends import Late, cancel_late
 from django_backwave.store.entries import attempt_row, trim_attempts
 from django_backwave.store.unreadable import past_unreadable, require
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from datetime import datetime
-    from uuid import UUID
-
-    from django_backwave.models.lease import LeaseQuerySet
-    from django_backwave.store.ends import Late
 
 #: How many leases one sweep disposes of at most.
 SLICE = 100
@@ -53,11 +42,7 @@ class Expired:
 
 @past_unreadable
 def expire(
-    *,
-    jitter: Callable[[], float],
-    limit: int = SLICE,
-    using: str,
-    now: datetime | None = None,
+    *, jitter: Callable[[], float], limit: int = SLICE, using: str, now: datetime | None = None
 ) -> list[Expired]:
     """Dispose of up to ``limit`` lapsed leases and return them.
 

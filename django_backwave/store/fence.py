@@ -4,21 +4,15 @@ Every outcome, renewal and release starts from one of two equal guards: ``held``
 for PostgreSQL's batches. All four columns belong to the row that is updated.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Sequence
+from datetime import datetime
+from uuid import UUID
 
 from django_backwave.core.states import JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Lease
+from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.store.database import clock
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
-    from datetime import datetime
-    from uuid import UUID
-
-    from django_backwave.models.lease import LeaseQuerySet
 
 
 def held(

@@ -1,8 +1,8 @@
 """Heartbeat: renew leases through the fence, learn of cancels, and say that the worker lives."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from typing import Any
 
 from django.db import connections
 
@@ -12,10 +12,6 @@ from django_backwave.models import Worker
 from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.engines import engine
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from datetime import datetime
 
 
 def renew(
@@ -69,10 +65,7 @@ def announce(
     features = connections[using].features
     target = ["name"] if features.supports_update_conflicts_with_target else None
     Worker.objects.using(using).bulk_create(
-        [row],
-        update_conflicts=True,
-        unique_fields=target,
-        update_fields=list(values),
+        [row], update_conflicts=True, unique_fields=target, update_fields=list(values)
     )
 
 

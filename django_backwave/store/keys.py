@@ -8,18 +8,21 @@ before it sees the caller's writes. A RUNNING job is never locked here, because 
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
 from copy import copy
 from dataclasses import dataclass
+from datetime import datetime
 from itertools import batched, starmap
 from time import sleep
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from uuid import UUID
 
 from django.db import OperationalError, connections, transaction
-from django.db.models import Exists, OuterRef, Q
+from django.db.models import Exists, OuterRef, Q, QuerySet
 
-from django_backwave.core.keys import Admission, Current, OnConflict, Standing, Window, decide
+from django_backwave.core.keys import Admission, Current, Intent, OnConflict, Standing, Window, decide
 from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, AttemptOutcome, JobState
+from django_backwave.core.work import NewJob
 from django_backwave.instants import to_utc
 from django_backwave.models import Attempt, Job, Key, Tag
 from django_backwave.store.database import clock
@@ -28,15 +31,6 @@ from django_backwave.store.database.locking import unlocked, waiting, writing
 from django_backwave.store.ends import cancel_late
 from django_backwave.store.enqueue import refuse_foreign_transaction, refuse_never_due, wake, work_of, write
 from django_backwave.store.tags import insert_tags
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Sequence
-    from datetime import datetime
-
-    from django.db.models import QuerySet
-
-    from django_backwave.core.keys import Intent
-    from django_backwave.core.work import NewJob
 
 #: Keys per statement.
 BATCH = 400
@@ -419,11 +413,7 @@ def _intent(job: NewJob) -> Intent:
 
 
 def hold(
-    job_ids: Iterable[UUID],
-    *,
-    among: Collection[int] = TERMINAL,
-    using: str,
-    now: datetime | None = None,
+    job_ids: Iterable[UUID], *, among: Collection[int] = TERMINAL, using: str, now: datetime | None = None
 ) -> set[UUID]:
     """Lock the keys of jobs, and return those jobs of them that must not be sent back.
 

@@ -4,23 +4,18 @@ Both writes go through the fence, in a transaction that holds the job's row: so 
 commit. They are durable at once, on a connection that is not the handler's.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from datetime import datetime
+from typing import Any
 
+from django_backwave.core.work import AttemptKey
 from django_backwave.models import Lease, Mark
 from django_backwave.models.fields import EncodedJSON
+from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import waiting, writing
-
-if TYPE_CHECKING:
-    from datetime import datetime
-
-    from django_backwave.core.work import AttemptKey
-    from django_backwave.models.lease import LeaseQuerySet
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
-from django_backwave.core.protocol import Place
+from django.db.models import QuerySet
+
+from django_backwave.core.protocol import Claim, Place
 from django_backwave.core.states import READY
 from django_backwave.core.work import Claimed
 from django_backwave.models import Job
 from django_backwave.store.ends import Late
 from django_backwave.store.paused_names import PausedNames
 from django_backwave.store.unreadable import require
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from django.db.models import QuerySet
-
-    from django_backwave.core.protocol import Claim
 
 
 class Order(NamedTuple):

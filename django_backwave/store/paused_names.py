@@ -6,23 +6,17 @@ one begins there. A hundred thousand paused jobs at the head of a queue cost a h
 while.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from datetime import datetime
+
+from django.db.models import QuerySet
 
 from django_backwave.core.protocol import Place
 from django_backwave.instants import to_utc
+from django_backwave.models import Job
 from django_backwave.models.fields import by_instant
 from django_backwave.store.database import clock
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-    from datetime import datetime
-
-    from django.db.models import QuerySet
-
-    from django_backwave.models import Job
 
 #: How many jobs of each priority one claim looks at.
 WINDOW = 1000

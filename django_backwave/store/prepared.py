@@ -4,17 +4,14 @@ The operation's row is written in the job's transaction. A repeat finds that row
 operations, then keys, then jobs.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, NamedTuple
+from datetime import datetime
+from typing import Any, NamedTuple
+from uuid import UUID
 
-from django.db import (
-    IntegrityError,
-    OperationalError,
-    connections,
-    transaction,
-)
+from django.db import IntegrityError, OperationalError, connections, transaction
+from django.db.models import Model
 from django.db.models.constants import OnConflict as Collision
 from django.db.models.sql import InsertQuery
 
@@ -22,6 +19,7 @@ from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.keys import Admission, OnConflict
 from django_backwave.core.operation import RESOLVED_CAUSE, Disposition, Resolution
 from django_backwave.core.states import JobState
+from django_backwave.core.work import NewJob
 from django_backwave.exceptions import CannotResolve, OperationExpired, OperationMismatch
 from django_backwave.instants import to_utc
 from django_backwave.models import Job, Key, Operation
@@ -32,16 +30,7 @@ from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import is_postgres, patience, waiting, writing
 from django_backwave.store.database.transactions import committing, in_transaction
 from django_backwave.store.enqueue import refuse_foreign_transaction, refuse_never_due, wake, work_of, write
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-    from datetime import datetime
-    from uuid import UUID
-
-    from django.db.models import Model
-
-    from django_backwave.core.work import NewJob
-    from django_backwave.store.keys import Landed
+from django_backwave.store.keys import Landed
 
 
 class Command(NamedTuple):

@@ -1,8 +1,7 @@
 """Release of what a worker holds without knowing it: claims whose reply was lost."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Collection
+from datetime import datetime
 
 from django.db.models import F
 from django.db.models.lookups import IsNull
@@ -11,16 +10,11 @@ from django_backwave.core.outcome import Decision, under_cancel
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Lease
+from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.store import ends, fence
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import unlocked, writing
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-    from datetime import datetime
-
-    from django_backwave.models.lease import LeaseQuerySet
 
 
 def release_unknown(

@@ -1,14 +1,14 @@
 """Deletes old jobs, operations, keys and workers, in bounded slices."""
 
-from __future__ import annotations
-
+from collections.abc import Collection, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
+from datetime import datetime
 from itertools import batched, repeat
-from typing import TYPE_CHECKING
+from uuid import UUID
 
 from django.db import IntegrityError, OperationalError, connections, models
-from django.db.models import Exists, ForeignObjectRel, OuterRef, Q
+from django.db.models import Exists, ForeignObjectRel, OuterRef, Q, QuerySet
 
 from django_backwave.core.operation import REMEMBERED
 from django_backwave.core.states import TERMINAL, JobState
@@ -21,14 +21,6 @@ from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import has_row_locks, patience, unlocked, writing
 from django_backwave.store.keys import remember_outcomes
 from django_backwave.store.unreadable import past_unreadable
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-    from datetime import datetime
-    from uuid import UUID
-
-    from django.db.models import QuerySet
-
 
 #: How many rows one slice of a prune deletes at most.
 SLICE = 500

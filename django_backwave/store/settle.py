@@ -3,17 +3,17 @@
 The job's new state, its attempt row and its output commit together with the fenced UPDATE or not at all.
 """
 
-from __future__ import annotations
-
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from datetime import datetime
 from operator import attrgetter
-from typing import TYPE_CHECKING
 
 from django_backwave.core.outcome import REFUSED, InDoubt
 from django_backwave.core.protocol import Report, Verdict
 from django_backwave.core.states import AttemptOutcome
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt, Job
+from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.store import fence
 from django_backwave.store.claim import in_order, look, take
 from django_backwave.store.database import clock, notify
@@ -21,19 +21,8 @@ from django_backwave.store.database.errors import refuses_data
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import by_primary_key, unlocked, writing
 from django_backwave.store.engines import engine
-from django_backwave.store.entries import (
-    Entry,
-    entry_of,
-    row_values,
-    write_history,
-)
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from datetime import datetime
-
-    from django_backwave.models.lease import LeaseQuerySet
-    from django_backwave.store.orders import Order, Taken
+from django_backwave.store.entries import Entry, entry_of, row_values, write_history
+from django_backwave.store.orders import Order, Taken
 
 
 def settle(

@@ -1,18 +1,13 @@
 """Writes, trims and finds tags."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping, Sequence
+from uuid import UUID
 
 from django_backwave.core.bounds import KEPT_TAGS
 from django_backwave.models import Tag
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-    from uuid import UUID
-
-    #: Key and value; a label has an empty key.
-    type Pair = tuple[str, str]
+#: Key and value; a label has an empty key.
+type Pair = tuple[str, str]
 
 #: Rows per INSERT.
 BATCH = 500

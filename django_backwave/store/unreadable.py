@@ -4,8 +4,6 @@ Workers don't look for them until a read has failed. The job's cause keeps the o
 replace them, so that operators can see the job and requeue it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import datetime
 from functools import partial, wraps

@@ -5,21 +5,17 @@ from __future__ import annotations
 import contextlib
 import selectors
 import threading
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+from uuid import UUID
 
 from django.db import InterfaceError, OperationalError, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_backwave.core.states import UNFINISHED, JobState
 from django_backwave.models import Job, Key
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.locking import unlocked, writing
 from django_backwave.store.database.transactions import in_transaction
-
-if TYPE_CHECKING:
-    from uuid import UUID
-
-    from django.db.backends.base.base import BaseDatabaseWrapper
-
 
 #: Connections that the waits of one process listen on at most; the others look from time to time.
 MOST_LISTENERS = 8

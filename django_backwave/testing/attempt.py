@@ -1,36 +1,26 @@
 """Runs one attempt as a worker does, but in the test's thread and connection, without randomness."""
 
-from __future__ import annotations
-
-from contextlib import nullcontext
-from datetime import timedelta
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from datetime import datetime, timedelta
 
 from django.db import connections
 
 from django_backwave import conf
 from django_backwave.client import hooks
 from django_backwave.client.context import StopSwitch
+from django_backwave.client.jobs import BackWaveTask
+from django_backwave.client.notes import Progress
 from django_backwave.core.driver.holding import TIMEOUT_GRACE
-from django_backwave.core.outcome import timed_out
-from django_backwave.core.protocol import Renewal, StopReason
+from django_backwave.core.outcome import Outcome, timed_out
+from django_backwave.core.protocol import Renewal, Report, StopReason
+from django_backwave.core.work import Claimed
 from django_backwave.store.database import clock as store_clock
 from django_backwave.store.heartbeat import renew
 from django_backwave.testing import clock
 from django_backwave.worker import clock as worker_clock
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.marks import OnceBlock
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from contextlib import AbstractContextManager
-    from datetime import datetime
-
-    from django_backwave.client.jobs import BackWaveTask
-    from django_backwave.client.notes import Progress
-    from django_backwave.core.outcome import Outcome
-    from django_backwave.core.protocol import Report
-    from django_backwave.core.work import Claimed
 
 #: The share of a lease after which it is renewed while the clock is moved.
 BEAT_AFTER = 0.5

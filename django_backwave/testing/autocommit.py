@@ -6,17 +6,13 @@ and runs callbacks. One savepoint around the handler would get most of this wron
 to be in autocommit mode, and uses savepoints for transactions.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.db import connections
 
 from django_backwave.logs import get_logger
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 logger = get_logger("testing")
 

@@ -1,18 +1,12 @@
 """The results and errors of ``run_jobs``."""
 
-from __future__ import annotations
-
 from asyncio import CancelledError
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-from django_backwave.core.outcome import Failed, TimedOut, Unroutable
+from django_backwave.client.results import JobResult
+from django_backwave.core.outcome import Failed, Outcome, TimedOut, Unroutable
 from django_backwave.exceptions import GiveUp, Retry, Stopped
 from django_backwave.worker.running.execution import alone
-
-if TYPE_CHECKING:
-    from django_backwave.client.results import JobResult
-    from django_backwave.core.outcome import Outcome
 
 #: These count as a handler's failure, like every Exception. Others, such as Ctrl-C, end the test.
 _OF_HANDLERS = (Exception, BaseExceptionGroup, CancelledError, GeneratorExit, Stopped, SystemExit)

@@ -1,7 +1,5 @@
 """The worker's only source of time and random numbers."""
 
-from __future__ import annotations
-
 import random as _random
 import time
 

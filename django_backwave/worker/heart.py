@@ -10,6 +10,8 @@ import logging
 import os
 import socket
 import threading
+from contextlib import AbstractContextManager
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from django.db import DatabaseError, connections
@@ -28,9 +30,6 @@ from django_backwave.worker.database.connections import drop_connection, tidy
 from django_backwave.worker.database.sessions import own_connection
 
 if TYPE_CHECKING:
-    from contextlib import AbstractContextManager
-    from datetime import datetime
-
     from django_backwave.worker.worker import Worker
 
 logger = get_logger("worker")
@@ -128,10 +127,7 @@ class Heart:
             trouble.met(error, worker.using)
             drop_connection(worker.using)
             worker.notifier.log(
-                logging.WARNING,
-                "action=heartbeat_failed error=%s: %s",
-                type(error).__name__,
-                one_line(error),
+                logging.WARNING, "action=heartbeat_failed error=%s: %s", type(error).__name__, one_line(error)
             )
 
     def _turn(self) -> AbstractContextManager[None]:

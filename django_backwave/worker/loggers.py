@@ -1,15 +1,10 @@
 """Keeps the worker's log alive: by default ``dictConfig`` and ``fileConfig`` disable all other loggers."""
 
-from __future__ import annotations
-
 import logging
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable
 
 from django_backwave.logs import get_logger
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
 
 logger = get_logger("worker")
 

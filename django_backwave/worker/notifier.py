@@ -10,6 +10,7 @@ import contextvars
 import logging
 import queue
 import threading
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -17,6 +18,7 @@ from django.db import DatabaseError, connections
 
 from django_backwave.audience import starts_are_heard, successes_are_heard
 from django_backwave.core.outcome import (
+    Decision,
     Failed,
     InDoubt,
     Snoozed,
@@ -25,19 +27,15 @@ from django_backwave.core.outcome import (
     Unroutable,
     decide,
 )
-from django_backwave.core.protocol import Verdict
+from django_backwave.core.protocol import Report, Verdict
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.logs import get_logger, quoted
+from django_backwave.store.ends import Late
+from django_backwave.store.expire import Expired
 from django_backwave.worker import clock
 from django_backwave.worker.signalling import Signaller
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from django_backwave.core.outcome import Decision
-    from django_backwave.core.protocol import Report
-    from django_backwave.store.ends import Late
-    from django_backwave.store.expire import Expired
     from django_backwave.worker.running.execution import Execution
 
     #: A call and its context; None for the thread's own.

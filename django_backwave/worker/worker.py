@@ -10,6 +10,8 @@ import signal
 import socket
 import sys
 import threading
+from collections.abc import Callable, Mapping
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -17,16 +19,20 @@ from typing import TYPE_CHECKING
 from django_backwave import conf
 from django_backwave.client import hooks, registry
 from django_backwave.client.context import StopSwitch
+from django_backwave.client.notes import Progress
 from django_backwave.core.driver.driver import Driver, Options
 from django_backwave.core.protocol import (
     Began,
     ClaimAnswered,
+    Command,
     Completed,
+    Event,
     Exit,
     Extend,
     Finished,
     Overdue,
     Renewal,
+    Report,
     Settled,
     Start,
     StopRequested,
@@ -37,6 +43,7 @@ from django_backwave.core.protocol import (
     Withdraw,
     Withdrawn,
 )
+from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.logs import get_logger
 from django_backwave.store.database import clock as database_clock
 from django_backwave.store.database.locking import has_row_locks
@@ -56,12 +63,6 @@ from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.slots import Slots
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from datetime import datetime
-
-    from django_backwave.client.notes import Progress
-    from django_backwave.core.protocol import Command, Event, Report
-    from django_backwave.core.work import AttemptKey, Claimed
     from django_backwave.worker.processes.child import Line
 
 logger = get_logger("worker")
@@ -136,8 +137,7 @@ class Worker:
         self.turn = Turn(using)
         self._failed = False
         self._started: list[threading.Thread] = []
-        self._signals: list[int] = []
-        self._signalled_at: float | None = None
+        self._signals = signals.StopSignals()
         self._line = line
         self._probed = line or (heartbeat_file and HeartbeatFile(heartbeat_file))
         self._parent = parent
@@ -354,7 +354,7 @@ class Worker:
         threads = self._threads()
         separate_at_forks()
         pools.prepare(self.options.concurrency)
-        with signals.caught(self._on_signal):
+        with signals.caught(self._signals):
             if self._line is not None:
                 self._line.started(self.name)
             self._log_start()
@@ -396,16 +396,6 @@ class Worker:
             ",".join(sorted(self.options.excluded)) or "none",
         )
 
-    def _on_signal(self, number: int, _frame: object) -> None:
-        # Only a list is touched: this may interrupt the main thread anywhere, with any lock held.
-        now = clock.monotonic()
-        if self._signalled_at is None:
-            self._signalled_at = now
-            self._signals.append(number)
-        elif now - self._signalled_at >= signals.SAME_SIGNAL_WITHIN:
-            os.write(2, b"action=worker_killed reason=second_signal\n")
-            os._exit(128 + number)
-
     @property
     def orphaned(self) -> bool:
         """Whether the process that watches over this one is gone."""
@@ -413,7 +403,7 @@ class Worker:
 
     def stop(self) -> None:
         """Ask the worker to stop cleanly, as SIGTERM does."""
-        self._signals.append(signal.SIGTERM)
+        self._signals.first = self._signals.first or signal.SIGTERM
 
     def _tick(self, *, stopping: bool) -> None:
         # The pump may be waiting for the database, and time-outs must not; at a stop neither must the ends of
@@ -428,11 +418,11 @@ class Worker:
         """Wait for the end; return the name of a thread that died, None if all is well."""
         told = False
         while not self.exited.wait(WATCH_EVERY):
-            if (self.orphaned or (self._line is not None and self._line.cut)) and not self._signals:
+            if self.orphaned or (self._line is not None and self._line.cut):
                 self.stop()
-            if self._signals and not told:
+            if self._signals.first and not told:
                 told = True
-                name, running = signal.Signals(self._signals[0]).name, len(self._executions)
+                name, running = self._signals.first.name, len(self._executions)
                 self._feed_at_once(StopRequested(clock.monotonic()))
                 self.notifier.log(
                     logging.INFO,

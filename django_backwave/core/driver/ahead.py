@@ -5,8 +5,6 @@ never be hoarded: so the number follows the worker's own recent run times, slow 
 gradually, and what has waited too long anyway is handed back.
 """
 
-from __future__ import annotations
-
 #: Seconds within which a worker should have started what it claims ahead.
 WITHIN = 0.1
 

@@ -1,16 +1,10 @@
 """When to sweep, to prune, and to hand back what a claim took whose answer was lost."""
 
-from __future__ import annotations
+from collections.abc import Callable, Collection
+from typing import NamedTuple
 
-from typing import TYPE_CHECKING, NamedTuple
-
-from django_backwave.core.protocol import Chore, ReleaseUnknown
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from django_backwave.core.protocol import Command
-    from django_backwave.core.work import AttemptKey
+from django_backwave.core.protocol import Chore, Command, ReleaseUnknown
+from django_backwave.core.work import AttemptKey
 
 
 class Timing(NamedTuple):

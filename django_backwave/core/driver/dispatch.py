@@ -1,13 +1,8 @@
 """Which queue to claim from next: those with due jobs, in turn, so that none starves."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
+from collections.abc import Iterable
 from itertools import islice
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 
 class Rotation:

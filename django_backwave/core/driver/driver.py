@@ -11,12 +11,10 @@ heartbeat renews every job that runs, waits or is being written. Waiting jobs ar
 pause, and after a while.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice
 from operator import attrgetter
-from typing import TYPE_CHECKING
 
 from django_backwave.core.driver.ahead import PATIENCE, Ahead
 from django_backwave.core.driver.chores import LOCKED_RETRY, Upkeep
@@ -31,8 +29,10 @@ from django_backwave.core.protocol import (
     ChoreDone,
     Claim,
     ClaimAnswered,
+    Command,
     CommandFailed,
     Completed,
+    Event,
     Exit,
     Extend,
     Finished,
@@ -40,6 +40,7 @@ from django_backwave.core.protocol import (
     ReleaseUnknown,
     Renewal,
     Renewed,
+    Report,
     Scan,
     Scanned,
     Settle,
@@ -54,12 +55,7 @@ from django_backwave.core.protocol import (
     Withdrawn,
     Woken,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
-
-    from django_backwave.core.protocol import Command, Event, Report
-    from django_backwave.core.work import AttemptKey, Claimed
+from django_backwave.core.work import AttemptKey, Claimed
 
 #: Reports that one settle writes at most, and jobs that one claim asks for.
 BATCH = 250

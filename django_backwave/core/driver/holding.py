@@ -1,19 +1,12 @@
 """The attempts that a worker holds, with the ends of their leases and time-outs."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
-from typing import TYPE_CHECKING
 
 from django_backwave.core.outcome import timed_out
-from django_backwave.core.protocol import Overdue, Report, StopReason, Tell
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from django_backwave.core.protocol import Command
-    from django_backwave.core.work import AttemptKey, Claimed
+from django_backwave.core.protocol import Command, Overdue, Report, StopReason, Tell
+from django_backwave.core.work import AttemptKey, Claimed
 
 #: Seconds that a handler gets to stop after its time-out, before it is reported as timed out anyway.
 TIMEOUT_GRACE = 5.0

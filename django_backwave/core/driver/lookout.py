@@ -1,13 +1,8 @@
 """When to look which queues have due jobs: soon after work, and more and more rarely after none."""
 
-from __future__ import annotations
+from collections.abc import Callable, Collection
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from django_backwave.core.protocol import Scanned
+from django_backwave.core.protocol import Scanned
 
 #: The first wait of an idle worker, in seconds; it doubles up to the poll interval.
 EAGER = 0.025

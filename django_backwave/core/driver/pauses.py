@@ -5,17 +5,10 @@ next continues from there. These places are only hints, because a job may appear
 when the pauses change, when jobs are handed back, and a while after a claim has got through.
 """
 
-from __future__ import annotations
+from collections.abc import Iterable
 
-from typing import TYPE_CHECKING
-
-from django_backwave.core.protocol import Claim
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from django_backwave.core.protocol import ClaimAnswered, Paused, Place
-    from django_backwave.core.work import AttemptKey, Claimed
+from django_backwave.core.protocol import Claim, ClaimAnswered, Paused, Place
+from django_backwave.core.work import AttemptKey, Claimed
 
 #: Seconds after which a queue is looked through from its head again while names are paused, at least and at
 #: most; and in between this many times as long as the way there has taken, or a flood of paused jobs would

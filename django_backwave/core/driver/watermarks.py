@@ -6,14 +6,7 @@ claim comes back short, when jobs are handed back, and after a second, or longer
 notification leaves it alone, because a new job is due after the waiting ones.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-from django_backwave.core.protocol import Place
-
-if TYPE_CHECKING:
-    from django_backwave.core.protocol import ClaimAnswered
+from django_backwave.core.protocol import ClaimAnswered, Place
 
 #: Seconds after which a queue is claimed from its head again, at least and at most; and in between this many
 #: times as long as such a claim has taken.

@@ -1,10 +1,8 @@
 """``manage.py backwave_doctor``: whether a database keeps what the package promises; it only reads."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 
@@ -12,10 +10,7 @@ from django_backwave.client import discovery, registry
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.arguments import number, seconds, whole
 from django_backwave.management.database import usable_database
-from django_backwave.store.doctor import Limits, Severity, examine
-
-if TYPE_CHECKING:
-    from django_backwave.store.doctor import Result
+from django_backwave.store.doctor import Limits, Result, Severity, examine
 
 #: The exit codes of monitoring plugins, where 3 means unknown.
 EXIT_CODES = {Severity.WARNING: 1, Severity.ERROR: 2}

@@ -1,8 +1,7 @@
 """``manage.py backwave_prune``: deletes old jobs and keys on demand."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser
 
@@ -12,9 +11,6 @@ from django_backwave.management.database import usable_database
 from django_backwave.store import retention
 from django_backwave.store.doctor.results import counted
 from django_backwave.store.retention import forget_idle, forgettable, prunable
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 DAY = 24 * 3600.0  # seconds
 

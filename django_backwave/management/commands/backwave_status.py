@@ -1,10 +1,9 @@
 """``manage.py backwave_status``: queues, workers, and what nobody serves, for people and for alarms."""
 
-from __future__ import annotations
-
 import json
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.core.management.base import CommandParser
 
@@ -13,9 +12,6 @@ from django_backwave.management.arguments import seconds, whole
 from django_backwave.management.database import usable_database
 from django_backwave.store.reads.overview import Overview, QueueStatus, WorkerStatus, overview
 from django_backwave.store.reads.queues import MOST
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
 
 _COLUMNS = ("queue", "ready", "due", "oldest_due_age", "running", "waiting", "dead_lettered", "quarantined")
 
@@ -76,12 +72,7 @@ class Command(AnsweringCommand):
             self.stdout.write(f"More than {MOST:,} jobs were given up. Use --exact to count them by queue.")
         self.stdout.write("")
         rows = [
-            [
-                worker.name,
-                _served(worker),
-                str(worker.concurrency),
-                f"{worker.seen_ago:.0f} s ago",
-            ]
+            [worker.name, _served(worker), str(worker.concurrency), f"{worker.seen_ago:.0f} s ago"]
             for worker in found.workers
         ]
         self.stdout.write(_table(["worker", "queues", "concurrency", "seen"], rows, "No worker is alive."))

@@ -6,25 +6,19 @@ is fixed at the start of a statement: lock first, then write in the next one. SQ
 process, so its clock is this machine's.
 """
 
-from __future__ import annotations
-
 import random
 import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.db import connections
-from django.db.models import Func, Value
+from django.db.models import Expression, Func, Value
 
 from django_backwave.core.bounds import LONGEST
 from django_backwave.instants import to_utc
 from django_backwave.models.fields import InstantField
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from django.db.models import Expression
 
 #: Replaces the databases' clocks in tests.
 _told_by: Callable[[str], datetime] | None = None

@@ -1,7 +1,5 @@
 """Classifies the errors of all database drivers."""
 
-from __future__ import annotations
-
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import DatabaseError, DataError, IntegrityError, InterfaceError, OperationalError
 

@@ -1,17 +1,13 @@
 """SQL expressions that Django has no good ones for."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any
+from uuid import UUID
 
 from django.db.models import Expression
 
 from django_backwave.models.fields import InstantField
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from datetime import datetime
-    from uuid import UUID
 
 
 class InstantByKey(Expression):

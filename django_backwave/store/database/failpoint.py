@@ -4,12 +4,7 @@ Each is a no-op in production. A test that arms one raises there, or kills the p
 all of the transaction is in the database, or nothing.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from collections.abc import Callable
 
 #: Every place, so that a test can go through all of them.
 POINTS = (
@@ -47,8 +42,8 @@ _armed: dict[str, Callable[[], None]] = {}
 
 def passing(point: str) -> None:
     """Do nothing, unless a test has armed this place."""
-    if _armed:
-        _armed.get(point, _nothing)()
+    if action := _armed.get(point):
+        action()
 
 
 def arm(point: str, action: Callable[[], None]) -> None:
@@ -61,6 +56,3 @@ def arm(point: str, action: Callable[[], None]) -> None:
 def disarm() -> None:
     """Remove all actions."""
     _armed.clear()
-
-
-def _nothing() -> None: ...

@@ -4,21 +4,16 @@ Lock order: job rows first, in id order, then rows that hang on them. Everything
 SKIP LOCKED, so that one locked row neither blocks a batch nor closes a circle of waiters.
 """
 
-from __future__ import annotations
-
 import math
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.db import DatabaseError, InterfaceError, OperationalError, connections
+from django.db.models import Model, QuerySet
 
 from django_backwave.models import Job, Key
 from django_backwave.store.database.transactions import committing
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from django.db.models import Model, QuerySet
 
 
 def unlocked[AnyModel: Model](rows: QuerySet[AnyModel], *, using: str) -> QuerySet[AnyModel]:

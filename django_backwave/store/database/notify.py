@@ -5,26 +5,21 @@ workers and waiters poll anyway, so one that is left out, lost or late costs a w
 the server's queue of notifications is full, a transaction that sends one cannot commit.
 """
 
-from __future__ import annotations
-
 import math
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from datetime import datetime
+from typing import Any
 
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import DatabaseError, InterfaceError, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Func
 
 from django_backwave import conf
 from django_backwave.models.fields import InstantField
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import is_postgres
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-    from datetime import datetime
-
-    from django.db.backends.base.base import BaseDatabaseWrapper
 
 #: The channel for workers. The payload is a queue's name.
 CHANNEL = "django_backwave"

@@ -5,9 +5,11 @@ Needs no models, so that a block can be used as a decorator before the app regis
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from traceback import walk_stack
+from types import TracebackType
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
@@ -19,13 +21,10 @@ from django_backwave.exceptions import EnqueueOutcomeUnknown
 from django_backwave.store.database.errors import in_doubt, is_of_database
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from types import TracebackType
-
     from django_backwave.client.prepared import PreparedEnqueue
 
-    #: Builds the prepared enqueues, which are needed only after an error.
-    type Prepared = Callable[[], list[PreparedEnqueue]]
+#: Builds the prepared enqueues, which are needed only after an error.
+type Prepared = Callable[[], list[PreparedEnqueue]]
 
 
 def in_transaction(connection: BaseDatabaseWrapper) -> bool:
@@ -97,10 +96,7 @@ class committing(transaction.Atomic):  # noqa: N801 - it is used as Django's fun
         super().__init__(using, savepoint, durable)
 
     def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         with _ending(connections[self.using or DEFAULT_DB_ALIAS], kind):
             try:
@@ -201,10 +197,7 @@ class knowing(transaction.Atomic):  # noqa: N801 - it is used as Django's functi
             connection.execute_wrappers.append(block.watch)
 
     def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """End the block, and tell its enqueues whether they were committed."""
         connection = connections[self.using or DEFAULT_DB_ALIAS]

@@ -1,24 +1,18 @@
 """Checks for late jobs, unserved queues and names, old pauses and silent workers."""
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterator
+from datetime import datetime
 
 from django_backwave.instants import to_utc
 from django_backwave.models import Pause, Worker
 from django_backwave.store.database import clock
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable, counted, listed
+from django_backwave.store.doctor.rows import Row
 from django_backwave.store.operate.pause import pauses
 from django_backwave.store.reads import monitor
 from django_backwave.store.reads.monitor import SILENCE
 from django_backwave.store.reads.overview import unserved_queues
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-    from datetime import datetime
-
-    from django_backwave.store.doctor.rows import Row
 
 #: Silent workers and pauses that are looked at.
 MOST = 100

@@ -1,10 +1,10 @@
 """Make all checks, each group of them within its bounds, and answer for each."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from datetime import datetime
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from django.db import DatabaseError, connections, transaction
 
@@ -12,10 +12,6 @@ from django_backwave.core.states import TERMINAL
 from django_backwave.models.readable import is_unreadable
 from django_backwave.store.doctor import backlog, rows, schema, server
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
-    from datetime import datetime
 
 #: Steps of SQLite's machine that stand for one second there: it has no time-out for statements.
 STEPS = 20_000_000
@@ -32,11 +28,7 @@ class _Group(NamedTuple):
 
 
 def examine(
-    *,
-    known: Collection[str] | None,
-    limits: Limits | None = None,
-    using: str,
-    now: datetime | None = None,
+    *, known: Collection[str] | None, limits: Limits | None = None, using: str, now: datetime | None = None
 ) -> list[Result]:
     """Return the answer of every check, in a fixed order; writes nothing and holds no snapshot.
 

@@ -1,7 +1,5 @@
 """The result of a check: its severity, one line with numbers, and a remedy."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

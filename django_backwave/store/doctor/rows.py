@@ -8,15 +8,14 @@ together with a change of its row, so what a first look finds is believed only i
 when the history has been read.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import batched
-from typing import TYPE_CHECKING, NamedTuple, get_type_hints
+from typing import NamedTuple, get_type_hints
 from uuid import UUID
 
-from django.db.models import Count, F, Max, Min, Q
+from django.db.models import Count, F, Max, Min, Q, QuerySet
 
 from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.states import FAILURES, PENDING, TERMINAL, UNFINISHED, AttemptOutcome, JobState
@@ -26,11 +25,6 @@ from django_backwave.store import unreadable
 from django_backwave.store.database import clock
 from django_backwave.store.doctor.results import Limits, Result, Severity, counted, listed
 from django_backwave.store.reads import monitor
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from django.db.models import QuerySet
 
 #: Jobs whose history is read by one statement.
 SLICE = 500

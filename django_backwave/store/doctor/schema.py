@@ -1,19 +1,13 @@
 """Whether tables, indexes and constraints are those that this code was written for."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from django.db import connections
 from django.db.migrations.executor import MigrationExecutor
+from django.db.models import Model
 
 from django_backwave.models import Action, Attempt, Job, Key, Mark, Operation, Pause, Tag, Worker
 from django_backwave.store.doctor.results import Result, Severity, Unavailable, counted, listed
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from django.db.models import Model
 
 APP = "django_backwave"
 MODELS: tuple[type[Model], ...] = (Job, Attempt, Worker, Action, Tag, Mark, Pause, Key, Operation)

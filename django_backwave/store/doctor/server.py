@@ -1,17 +1,13 @@
 """Checks of the server: dead rows, old transactions, its clock, notifications and standbys."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Sequence
+from typing import Any
 
 from django.db import connections
 
 from django_backwave.models import Job
 from django_backwave.store.database import clock, notify
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable, counted
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
 
 _DEAD_ROWS = "SELECT n_dead_tup, n_live_tup FROM pg_stat_user_tables WHERE relid = %s::regclass"
 

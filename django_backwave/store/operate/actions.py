@@ -3,9 +3,10 @@
 ``adjust`` has what they change of jobs that wait, ``pause`` queues and names, ``matching`` many jobs at once.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+from typing import Any
+from uuid import UUID
 
 from django.db.models import Q
 from django.db.models.functions import Coalesce
@@ -19,11 +20,6 @@ from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import waiting, writing
 from django_backwave.store.ends import cancelling
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-    from datetime import datetime
-    from uuid import UUID
 
 _REQUEUEABLE = tuple(state.value for state in REQUEUEABLE)
 
@@ -48,8 +44,7 @@ def cancel(
         at = clock.instant(using, now)
         # One UPDATE that decides for each row: two would miss a job that moves between them.
         Job.objects.using(using).filter(pk__in=states, state__in=UNFINISHED).update(
-            cancel_requested_at=Coalesce("cancel_requested_at", at),
-            **cancelling(pending, at, using=using),
+            cancel_requested_at=Coalesce("cancel_requested_at", at), **cancelling(pending, at, using=using)
         )
         passing("cancel: rows written")
         results = {job_id: _cancel_result(state) for job_id, state in states.items()}

@@ -1,8 +1,10 @@
 """Changes the due time, priority or queue of jobs that wait to run."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable
+from datetime import datetime
+from enum import Enum
+from typing import Any
+from uuid import UUID
 
 from django_backwave.core.actions import ChangeResult, RescheduleResult
 from django_backwave.core.states import PENDING, JobState
@@ -12,12 +14,6 @@ from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import writing
 from django_backwave.store.operate.actions import locked_states, record
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from datetime import datetime
-    from enum import Enum
-    from uuid import UUID
 
 
 def reschedule(

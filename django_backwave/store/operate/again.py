@@ -3,9 +3,10 @@
 The row is copied, and no handler is asked: it also works where the code is not at hand.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Collection, Iterable
+from datetime import datetime
+from typing import Any
+from uuid import UUID
 
 from django_backwave.core.actions import RunAgain, RunAgainResult
 from django_backwave.core.keys import Intent, OnConflict, Window
@@ -20,13 +21,8 @@ from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import writing
 from django_backwave.store.operate.actions import record
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
-    from datetime import datetime
-    from uuid import UUID
-
-    #: A queue and a key.
-    type Place = tuple[str, str]
+#: A queue and a key.
+type Place = tuple[str, str]
 
 
 _COPIED = [name for name in STORED if name not in ("id", "generation")]

@@ -6,16 +6,15 @@ or ends meanwhile. Each step looks at a bounded number of rows. Each transaction
 jobs, and checks the filter again under their locks.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from enum import Enum
 from functools import partial
 from itertools import batched
-from typing import TYPE_CHECKING
 from uuid import UUID
 
-from django.db.models import Q
+from django.db.models import Q, QuerySet
 
 from django_backwave.core.states import REQUEUEABLE, UNFINISHED, JobState
 from django_backwave.instants import to_utc
@@ -24,12 +23,6 @@ from django_backwave.models.fields import by_instant
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import writing
 from django_backwave.store.operate import actions
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-    from enum import Enum
-
-    from django.db.models import QuerySet
 
 #: How many jobs one step changes, and how many rows it looks at, at most.
 SLICE, WINDOW = 1000, 20_000

@@ -1,8 +1,8 @@
 """Pause and resume: queues and job names of which workers claim nothing for now."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from datetime import datetime
+from enum import Enum
+from typing import NamedTuple
 
 from django_backwave.core.actions import PauseResult, ResumeResult
 from django_backwave.core.bounds import ACTOR_LENGTH
@@ -10,10 +10,6 @@ from django_backwave.models import Action, Pause
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import writing
-
-if TYPE_CHECKING:
-    from datetime import datetime
-    from enum import Enum
 
 QUEUE, NAME = Pause.Kind.QUEUE, Pause.Kind.NAME
 

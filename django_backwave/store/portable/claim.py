@@ -1,13 +1,14 @@
 """Claims jobs: picks rows, then takes them with a guarded UPDATE, which is safe even without row locks."""
 
-from __future__ import annotations
-
 from collections import defaultdict
+from collections.abc import Iterator
 from datetime import datetime
 from functools import cache
 from itertools import chain, starmap
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from uuid import UUID
+
+from django.db.models import QuerySet
 
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.states import RUNNING
@@ -23,11 +24,6 @@ from django_backwave.store.ends import cancel_late
 from django_backwave.store.orders import Order, Taken, priorities, ready_jobs
 from django_backwave.store.paused_names import PausedNames
 from django_backwave.store.unreadable import require
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from django.db.models import QuerySet
 
 
 def claim(order: Order, *, worker: str, using: str, now: datetime | None) -> Taken:

@@ -1,10 +1,10 @@
 """Renews leases through the fence, with one UPDATE for each group that gets the same values."""
 
-from __future__ import annotations
-
 from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.db.models.functions import Coalesce
 
@@ -15,10 +15,6 @@ from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.database.expressions import InstantByKey
 from django_backwave.store.database.locking import unlocked, writing
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from datetime import datetime
 
 
 def renew(

@@ -1,19 +1,14 @@
 """Finds the queues with ready jobs, with one query for each step through the index."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from datetime import datetime
 from itertools import chain
-from typing import TYPE_CHECKING
 
 from django_backwave.instants import to_utc
 from django_backwave.models.fields import by_instant
 from django_backwave.store.database import clock
 from django_backwave.store.orders import priorities, ready_jobs, ready_queues
 from django_backwave.store.unreadable import require
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None) -> dict[str, float]:

@@ -1,10 +1,9 @@
 """Writes outcomes: locks the free rows, sends one fenced UPDATE for each group, then writes the history."""
 
-from __future__ import annotations
-
 from collections import defaultdict
+from collections.abc import Callable, Hashable
+from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING
 
 from django_backwave.core.outcome import under_cancel
 from django_backwave.core.protocol import Verdict
@@ -15,15 +14,7 @@ from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import unlocked, writing
-from django_backwave.store.entries import (
-    Entry,
-    row_values,
-    write_history,
-)
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable
-    from datetime import datetime
+from django_backwave.store.entries import Entry, row_values, write_history
 
 
 def settle(

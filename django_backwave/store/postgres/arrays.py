@@ -4,16 +4,12 @@ The driver's own conversion of a list asks each element for its type; here a col
 batch has fifteen of them.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterable
+from datetime import datetime
+from typing import Any
+from uuid import UUID
 
 from django.db import connections
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-    from datetime import datetime
-    from uuid import UUID
 
 
 def uuids(values: Iterable[UUID]) -> str:

@@ -5,27 +5,19 @@ through, locks them, and writes job, history and tags. One statement is one tran
 a worker under load settles one batch and claims the next in the same.
 """
 
-from __future__ import annotations
-
-from datetime import UTC
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import Any
 
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.store.ends import Late
-from django_backwave.store.entries import trim
-from django_backwave.store.orders import Taken
+from django_backwave.store.entries import Entry, trim
+from django_backwave.store.orders import Order, Taken
 from django_backwave.store.postgres import plans
 from django_backwave.store.postgres.claim import claim_part
 from django_backwave.store.postgres.parts import NUMBER, TEXT
 from django_backwave.store.postgres.settle import settle_part
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from datetime import datetime
-
-    from django_backwave.store.entries import Entry
-    from django_backwave.store.orders import Order
 
 
 def run(

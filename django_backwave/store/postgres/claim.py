@@ -1,9 +1,8 @@
 """The SQL of a claim: it takes rows with SKIP LOCKED and starts their leases."""
 
-from __future__ import annotations
-
+from datetime import datetime
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.db import connections
 
@@ -14,14 +13,10 @@ from django_backwave.core.work import CLAIMED
 from django_backwave.models import Job, fields
 from django_backwave.store import ends
 from django_backwave.store.database import clock, notify
+from django_backwave.store.orders import Order
 from django_backwave.store.paused_names import PausedNames
 from django_backwave.store.postgres import arrays
 from django_backwave.store.postgres.parts import Part, summary
-
-if TYPE_CHECKING:
-    from datetime import datetime
-
-    from django_backwave.store.orders import Order
 
 
 def claim_part(order: Order, using: str, now: datetime | None) -> Part:
@@ -111,15 +106,7 @@ _MAY_WAIT = "j.failures = 0 AND j.max_attempts > 1 AND j.expires_at IS NULL"
 
 @cache
 def _claim_sql(
-    table: str,
-    moment: str,
-    statement: str,
-    *,
-    among: bool,
-    past: bool,
-    many: bool,
-    choosy: bool,
-    tells: bool,
+    table: str, moment: str, statement: str, *, among: bool, past: bool, many: bool, choosy: bool, tells: bool
 ) -> str:
     # MATERIALIZED: else the planner may run the LIMIT again and claim too many. There is no sort above the
     # LATERAL: it would lock `limit` rows of every priority and hide them from other workers.

@@ -1,8 +1,8 @@
 """Inserts many jobs with one statement."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from datetime import datetime
+from typing import Any
 
 from django.db import connections
 
@@ -10,10 +10,6 @@ from django_backwave.core import work
 from django_backwave.core.work import NewJob
 from django_backwave.models import Job
 from django_backwave.store.postgres import arrays
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from datetime import datetime
 
 
 def insert(jobs: Sequence[NewJob], at: datetime, using: str) -> None:

@@ -7,21 +7,17 @@ contains a digest of the text, so not even a pooler can mix two of them up.
 If a pooler drops these settings or changes the session, statements are sent unprepared.
 """
 
-from __future__ import annotations
-
 import re
+from collections.abc import Mapping
 from contextlib import nullcontext
 from functools import lru_cache
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from django.db import DatabaseError, connections, transaction
 
 from django_backwave.store.database.errors import sqlstate
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 #: In a connection's settings: whether plans may be kept on it.
 KEPT = "BACKWAVE_KEEPS_PLANS"

@@ -1,9 +1,9 @@
 """Renews leases through the fence, with one statement."""
 
-from __future__ import annotations
-
+from collections.abc import Mapping
+from datetime import datetime
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.db import connections
 
@@ -12,10 +12,6 @@ from django_backwave.models import Job
 from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.postgres import arrays, plans
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from datetime import datetime
 
 
 def renew(

@@ -1,10 +1,8 @@
 """Finds the queues with ready jobs in one statement."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from datetime import datetime
 from functools import cache
-from typing import TYPE_CHECKING
 
 from django.db import connections
 
@@ -12,9 +10,6 @@ from django_backwave.core.states import READY
 from django_backwave.models import Job
 from django_backwave.store.database import clock
 from django_backwave.store.postgres import arrays, plans
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None) -> dict[str, float]:

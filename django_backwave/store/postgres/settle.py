@@ -1,27 +1,20 @@
 """The SQL of a settle: it locks the rows that pass the fence, and writes job, history and tags."""
 
-from __future__ import annotations
-
+from collections.abc import Sequence
+from datetime import datetime
 from functools import cache
-from typing import TYPE_CHECKING
 
 from django.db import connections
 
 from django_backwave.core.bounds import LONGEST
-from django_backwave.core.outcome import CANCEL_CAUSE, ErrorInfo
+from django_backwave.core.outcome import CANCEL_CAUSE, Decision, ErrorInfo
 from django_backwave.core.states import CANCELLED, READY, SUCCEEDED, AttemptOutcome
 from django_backwave.models import Attempt, Job, Tag
 from django_backwave.store import ends, fence
 from django_backwave.store.database import clock, notify
+from django_backwave.store.entries import Entry
 from django_backwave.store.postgres import arrays
 from django_backwave.store.postgres.parts import Part, summary
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from datetime import datetime
-
-    from django_backwave.core.outcome import Decision
-    from django_backwave.store.entries import Entry
 
 
 def settle_part(entries: Sequence[Entry], using: str, now: datetime | None) -> Part:

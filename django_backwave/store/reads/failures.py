@@ -1,7 +1,5 @@
 """Reads the error class of a job's last attempt. Unlike the message after it, the class is no secret."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from uuid import UUID

@@ -1,17 +1,11 @@
 """Reads keys and their generations for the admin, always by an index."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
+from uuid import UUID
 
 from django_backwave.core.states import UNFINISHED
 from django_backwave.models import Job, Key, Operation
 from django_backwave.models.readable import Readable
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from uuid import UUID
-
 
 #: No column here may hold a secret.
 _SHOWN = (

@@ -1,11 +1,12 @@
 """Reads jobs, attempts and workers. Use the write alias, because a replica may lag behind."""
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from datetime import datetime
 from functools import cache
 from itertools import batched
-from typing import TYPE_CHECKING, Any
+from typing import Any
+from uuid import UUID
 
 from django.db import connections
 from django.db.models import Prefetch, Q
@@ -15,12 +16,6 @@ from django_backwave.core.states import JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Action, Attempt, Job, Pause, Tag, Worker
 from django_backwave.store.database import clock
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from datetime import datetime
-    from uuid import UUID
-
 
 #: The most live workers that are read. Queues that only further workers serve count as unserved.
 MOST_WORKERS = 5_000
@@ -39,9 +34,7 @@ def find_all(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, Job]:
     jobs = (
         Job.objects.using(using)
         .prefetch_related(Prefetch("attempts", Attempt.objects.using(using).order_by("number").readable()))
-        .prefetch_related(
-            Prefetch("tags", Tag.objects.using(using).readable()),
-        )
+        .prefetch_related(Prefetch("tags", Tag.objects.using(using).readable()))
     )
     return {job.pk: job for batch in batched(job_ids, 500) for job in jobs.filter(pk__in=batch)}
 

@@ -1,10 +1,10 @@
 """Reads the numbers of ``backwave_status``."""
 
-from __future__ import annotations
-
 from collections import Counter
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from datetime import datetime
+from typing import Any
 
 from django.db.models import Count, Min, Q, QuerySet
 
@@ -16,10 +16,6 @@ from django_backwave.store.operate.pause import pauses
 from django_backwave.store.orders import priorities, ready_queues
 from django_backwave.store.reads import monitor
 from django_backwave.store.reads.queues import MOST, backlogs, count
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-    from datetime import datetime
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from datetime import datetime
+from typing import NamedTuple
+
+from django.db.models import QuerySet
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Lease, Pause
 from django_backwave.models.fields import by_instant
 from django_backwave.store.database import clock
 from django_backwave.store.reads import monitor
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from datetime import datetime
-
-    from django.db.models import QuerySet
 
 #: Numbers end here, for each pair of queue and priority; so do the lists of such pairs and of pauses.
 MOST, MOST_LANES, MOST_PAUSES = 100_000, 300, 500

@@ -3,8 +3,6 @@
 Handlers keep the connections that the project's settings describe; ``sessions`` has the worker's own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os
@@ -12,9 +10,10 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from django.db import connections
@@ -26,9 +25,6 @@ from django_backwave.logs import get_logger
 from django_backwave.store.database.locking import mysql_in_transaction
 from django_backwave.worker import clock
 from django_backwave.worker.database import pools
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 logger = get_logger("worker")
 

@@ -5,19 +5,15 @@ Writers poll for SQLite's lock, so a few busy workers could keep a web request o
 times its own wait. That leaves the lock free about half of the time, with any number of workers.
 """
 
-from __future__ import annotations
-
 import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.db import connections
 
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.worker import clock
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 #: How many times as long as it has waited for the lock a worker rests, and the longest rest in seconds.
 PER_WAIT, LONGEST = 4.0, 1.0

@@ -1,18 +1,14 @@
 """Django's connection pool on PostgreSQL, which handlers use where ``OPTIONS`` has one."""
 
-from __future__ import annotations
-
 import contextvars
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 from django.db import OperationalError, connections
 from django.db.backends.signals import connection_created
 
 from django_backwave.client import registry
 from django_backwave.logs import get_logger
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 logger = get_logger("worker")
 

@@ -3,20 +3,16 @@
 They have time-outs of our own, so that a dead server or a lost network never stops them for long.
 """
 
-from __future__ import annotations
-
 import copy
+from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from django.db import OperationalError, connections
 
 from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.postgres import plans
 from django_backwave.worker.database.connections import drop_connection
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 #: Seconds to connect in, and after which an idle network is probed.
 CONNECT_TIMEOUT, KEEPALIVE = 5, 5
@@ -152,11 +148,7 @@ def _postgres(options: dict[str, Any], longest: float, route: Route) -> None:
 def _mysql(options: dict[str, Any], longest: float) -> None:
     seconds = max(1, int(longest))
     options["isolation_level"] = "read committed"
-    options |= {
-        "connect_timeout": CONNECT_TIMEOUT,
-        "read_timeout": seconds,
-        "write_timeout": seconds,
-    }
+    options |= {"connect_timeout": CONNECT_TIMEOUT, "read_timeout": seconds, "write_timeout": seconds}
 
 
 def _sqlite(options: dict[str, Any], longest: float) -> None:

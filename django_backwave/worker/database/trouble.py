@@ -6,6 +6,9 @@ import logging
 import math
 from typing import TYPE_CHECKING
 
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from django_backwave.core.work import AttemptKey
 from django_backwave.store.database import notify
 from django_backwave.store.database.errors import in_doubt, is_of_database, is_read_only, notify_queue_full
 from django_backwave.store.reads.monitor import is_recorded
@@ -13,9 +16,6 @@ from django_backwave.worker import clock
 from django_backwave.worker.database.connections import doubt_older, opened_at
 
 if TYPE_CHECKING:
-    from django.db.backends.base.base import BaseDatabaseWrapper
-
-    from django_backwave.core.work import AttemptKey
     from django_backwave.worker.worker import Worker
 
 #: Seconds after trouble in which handlers' errors count as the same: they may be of another database, and

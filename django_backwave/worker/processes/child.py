@@ -95,9 +95,7 @@ class Child:
         try:
             with theirs:
                 self._process = subprocess.Popen(  # noqa: S603 - our own command line
-                    command,
-                    env={**os.environ, VARIABLE: str(theirs.fileno())},
-                    pass_fds=[theirs.fileno()],
+                    command, env={**os.environ, VARIABLE: str(theirs.fileno())}, pass_fds=[theirs.fileno()]
                 )
         except BaseException:
             self._line.close()

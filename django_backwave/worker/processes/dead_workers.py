@@ -5,12 +5,10 @@ may still commit after the process has died, so this is repeated for one lease. 
 later.
 """
 
-from __future__ import annotations
-
 import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from django.db import connections
 
@@ -23,9 +21,6 @@ from django_backwave.worker.database import trouble
 from django_backwave.worker.database.connections import cut, drop_connection
 from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.notifier import Notifier
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 logger = get_logger("worker")
 

@@ -1,7 +1,5 @@
 """How much memory this process uses, and how often it looks for what it no longer needs."""
 
-from __future__ import annotations
-
 import gc
 import os
 import resource

@@ -1,13 +1,8 @@
 """The file that a liveness probe watches."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from django_backwave.logs import get_logger
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 logger = get_logger("worker")
 

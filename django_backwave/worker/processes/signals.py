@@ -1,16 +1,14 @@
 """The signals that a worker catches, in its own process and not in those that its handlers fork."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+from django_backwave.worker import clock
 
 #: Signals within this many seconds count as one. systemd signals all processes by default, so a worker gets
 #: two if a wrapper such as ``uv run`` forwards its own.
@@ -19,6 +17,24 @@ SAME_SIGNAL_WITHIN = 1.0
 #: The previous handler of each signal that is caught.
 _caught: dict[int, Any] = {}
 _forking = threading.local()
+
+
+class StopSignals:
+    """Remembers the first signal, and ends the process at a second one, after calling ``before_exit``."""
+
+    def __init__(self, before_exit: Callable[[], None] = lambda: None) -> None:
+        self.first: signal.Signals | None = None
+        self._first_at: float | None = None
+        self._before_exit = before_exit
+
+    def __call__(self, number: int, _frame: object) -> None:
+        """Take no lock: a signal can interrupt the main thread while it holds any."""
+        if self._first_at is None:
+            self.first, self._first_at = signal.Signals(number), clock.monotonic()
+        elif clock.monotonic() - self._first_at >= SAME_SIGNAL_WITHIN:
+            self._before_exit()
+            os.write(2, b"action=worker_killed reason=second_signal\n")
+            os._exit(128 + number)
 
 
 def exit_on_sigterm_as_pid_1() -> None:

@@ -8,13 +8,12 @@ child that dies later is restarted, with a growing delay.
 ``dead_workers.py`` ends a dead child's leases at once.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from django_backwave.core.driver.driver import FLUSH_GRACE, STOP_GRACE
 from django_backwave.core.policy import Backoff
@@ -24,10 +23,6 @@ from django_backwave.worker.processes import signals
 from django_backwave.worker.processes.child import Child, End
 from django_backwave.worker.processes.dead_workers import DeadWorkers
 from django_backwave.worker.processes.probe import HeartbeatFile
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
 
 logger = get_logger("worker")
 
@@ -94,8 +89,7 @@ class Supervisor:
         self._dead_workers = DeadWorkers(using=using, lease=lease, jitter=jitter)
         self._proven = False  # a child has come up
         self._asked = False
-        self._signals: list[int] = []
-        self._signalled_at: float | None = None
+        self._signals = signals.StopSignals(self._kill_all)
         self._kill_at: float | None = None  # once a stop has been ordered
         self._code = 0
         self._touched_at = -TOUCH_EVERY
@@ -106,7 +100,7 @@ class Supervisor:
         Return 0 if all that had to end has ended with 0.
         """
         try:
-            with signals.caught(self._on_signal):
+            with signals.caught(self._signals):
                 logger.info("action=supervisor_started pid=%s processes=%s", os.getpid(), len(self._seats))
                 while not self._over():
                     self._round(clock.monotonic())
@@ -126,16 +120,9 @@ class Supervisor:
         """Whether the process that watches over this one is gone."""
         return self._parent is not None and os.getppid() != self._parent
 
-    def _on_signal(self, number: int, _frame: object) -> None:
-        now = clock.monotonic()
-        if self._signalled_at is None:
-            self._signalled_at = now
-            self._signals.append(number)
-        elif now - self._signalled_at >= signals.SAME_SIGNAL_WITHIN:
-            for child in self._children():
-                child.kill()
-            os.write(2, b"action=worker_killed reason=second_signal\n")
-            os._exit(128 + number)
+    def _kill_all(self) -> None:
+        for child in self._children():
+            child.kill()
 
     def _children(self) -> list[Child]:
         return [seat.child for seat in self._seats if seat.child is not None]
@@ -145,7 +132,7 @@ class Supervisor:
         return ending and not self._children()
 
     def _round(self, now: float) -> None:
-        if (self._signals or self._asked or self.orphaned) and self._kill_at is None:
+        if (self._signals.first or self._asked or self.orphaned) and self._kill_at is None:
             self._stop(now)
         for seat in self._seats:
             if seat.child is not None:
@@ -239,8 +226,8 @@ class Supervisor:
         children = self._children()
         for child in children:
             child.stop()
-        if self._signals or self._asked:
-            reason = signal.Signals(self._signals[0]).name if self._signals else "asked"
+        if self._signals.first or self._asked:
+            reason = self._signals.first.name if self._signals.first else "asked"
             logger.info("action=supervisor_stopping reason=%s children=%s", reason, len(children))
 
     def _kill_the_rest(self) -> None:

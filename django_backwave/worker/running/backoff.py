@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from django_backwave.client import results
+from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.payload import shown
 from django_backwave.compat import TaskError
 from django_backwave.core.bounds import LONGEST
@@ -14,7 +15,6 @@ from django_backwave.core.policy import Backoff, duration
 from django_backwave.logs import get_logger
 
 if TYPE_CHECKING:
-    from django_backwave.client.jobs import BackWaveTask
     from django_backwave.worker.running.execution import Execution
 
 logger = get_logger("worker")

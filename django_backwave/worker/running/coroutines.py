@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import threading
+from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
@@ -19,15 +20,13 @@ from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django.db import connections
 
 from django_backwave.core.outcome import Failed
+from django_backwave.core.protocol import Report
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
 from django_backwave.worker.database.connections import Hygiene
 from django_backwave.worker.running.threads import touch_shared
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterator
-
-    from django_backwave.core.protocol import Report
     from django_backwave.worker.running.execution import Execution
 
 logger = get_logger("worker")
@@ -261,7 +260,7 @@ def _has_thread(context: ThreadSensitiveContext) -> bool:
 
 async def _in_thread[T](function: Callable[[], T]) -> T:
     """Run a function in the thread of the slot that this is called in."""
-    return await sync_to_async(function, thread_sensitive=True)()
+    return await sync_to_async(function)()
 
 
 def _task_factory(

@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextvars
 import traceback
 from asyncio import CancelledError
+from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from types import TracebackType
+from typing import Any, NamedTuple
 
 from asgiref.sync import sync_to_async
 from django.core.exceptions import SynchronousOnlyOperation
@@ -16,7 +18,8 @@ from django.db import DatabaseError, InterfaceError
 
 from django_backwave.client import hooks, keys, registry
 from django_backwave.client.context import Completion, JobContext, StopSwitch
-from django_backwave.client.notes import Notes
+from django_backwave.client.jobs import BackWaveTask
+from django_backwave.client.notes import Notes, Progress
 from django_backwave.client.payload import encode_output, plain_output
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.outcome import (
@@ -32,9 +35,10 @@ from django_backwave.core.outcome import (
     timed_out,
 )
 from django_backwave.core.protocol import Report, StopReason
-from django_backwave.core.work import Claimed
+from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.exceptions import NotAtomic, NotOnce, Retry, Snooze, Stopped
 from django_backwave.logs import get_logger
+from django_backwave.models import Attempt
 from django_backwave.store.atomic import DatabaseBusy, Gate, LeaseGone, completing
 from django_backwave.store.database import clock as database_clock
 from django_backwave.store.database.locking import has_row_locks
@@ -45,15 +49,6 @@ from django_backwave.worker.database.connections import in_transaction
 from django_backwave.worker.running.backoff import with_own_backoff
 from django_backwave.worker.running.marks import OnceBlock
 from django_backwave.worker.running.shards import writing_only_to
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from types import TracebackType
-
-    from django_backwave.client.jobs import BackWaveTask
-    from django_backwave.client.notes import Progress
-    from django_backwave.core.work import AttemptKey
-    from django_backwave.models import Attempt
 
 logger = get_logger("worker")
 

@@ -1,26 +1,20 @@
 """``context.once(name)``: a durable mark around an effect outside the database."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, NoReturn
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from types import TracebackType
+from typing import NoReturn
 
 from asgiref.sync import sync_to_async
 
-from django_backwave.client.context import Once
+from django_backwave.client.context import Once, StopSwitch
 from django_backwave.client.payload import check_mark, encode_result
 from django_backwave.core.protocol import StopReason
+from django_backwave.core.work import Claimed
 from django_backwave.exceptions import NotOnce, Stopped
 from django_backwave.store import marks
 from django_backwave.worker.database.sessions import LONGEST_STATEMENT, second_connection
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from contextlib import AbstractContextManager
-    from types import TracebackType
-
-    from django_backwave.client.context import StopSwitch
-    from django_backwave.core.work import Claimed
 
 
 class OnceBlock:
@@ -76,13 +70,13 @@ class OnceBlock:
 
     async def __aenter__(self) -> Once:
         """Do what ``with`` does, in the slot's own thread."""
-        return await sync_to_async(self.__enter__, thread_sensitive=True)()
+        return await sync_to_async(self.__enter__)()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Do what ``with`` does, in the slot's own thread."""
-        await sync_to_async(self.__exit__, thread_sensitive=True)(kind, error, trace)
+        await sync_to_async(self.__exit__)(kind, error, trace)
 
     def _connection(self) -> AbstractContextManager[str]:
         lease = self._job.lease_seconds or 2 * LONGEST_STATEMENT

@@ -1,18 +1,14 @@
 """Keeps an atomic job whole in a worker that serves another database than the project's code uses (G7)."""
 
-from __future__ import annotations
-
 import re
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from django_backwave.conf import jobs_database
 from django_backwave.exceptions import NotAtomic
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 #: A statement that writes; comments or common table expressions may come first.
 _WRITES = re.compile(

@@ -8,17 +8,16 @@ from __future__ import annotations
 
 import threading
 from collections import deque
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import TYPE_CHECKING
 
+from django_backwave.core.protocol import Report
+from django_backwave.core.work import AttemptKey
 from django_backwave.worker.running.coroutines import Coroutines
 from django_backwave.worker.running.threads import HandlerThreads
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from django_backwave.core.protocol import Report
-    from django_backwave.core.work import AttemptKey
     from django_backwave.worker.running.execution import Execution
 
 

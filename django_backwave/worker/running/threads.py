@@ -6,6 +6,7 @@ import contextvars
 import os
 import threading
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -15,12 +16,10 @@ from django.db import connections
 
 from django_backwave.compat import task_backends
 from django_backwave.core.outcome import Failed, Released
+from django_backwave.core.protocol import Report
 from django_backwave.worker.database.connections import Hygiene
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from django_backwave.core.protocol import Report
     from django_backwave.worker.running.execution import Execution
 
 
