@@ -7,6 +7,7 @@ to where it was imported from, so that `from time import monotonic as now` hides
 from __future__ import annotations
 
 import ast
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -294,3 +295,11 @@ def test_no_exception_outlives_its_reason(file: str) -> None:
     assert {name for name in allowed if (file, name) not in used} == set()
     if file in IMPURE_EXCEPTIONS:
         assert any(use.file.startswith(file) for use in impure_uses())
+
+
+def test_the_map_names_only_files_that_exist() -> None:
+    page = (PACKAGE.parent / "docs" / "architecture.md").read_text()
+    paths = re.findall(r"`([\w/]+(?:\.py|/))`", page)
+
+    assert "store/fence.py" in paths
+    assert [path for path in paths if not (PACKAGE / path).exists()] == []
