@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from django_backwave.client.prepared import PreparedEnqueue
     from django_backwave.client.receipts import Receipt, atomic
     from django_backwave.client.results import JobResult
+    from django_backwave.client.why import awhy, why
     from django_backwave.core.actions import CancelResult
     from django_backwave.core.operation import Disposition, Resolution
     from django_backwave.core.policy import Backoff
@@ -48,8 +49,10 @@ _HOMES = {
     "Stopped": "django_backwave.exceptions",
     "aenqueue_many": "django_backwave.client.jobs",
     "atomic": "django_backwave.client.receipts",
+    "awhy": "django_backwave.client.why",
     "enqueue_many": "django_backwave.client.jobs",
     "job": "django_backwave.client.jobs",
+    "why": "django_backwave.client.why",
 }
 
 __all__ = [
@@ -71,8 +74,10 @@ __all__ = [
     "Stopped",
     "aenqueue_many",
     "atomic",
+    "awhy",
     "enqueue_many",
     "job",
+    "why",
 ]
 
 

@@ -12,6 +12,7 @@ from django.utils.translation import gettext_lazy as _
 from django_backwave.admin import display, page
 from django_backwave.admin.base import ListedAdmin
 from django_backwave.admin.links import address, linked
+from django_backwave.durations import NOTHING
 from django_backwave.models import Action
 
 
@@ -55,7 +56,7 @@ class ActionAdmin(ListedAdmin):
     def job(self, action: Any) -> SafeString | str:
         """The job, queue or job name."""
         if action.job_id is None:
-            return action.queue or action.name or display.NOTHING
+            return action.queue or action.name or NOTHING
         url = address("job_change", action.job_id, site=self.admin_site.name) if action.linked else ""
         return linked(url, format_html("<code>{}</code>", action.job_id))
 

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Iterable
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any
 
 from django.utils import timezone
@@ -14,14 +14,10 @@ from django.utils.translation import ngettext
 from django_backwave.client.notes import Progress, Word
 from django_backwave.core.states import JobState
 from django_backwave.core.typed import SHORT_ID, Name
+from django_backwave.durations import NOTHING, duration, seconds_between
 from django_backwave.instants import to_utc
 from django_backwave.models import Job
 from django_backwave.models.job import STATE_LABELS
-
-NOTHING = "\N{EN DASH}"
-
-#: The most seconds that are told apart; a row written by hand may say more, or NaN.
-LONGEST = 1e12
 
 # Tones are classes of the style sheet; the words say the same without any colour.
 _TONES = {
@@ -150,37 +146,6 @@ def instant_and_relative(value: datetime | None, now: datetime) -> SafeString | 
     if value is None:
         return NOTHING
     return format_html('{} <span class="bw-quiet">{}</span>', instant(value), relative(value, now))
-
-
-def seconds_between(start: datetime, end: datetime) -> float:
-    """Return the seconds from one instant to another, either of them as it comes from a row."""
-    return (to_utc(end) - to_utc(start)).total_seconds()
-
-
-def duration(seconds: float | None) -> str:
-    """Return a duration by its two largest units."""
-    if seconds is None:
-        return NOTHING
-    seconds = max(0.0, min(LONGEST, seconds))
-    if seconds < 1:
-        return _("%(count)d ms") % {"count": round(seconds * 1000)} if seconds < 0.9995 else _in_units(1)
-    return _in_units(int(seconds))
-
-
-def _in_units(seconds: int) -> str:
-    days, rest = divmod(timedelta(seconds=seconds), timedelta(days=1))
-    hours, rest_of_hour = divmod(rest.seconds, 3600)
-    minutes, last = divmod(rest_of_hour, 60)
-    parts = (
-        (days, _("%(count)d d")),
-        (hours, _("%(count)d h")),
-        (minutes, _("%(count)d min")),
-        (last, _("%(count)d s")),
-    )
-    first = next((i for i, (count, text) in enumerate(parts) if count), len(parts) - 1)
-    return " ".join(text % {"count": count} for count, text in parts[first : first + 2] if count) or _(
-        "%(count)d s"
-    ) % {"count": 0}
 
 
 def when(value: datetime, now: datetime) -> SafeString:

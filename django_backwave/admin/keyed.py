@@ -14,6 +14,7 @@ from django.utils.translation import gettext as _
 from django_backwave.admin import display
 from django_backwave.admin.links import address, linked
 from django_backwave.core.states import TERMINAL
+from django_backwave.durations import NOTHING, seconds_between
 from django_backwave.models import Job, Key
 from django_backwave.store.reads import generations
 
@@ -90,7 +91,7 @@ def remembered(key: Key, now: datetime) -> Any:
     """Return until when a key is remembered."""
     if key.forget_at is None:
         return _("forever")
-    if display.seconds_between(now, key.forget_at) <= 0:
+    if seconds_between(now, key.forget_at) <= 0:
         return _("as long as one of its jobs exists")
     return display.instant_and_relative(key.forget_at, now)
 
@@ -110,7 +111,7 @@ def _row(each: Job, job: Job, now: datetime, site: str) -> Row:
             each.generation if here else _linked(each, site),
             display.state_badge(each),
             display.when(each.enqueued_at, now),
-            display.NOTHING if each.finished_at is None else display.when(each.finished_at, now),
+            NOTHING if each.finished_at is None else display.when(each.finished_at, now),
             each.attempt,
             display.failures(each),
         ),

@@ -1,6 +1,6 @@
 """The contents of a job's page."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
@@ -14,10 +14,12 @@ from django_backwave.admin import display
 from django_backwave.admin.base import VIEW_PAYLOAD
 from django_backwave.client.notes import Progress, Word
 from django_backwave.core.states import FAILURES, PENDING, REQUEUEABLE, UNFINISHED, AttemptOutcome, JobState
+from django_backwave.durations import NOTHING, duration, seconds_between
 from django_backwave.models import Attempt, Job, Worker
 from django_backwave.models.action import Action
-from django_backwave.models.pause import Pause
+from django_backwave.reasons import Reason, reason
 from django_backwave.store.reads import monitor
+from django_backwave.store.reads.why import explain
 
 Facts = list[tuple[str, Any]]
 
@@ -39,7 +41,7 @@ class JobPage:
     """All parts of the page, ready for the template."""
 
     state: SafeString
-    next_run: str
+    reasons: list[Reason]
     may_cancel: bool
     may_requeue: bool
     may_operate: bool
@@ -64,23 +66,17 @@ def job_page(job: Job, *, now: datetime, secrets: bool, may: Mapping[str, bool],
     messages and tracebacks are read from the database.
     """
     state = display.state_of(job)
-    running, ready = state is JobState.RUNNING, state is JobState.READY
     attempts = monitor.history(job.pk, secrets=secrets, using=using)
     return JobPage(
         state=display.state_badge(job),
-        next_run=next_run(
-            job,
-            now,
-            monitor.live_workers(using=using) if ready else [],
-            monitor.pauses_of(job.queue, job.name, using=using) if ready else [],
-        ),
+        reasons=_reasons(job, now, may_operate=may["operate"], using=using),
         may_cancel=may["cancel"] and state in UNFINISHED and job.cancel_requested_at is None,
         may_requeue=may["requeue"] and state in REQUEUEABLE,
         may_operate=may["operate"] and state in PENDING,
         due_input=display.for_input(job.due_at),
         time_zone=timezone.get_current_timezone_name(),
         facts=_facts(job, now),
-        lease=_lease(job, now, using) if running else [],
+        lease=_lease(job, now, using) if state is JobState.RUNNING else [],
         arguments=display.pretty(job.payload) if secrets else display.hidden(VIEW_PAYLOAD),
         progress=_progress(job, now, secrets=secrets),
         tags=display.tags(_words(job.pk, using)) if secrets else "",
@@ -97,72 +93,17 @@ def took(job: Any, now: datetime) -> SafeString:
     if display.state_of(job) is JobState.RUNNING or job.finished_at:
         end = job.finished_at or now
         if job.started_at:
-            ran = display.duration(display.seconds_between(job.started_at, end))
+            ran = duration(seconds_between(job.started_at, end))
             return display.two_lines(ran, _("ran") if job.finished_at else _("running"))
-        return display.two_lines(display.NOTHING, _("did not start") if job.finished_at else _("starting"))
-    age = display.duration(display.seconds_between(job.enqueued_at, now))
+        return display.two_lines(NOTHING, _("did not start") if job.finished_at else _("starting"))
+    age = duration(seconds_between(job.enqueued_at, now))
     return display.two_lines(age, _("old"))
 
 
-def next_run(job: Job, now: datetime, workers: Sequence[Worker], pauses: Sequence[Pause] = ()) -> str:
-    """Return when a job runs next, or why it does not."""
-    state = display.state_of(job)
-    if state is JobState.READY:
-        return _next_ready_run(job, now, workers, pauses)
-    if state is JobState.RUNNING:
-        return _running(job, now)
-    return {
-        None: _("None: its state is invalid, and was probably edited by hand."),
-        JobState.WAITING: _("When the jobs that it waits for have finished."),
-        JobState.SUCCEEDED: _("None: it has succeeded."),
-        JobState.CANCELLED: _("None: it was cancelled. It can be requeued."),
-        JobState.DEAD_LETTERED: _("None: it was given up. It can be requeued."),
-        JobState.QUARANTINED: _(
-            "None: no worker accepted its name or arguments in time, or its row could not be read. It can "
-            "be requeued."
-        ),
-    }[state]
-
-
-def _next_ready_run(job: Job, now: datetime, workers: Sequence[Worker], pauses: Sequence[Pause]) -> str:
-    late = display.seconds_between(job.due_at, now)
-    if late < 0:
-        when = _("It is due in %(duration)s.") % {"duration": display.duration(-late)}
-    else:
-        when = _("It has been due for %(duration)s and runs as soon as a worker takes it.") % {
-            "duration": display.duration(late)
-        }
-    return " ".join(filter(None, (when, *map(_paused, pauses), _obstacle(job, workers))))
-
-
-def _paused(pause: Pause) -> str:
-    text = _("Its queue is paused.") if pause.kind == Pause.Kind.QUEUE else _("Its job name is paused.")
-    return text if not pause.actor else _("%(what)s By %(actor)s.") % {"what": text, "actor": pause.actor}
-
-
-def _obstacle(job: Job, workers: Sequence[Worker]) -> str:
-    """Return why no worker will take a job, as far as their rows tell."""
-    if not workers:
-        return _("No worker is alive.")
-    here = [worker for worker in workers if worker.serves(job.queue)]
-    if not here:
-        return _("No live worker serves the queue %(queue)s.") % {"queue": job.queue}
-    if not any(job.name in worker.names for worker in here):
-        return _("No live worker of its queue knows the name %(name)s.") % {"name": job.name}
-    if job.unroutable_since is not None:
-        return _("No worker has accepted its schema or arguments yet.")
-    return ""
-
-
-def _running(job: Job, now: datetime) -> str:
-    if display.seconds_between(now, job.lease_expires_at or now) <= 0:
-        return _(
-            "Its lease has run out, so its worker has probably crashed or frozen. The next worker "
-            "that notices decides whether the job runs again."
-        )
-    if job.cancel_requested_at is not None:
-        return _("It is running and was asked to stop. Unless it succeeds first, it ends cancelled.")
-    return _("It is running now.")
+def _reasons(job: Job, now: datetime, *, may_operate: bool, using: str) -> list[Reason]:
+    """Return why a job does not run. Only operators see which connection has locked it."""
+    found = explain(job.pk, using=using, now=now).reasons
+    return [reason("locked") if each.code == "locked" and not may_operate else each for each in found]
 
 
 def _facts(job: Job, now: datetime) -> Facts:
@@ -184,16 +125,14 @@ def _facts(job: Job, now: datetime) -> Facts:
     )
     facts += [(label, display.instant_and_relative(at, now)) for label, at in moments if at is not None]
     if job.started_at and job.finished_at:
-        facts.append(
-            (_("Ran for"), display.duration(display.seconds_between(job.started_at, job.finished_at)))
-        )
+        facts.append((_("Ran for"), duration(seconds_between(job.started_at, job.finished_at))))
     if job.schema is not None:
         facts.append((_("Schema"), job.schema))
     return [
         *facts,
         (_("Backoff"), display.backoff(job)),
-        (_("Lease"), _("worker's default") if lease is None else display.duration(lease)),
-        (_("Time-out"), _("none") if timeout is None else display.duration(timeout)),
+        (_("Lease"), _("worker's default") if lease is None else duration(lease)),
+        (_("Time-out"), _("none") if timeout is None else duration(timeout)),
     ]
 
 
@@ -249,8 +188,8 @@ def _attempt(attempt: Attempt, now: datetime, *, secrets: bool) -> AttemptPart:
         (_("Ended"), display.instant_and_relative(attempt.finished_at, now)),
     ]
     if attempt.started_at:
-        ran = display.seconds_between(attempt.started_at, attempt.finished_at)
-        facts.append((_("Ran for"), display.duration(ran)))
+        ran = seconds_between(attempt.started_at, attempt.finished_at)
+        facts.append((_("Ran for"), duration(ran)))
     facts.append((_("Worker"), attempt.worker))
     told = bool(attempt.error_class) or outcome == AttemptOutcome.UNROUTABLE
     return AttemptPart(

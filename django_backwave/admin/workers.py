@@ -13,6 +13,7 @@ from django_backwave.admin import display
 from django_backwave.admin.base import ReadOnlyAdmin
 from django_backwave.admin.links import address, linked
 from django_backwave.admin.paging import Walk
+from django_backwave.durations import seconds_between
 from django_backwave.models import Worker
 from django_backwave.store.reads.monitor import SILENCE
 
@@ -64,7 +65,7 @@ class WorkerAdmin(ReadOnlyAdmin):
     @admin.display(description=gettext_lazy("seen"))
     def life(self, worker: Any) -> SafeString:
         """Whether it is alive, and when it was last heard of."""
-        alive = display.seconds_between(worker.seen_at, worker.read_at) < SILENCE
+        alive = seconds_between(worker.seen_at, worker.read_at) < SILENCE
         state = display.badge(_("alive"), "good") if alive else display.badge(_("silent"), "bad")
         return display.two_lines(state, display.relative(worker.seen_at, worker.read_at))
 

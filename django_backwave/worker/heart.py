@@ -24,6 +24,7 @@ from django_backwave.store.database import clock as database_clock
 from django_backwave.store.database.errors import one_line
 from django_backwave.store.heartbeat import announce, renew, withdraw
 from django_backwave.store.operate.pause import Pauses, pauses
+from django_backwave.store.reads.why import MOST_NAMED, all_paused
 from django_backwave.worker import clock
 from django_backwave.worker.database import trouble
 from django_backwave.worker.database.connections import drop_connection, tidy
@@ -138,7 +139,10 @@ class Heart:
         now = pauses(using=self._worker.using)
         if now != self._pauses:
             queues, names = (",".join(sorted(each)) or "none" for each in now)
-            self._worker.notifier.log(logging.INFO, "action=pauses_changed queues=%s names=%s", queues, names)
+            why = " ".join(each.text for each in all_paused(using=self._worker.using)[:MOST_NAMED]) or "none"
+            self._worker.notifier.log(
+                logging.INFO, "action=pauses_changed queues=%s names=%s why=%s", queues, names, why
+            )
         self._pauses = now
         self._worker.feed(Paused(clock.monotonic(), now.queues, now.names))
 

@@ -13,7 +13,9 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
 from tests.admin.conftest import url
 from tests.conformance.meter import work
+from tests.factories import after
 from tests.filled import TABLE, filled
+from tests.why.support import serve
 
 pytestmark = [pytest.mark.django_db, pytest.mark.slow, pytest.mark.only_on("postgres", "sqlite")]
 
@@ -133,7 +135,7 @@ def assert_bounded(sent, looked_at):
     if connection.vendor == "sqlite":
         assert looked_at <= MOST_WORK
     for sql, params in sent:
-        assert "COUNT(" not in sql
+        assert "COUNT(" not in sql or sql.endswith("LIMIT 10001) ahead")
         if connection.vendor == "postgresql" and TABLE in sql:
             with connection.cursor() as cursor:
                 cursor.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {sql}", params)
@@ -179,13 +181,15 @@ class TestMillion:
 
     @pytest.mark.parametrize("state", [JobState.READY, JobState.RUNNING, JobState.SUCCEEDED])
     def test_a_job_s_page(self, superuser, state):
-        job = Job.objects.filter(state=state).order_by("pk")[100]
+        job = Job.objects.filter(state=state).order_by("pk")[900]
         Attempt.objects.create(job=job, number=1, worker="w", finished_at=job.due_at, outcome="failed")
+        serve(names=[job.name], now=after(1e10))
 
-        _, sent, looked_at = opened(superuser, url("job", "change", job.pk))
+        response, sent, looked_at = opened(superuser, url("job", "change", job.pk))
 
         assert_bounded(sent, looked_at)
-        assert len(sent) <= 12
+        assert len(sent) <= 22
+        assert (response.context["page"].reasons[0].code == "behind") == (state is JobState.READY)
 
     def test_the_leases(self, superuser):
         _, sent, looked_at = opened(superuser, url("lease", "changelist"))

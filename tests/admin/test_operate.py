@@ -184,17 +184,6 @@ def test_requeue_may_keep_the_failures(superuser):
         assert (row(job).state, row(job).failures) == (JobState.READY, failures)
 
 
-def test_a_paused_job_says_so(superuser):
-    job = ready(queue="mail", name="shop.send")
-    pause.pause(Pause.Kind.QUEUE, "mail", actor="7 anna", using="default")
-    pause.pause(Pause.Kind.NAME, "shop.send", using="default")
-
-    said = superuser.get(url("job", "change", job.pk)).context["page"].next_run
-
-    assert "Its queue is paused. By 7 anna." in said
-    assert "Its job name is paused." in said
-
-
 # Who may.
 
 
@@ -314,8 +303,8 @@ def test_pause_and_resume_say_what_they_did(operator):
         ("pause", "name", "shop.send", "The job name shop.send is paused."),
         ("resume", "queue", "mail", "The queue mail is no longer paused."),
         ("resume", "queue", "mail", "Nothing was changed: The queue mail was not paused."),
-        ("pause", "queue", "", "The queue name"),
-        ("pause", "name", "n" * 256, "The job name"),
+        ("pause", "queue", "", "Queue cannot be ''."),
+        ("pause", "name", "n" * 256, "Job name cannot be"),
     ]
     for verb, kind, target, said in calls:
         response = operator.post(url("pause", verb), {"kind": kind, "target": target}, follow=True)

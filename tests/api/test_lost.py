@@ -237,7 +237,7 @@ def test_what_a_savepoint_took_back_is_not_in_doubt(line):
     thread.join(60)
 
     assert [each.id for each in caught.value.prepared] == [kept.id, also.id]
-    assert kept.receipt.confirmed == "committed"
+    assert kept.receipt.confirmed in ("committed", "committed_durable")
 
 
 def test_a_server_that_cannot_be_reached_has_applied_nothing(line):

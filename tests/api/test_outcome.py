@@ -192,7 +192,7 @@ def test_after_djangos_own_block_the_receipt_looks_for_its_job():
     with transaction.atomic():
         result = handlers.send_receipt.enqueue(7)
         assert repr(result.receipt) == "<Receipt pending>"
-    assert result.receipt.confirmed == "committed"
+    assert confirmed(result) == "committed"
 
 
 def test_without_autocommit_the_commit_is_the_callers():

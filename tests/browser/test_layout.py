@@ -3,12 +3,19 @@
 import pytest
 
 from tests.browser.test_shop import log_in, open_in_admin, place, receipt, wait_for_state
+from tests.processes import wait_until
 
 pytestmark = [pytest.mark.browser, pytest.mark.process, pytest.mark.only_on("sqlite")]
 
 
 def style(browser, css, name):
     return browser.one(css).value_of_css_property(name)
+
+
+def finish(browser, shop, job):
+    """Wait for a job, so that the next test doesn't see it end."""
+    browser.open(shop.url)
+    wait_for_state(browser, job, "succeeded")
 
 
 def test_several_filters_are_sent_together(browser, shop):
@@ -24,13 +31,15 @@ def test_several_filters_are_sent_together(browser, shop):
 
 def test_the_lists_fit_beside_their_filters(browser, shop):
     with shop.slow_gateway():
-        wait_for_state(browser, receipt(place(browser, shop)), "running")
+        job = receipt(place(browser, shop))
+        wait_for_state(browser, job, "running")
         for page in ("job", "lease"):
             open_in_admin(browser, shop, f"django_backwave/{page}/")
             browser.shoot(f"40-admin-{page}s")
             with browser.at_width(1300):
                 table = browser.one(".results")
                 assert table.get_property("scrollWidth") <= table.get_property("clientWidth"), page
+    finish(browser, shop, job)
 
 
 def test_our_own_pages_look_like_djangos(browser, shop):
@@ -60,3 +69,21 @@ def test_json_and_dates_are_not_mirrored(browser, shop):
         "ltr",
         "ltr",
     ]
+
+
+def test_a_paused_job_says_so_and_is_resumed_from_its_page(browser, shop):
+    open_in_admin(browser, shop, "django_backwave/pause/")
+    heard = shop.said.count("The queue receipts has been paused")
+    browser.click('form:has([name="target"][value="receipts"]) button')
+    wait_until(lambda: shop.said.count("The queue receipts has been paused") > heard, what="the pause")
+    job = receipt(place(browser, shop))
+    browser.open(browser.one(f"{job} .more a").get_attribute("href"))
+    page = browser.driver.current_url
+    browser.shoot("43-admin-why")
+
+    with browser.another_page():
+        browser.click('[data-code="queue-paused"] button')
+
+    assert browser.driver.current_url == page
+    assert not browser.all('[data-code="queue-paused"]')
+    finish(browser, shop, job)

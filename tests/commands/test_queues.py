@@ -62,7 +62,7 @@ def test_an_excluded_queue_is_left_alone_and_counts_as_unserved():
 
     assert (read(before).attempt, read(notified).attempt) == (0, 0)
     assert "all except reports" in status
-    assert "No live worker serves the queue: reports" in status
+    assert "No live worker serves the queue reports." in status
 
 
 def test_prune_keeps_to_its_queues():
@@ -89,7 +89,7 @@ def test_a_bound_of_the_status_hides_no_alarm(monkeypatch):
     assert "Queue mail: jobs due: 6+." in printed("backwave_status", "--max-due=5")
     assert "jobs due" not in printed("backwave_status", "--max-due=7")
     assert "billing: jobs dead-lettered or quarantined: 1." in printed("backwave_status", "--max-dead=0")
-    assert "Job name last.in.line" in printed("backwave_status", "--require-served")
+    assert "job name last.in.line" in printed("backwave_status", "--require-served")
     for more, due, at_least in (([], 3, ["ready", "due"]), (["--exact"], 7, [])):
         queues = json.loads(printed("backwave_status", "--json", *more))["queues"]
         found = [(each["due"], each["at_least"], each["dead_lettered"]) for each in queues]

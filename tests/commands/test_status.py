@@ -90,8 +90,8 @@ def test_what_nobody_serves_is_named():
 
     out, _, code = status()
 
-    assert "No live worker serves the queue: mail" in out
-    assert "No live worker serves the job name: shop.gone" in out
+    assert "No live worker serves the queue mail." in out
+    assert "No live worker knows the job name shop.gone." in out
     assert "host:1:abc  reports" in out
     assert code == 0
 
@@ -103,7 +103,7 @@ def test_what_nobody_serves_is_named_beside_a_problem_too():
     out, err, _ = status("--max-due-age", "60")
 
     assert "a job has been due" in err
-    assert "No live worker serves the queue: mail" in out
+    assert "No live worker serves the queue mail." in out
 
 
 def test_what_is_paused_is_named_and_is_late_all_the_same():
@@ -113,8 +113,8 @@ def test_what_is_paused_is_named_and_is_late_all_the_same():
 
     out, err, code = status("--max-due-age", "60")
 
-    assert "Paused queue: mail\n" in out
-    assert "Paused job name: shop.jobs.send\n" in out
+    assert "The queue mail has been paused for" in out
+    assert "The job name shop.jobs.send has been paused for" in out
     assert "Queue mail: a job has been due" in err
     assert code == 1
     found = json.loads(status("--json")[0])
@@ -137,8 +137,8 @@ def test_a_silent_worker_serves_nothing():
 
     _, err, code = status("--require-served")
 
-    assert "Queue mail: no live worker serves it." in err
-    assert "Job name tests.app.jobs.add: no live worker serves it." in err
+    assert "No live worker serves the queue mail." in err
+    assert "No live worker knows the job name tests.app.jobs.add." in err
     assert code == 1
 
 

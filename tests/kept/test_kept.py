@@ -24,7 +24,7 @@ IMPORT = re.compile(r"^ *from (django_backwave[\w.]*) import (\([^)]*\)|.*)", re
 
 
 def test_the_public_names_are_these() -> None:
-    assert sorted(django_backwave.__all__) == KNOWN["paths"]["django_backwave"]
+    assert sorted(django_backwave.__all__) == sorted([*KNOWN["paths"]["django_backwave"], "awhy", "why"])
 
 
 @pytest.mark.parametrize("module", KNOWN["paths"])

@@ -10,8 +10,10 @@ from django.core.management.base import CommandParser
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.arguments import seconds, whole
 from django_backwave.management.database import usable_database
+from django_backwave.reasons import reason, visible
 from django_backwave.store.reads.overview import Overview, QueueStatus, WorkerStatus, overview
 from django_backwave.store.reads.queues import MOST
+from django_backwave.store.reads.why import all_paused
 
 _COLUMNS = ("queue", "ready", "due", "oldest_due_age", "running", "waiting", "dead_lettered", "quarantined")
 
@@ -48,23 +50,23 @@ class Command(AnsweringCommand):
 
     def handle(self, **options: Any) -> None:
         """Print, then judge."""
+        using = usable_database(options["database"])
         # A bound must never hide an alarm, and programs get a number for every queue.
         found = overview(
             most=10**15 if options["exact"] else max(MOST, (options["max_due"] or 0) + 1),
             all_dead=options["json"] or options["max_dead"] is not None,
             all_names=options["require_served"],
-            using=usable_database(options["database"]),
+            using=using,
         )
         problems = list(_problems(found, options))
         if options["json"]:
             self.stdout.write(json.dumps({**asdict(found), "problems": problems}, default=str, indent=2))
         else:
-            self._show(found, problems, served=options["require_served"])
+            self._show(found, problems, using)
         if problems:
             raise SystemExit(1)
 
-    def _show(self, found: Overview, problems: list[str], *, served: bool) -> None:
-        """Print it all. ``served``: the problems name what nobody serves."""
+    def _show(self, found: Overview, problems: list[str], using: str) -> None:
         rows = [[_cell(status, column) for column in _COLUMNS] for status in found.queues]
         empty = "No jobs." if found.dead_counted else "No unfinished jobs."
         self.stdout.write(_table([column.replace("_", " ") for column in _COLUMNS], rows, empty))
@@ -75,15 +77,17 @@ class Command(AnsweringCommand):
             [worker.name, _served(worker), str(worker.concurrency), f"{worker.seen_ago:.0f} s ago"]
             for worker in found.workers
         ]
-        self.stdout.write(_table(["worker", "queues", "concurrency", "seen"], rows, "No worker is alive."))
-        for what, names in (("queue", found.paused_queues), ("job name", found.paused_names)):
-            if names:
-                self.stdout.write(self.style.WARNING(f"Paused {what}: {', '.join(names)}"))
+        self.stdout.write(_table(["worker", "queues", "concurrency", "seen"], rows, reason("no-worker").text))
+        for text in (*(each.text for each in all_paused(using=using)), *_unserved(found)):
+            if text not in problems:
+                self.stdout.write(self.style.WARNING(text))
         for problem in problems:
             self.stderr.write(self.style.ERROR(problem))
-        for what, names in (("queue", found.unserved_queues), ("job name", found.unserved_names)):
-            if names and not served:
-                self.stdout.write(self.style.WARNING(f"No live worker serves the {what}: {', '.join(names)}"))
+
+
+def _unserved(found: Overview) -> Iterator[str]:
+    yield from (reason("queue-unserved", queue=queue).text for queue in found.unserved_queues)
+    yield from (reason("name-unknown", name=name).text for name in found.unserved_names)
 
 
 def _problems(found: Overview, options: dict[str, Any]) -> Iterator[str]:
@@ -96,10 +100,7 @@ def _problems(found: Overview, options: dict[str, Any]) -> Iterator[str]:
         if options["max_dead"] is not None and dead > options["max_dead"]:
             yield f"Queue {status.queue}: jobs dead-lettered or quarantined: {dead:,}."
     if options["require_served"]:
-        for name in found.unserved_queues:
-            yield f"Queue {name}: no live worker serves it."
-        for name in found.unserved_names:
-            yield f"Job name {name}: no live worker serves it."
+        yield from _unserved(found)
 
 
 def _served(worker: WorkerStatus) -> str:
@@ -114,11 +115,9 @@ def _cell(status: QueueStatus, column: str) -> str:
         return f"{value}+"
     if isinstance(value, float):
         return f"{value:.1f} s"
-    if isinstance(value, str) and (value != value.strip() or not value.isprintable()):
-        return repr(value)  # or its spaces would not be seen
     if value is None:
         return "-" if column == "oldest_due_age" else "?"
-    return str(value)
+    return visible(str(value))
 
 
 def _table(head: Sequence[str], rows: Sequence[Sequence[str]], empty: str) -> str:

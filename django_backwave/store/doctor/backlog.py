@@ -6,15 +6,16 @@ from datetime import datetime
 
 from django_backwave.instants import to_utc
 from django_backwave.models import Pause, Worker
+from django_backwave.reasons import WORDINGS, Reason, reason
 from django_backwave.store.database import clock
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable, counted, listed
 from django_backwave.store.doctor.rows import Row
 from django_backwave.store.operate.pause import pauses
-from django_backwave.store.reads import monitor
+from django_backwave.store.reads import monitor, why
 from django_backwave.store.reads.monitor import SILENCE
 from django_backwave.store.reads.overview import unserved_queues
 
-#: Silent workers and pauses that are looked at.
+#: Silent workers that are looked at.
 MOST = 100
 
 
@@ -50,13 +51,7 @@ def check_served(
     """Report queues with due jobs that no live worker serves."""
     late = [queue for queue, age in ages.items() if age > limits.unserved]
     unserved = unserved_queues(late, monitor.live_workers(using=using, now=now))
-    if unserved:
-        yield Result(
-            check="unserved-queues",
-            severity=Severity.WARNING,
-            text=f"{counted(len(unserved), 'queue')} with due jobs and no live worker: {listed(unserved)}.",
-            remedy="Start a worker with --queue for each of them, or one without --queue.",
-        )
+    yield from _warning("unserved-queues", [reason("queue-unserved", queue=queue) for queue in unserved])
 
 
 def check_names(
@@ -75,23 +70,24 @@ def check_names(
             severity=Severity.WARNING,
             text=f"{counted(len(unknown), 'job name')} that neither this code nor a live worker defines, "
             f"in {unknown.total():,} of {counted(len(rows), 'job')} looked at: {listed(names)}.",
-            remedy="Deploy the code, keep the former name in aliases=, or cancel the jobs.",
+            remedy=str(WORDINGS["name-unknown"].remedy),
         )
 
 
 def check_pauses(limits: Limits, *, using: str, now: datetime | None) -> Iterator[Result]:
     """Report what has been paused for so long that it may have been forgotten."""
-    before = clock.after(clock.read(using, now), -limits.pause_age)
-    old = Pause.objects.using(using).filter(at__lte=before).order_by("at")
-    held = [f"{pause} since {to_utc(pause.at):%Y-%m-%d %H:%M} UTC" for pause in old.readable()[: MOST + 1]]
-    if held:
-        yield Result(
-            check="pauses",
-            severity=Severity.WARNING,
-            text=f"{counted(len(held), 'pause', most=MOST)} of more than {limits.pause_age:g} s: "
-            f"{listed(held)}.",
-            remedy="Resume them if they are no longer needed: a pause never ends by itself.",
-        )
+    at = clock.read(using, now)
+    old = Pause.objects.using(using).filter(at__lte=clock.after(at, -limits.pause_age)).order_by("at")
+    yield from _warning("pauses", [why.paused(pause, at) for pause in old.readable()[: why.MOST_NAMED + 1]])
+
+
+def _warning(check: str, reasons: list[Reason]) -> Iterator[Result]:
+    """Report facts in the sentences that ``why()`` has for them."""
+    if named := reasons[: why.MOST_NAMED]:
+        more = " backwave_status lists the others." if named != reasons else ""
+        text = " ".join(each.text for each in named) + more
+        remedy = " ".join(dict.fromkeys(each.remedy for each in named))
+        yield Result(check=check, severity=Severity.WARNING, text=text, remedy=remedy)
 
 
 def check_silent(limits: Limits, *, using: str, now: datetime | None) -> Iterator[Result]:

@@ -6,10 +6,11 @@ from datetime import datetime
 from functools import cache, partial
 from typing import Any, NamedTuple
 
-from django.db import DatabaseError, connections, transaction
+from django.db import DatabaseError, connections
 
 from django_backwave.core.states import TERMINAL
 from django_backwave.models.readable import is_unreadable
+from django_backwave.store.database.timeouts import time_limit
 from django_backwave.store.doctor import backlog, rows, schema, server
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable
 
@@ -133,33 +134,14 @@ def _bounded(using: str, seconds: float) -> Iterator[None]:
     connection.ensure_connection()
     if connection.in_atomic_block:
         yield
-        return
-    bounds = {"postgresql": _bounded_postgres, "mysql": _bounded_mysql, "sqlite": _bounded_sqlite}
-    with bounds[connection.vendor](connection, seconds):
-        yield
-
-
-@contextmanager
-def _bounded_postgres(connection: Any, seconds: float) -> Iterator[None]:
-    with transaction.atomic(using=connection.alias):
-        with connection.cursor() as cursor:
-            cursor.execute("SET TRANSACTION READ ONLY")
-            # Local to the transaction: a session may belong to a pooler.
-            cursor.execute(f"SET LOCAL statement_timeout = {round(seconds * 1000):d}")
-        yield
-
-
-@contextmanager
-def _bounded_mysql(connection: Any, seconds: float) -> Iterator[None]:
-    setting = "max_statement_time" if connection.mysql_is_mariadb else "max_execution_time"
-    value = seconds if connection.mysql_is_mariadb else round(seconds * 1000)
-    with connection.cursor() as cursor:
-        cursor.execute(f"SET @backwave_before = @@SESSION.{setting}")
-        cursor.execute(f"SET SESSION {setting} = %s", [value])
-        try:
+    elif connection.vendor == "sqlite":
+        with _bounded_sqlite(connection, seconds):
             yield
-        finally:
-            cursor.execute(f"SET SESSION {setting} = @backwave_before")
+    else:
+        with time_limit(seconds, using), connection.cursor() as cursor:
+            if connection.vendor == "postgresql":
+                cursor.execute("SET TRANSACTION READ ONLY")
+            yield
 
 
 @contextmanager

@@ -1,1 +1,1 @@
-"""Reads for people: no writes, no locks."""
+"""Reads for people: they write nothing and keep no lock."""

@@ -23,10 +23,12 @@ def last_errors(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:
     for job in jobs:
         last |= Q(job_id=job.pk, number=job.attempt)
     attempts = Attempt.objects.using(using).filter(last).only("job_id", "outcome", "error_class")
-    return {
-        each.job_id: _ABANDONED if each.outcome == AttemptOutcome.ABANDONED else short_class(each.error_class)
-        for each in attempts.readable()
-    }
+    return {each.job_id: error_of(each) for each in attempts.readable()}
+
+
+def error_of(attempt: Attempt) -> str:
+    """Return an attempt's short error class; empty if it had no error."""
+    return _ABANDONED if attempt.outcome == AttemptOutcome.ABANDONED else short_class(attempt.error_class)
 
 
 def is_class_name(text: object) -> bool:

@@ -1,4 +1,4 @@
-"""Reads bounded counts and pauses for the page of queues."""
+"""Reads the pauses and bounded counts of queues."""
 
 from __future__ import annotations
 
@@ -6,13 +6,15 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from typing import NamedTuple
 
+from django.db import connections
 from django.db.models import QuerySet
 
-from django_backwave.core.states import JobState
+from django_backwave.core.states import READY, JobState
 from django_backwave.models import Job, Lease, Pause
-from django_backwave.models.fields import by_instant
+from django_backwave.models.fields import InstantField, by_instant
 from django_backwave.store.database import clock
 from django_backwave.store.reads import monitor
 
@@ -100,6 +102,33 @@ def count(jobs: QuerySet[Job], most: int) -> Number:
     """Count jobs up to a bound."""
     number = jobs[: most + 1].count()
     return Number(value=min(number, most), more=number > most)
+
+
+def ahead_of(job: Job, *, most: int, at: datetime, using: str) -> Number:
+    """Count the jobs that claims take before a due job, among the first ``most`` of its queue."""
+    connection = connections[using]
+    jobs, pauses = (connection.ops.quote_name(model._meta.db_table) for model in (Job, Pause))
+    lanes = monitor.ready_lanes(queue=job.queue, limit=MOST_LANES, using=using)
+
+    def head(priority: int, due_by: str) -> str:
+        return f"""SELECT * FROM (
+            SELECT id, name, due_at, expires_at FROM {jobs}
+             WHERE state = {READY} AND queue = %(queue)s AND priority = {priority:d} AND due_at <= {due_by}
+             ORDER BY due_at, id LIMIT {most + 1:d}) head"""
+
+    # One index range for each priority, so that jobs that are due later are never read.
+    heads = [head(priority, "%(at)s") for _, priority in lanes if priority > job.priority]
+    heads.append(head(job.priority, "%(due)s") + " WHERE due_at < %(due)s OR id < %(id)s")
+    sql = f"""
+        SELECT COUNT(*), COUNT(CASE WHEN (expires_at IS NULL OR expires_at > %(at)s)
+                   AND name NOT IN (SELECT target FROM {pauses} WHERE kind = 'name') THEN 1 END)
+          FROM ({" UNION ALL ".join(heads)} LIMIT {most + 1:d}) ahead"""
+    stored = partial(InstantField().get_db_prep_value, connection=connection)
+    job_id = Job._meta.pk.get_db_prep_value(job.pk, connection)
+    with connection.cursor() as cursor:
+        cursor.execute(sql, {"queue": job.queue, "at": stored(at), "due": stored(job.due_at), "id": job_id})
+        seen, claimable = cursor.fetchone()
+    return Number(value=min(claimable, most), more=seen > most)
 
 
 def _running(using: str) -> dict[str, Number]:

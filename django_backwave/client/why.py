@@ -1,0 +1,47 @@
+"""``why()``: asks why a job does not run."""
+
+from typing import Protocol
+from uuid import UUID
+
+from asgiref.sync import sync_to_async
+
+from django_backwave.client.payload import shown
+from django_backwave.conf import jobs_database
+from django_backwave.core.typed import ids_in
+from django_backwave.reasons import Answer
+
+
+class HasId(Protocol):
+    """A result, a handle or a job's row."""
+
+    @property
+    def id(self) -> UUID | str:
+        """The job's id."""
+
+
+def why(job: UUID | str | HasId, *, using: str | None = None) -> Answer:
+    """Return why a job does not run, and what to do about it. ``using`` names another database."""
+    from django_backwave.store.reads.why import explain  # this module may load before the models
+
+    return explain(id_of(job), using=using or jobs_database())
+
+
+async def awhy(job: UUID | str | HasId, *, using: str | None = None) -> Answer:
+    """The async version of ``why``."""
+    return await sync_to_async(why)(job, using=using)
+
+
+def id_of(job: object) -> UUID:
+    """Return the id of a result or handle, or the one id in a pasted text."""
+    given = getattr(job, "id", job)
+    if not isinstance(given, UUID | str):
+        raise TypeError(f"why() takes a job's id, result or handle, got {shown(job)}.")
+    full, _ = ids_in(str(given))
+    if len(full) > 1:
+        raise ValueError(f"{shown(given)} has {len(full)} job ids. Ask about one at a time.")
+    if not full:
+        raise ValueError(
+            f"{shown(given)} has no full job id, such as 01a2a9f7-6d74-715a-9713-8ce641ac56e9. "
+            "The admin's search finds a job by its short id."
+        )
+    return full.pop()

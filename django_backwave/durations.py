@@ -1,0 +1,44 @@
+"""Measures durations and writes them for people."""
+
+from datetime import datetime, timedelta
+
+from django.utils.translation import gettext as _
+
+from django_backwave.instants import to_utc
+
+NOTHING = "\N{EN DASH}"
+
+
+#: The most seconds that are told apart; a row written by hand may say more, or NaN.
+LONGEST = 1e12
+
+
+def seconds_between(start: datetime, end: datetime) -> float:
+    """Return the seconds from one instant to another, either of them as it comes from a row."""
+    return (to_utc(end) - to_utc(start)).total_seconds()
+
+
+def duration(seconds: float | None) -> str:
+    """Return a duration by its two largest units."""
+    if seconds is None:
+        return NOTHING
+    seconds = max(0.0, min(LONGEST, seconds))
+    if seconds < 1:
+        return _("%(count)d ms") % {"count": round(seconds * 1000)} if seconds < 0.9995 else _in_units(1)
+    return _in_units(int(seconds))
+
+
+def _in_units(seconds: int) -> str:
+    days, rest = divmod(timedelta(seconds=seconds), timedelta(days=1))
+    hours, rest_of_hour = divmod(rest.seconds, 3600)
+    minutes, last = divmod(rest_of_hour, 60)
+    parts = (
+        (days, _("%(count)d d")),
+        (hours, _("%(count)d h")),
+        (minutes, _("%(count)d min")),
+        (last, _("%(count)d s")),
+    )
+    first = next((i for i, (count, text) in enumerate(parts) if count), len(parts) - 1)
+    return " ".join(text % {"count": count} for count, text in parts[first : first + 2] if count) or _(
+        "%(count)d s"
+    ) % {"count": 0}

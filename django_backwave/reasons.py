@@ -1,0 +1,285 @@
+"""The sentences that say why a job does not run. The admin, the commands and the log share them."""
+
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.utils.translation import gettext_lazy as _
+from django.utils.translation import ngettext_lazy
+
+from django_backwave.core.states import JobState
+from django_backwave.durations import duration
+from django_backwave.instants import to_utc
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Reason:
+    """One cause. ``code`` and ``values`` are stable; ``text`` and ``remedy`` may change."""
+
+    code: str
+    text: str
+    remedy: str
+    act: bool
+    operation: str | None
+    until: datetime | None
+    values: dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Answer:
+    """Why a job does not run. ``name`` and ``state`` are None if its row was not found or not read."""
+
+    id: UUID
+    database: str
+    name: str | None
+    state: JobState | None
+    at: datetime
+    reasons: tuple[Reason, ...]
+
+    @property
+    def act(self) -> bool:
+        """Whether somebody has to act."""
+        return any(each.act for each in self.reasons)
+
+
+def reason(wording: str, /, *, until: datetime | None = None, **values: Any) -> Reason:
+    """Fill in one of ``WORDINGS``, in the active language. It shows the value ``seconds`` as ``time``."""
+    text, remedy, act, operation = WORDINGS[wording]
+    until, seconds = until and to_utc(until), values.get("seconds")
+    shown = {name: _shown(value) for name, value in values.items()}
+    shown["time"] = _("an unknown time") if seconds is None else duration(seconds)
+    shown["until"] = until and f"{until:%Y-%m-%d %H:%M:%S} UTC"
+    code = wording.partition("/")[0]
+    return Reason(
+        code=code,
+        text=text % shown,
+        remedy=remedy % shown,
+        act=act,
+        operation=operation,
+        until=until,
+        values=values,
+    )
+
+
+def visible(text: str) -> str:
+    """Quote a name whose spaces would not be seen, or whose control characters a terminal would obey."""
+    return text if text == text.strip() and text.isprintable() else repr(text)
+
+
+def _shown(value: Any) -> Any:
+    match value:
+        case None:
+            return _("unknown")
+        case list():
+            return ", ".join(map(visible, value))
+        case str():
+            return visible(value)
+    return value
+
+
+class Wording(NamedTuple):
+    """The texts of a cause. ``operation`` names the function of ``operations`` that is its remedy."""
+
+    text: Any
+    remedy: Any = ""
+    act: bool = False
+    operation: str | None = None
+
+
+_REQUEUE = _("Requeue it if the work is still wanted.")
+_RUN_NOW = _("To start it at once, use Run now.")
+_START = _("Start a worker: manage.py backwave_worker")
+_SOONER = _("To start it sooner, add workers or raise its priority.")
+_GONE = _("It was pruned, its transaction was rolled back or is still open, or it is in another database.")
+_DEPLOY = _("Deploy the code that defines it, or keep the former name in aliases=.")
+
+#: By code. A suffix after "/" marks another wording of the same code.
+WORDINGS = {
+    # No usable row.
+    "no-row": Wording(_("The database %(database)s has no job with this id."), _GONE, act=True),
+    "no-row/dated": Wording(
+        _("The database %(database)s has no job with this id, which was made %(time)s ago."), _GONE, act=True
+    ),
+    "operated": Wording(_("%(actor)s acted on it %(time)s ago: %(result)s.")),
+    "unreadable": Wording(
+        _("Its row holds a value that does not fit its column."),
+        _("Correct the row in the database."),
+        act=True,
+    ),
+    "no-answer": Wording(
+        _("The database did not answer within %(time)s, so reasons may be missing."),
+        _("Look for a migration or another transaction that locks the tables, then ask again."),
+        act=True,
+    ),
+    # Ended.
+    "succeeded": Wording(_("It succeeded %(time)s ago.")),
+    "cancelled": Wording(
+        _("It was cancelled %(time)s ago; by whom is not recorded."), _REQUEUE, operation="requeue"
+    ),
+    "cancelled/by": Wording(_("It was cancelled %(time)s ago by %(actor)s."), _REQUEUE, operation="requeue"),
+    "expired": Wording(
+        _("It expired %(time)s ago while waiting to start, and was cancelled."),
+        _REQUEUE,
+        act=True,
+        operation="requeue",
+    ),
+    "barrier": Wording(
+        _("This row is not a job: it only stops a resolved enqueue from arriving late."),
+        _("Enqueue the work again if it is still wanted."),
+    ),
+    "given-up": Wording(
+        _("It was given up %(time)s ago, at failure %(failures)s: %(error)s."),
+        _("Fix the cause, then requeue it."),
+        act=True,
+        operation="requeue",
+    ),
+    "given-up/kept": Wording(
+        _("It was given up %(time)s ago, at failure %(failures)s: %(error)s."),
+        _("Fix the cause, then requeue it. It may be pruned after %(until)s."),
+        act=True,
+        operation="requeue",
+    ),
+    "set-aside": Wording(
+        _("It was quarantined %(time)s ago, because no worker could run it."),
+        _("Deploy code that accepts its name, schema and arguments, then requeue it."),
+        act=True,
+        operation="requeue",
+    ),
+    "set-aside/unreadable": Wording(
+        _("It was quarantined %(time)s ago, because its row could not be read."),
+        _("Check the replaced values that its cause lists, then requeue it."),
+        act=True,
+        operation="requeue",
+    ),
+    "key-busy": Wording(
+        _("It cannot be requeued while the job %(job)s, which has the same key, is unfinished."),
+        _("Wait for that job, or cancel it."),
+    ),
+    # Running.
+    "lease-lapsed": Wording(
+        _("The lease of its worker %(worker)s ran out %(time)s ago, so the next sweep ends this attempt.")
+    ),
+    "lease-lapsed/alone": Wording(
+        _("The lease of its worker %(worker)s ran out %(time)s ago, and no worker is alive to take over."),
+        _START,
+        act=True,
+    ),
+    "worker-silent": Wording(
+        _("Its worker %(worker)s was last seen %(time)s ago, and its lease lasts until %(until)s.")
+    ),
+    "stopping": Wording(
+        _("It was asked to stop %(time)s ago, and is still running."),
+        _("If its handler ignores the request, stop the worker %(worker)s."),
+    ),
+    "claimed": Wording(_("The worker %(worker)s has claimed it, and has not reported its start yet.")),
+    "running": Wording(_("It has been running for %(time)s on %(worker)s.")),
+    # Not started.
+    "waiting": Wording(
+        _("It waits for something that this release does not know."),
+        _("Ask with the release that enqueued it."),
+        act=True,
+    ),
+    "expiring": Wording(
+        _("It expired %(time)s ago, so the next sweep cancels it."),
+        _("Requeue it after that if the work is still wanted."),
+        act=True,
+    ),
+    "due-too-late": Wording(
+        _("It is due in %(time)s, but expires before that, at %(until)s."),
+        _RUN_NOW,
+        act=True,
+        operation="run_now",
+    ),
+    "later": Wording(_("It is due in %(time)s."), _RUN_NOW, operation="run_now"),
+    "retry": Wording(
+        _("Try %(failures)s of %(most)s failed with %(error)s, and the next is due in %(time)s."),
+        _RUN_NOW,
+        operation="run_now",
+    ),
+    "snoozed": Wording(
+        _("Its handler snoozed it, and it is due again in %(time)s."), _RUN_NOW, operation="run_now"
+    ),
+    "queue-paused": Wording(
+        _("The queue %(queue)s has been paused for %(time)s."),
+        _("Resume the queue."),
+        act=True,
+        operation="resume",
+    ),
+    "queue-paused/by": Wording(
+        _("The queue %(queue)s has been paused for %(time)s, by %(actor)s."),
+        _("Resume the queue."),
+        act=True,
+        operation="resume",
+    ),
+    "name-paused": Wording(
+        _("The job name %(name)s has been paused for %(time)s."),
+        _("Resume the job name."),
+        act=True,
+        operation="resume",
+    ),
+    "name-paused/by": Wording(
+        _("The job name %(name)s has been paused for %(time)s, by %(actor)s."),
+        _("Resume the job name."),
+        act=True,
+        operation="resume",
+    ),
+    "no-worker": Wording(_("No worker is alive."), _START, act=True),
+    "queue-unserved": Wording(
+        _("No live worker serves the queue %(queue)s."),
+        _("Start a worker with --queue for it, or one that serves all queues."),
+        act=True,
+    ),
+    "name-unknown": Wording(_("No live worker knows the job name %(name)s."), _DEPLOY, act=True),
+    "name-unknown/here": Wording(
+        _("No live worker of the queue %(queue)s knows the job name %(name)s."), _DEPLOY, act=True
+    ),
+    "no-route": Wording(
+        _("Workers have handed it back for %(time)s, because its name, schema or arguments did not fit."),
+        _(
+            "Its cause says what did not fit. Deploy code that accepts it before %(until)s, or it is "
+            "quarantined."
+        ),
+        act=True,
+    ),
+    "spent": Wording(
+        _("It has used up its attempt numbers, and can never run again."),
+        _("Enqueue the work again."),
+        act=True,
+    ),
+    "locked": Wording(_("Another transaction has locked its row."), _("End that transaction."), act=True),
+    "locked/by": Wording(
+        _("A transaction that began %(time)s ago has locked its row: connection %(pid)s (%(application)s)."),
+        _("End that transaction."),
+        act=True,
+    ),
+    "slots-busy": Wording(
+        _("Every slot of the workers that could take it is busy (%(slots)s in all)."),
+        _("To start it sooner, add workers."),
+    ),
+    "behind": Wording(
+        ngettext_lazy(
+            "%(count)s due job of its queue comes first.",
+            "%(count)s due jobs of its queue come first.",
+            "count",
+        ),
+        _SOONER,
+    ),
+    "behind/many": Wording(
+        ngettext_lazy(
+            "At least %(count)s due job of its queue comes first.",
+            "At least %(count)s due jobs of its queue come first.",
+            "count",
+        ),
+        _SOONER,
+    ),
+    "any-moment": Wording(_("Nothing holds it, so a worker should take it within seconds.")),
+    "not-known": Wording(
+        _("The rows show nothing that holds it, and it has been due for %(time)s."),
+        _(
+            "Ask again shortly. If nothing changes, look for action=database_trouble in the logs of "
+            "%(workers)s."
+        ),
+        act=True,
+    ),
+}

@@ -1,0 +1,45 @@
+"""Limits how long reads may take, so that a locked table can't hang a page or a command."""
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+
+from django.db import connections, transaction
+
+from django_backwave.store.database.locking import patience
+
+
+def time_limit(seconds: float, using: str) -> AbstractContextManager[None]:
+    """Give each read in the block a time-out. On SQLite it only limits the wait for a lock.
+
+    A transaction of the caller's survives the time-out, and gets its own settings back.
+    """
+    limit = {"postgresql": _postgres, "mysql": _mysql, "sqlite": patience}[connections[using].vendor]
+    return limit(seconds, using)
+
+
+@contextmanager
+def _postgres(seconds: float, using: str) -> Iterator[None]:
+    with transaction.atomic(using=using):
+        with connections[using].cursor() as cursor:
+            # Local to the transaction: a session may belong to a pooler.
+            cursor.execute(f"SET LOCAL statement_timeout = {round(seconds * 1000):d}")
+        yield
+        transaction.set_rollback(True, using=using)  # a released savepoint would keep the setting
+
+
+@contextmanager
+def _mysql(seconds: float, using: str) -> Iterator[None]:
+    """Also wait only one second for a row lock, which is how ``reads/locks.py`` finds one."""
+    connection: Any = connections[using]
+    time = "@@SESSION.max_statement_time" if connection.mysql_is_mariadb else "@@SESSION.max_execution_time"
+    wait = "@@SESSION.innodb_lock_wait_timeout"
+    value = seconds if connection.mysql_is_mariadb else round(seconds * 1000)
+    with connection.cursor() as cursor:
+        cursor.execute(
+            f"SET @backwave_time = {time}, @backwave_wait = {wait}, {time} = %s, {wait} = 1", [value]
+        )
+        try:
+            yield
+        finally:
+            cursor.execute(f"SET {time} = @backwave_time, {wait} = @backwave_wait")

@@ -1,0 +1,70 @@
+"""Finds a lasting lock of another transaction on a job's row. Call it inside ``time_limit``."""
+
+from typing import NamedTuple
+from uuid import UUID
+
+from django.db import OperationalError, connections
+
+from django_backwave.models import Job
+from django_backwave.store.database.errors import in_doubt, lock_timed_out, took_too_long
+from django_backwave.store.database.locking import has_row_locks, is_postgres, unlocked, waiting, writing
+from django_backwave.store.database.transactions import is_pending
+
+#: A lock that is younger than this many seconds is a worker at its usual work.
+BRIEF = 1.0
+
+
+class Holder(NamedTuple):
+    """The transaction that holds a lock, as far as the database names it."""
+
+    pid: int | None = None
+    application: str | None = None
+    seconds: float | None = None
+
+
+def lock_holder(job_id: UUID, *, using: str) -> Holder | None:
+    """Return who keeps workers from locking a job's row, or None."""
+    if is_postgres(using):
+        return _postgres(job_id, using)
+    # MySQL would keep the trial lock until the caller's transaction ends, and so block the job itself.
+    if has_row_locks(using) and not is_pending(connections[using]):
+        return _mysql(job_id, using)
+    return None
+
+
+#: Of the other transactions that lock job rows: the one that the row names, or else the oldest.
+_SUSPECT = f"""
+    WITH held AS (SELECT * FROM pg_locks WHERE granted AND pid IS DISTINCT FROM pg_backend_pid())
+    SELECT EXISTS (SELECT FROM held own WHERE own.pid = held.pid AND own.transactionid = j.xmax),
+           held.pid, NULLIF(a.application_name, ''),
+           extract(epoch FROM pg_catalog.clock_timestamp() - a.xact_start)::float8
+      FROM "{Job._meta.db_table}" j
+      JOIN held ON held.relation = j.tableoid AND held.mode IN ('RowShareLock', 'RowExclusiveLock')
+      LEFT JOIN pg_stat_activity a ON a.pid = held.pid
+     WHERE j.id = %s AND j.xmax::text <> '0'
+     ORDER BY 1 DESC, 4 DESC LIMIT 1
+"""
+
+
+def _postgres(job_id: UUID, using: str) -> Holder | None:
+    with connections[using].cursor() as cursor:
+        cursor.execute(_SUSPECT, [job_id])
+        named, pid, application, seconds = cursor.fetchone() or (False, None, None, 0.0)
+    if seconds is not None and seconds < BRIEF:
+        return None
+    # Only a trial tells: a foreign key's lock stops no claim, and a savepoint hides who holds a lock.
+    if unlocked(Job.objects.using(using).filter(pk=job_id), using=using).values_list("pk"):
+        return None
+    return Holder(pid, application, seconds) if named else Holder()
+
+
+def _mysql(job_id: UUID, using: str) -> Holder | None:
+    try:
+        with writing(using):
+            list(waiting(Job.objects.using(using).filter(pk=job_id), using=using).values_list("pk"))
+    except OperationalError as error:
+        if lock_timed_out(error) or took_too_long(error):
+            return Holder()
+        if in_doubt(error):  # otherwise this user or server may only read
+            raise
+    return None

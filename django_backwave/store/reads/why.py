@@ -1,0 +1,253 @@
+"""Finds out why a job does not run, in the order in which a claim would be stopped.
+
+It reads no arguments, causes or messages, so everybody who may see a job may see the answer.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from datetime import datetime
+from functools import cached_property, partial
+from itertools import chain
+from uuid import UUID
+
+from django.db import OperationalError
+
+from django_backwave import conf
+from django_backwave.core.bounds import LAST_ATTEMPT
+from django_backwave.core.policy import UNROUTABLE_CAP
+from django_backwave.core.states import FAILURES, PENDING, UNFINISHED, AttemptOutcome, JobState
+from django_backwave.durations import seconds_between
+from django_backwave.ids import made_at
+from django_backwave.instants import to_utc
+from django_backwave.models import Attempt, Job, Lease, Pause, Worker
+from django_backwave.models.fields import by_instant
+from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
+from django_backwave.reasons import Answer, Reason, reason
+from django_backwave.store.database import clock
+from django_backwave.store.database.errors import lock_timed_out, took_too_long
+from django_backwave.store.database.timeouts import time_limit
+from django_backwave.store.reads import monitor, queues
+from django_backwave.store.reads.failures import error_of
+from django_backwave.store.reads.locks import lock_holder
+
+#: Seconds that one statement may take.
+TIME_LIMIT = 2.0
+
+#: Seconds within which even a busy worker looks at the head of its queue again.
+SOON = 15.0
+
+#: The most jobs that are counted, and the most workers or actions that are named.
+MOST_COUNTED, MOST_NAMED = 10_000, 5
+
+
+def explain(job_id: UUID, *, using: str, now: datetime | None = None) -> Answer:
+    """Return at least one reason. After a time-out the answer has those that were found before it."""
+    at, job, found = clock.read(using, now), None, list[Reason]()
+    rows = Job.objects.using(using).filter(pk=job_id)
+    try:
+        with time_limit(TIME_LIMIT, using):
+            job = rows.defer("cause", *JSON_COLUMNS).readable().first()
+            if job is not None and job.state in STATE_LABELS:
+                found += _Inquiry(job, at, using).reasons()
+            else:
+                job = None
+                found += [reason("unreadable")] if rows.exists() else _missing(job_id, at, using)
+    except OperationalError as error:
+        if not (took_too_long(error) or lock_timed_out(error)):
+            raise
+        found.append(reason("no-answer", seconds=TIME_LIMIT))
+    name, state = (job.name, job.job_state) if job else (None, None)
+    return Answer(id=job_id, database=using, name=name, state=state, at=at, reasons=tuple(found))
+
+
+def paused(pause: Pause, at: datetime) -> Reason:
+    """Return the reason that a pause gives its jobs."""
+    by, values = "/by" if pause.actor else "", {"actor": pause.actor or None, "seconds": _age(pause.at, at)}
+    if pause.kind == Pause.Kind.QUEUE:
+        return reason(f"queue-paused{by}", until=None, queue=pause.target, **values)
+    return reason(f"name-paused{by}", until=None, name=pause.target, **values)
+
+
+def all_paused(*, using: str) -> list[Reason]:
+    """Return a reason for every pause, queues first."""
+    at = clock.read(using)
+    return [paused(each, at) for each in Pause.objects.using(using).order_by("-kind", "target").readable()]
+
+
+def _age(since: datetime | None, at: datetime) -> float | None:
+    return None if since is None else max(0.0, seconds_between(since, at))
+
+
+def _missing(job_id: UUID, at: datetime, using: str) -> Iterator[Reason]:
+    seconds = None
+    with suppress(OverflowError):
+        if job_id.version == 7 and made_at(job_id) <= at:
+            seconds = _age(made_at(job_id), at)
+    yield reason("no-row" if seconds is None else "no-row/dated", database=using, seconds=seconds)
+    for each in monitor.actions_on(job_id, limit=MOST_NAMED, using=using):
+        yield reason(
+            "operated", actor=each.actor, verb=each.verb, result=each.result, seconds=_age(each.at, at)
+        )
+
+
+class _Inquiry:
+    """The questions about one job at one instant."""
+
+    def __init__(self, job: Job, at: datetime, using: str) -> None:
+        self.job, self.at, self.using = job, at, using
+
+    def reasons(self) -> Iterable[Reason]:
+        job = self.job
+        if job.state in PENDING and self._is_past(job.expires_at):
+            return [reason("expiring", seconds=self._since(job.expires_at))]
+        match job.job_state:
+            case JobState.WAITING:
+                return [reason("waiting")]
+            case JobState.READY:
+                return self._ready()
+            case JobState.RUNNING:
+                return self._lapsed() if self._is_past(job.lease_expires_at) else [self._running()]
+            case JobState.SUCCEEDED:
+                return [reason("succeeded", seconds=self._since(job.finished_at))]
+        return self._ended()
+
+    def _since(self, instant: datetime | None) -> float | None:
+        return _age(instant, self.at)
+
+    def _is_past(self, instant: datetime | None) -> bool:
+        return instant is not None and to_utc(instant) <= self.at
+
+    @cached_property
+    def _workers(self) -> list[Worker]:
+        return monitor.live_workers(using=self.using, now=self.at)
+
+    @cached_property
+    def _able(self) -> list[Worker]:
+        return [each for each in self._workers if each.serves(self.job.queue) and self.job.name in each.names]
+
+    def _last_attempt(self) -> Attempt:
+        """Return the record of the latest attempt, or an empty one."""
+        rows = Attempt.objects.using(self.using).filter(job_id=self.job.pk, number=self.job.attempt)
+        return next(iter(rows.only("outcome", "error_class").readable()), Attempt())
+
+    # Ended without a success.
+
+    def _ended(self) -> Iterator[Reason]:
+        job = self.job
+        if job.attempt >= LAST_ATTEMPT:
+            is_barrier = job.state == JobState.CANCELLED and job.cancel_requested_at is None
+            yield reason("barrier" if is_barrier else "spent")
+            return
+        yield self._cancelled() if job.state == JobState.CANCELLED else self._dead()
+        if job.key is not None:
+            same = Job.objects.using(self.using).filter(key=job.key, queue=job.queue, state__in=UNFINISHED)
+            for other in same.exclude(pk=job.pk).only("pk").readable()[:1]:
+                yield reason("key-busy", job=str(other.pk))
+
+    def _cancelled(self) -> Reason:
+        job, asked = self.job, self.job.cancel_requested_at
+        if asked is None and self._is_past(job.expires_at):
+            return reason("expired", seconds=self._since(job.expires_at))
+        # An older action belongs to a cancel that a requeue has undone.
+        actors = [
+            each.actor
+            for each in monitor.actions_on(job.pk, using=self.using)
+            if each.verb == "cancel" and asked and to_utc(each.at) >= to_utc(asked)
+        ]
+        actor = actors[-1] if actors else None
+        return reason(
+            "cancelled/by" if actor else "cancelled", actor=actor, seconds=self._since(job.finished_at)
+        )
+
+    def _dead(self) -> Reason:
+        job, seconds = self.job, self._since(self.job.finished_at)
+        if job.state == JobState.QUARANTINED:
+            unreadable = job.unroutable_since is None
+            return reason(
+                "set-aside/unreadable" if unreadable else "set-aside", unreadable=unreadable, seconds=seconds
+            )
+        keep = conf.seconds_or_none("KEEP_DEAD")
+        until = None if keep is None or seconds is None else clock.after(self.at, keep - seconds)
+        wording, error = "given-up/kept" if until else "given-up", error_of(self._last_attempt()) or None
+        return reason(wording, until=until, failures=job.failures, error=error, seconds=seconds)
+
+    # Running.
+
+    def _lapsed(self) -> Iterator[Reason]:
+        wording = "lease-lapsed" if self._workers else "lease-lapsed/alone"
+        yield reason(wording, worker=self.job.worker, seconds=self._since(self.job.lease_expires_at))
+        yield from self._locked()  # the sweep skips a locked row
+
+    def _running(self) -> Reason:
+        job = self.job
+        row = monitor.workers_named([job.worker], using=self.using).get(job.worker)
+        if row and (silence := seconds_between(row.seen_at, self.at)) >= monitor.SILENCE:
+            return reason("worker-silent", until=job.lease_expires_at, worker=job.worker, seconds=silence)
+        if job.cancel_requested_at is not None:
+            return reason("stopping", worker=job.worker, seconds=self._since(job.cancel_requested_at))
+        if job.started_at is None:
+            return reason("claimed", worker=job.worker)
+        return reason("running", worker=job.worker, seconds=self._since(job.started_at))
+
+    # Ready.
+
+    def _ready(self) -> Iterator[Reason]:
+        obstacle = None
+        for obstacle in chain(self._time(), self._pauses(), self._route(), self._spent(), self._locked()):
+            yield obstacle
+        if obstacle is None:
+            yield from self._turn()
+
+    def _time(self) -> Iterator[Reason]:
+        job, seconds = self.job, seconds_between(self.at, self.job.due_at)
+        # Run now would not help a job that workers keep handing back.
+        if seconds <= (UNROUTABLE_CAP if job.unroutable_since else 0):
+            return
+        last, due = self._last_attempt(), partial(reason, until=job.due_at, seconds=seconds)
+        if job.expires_at and to_utc(job.expires_at) <= to_utc(job.due_at):
+            yield due("due-too-late", until=job.expires_at)
+        elif last.outcome in FAILURES and 0 < job.failures < job.max_attempts:
+            yield due("retry", failures=job.failures, most=job.max_attempts, error=error_of(last))
+        else:
+            yield due("snoozed" if last.outcome == AttemptOutcome.SNOOZED else "later")
+
+    def _pauses(self) -> Iterator[Reason]:
+        for pause in monitor.pauses_of(self.job.queue, self.job.name, using=self.using):
+            yield paused(pause, self.at)
+
+    def _route(self) -> Iterator[Reason]:
+        job, workers = self.job, self._workers
+        if not workers:
+            yield reason("no-worker")
+        elif not any(each.serves(job.queue) for each in workers):
+            yield reason("queue-unserved", queue=job.queue)
+        elif not self._able:
+            elsewhere = any(job.name in each.names for each in workers)
+            yield reason("name-unknown/here" if elsewhere else "name-unknown", queue=job.queue, name=job.name)
+        if (seconds := self._since(job.unroutable_since)) is not None:
+            until = clock.after(self.at, conf.seconds("UNROUTABLE_GRACE") - seconds)
+            yield reason("no-route", until=until, seconds=seconds)
+
+    def _spent(self) -> Iterator[Reason]:
+        if self.job.attempt >= LAST_ATTEMPT:
+            yield reason("spent")
+
+    def _locked(self) -> Iterator[Reason]:
+        if (holder := lock_holder(self.job.pk, using=self.using)) is not None:
+            yield reason("locked/by" if holder.pid else "locked", **holder._asdict())
+
+    def _turn(self) -> Iterator[Reason]:
+        leases = Lease.objects.using(self.using).live(self.at).order_by(by_instant("lease_expires_at"))
+        held = Counter(leases.only("worker").readable().values_list("worker", flat=True)[:MOST_COUNTED])
+        if busy := all(held[each.name] >= each.concurrency for each in self._able):
+            yield reason("slots-busy", slots=sum(each.concurrency for each in self._able))
+        ahead = queues.ahead_of(self.job, most=MOST_COUNTED, at=self.at, using=self.using)
+        seconds = seconds_between(self.job.due_at, self.at)
+        if ahead.value:
+            yield reason("behind/many" if ahead.more else "behind", count=ahead.value, at_least=ahead.more)
+        elif not busy and seconds < SOON and not ahead.more:
+            yield reason("any-moment")
+        elif not busy:
+            names = sorted(each.name for each in self._able)
+            yield reason("not-known", workers=names[:MOST_NAMED], seconds=seconds)

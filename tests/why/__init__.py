@@ -1,0 +1,1 @@
+"""The answer to "why does it not run?"."""

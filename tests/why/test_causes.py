@@ -1,0 +1,300 @@
+"""Each cause is found, in its order, and its remedy works."""
+
+import re
+from pathlib import Path
+from uuid import UUID, uuid4
+
+import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from django_backwave import operations, why
+from django_backwave.core.bounds import LAST_ATTEMPT
+from django_backwave.core.outcome import Snoozed, Unroutable
+from django_backwave.core.states import JobState
+from django_backwave.ids import made_at
+from django_backwave.models import Job
+from django_backwave.reasons import WORDINGS
+from django_backwave.store import expire
+from django_backwave.store.database import clock
+from django_backwave.store.reads import why as reading
+from tests.api import handlers
+from tests.factories import (
+    FAILED,
+    GRACE,
+    NOW,
+    STRANGER,
+    WORKER,
+    after,
+    claim,
+    claimed,
+    ready,
+    reclaimed,
+    report,
+    row,
+    send,
+)
+from tests.why.support import NAME, codes, reasons, serve, texts
+
+pytestmark = pytest.mark.django_db
+
+
+@pytest.fixture(autouse=True)
+def _at_now():
+    with clock.told_by(lambda _: NOW):
+        yield
+
+
+def tried(outcome, **changes):
+    job = claimed(**changes)
+    send(report(job, outcome))
+    return row(job)
+
+
+def cancelled(actor="ana", **changes):
+    job = ready(**changes)
+    operations.cancel([job.pk], actor=actor)
+    return job
+
+
+def expired():
+    job = ready(now=after(-60), expires=10.0)
+    expire.expire_waiting(using="default", now=NOW)
+    return job
+
+
+def quarantined():
+    job = claimed(now=after(-GRACE))
+    send(report(job, Unroutable("no")), now=after(-GRACE))
+    send(report(reclaimed(job), Unroutable("no")))
+    return row(job)
+
+
+def paused(**target):
+    job = ready()
+    operations.pause(**target)
+    return job
+
+
+OPERABLE = {
+    "cancelled": cancelled,
+    "expired": expired,
+    "given-up": lambda: tried(FAILED, max_attempts=1),
+    "set-aside": quarantined,
+    "due-too-late": lambda: tried(Snoozed(600), expires=60.0),
+    "later": lambda: ready(run_after=after(600)),
+    "retry": lambda: tried(FAILED),
+    "snoozed": lambda: tried(Snoozed(600)),
+    "queue-paused": lambda: paused(queue="default"),
+    "name-paused": lambda: paused(name=NAME),
+}
+
+
+@pytest.mark.parametrize("code", OPERABLE)
+def test_the_remedy_works(code):
+    serve()
+    job = OPERABLE[code]()
+    [found] = why(job).reasons
+    assert found.code == code
+
+    if found.operation == "resume":
+        operations.resume(queue=found.values.get("queue"), name=found.values.get("name"))
+    else:
+        getattr(operations, found.operation)([job.pk])
+
+    assert codes(job) == ["any-moment"]
+    [taken] = claim(job.queue, 1, worker=WORKER, lease=60, using="default", now=NOW)
+    assert taken.job_id == job.pk
+
+
+def test_every_code_is_documented_and_tested():
+    here = Path(__file__).parent
+    page = (here.parents[1] / "docs" / "why.md").read_text().partition("## The causes")[2]
+    tests = "".join(path.read_text() for path in here.glob("test_*.py"))
+    by_code = {key.partition("/")[0]: wording for key, wording in WORDINGS.items()}
+
+    assert set(re.findall(r"^\| `([a-z-]+)` \|", page, re.MULTILINE)) == set(by_code)
+    assert [code for code in by_code if f'"{code}"' not in tests] == []
+    assert {code for code, wording in by_code.items() if wording.operation} == set(OPERABLE)
+
+
+def test_obstacles_come_in_order_and_go_one_by_one():
+    job = ready(run_after=after(7200))
+    operations.pause(name=NAME)
+    operations.pause(queue="default", actor="ana")
+    assert texts(job, after(3600)) == [
+        "It is due in 1 h.",
+        "The queue default has been paused for 1 h, by ana.",
+        "The job name shop.send_receipt has been paused for 1 h.",
+        "No worker is alive.",
+    ]
+
+    operations.run_now([job.pk])
+    operations.resume(name=NAME)
+    operations.resume(queue="default")
+    serve(now=after(-30))
+    assert codes(job) == ["no-worker"]
+    serve(excluded=["default"])
+    assert codes(job) == ["queue-unserved"]
+    serve(STRANGER, names=["other"])
+    assert codes(job) == ["name-unknown"]
+    serve(STRANGER)
+    assert codes(job, after(14)) == ["any-moment"]
+    [found] = reasons(job, after(15))
+    assert (found.code, found.values) == ("not-known", {"workers": [STRANGER], "seconds": 15})
+
+
+def test_a_job_that_workers_hand_back_is_not_just_due_later():
+    job = tried(Unroutable("no"))
+    serve(names=[])
+    assert codes(job) == ["name-unknown", "no-route"]
+    assert reasons(job)[1].until == after(3600)
+
+    serve()
+    operations.reschedule([job.pk], after(86400))
+    assert codes(job) == ["later", "no-route"]
+
+
+def test_errors_are_named_by_class():
+    serve()
+    assert texts(tried(FAILED)) == ["Try 1 of 3 failed with ValueError, and the next is due in 8 s."]
+    dead = tried(FAILED, max_attempts=1)
+    assert reasons(dead, after(9))[0].values == {"failures": 1, "error": "ValueError", "seconds": 9}
+
+    operations.requeue([dead.pk])
+    operations.reschedule([dead.pk], after(60))
+    assert codes(dead) == ["later"]
+
+
+@pytest.mark.parametrize(("keep", "until"), [(7200, after(7200)), (None, None)])
+def test_a_dead_job_says_how_long_it_is_kept(settings, keep, until):
+    settings.BACKWAVE = {"KEEP_DEAD": keep}
+    assert reasons(tried(FAILED, max_attempts=1), after(9))[0].until == until
+
+
+def test_an_earlier_cancel_is_not_blamed():
+    job = cancelled("ana")
+    assert texts(job, after(60)) == ["It was cancelled 1 min ago by ana."]
+
+    with clock.told_by(lambda _: after(60)):
+        operations.requeue([job.pk])
+        operations.cancel([job.pk])
+        assert why(job).reasons[0].values["actor"] is None
+
+
+def test_a_newer_generation_blocks_the_requeue():
+    task = handlers.echo.using(key="k", unique_for="unfinished")
+    old = task.enqueue()
+    old.cancel()
+    new = task.enqueue()
+    _, busy = why(old).reasons
+    assert (busy.code, busy.values) == ("key-busy", {"job": new.id})
+
+    new.cancel()
+    assert [each.code for each in why(old).reasons] == ["cancelled"]
+
+
+def test_a_running_job():
+    serve()
+    job = claimed()
+    assert codes(job) == ["claimed"]
+    Job.objects.update(started_at=NOW)
+    assert (codes(job), texts(job, after(9))) == (["running"], ["It has been running for 9 s on host:1:a."])
+    operations.cancel([job.job_id])
+    assert codes(job) == ["stopping"]
+    assert codes(job, after(30)) == ["worker-silent"]
+    assert [(each.code, each.act) for each in reasons(job, after(60))] == [("lease-lapsed", True)]
+    serve(STRANGER, now=after(60))
+    assert [(each.code, each.act) for each in reasons(job, after(60))] == [("lease-lapsed", False)]
+
+
+@pytest.mark.parametrize(
+    ("columns", "code"),
+    [
+        ({"state": JobState.WAITING}, "waiting"),
+        ({"state": JobState.SUCCEEDED}, "succeeded"),
+        ({"expires_at": NOW, "due_at": after(60)}, "expiring"),
+        ({"attempt": LAST_ATTEMPT}, "spent"),
+        ({"attempt": LAST_ATTEMPT, "state": JobState.DEAD_LETTERED}, "spent"),
+        ({"attempt": LAST_ATTEMPT, "state": JobState.CANCELLED}, "barrier"),
+        ({"state": 99}, "unreadable"),
+    ],
+)
+def test_causes_in_the_row_itself(columns, code):
+    serve()
+    assert codes(ready(**columns)) == [code]
+
+
+def test_only_jobs_that_a_claim_takes_come_first(monkeypatch):
+    serve()
+    for ahead in ({"priority": 5}, {"now": after(-5)}, {}):
+        ready(**ahead)
+    for other in (
+        {"priority": -1},
+        {"priority": 9, "due_at": after(1)},
+        {"queue": "other"},
+        {"name": "held"},
+        {"expires_at": NOW},
+    ):
+        ready(**other)
+    job, _ = ready(), ready()
+    operations.pause(name="held")
+    assert texts(job) == ["3 due jobs of its queue come first."]
+
+    monkeypatch.setattr(reading, "MOST_COUNTED", 2)
+    assert reasons(job)[0].values == {"count": 2, "at_least": True}
+    operations.change([job.pk], priority=6)
+    assert codes(job) == ["any-moment"]
+
+
+def test_slots_are_busy_only_if_those_of_every_able_worker_are():
+    serve(concurrency=1)
+    serve("elsewhere", queues=["other"])
+    claimed(), claimed()
+    first, second = ready(), ready()
+    assert (codes(first), codes(second)) == (["slots-busy"], ["slots-busy", "behind"])
+
+    serve(STRANGER, concurrency=1)
+    assert codes(first) == ["any-moment"]
+
+
+def test_a_job_without_a_row():
+    job = cancelled("ana")
+    Job.objects.all().delete()
+
+    assert codes(job) == ["no-row", "operated"]
+    assert reasons(job, clock.after(made_at(job.pk), 60))[0].values == {"database": "default", "seconds": 60}
+    for undated in (uuid4(), UUID("ffffffff-ffff-7fff-bfff-ffffffffffff")):
+        assert texts(undated) == ["The database default has no job with this id."]
+
+
+def test_it_takes_ten_statements_at_most_and_reads_no_secrets():
+    serve(now=None)
+    for job in (ready(), claimed(), *(make() for code, make in OPERABLE.items() if "paused" not in code)):
+        with CaptureQueriesContext(connection) as sent:
+            reasons(job)
+        statements = [each["sql"] for each in sent if "SAVEPOINT" not in each["sql"]]
+        assert len(statements) <= 9  # and one for a real clock
+        assert not re.search("payload|output|headers|cause|message|traceback", " ".join(statements))
+
+
+INSTANTS = st.sampled_from([after(-3e10), after(-1), NOW, after(1), after(2.5e11)])
+NUMBERS = st.sampled_from([0, 1, LAST_ATTEMPT])
+OPTIONAL = ("expires_at", "started_at", "finished_at", "cancel_requested_at", "unroutable_since", "due_at")
+
+
+@settings(max_examples=100, derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
+@given(
+    st.integers(0, 7),
+    INSTANTS,
+    st.fixed_dictionaries(
+        {"attempt": NUMBERS, "failures": NUMBERS}, optional=dict.fromkeys(OPTIONAL, INSTANTS)
+    ),
+)
+def test_any_row_has_a_reason(state, lease, columns):
+    serve()
+    job = ready(state=state, lease_expires_at=lease if state == JobState.RUNNING else None, **columns)
+
+    assert texts(job)[0].endswith(".")
