@@ -1,6 +1,6 @@
 """The tests on every Django and every Python that we support: `make test-matrix`, or `nox`.
 
-A session is one pair of them, on SQLite and on PostgreSQL: `nox -s "tests(python='3.12', django='5.2')"`.
+A session is one pair of them, on SQLite and on PostgreSQL: `nox -s "tests-3.12(django='5.2')"`.
 More arguments are for pytest: `nox -- tests/contract -x`.
 """
 
@@ -13,12 +13,12 @@ import nox
 nox.options.default_venv_backend = "uv|virtualenv"
 nox.options.sessions = ["tests"]
 
-PYTHONS = ["3.12", "3.13", "3.14"]
+PYTHONS = ["3.12", "3.13", "3.14", "3.15"]
 DJANGOS = ["5.2", "6.0", "6.1"]
 
 #: What a version of Django or Python could break: whatever touches their interfaces. Not among it are the
 #: slow tests, and those of docs and tools, which `.ci/run` runs.
-PARTS = ["admin", "api", "commands", "contract", "core", "store", "worker"]
+PARTS = ["admin", "api", "commands", "contract", "core", "store", "why", "worker"]
 QUICK = ["-m", "not slow", *(f"tests/{part}" for part in PARTS)]
 
 #: What `tests/contract/test_third_parties.py` imitates.

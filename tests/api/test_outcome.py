@@ -110,7 +110,7 @@ def test_a_receipt_costs_no_statement_until_it_is_read():
     with CaptureQueriesContext(connection) as queries:
         result = handlers.send_receipt.enqueue(7)
         assert repr(result.receipt) == "<Receipt committed>"
-    assert len(queries) == 1
+    assert len(queries) == (1 if connection.features.can_return_columns_from_insert else 2)  # MySQL
 
     with CaptureQueriesContext(connection) as queries:
         assert result.receipt.confirmed == result.receipt.confirmed

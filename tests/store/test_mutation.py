@@ -78,6 +78,8 @@ def check_state(write: Write) -> None:
 @contextmanager
 def unchecked_rows() -> Iterator[None]:
     """Let rows be written that the table's own check forbids, until the test is rolled back."""
+    if connection.vendor == "mysql" and not connection.mysql_is_mariadb:
+        pytest.skip("MySQL has no switch that turns the check off")
     [rule] = Job._meta.constraints
     off, on = {
         "postgresql": (f"ALTER TABLE {Job._meta.db_table} DROP CONSTRAINT {rule.name}", "SELECT 1"),

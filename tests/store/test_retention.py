@@ -45,7 +45,9 @@ def left():
 def removed_app(*jobs):
     """Have a table with a foreign key to these jobs of which Django knows nothing."""
     key, told = Job._meta.pk, "" if connection.vendor == "mysql" else "DEFERRABLE INITIALLY DEFERRED"
-    column = f"job_id {key.db_type(connection)} REFERENCES {Job._meta.db_table} (id) {told}"
+    column = (
+        f"job_id {key.db_type(connection)}, FOREIGN KEY (job_id) REFERENCES {Job._meta.db_table} (id) {told}"
+    )
     with connection.cursor() as cursor:
         cursor.execute(f"CREATE TABLE removed ({column})")
         try:
