@@ -121,8 +121,10 @@ def _sound_lanes(rows: Iterable[tuple[Any, Any]]) -> Iterator[tuple[str, int]]:
 @cache
 def _lanes_sql(table: str, word: str, *, one: bool) -> str:
     ready = f"FROM {table} j WHERE j.state = {JobState.READY.value}"
+    # Ordering one queue by its name would be no order, and PostgreSQL might read the table instead.
     queues = (
-        f"SELECT (SELECT j.queue {ready} AND j.queue = %(queue)s ORDER BY j.queue LIMIT 1) AS queue, 1 AS n"
+        f"SELECT (SELECT j.queue {ready} AND j.queue = %(queue)s ORDER BY j.priority LIMIT 1) AS queue, "
+        "1 AS n"
         if one
         else f"""
             SELECT (SELECT j.queue {ready} ORDER BY j.queue LIMIT 1) AS queue, 1 AS n
