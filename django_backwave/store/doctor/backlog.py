@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from datetime import datetime
 
-from django_backwave.instants import to_utc
+from django_backwave.durations import seconds_between
 from django_backwave.models import Pause, Worker
 from django_backwave.reasons import WORDINGS, Reason, reason
 from django_backwave.store.database import clock
@@ -25,7 +25,7 @@ def oldest_due(rows: list[Row], *, using: str, now: datetime | None) -> dict[str
     paused = pauses(using=using)
     ages: dict[str, float] = {}
     for row in rows:
-        age = (at - to_utc(row.due_at)).total_seconds()
+        age = seconds_between(row.due_at, at)
         if age > 0 and row.queue not in paused.queues and row.name not in paused.names:
             ages[row.queue] = max(age, ages.get(row.queue, 0.0))
     return ages

@@ -9,7 +9,7 @@ from typing import Any
 from django.db.models import Count, Min, Q, QuerySet
 
 from django_backwave.core.states import JobState
-from django_backwave.instants import to_utc
+from django_backwave.durations import seconds_between
 from django_backwave.models import Job, Worker
 from django_backwave.store.database import clock
 from django_backwave.store.operate.pause import pauses
@@ -139,7 +139,7 @@ def _first_ready(most: int, at: datetime, using: str) -> dict[str, dict[str, Any
 
 
 def _age(since: datetime | None, at: datetime) -> float | None:
-    return None if since is None else (at - to_utc(since)).total_seconds()
+    return None if since is None else seconds_between(since, at)
 
 
 def _others(most: int, *, all_dead: bool, using: str) -> dict[str, Counter[str] | None]:
@@ -170,7 +170,7 @@ def _status(worker: Worker, at: datetime) -> WorkerStatus:
         excluded_queues=worker.excluded_queues or [],
         names=worker.names,
         concurrency=worker.concurrency,
-        seen_ago=max(0.0, (at - to_utc(worker.seen_at)).total_seconds()),
+        seen_ago=max(0.0, seconds_between(worker.seen_at, at)),
     )
 
 

@@ -16,7 +16,7 @@ from django.db import OperationalError
 from django_backwave import conf
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.policy import UNROUTABLE_CAP
-from django_backwave.core.states import FAILURES, PENDING, UNFINISHED, AttemptOutcome, JobState
+from django_backwave.core.states import FAILURES, PENDING, AttemptOutcome, JobState
 from django_backwave.durations import seconds_between
 from django_backwave.ids import made_at
 from django_backwave.instants import to_utc
@@ -27,7 +27,7 @@ from django_backwave.reasons import Answer, Reason, reason
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
 from django_backwave.store.database.timeouts import time_limit
-from django_backwave.store.reads import monitor, queues
+from django_backwave.store.reads import generations, monitor, queues
 from django_backwave.store.reads.failures import error_of
 from django_backwave.store.reads.locks import lock_holder
 
@@ -141,8 +141,8 @@ class _Inquiry:
             return
         yield self._cancelled() if job.state == JobState.CANCELLED else self._dead()
         if job.key is not None:
-            same = Job.objects.using(self.using).filter(key=job.key, queue=job.queue, state__in=UNFINISHED)
-            for other in same.exclude(pk=job.pk).only("pk").readable()[:1]:
+            other = generations.unfinished(job.queue, job.key, using=self.using)
+            if other is not None and other.pk != job.pk:  # it may just have been requeued itself
                 yield reason("key-busy", job=str(other.pk))
 
     def _cancelled(self) -> Reason:
