@@ -48,6 +48,18 @@ class InvalidOutput(InvalidJob, TypeError):
     code = "invalid_output"
 
 
+class InvalidSchedule(InvalidJob):
+    """A schedule's time, zone, name or arguments were refused; nothing was written."""
+
+    code = "invalid_schedule"
+
+
+class ScheduleNotFound(BackWaveError, LookupError):
+    """No schedule with this name is declared or stored."""
+
+    code = "schedule_not_found"
+
+
 class ForeignTransaction(InvalidJob):
     """The caller's open transaction is on another database than the jobs (G1)."""
 

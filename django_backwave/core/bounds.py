@@ -9,6 +9,11 @@ TAG_VALUE_LENGTH = 100
 MARK_LENGTH = 100
 KEY_LENGTH = 255
 SCHEMA_LENGTH = 100
+SCHEDULE_NAME_LENGTH, SCHEDULE_ID_LENGTH = 200, 210
+RULE_LENGTH = 500
+
+#: Occurrences that a schedule makes up for, and that ``upcoming()`` returns.
+MOST_OCCURRENCES = 1000
 
 #: The priorities that ``django.tasks`` allows.
 LOWEST, HIGHEST = -100, 100

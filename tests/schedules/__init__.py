@@ -1,0 +1,1 @@
+"""Schedules: rules, declarations, looks, stored ones, pages and real workers."""
