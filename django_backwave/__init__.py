@@ -1,6 +1,6 @@
 """Background jobs in the application's own database. docs/architecture.md is the map of this package.
 
-Beside it there are ``operations`` (what operators do), ``exceptions``, ``signals``, and ``testing``.
+Beside it there are ``operations``, ``schedules``, ``exceptions``, ``signals`` and ``testing``.
 
 Names are loaded on first use, so that importing the package needs neither settings nor apps.
 """
@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from django_backwave.client.backend import BackWaveBackend
     from django_backwave.client.context import JobContext
+    from django_backwave.client.declarations import schedule
     from django_backwave.client.handles import JobHandle
     from django_backwave.client.jobs import aenqueue_many, enqueue_many, job
     from django_backwave.client.prepared import PreparedEnqueue
@@ -52,6 +53,7 @@ _HOMES = {
     "awhy": "django_backwave.client.why",
     "enqueue_many": "django_backwave.client.jobs",
     "job": "django_backwave.client.jobs",
+    "schedule": "django_backwave.client.declarations",
     "why": "django_backwave.client.why",
 }
 
@@ -77,6 +79,7 @@ __all__ = [
     "awhy",
     "enqueue_many",
     "job",
+    "schedule",
     "why",
 ]
 

@@ -43,6 +43,21 @@ class Answer:
         return any(each.act for each in self.reasons)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScheduleAnswer:
+    """Why a schedule makes no job now."""
+
+    name: str
+    database: str
+    at: datetime
+    reasons: tuple[Reason, ...]
+
+    @property
+    def act(self) -> bool:
+        """Whether somebody has to act."""
+        return any(each.act for each in self.reasons)
+
+
 def reason(wording: str, /, *, until: datetime | None = None, **values: Any) -> Reason:
     """Fill in one of ``WORDINGS``, in the active language. It shows the value ``seconds`` as ``time``."""
     text, remedy, act, operation = WORDINGS[wording]
@@ -282,4 +297,46 @@ WORDINGS = {
         ),
         act=True,
     ),
+    # Schedules.
+    "no-schedule": Wording(
+        _("No schedule named %(name)s is declared in this code or stored in the database %(database)s."),
+        _("Check the name with manage.py backwave_status."),
+        act=True,
+    ),
+    "schedule-paused": Wording(
+        _("The schedule %(name)s has been paused for %(time)s."), _("Resume the schedule."), act=True
+    ),
+    "schedule-paused/by": Wording(
+        _("The schedule %(name)s has been paused for %(time)s, by %(actor)s."),
+        _("Resume the schedule."),
+        act=True,
+    ),
+    "schedule-unserved": Wording(
+        _("No live worker declares the schedule %(name)s."),
+        _("Start a worker whose code declares it, without --drain. If it is no longer wanted, delete it."),
+        act=True,
+    ),
+    "schedule-unserved/stored": Wording(
+        _("No live worker that runs schedules knows %(job_name)s, the job of the schedule %(name)s."),
+        _DEPLOY,
+        act=True,
+    ),
+    "schedule-failing": Wording(
+        _("The enqueue of the schedule %(name)s has been failing for %(time)s: %(error)s."),
+        _("Look for action=schedule_failed in the workers' logs, and fix the cause."),
+        act=True,
+    ),
+    "schedule-late": Wording(
+        _("The schedule %(name)s was due %(time)s ago, and no worker has dealt with it."),
+        _(
+            "If workers run, look for action=schedules_unavailable in their logs, for an open transaction "
+            "that holds the schedule or its key, and for a key function or hook that hangs."
+        ),
+        act=True,
+    ),
+    "schedule-blocked": Wording(_("It makes no new job while its last one, %(job)s, is unfinished.")),
+    "schedule-blocked/key": Wording(
+        _("Its last occurrence made no job, because the job %(job)s had the key.")
+    ),
+    "schedule-next": Wording(_("The schedule's next time is in %(time)s, at %(until)s.")),
 }

@@ -37,6 +37,7 @@ NAMES = {
     "G10": "One clock",
     "G11": "Deploys are free",
     "G12": "Cost",
+    "G13": "Schedules",
     "retries": "Retries and backoff",
     "expiry": "Expiry",
     "capabilities": "What the database can do",

@@ -18,12 +18,13 @@ from django.urls import get_resolver
 
 from django_backwave.checks.settings import is_names
 from django_backwave.client import discovery, registry
+from django_backwave.client.declarations import declaring_modules
 from django_backwave.exceptions import DuplicateJobName
 
 
 @register()
 def check_handlers(**_: Any) -> list[CheckMessage]:
-    """Report duplicate names (E003), modules that fail (E004), functions out of reach (W001), schemas (W007).
+    """Report duplicate names (E003), failing modules (E004), code out of reach (W001, W009), schemas (W007).
 
     Runs discovery as a worker does. The URL configuration is imported as well, as Django's own
     checks do, so that jobs in views are seen whichever check comes first.
@@ -73,6 +74,13 @@ def _out_of_reach(found: list[str]) -> Iterator[CheckMessage]:
                 hint=f'Move it to a jobs module, or set BACKWAVE = {{"MODULES": [{module!r}]}}.',
                 id="django_backwave.W001",
             )
+    for name, module in declaring_modules().items():
+        if module in missed:
+            yield Warning(
+                f"No worker finds the schedule {name!r}: discovery does not import the module {module!r}.",
+                hint=f'Move it to a jobs module, or set BACKWAVE = {{"MODULES": [{module!r}]}}.',
+                id="django_backwave.W009",
+            )
 
 
 def _accepted_twice() -> Iterator[CheckMessage]:
@@ -92,7 +100,7 @@ def _schema(name: str | None) -> str:
 
 
 def _modules_with_jobs() -> set[str]:
-    return {task.func.__module__ for task in registry.tasks()}
+    return {task.func.__module__ for task in registry.tasks()} | set(declaring_modules().values())
 
 
 def _imported_from(modules: Iterable[str], *, packages: Collection[str]) -> set[str]:

@@ -119,7 +119,7 @@ class BackWaveBackend(Marked, BaseTaskBackend):
             receipt, ends = told.receipt(job.id), [carried.landed]
             [found] = key_results.results_of(self, task, [job], ends, receipt, read=True, using=using)
             if carried.now and carried.landed.admission in key_results.WRITTEN:
-                self._tell([found])
+                self.tell_enqueued([found])
             return found
 
     def resolve(self, prepared: PreparedEnqueue, timeout: float) -> Resolution:
@@ -136,7 +136,7 @@ class BackWaveBackend(Marked, BaseTaskBackend):
 
         self.validate_task(task)
         own = adopt(task)
-        options = _options(own)
+        options = job_options(own)
         text = _payload(task, args, kwargs)
         intent = intent_of(own, args, kwargs)
         options["headers"] = hooks.headers_for(task)
@@ -170,7 +170,7 @@ class BackWaveBackend(Marked, BaseTaskBackend):
 
         self.validate_task(task)
         own = adopt(task)
-        options = _options(own)
+        options = job_options(own)
         most = conf.size("MAX_PAYLOAD")
         checked = [_numbered(own, task, item, number, most) for number, item in enumerate(calls)]
         if not checked:
@@ -241,10 +241,11 @@ class BackWaveBackend(Marked, BaseTaskBackend):
         from django_backwave.client import results
 
         enqueued = results.Enqueued(task, new, at, backend=self.alias, receipt=told.receipt(new[0].id))
-        self._tell(enqueued)
+        self.tell_enqueued(enqueued)
         return enqueued
 
-    def _tell(self, enqueued: Iterable[JobResult]) -> None:
+    def tell_enqueued(self, enqueued: Iterable[JobResult]) -> None:
+        """Send ``task_enqueued`` for jobs that were just written."""
         if enqueues_are_heard():
             for result in enqueued:
                 # Robust: the job is written, and its caller must not be told otherwise.
@@ -270,7 +271,7 @@ class BackWaveBackend(Marked, BaseTaskBackend):
         )
         receipt = told.receipt(next(written, landed[0].job_id))
         found = key_results.results_of(self, task, new, landed, receipt, using=using)
-        self._tell(
+        self.tell_enqueued(
             one for one, end in zip(found, landed, strict=True) if end.admission in key_results.WRITTEN
         )
         return found
@@ -296,7 +297,7 @@ def _refuse_broken(answers: Iterable[tuple[Any, Any]], using: str) -> None:
 _NUMBER = "It is number {} of the calls, counted from 0."
 
 
-def _options(own: BackWaveTask) -> dict[str, Any]:
+def job_options(own: BackWaveTask) -> dict[str, Any]:
     """Return what all jobs of a task have in common, as ``NewJob`` takes it."""
     where = own.module_path
     run_after = payload.instant_of(own.run_after, where)

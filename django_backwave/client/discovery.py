@@ -5,6 +5,7 @@ These are ``jobs`` and ``tasks`` of every installed app, and the modules in ``BA
 
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from importlib import import_module
 from types import ModuleType
 from typing import Any
@@ -48,6 +49,12 @@ def discover_once() -> None:
         if names != _done_for:
             discover()
             _done_for = names
+
+
+def discover_if_possible() -> None:
+    """Discover once, and go on without a module that fails. The system checks report it."""
+    with suppress(ImportError):
+        discover_once()
 
 
 def _modules() -> list[str]:

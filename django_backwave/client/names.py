@@ -1,7 +1,5 @@
 """The queues and job names that exist, to compare with what somebody typed."""
 
-from contextlib import suppress
-
 from django_backwave.client import discovery, registry
 from django_backwave.compat import task_backends
 from django_backwave.core.typed import Name
@@ -16,7 +14,7 @@ MOST_LANES = 900
 
 def known_queues(using: str) -> set[str]:
     """Return the queues that have ready jobs, and those that workers, code or settings name."""
-    _discover()
+    discovery.discover_if_possible()
     return {
         *(queue for queue, _ in monitor.ready_lanes(limit=MOST_LANES, using=using)),
         *(queue for worker in monitor.live_workers(using=using) for queue in worker.queues or ()),
@@ -27,7 +25,7 @@ def known_queues(using: str) -> set[str]:
 
 def known_names(using: str) -> set[str]:
     """Return the job names that this code or a live worker defines."""
-    _discover()
+    discovery.discover_if_possible()
     workers = monitor.live_workers(using=using)
     return {*registry.names(), *(name for worker in workers for name in worker.names)}
 
@@ -38,8 +36,3 @@ def warn_if_unknown(name: Name, kind: str) -> str:
         advice = f"did you mean {name.nearest!r}?" if name.nearest else "check the spelling"
         logger.warning("action=unknown_name kind=%s value=%s: %s", kind, name.text, advice)
     return name.text
-
-
-def _discover() -> None:
-    with suppress(ImportError):  # the system checks report it
-        discovery.discover_once()

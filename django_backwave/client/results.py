@@ -236,6 +236,12 @@ def _of_new(task: AnyTask, job: NewJob, enqueued_at: datetime, backend: str) -> 
     )
 
 
+def of_own(job: NewJob, enqueued_at: datetime, *, backend: str) -> JobResult:
+    """Return the result of a job that a worker has just enqueued."""
+    options = {option: getattr(job, field) for option, field in OPTIONS.items()}
+    return _of_new(_with_options(task_of(job.name), backend, **options), job, to_rim(enqueued_at), backend)
+
+
 def of_pruned(job: NewJob, landed: Landed, *, backend: str) -> JobResult:
     """Return the result of a generation whose job has been pruned, to which a key still leads.
 

@@ -8,7 +8,20 @@ from django_backwave.models.lease import Lease
 from django_backwave.models.mark import Mark
 from django_backwave.models.operation import Operation
 from django_backwave.models.pause import Pause
+from django_backwave.models.schedule import Schedule
 from django_backwave.models.tag import Tag
 from django_backwave.models.worker import Worker
 
-__all__ = ["Action", "Attempt", "Job", "Key", "Lease", "Mark", "Operation", "Pause", "Tag", "Worker"]
+__all__ = [
+    "Action",
+    "Attempt",
+    "Job",
+    "Key",
+    "Lease",
+    "Mark",
+    "Operation",
+    "Pause",
+    "Schedule",
+    "Tag",
+    "Worker",
+]

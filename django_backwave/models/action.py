@@ -1,10 +1,10 @@
-"""The action: who did what to which job, queue or job name, and when."""
+"""The action: who did what to which job, queue, job name or schedule, and when."""
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.core.bounds import ACTOR_LENGTH, NAME_LENGTH, QUEUE_LENGTH
-from django_backwave.models.fields import ExactCharField, InstantField
+from django_backwave.core.bounds import ACTOR_LENGTH, NAME_LENGTH, QUEUE_LENGTH, SCHEDULE_ID_LENGTH
+from django_backwave.models.fields import ExactCharField, ExactTextField, InstantField
 from django_backwave.models.readable import Readable
 
 
@@ -21,6 +21,9 @@ class Action(models.Model):
     queue = ExactCharField(_("queue"), max_length=QUEUE_LENGTH, blank=True, default="")
     name = ExactCharField(_("job name"), max_length=NAME_LENGTH, blank=True, default="", db_default="")
     result = models.CharField(_("result"), max_length=100, blank=True, default="")
+    schedule = ExactCharField(_("schedule"), max_length=SCHEDULE_ID_LENGTH, null=True)
+    # For a schedule, such as its time before and after.
+    detail = ExactTextField(_("detail"), null=True)
 
     objects = Readable.as_manager()
 
@@ -30,4 +33,4 @@ class Action(models.Model):
         default_permissions = ("view",)
 
     def __str__(self) -> str:
-        return f"{self.actor}: {self.verb} {self.job_id or self.queue or self.name}"
+        return f"{self.actor}: {self.verb} {self.job_id or self.queue or self.schedule or self.name}"

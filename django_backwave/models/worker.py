@@ -27,6 +27,8 @@ class Worker(models.Model):
     queues = JSONTextField(_("queues"), null=True)
     excluded_queues = JSONTextField(_("excluded queues"), null=True)
     names = JSONTextField(_("job names served"))
+    # The ids of the schedules that its code declares; null if it does not look at schedules.
+    schedules = JSONTextField(_("schedules"), null=True)
     concurrency = models.PositiveIntegerField(_("concurrency"))
     version = ExactCharField(_("version"), max_length=50)
 
@@ -45,7 +47,7 @@ class Worker(models.Model):
     def from_db(cls, *args: Any, **options: Any) -> Worker:
         """Read an invalid list of names as an empty one."""
         worker: Worker = super().from_db(*args, **options)
-        for field in ("queues", "excluded_queues", "names"):
+        for field in ("queues", "excluded_queues", "names", "schedules"):
             if not _are_names(vars(worker).get(field, [])) and (
                 field == "names" or getattr(worker, field) is not None
             ):

@@ -4,13 +4,12 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
-from django.db import connections
-
 from django_backwave.core.protocol import Renewal
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Worker
 from django_backwave.store import fence
 from django_backwave.store.database import clock
+from django_backwave.store.database.upsert import upsert
 from django_backwave.store.engines import engine
 
 
@@ -48,6 +47,7 @@ def announce(
     queues: Sequence[str] | None,
     excluded: Sequence[str] = (),
     names: Sequence[str],
+    schedules: Sequence[str] | None = None,
     concurrency: int,
     version: str,
     using: str,
@@ -59,14 +59,11 @@ def announce(
         "queues": None if queues is None else list(queues),
         "excluded_queues": list(excluded) or None,
         "names": list(names),
+        "schedules": schedules,
         "concurrency": concurrency,
     }
     row = Worker(name=name, host=host, pid=pid, started_at=started_at, version=version, **values)
-    features = connections[using].features
-    target = ["name"] if features.supports_update_conflicts_with_target else None
-    Worker.objects.using(using).bulk_create(
-        [row], update_conflicts=True, unique_fields=target, update_fields=list(values)
-    )
+    upsert(Worker, [row], list(values), using=using)
 
 
 def withdraw(name: str, *, using: str) -> None:

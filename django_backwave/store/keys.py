@@ -28,6 +28,7 @@ from django_backwave.models import Attempt, Job, Key, Tag
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import unlocked, waiting, writing
+from django_backwave.store.database.upsert import upsert
 from django_backwave.store.ends import cancel_late
 from django_backwave.store.enqueue import refuse_foreign_transaction, refuse_never_due, wake, work_of, write
 from django_backwave.store.tags import insert_tags
@@ -92,11 +93,14 @@ class _Generation(NamedTuple):
         return cls(job.pk, number, job.name, enqueued_at, standing, state, late=late)
 
 
-def enqueue(jobs: Sequence[NewJob], *, using: str, now: datetime | None = None) -> list[Landed]:
+def enqueue(
+    jobs: Sequence[NewJob], *, skip_refused: bool = False, using: str, now: datetime | None = None
+) -> list[Landed]:
     """Enqueue jobs with keys, all or none, and return their results in order.
 
     Joins the caller's transaction, and leaves it usable whatever happens. Raises Refused for the first one
-    that its key does not admit, and ForeignTransaction before any SQL.
+    that its key does not admit, unless ``skip_refused`` leaves such jobs out. Raises ForeignTransaction
+    before any SQL.
     """
     refuse_foreign_transaction(using)
     with writing(using):
@@ -106,7 +110,7 @@ def enqueue(jobs: Sequence[NewJob], *, using: str, now: datetime | None = None) 
         passing("key: row locked")
         while True:
             plan = _Plan([copy(row) for row in rows], {job.id for job in jobs}, at, using)
-            landed = [plan.add(number, job) for number, job in enumerate(jobs)]
+            landed = [plan.add(number, job, skip_refused=skip_refused) for number, job in enumerate(jobs)]
             if _hold(plan.held, using):
                 break  # else one of them was claimed after it was read
         plan.write()
@@ -152,14 +156,7 @@ def _lock(rows: Iterable[Key], using: str) -> None:
     A concurrent insert of the same key makes this wait, not fail. Only the primary key is unique: with any
     other unique index MySQL would lock a gap, and block other keys.
     """
-    targets = connections[using].features.supports_update_conflicts_with_target
-    Key.objects.using(using).bulk_create(
-        sorted(rows, key=lambda row: _rank(row.pk, using)),
-        batch_size=BATCH,
-        update_conflicts=True,
-        update_fields=["used_at"],
-        unique_fields=["id"] if targets else None,
-    )
+    upsert(Key, sorted(rows, key=lambda row: _rank(row.pk, using)), ["used_at"], using=using)
 
 
 def _rank(key_id: UUID, using: str) -> bytes:
@@ -339,7 +336,7 @@ class _Plan:
         self.held: set[UUID] = set()
         self._late: set[UUID] = set()
 
-    def add(self, number: int, job: NewJob) -> Landed:
+    def add(self, number: int, job: NewJob, *, skip_refused: bool) -> Landed:
         """Decide about an enqueue, and note what it writes. Raises Refused."""
         intent = _intent(job)
         known = self._known[job.queue, intent.key]
@@ -353,6 +350,8 @@ class _Plan:
         else:
             landed = known.landed(verdict)
             if verdict not in (Admission.RETURN, Admission.REPLACE):
+                if skip_refused:
+                    return landed
                 raise Refused(landed, number, self._begun.get(landed.job_id))
             self._meet(job, known, verdict)
         known.remember(intent.window)
@@ -386,7 +385,7 @@ class _Plan:
         using, at = self._using, self._at
         cancel_late(sorted(self._late), at=at, using=using)
         changed = [known.row for known in self._known.values() if known.changed]
-        Key.objects.using(using).bulk_update(changed, _CHANGING, batch_size=BATCH)
+        upsert(Key, changed, _CHANGING, using=using)
         passing("key: generation noted")
         if self.news:
             write(self.news, at, using=using)
@@ -409,7 +408,7 @@ def _intent(job: NewJob) -> Intent:
     return job.intent
 
 
-# Keys in requeues, cancels and pruning.
+# Keys in requeues, cancels, schedules and pruning.
 
 
 def hold(
@@ -460,12 +459,7 @@ def remember_outcomes(job_ids: Collection[UUID], *, using: str) -> set[UUID]:
     It waits for nobody: a key that an enqueue holds keeps its job until the next time.
     """
     keyed = _keyed(job_ids, using)
-    free: dict[UUID, Key] = {}
-    held: set[UUID] = set()
-    for batch in batched(sorted({job.key_id for job in keyed}), BATCH):
-        rows = Key.objects.using(using).filter(pk__in=batch)
-        free |= {row.pk: row for row in unlocked(rows.order_by("pk"), using=using)}
-        held |= set(rows.values_list("pk", flat=True)) - free.keys()
+    free, held = _lock_free({job.key_id for job in keyed}, using)
     leaving = []
     for job in keyed:
         row = free.get(job.key_id)
@@ -474,6 +468,24 @@ def remember_outcomes(job_ids: Collection[UUID], *, using: str) -> set[UUID]:
             leaving.append(row)
     Key.objects.using(using).bulk_update(leaving, ["settled_as"], batch_size=BATCH)
     return {job.pk for job in keyed if job.key_id in held}
+
+
+def held_by_others(jobs: Iterable[NewJob], *, using: str) -> set[UUID]:
+    """Lock the existing keys of new jobs without waiting; return the jobs whose key somebody else holds."""
+    key_ids = {job.id: Key.id_of(job.queue, job.key) for job in jobs if job.key is not None}
+    _, held = _lock_free(set(key_ids.values()), using)
+    return {job_id for job_id, key_id in key_ids.items() if key_id in held}
+
+
+def _lock_free(key_ids: set[UUID], using: str) -> tuple[dict[UUID, Key], set[UUID]]:
+    """Lock the keys that nobody holds; return their rows, and the ids of the other keys that exist."""
+    free: dict[UUID, Key] = {}
+    held: set[UUID] = set()
+    for batch in batched(sorted(key_ids), BATCH):
+        rows = Key.objects.using(using).filter(pk__in=batch)
+        free |= {row.pk: row for row in unlocked(rows.order_by("pk"), using=using)}
+        held |= set(rows.values_list("pk", flat=True)) - free.keys()
+    return free, held
 
 
 class _Keyed(NamedTuple):

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from django_backwave.testing.enqueued import assert_enqueued, assert_not_enqueued, enqueued_jobs
     from django_backwave.testing.running import arun_jobs, run_jobs
     from django_backwave.testing.runs import Run, RunError
+    from django_backwave.testing.schedules import run_schedules
 
 _HOMES = {
     "Clock": "django_backwave.testing.clock",
@@ -24,6 +25,7 @@ _HOMES = {
     "assert_not_enqueued": "django_backwave.testing.enqueued",
     "enqueued_jobs": "django_backwave.testing.enqueued",
     "run_jobs": "django_backwave.testing.running",
+    "run_schedules": "django_backwave.testing.schedules",
     "virtual_clock": "django_backwave.testing.clock",
 }
 
@@ -36,6 +38,7 @@ __all__ = [
     "assert_not_enqueued",
     "enqueued_jobs",
     "run_jobs",
+    "run_schedules",
     "virtual_clock",
 ]
 

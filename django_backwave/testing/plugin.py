@@ -26,6 +26,14 @@ def run_jobs(db: None) -> Callable[..., list[Run]]:
 
 
 @pytest.fixture
+def run_schedules(db: None) -> Callable[..., list[JobResult]]:
+    """Move the clock, and enqueue the jobs of some schedules on the way."""
+    from django_backwave import testing
+
+    return testing.run_schedules
+
+
+@pytest.fixture
 def enqueued_jobs(db: None) -> Callable[..., list[JobResult]]:
     """Return the jobs that wait to run."""
     from django_backwave import testing

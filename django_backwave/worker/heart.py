@@ -160,6 +160,7 @@ class Heart:
                     queues=worker.options.queues,
                     excluded=sorted(worker.options.excluded),
                     names=registry.names(),
+                    schedules=sorted(worker.timekeeper.declared) if worker.timekeeper else None,
                     concurrency=worker.options.concurrency,
                     version=__version__,
                     using=worker.using,

@@ -32,6 +32,7 @@ from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.logs import get_logger, quoted
 from django_backwave.store.ends import Late
 from django_backwave.store.expire import Expired
+from django_backwave.store.schedules import Dealt
 from django_backwave.worker import clock
 from django_backwave.worker.signalling import Signaller
 
@@ -116,6 +117,11 @@ class Notifier:
         if jobs:
             self._put(lambda _: _log_late(jobs))
 
+    def scheduled(self, dealt: list[Dealt]) -> None:
+        """Report what came of schedules' occurrences."""
+        if dealt:
+            self._put(partial(_tell_scheduled, dealt), usual=True)
+
     def overdue(self, execution: Execution) -> None:
         """Report a handler that ignores its time-out."""
         self._put(lambda _: _log_overdue(execution))
@@ -192,6 +198,17 @@ def _tell_expired(leases: list[Expired], signaller: Signaller) -> None:
     _log_expired(leases)
     for lease in leases:
         signaller.abandoned(lease)
+
+
+def _tell_scheduled(dealt: list[Dealt], signaller: Signaller) -> None:
+    for schedule_id, occurrence, job, landed in dealt:
+        values = schedule_id, occurrence.isoformat(), landed.job_id
+        if landed.job_id == job.id:
+            late = (landed.enqueued_at - occurrence).total_seconds()
+            logger.info("action=scheduled schedule=%s occurrence=%s job=%s late=%.3f", *values, late)
+            signaller.enqueued(job._replace(generation=landed.generation), landed.enqueued_at)
+        else:
+            logger.info("action=schedule_skipped schedule=%s occurrence=%s job=%s: it has the key", *values)
 
 
 def _log_end(execution: Execution, report: Report, verdict: Verdict, decision: Decision) -> None:

@@ -61,6 +61,7 @@ from django_backwave.worker.processes.probe import HeartbeatFile
 from django_backwave.worker.pump import Pump
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.slots import Slots
+from django_backwave.worker.timekeeper import Timekeeper
 
 if TYPE_CHECKING:
     from django_backwave.worker.processes.child import Line
@@ -151,6 +152,9 @@ class Worker:
         self.notifier = Notifier(before=self._restore_loggers)
         self.pump = Pump(self)
         self.heart = Heart(self)
+        # In a second database every occurrence would get a second job.
+        keeps_time = not options.drain and conf.jobs_database() in (using, self.handlers_using)
+        self.timekeeper = Timekeeper(self) if keeps_time else None
         self._listener: Listener | None = None
         self._slots = Slots(options.concurrency, finished=self._finished)
 
@@ -378,6 +382,10 @@ class Worker:
             threading.Thread(target=self.pump.run, name="backwave-pump", daemon=True),
             threading.Thread(target=self.heart.run, name="backwave-heart", daemon=True),
         ]
+        if self.timekeeper is not None:
+            threads.append(
+                threading.Thread(target=self.timekeeper.run, name="backwave-timekeeper", daemon=True)
+            )
         alias = None if self.options.drain else listening_alias(self.using)  # one that drains never idles
         if alias is not None:
             self._listener = Listener(self, alias)
@@ -446,7 +454,7 @@ class Worker:
     def _cut_silent(self) -> None:
         """Cut connections over which a thread has waited for longer than any statement may take."""
         now, longest = clock.monotonic(), 2 * longest_statement(self.options.lease) + SILENCE
-        threads = [thread for thread in (self.pump, self.heart, self._listener) if thread is not None]
+        threads = [each for each in (self.pump, self.heart, self._listener, self.timekeeper) if each]
         if now - self._watched_at > SILENCE:  # the whole process was stopped for a while: nobody has waited
             self._silent_since = dict.fromkeys(threads, now)
         self._watched_at = now

@@ -24,7 +24,9 @@ IMPORT = re.compile(r"^ *from (django_backwave[\w.]*) import (\([^)]*\)|.*)", re
 
 
 def test_the_public_names_are_these() -> None:
-    assert sorted(django_backwave.__all__) == sorted([*KNOWN["paths"]["django_backwave"], "awhy", "why"])
+    assert sorted(django_backwave.__all__) == sorted(
+        [*KNOWN["paths"]["django_backwave"], "awhy", "schedule", "why"]
+    )
 
 
 @pytest.mark.parametrize("module", KNOWN["paths"])

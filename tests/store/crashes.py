@@ -14,8 +14,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from django_backwave.core.outcome import Succeeded
+from django_backwave.core.schedules import Row
 from django_backwave.models import Attempt, Job, Pause
-from django_backwave.store import keys, marks, prepared, retention
+from django_backwave.rules import rule_of
+from django_backwave.store import keys, marks, prepared, retention, schedules
 from django_backwave.store.atomic import Gate, completing
 from django_backwave.store.database import failpoint
 from django_backwave.store.enqueue import insert_one
@@ -24,6 +26,7 @@ from django_backwave.store.operate import pause
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.operate.adjust import run_now
 from django_backwave.store.operate.again import run_again
+from django_backwave.store.operate.schedules import set_paused
 from django_backwave.store.release import release_unknown
 from django_backwave.store.retention import prune
 from tests.app.models import Entry
@@ -51,6 +54,12 @@ class Transaction:
 
     prepare: Callable[[], Any]
     run: Callable[[Any], Any]
+
+
+def one_occurrence():
+    row = Row.new("code:sync", rule_of("@hourly"), NOW)
+    schedules.insert([row], using="default")
+    return schedules.Move(row, row._replace(done_until=row.next_at), {row.next_at: new_job()})
 
 
 def transactions() -> dict[str, Transaction]:
@@ -178,6 +187,12 @@ def transactions() -> dict[str, Transaction]:
             claimed, lambda job: marks.begin(job.key, "charge", worker=WORKER, using="default", now=NOW)
         ),
         "once: mark written": finish,
+        "schedule: jobs written": Transaction(
+            one_occurrence, lambda move: schedules.apply([move], using="default")
+        ),
+        "schedule: row changed": Transaction(
+            one_occurrence, lambda move: set_paused(move.before, True, actor="ana", using="default")
+        ),
     }
 
 

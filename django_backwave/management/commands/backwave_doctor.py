@@ -7,6 +7,7 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from django_backwave.client import discovery, registry
+from django_backwave.client.declarations import declared_rules
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.arguments import number, seconds, whole
 from django_backwave.management.database import usable_database
@@ -70,7 +71,7 @@ class Command(AnsweringCommand):
             due_age=options["max_due_age"],
             transaction_age=options["max_transaction_age"],
         )
-        results = examine(known=_known_names(), limits=limits, using=using)
+        results = examine(known=_known_names(), declared=declared_rules(), limits=limits, using=using)
         code = max(EXIT_CODES.get(result.severity, 0) for result in results)
         if options["json"]:
             content = {"exit_code": code, "checks": [asdict(result) for result in results]}

@@ -7,12 +7,15 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 
+from django_backwave.client.declarations import declared_rules
+from django_backwave.instants import to_utc
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.arguments import seconds, whole
 from django_backwave.management.database import usable_database
 from django_backwave.reasons import reason, visible
 from django_backwave.store.reads.overview import Overview, QueueStatus, WorkerStatus, overview
 from django_backwave.store.reads.queues import MOST
+from django_backwave.store.reads.schedules import MOST_STORED, Status, Survey
 from django_backwave.store.reads.why import all_paused
 
 _COLUMNS = ("queue", "ready", "due", "oldest_due_age", "running", "waiting", "dead_lettered", "quarantined")
@@ -21,7 +24,7 @@ _COLUMNS = ("queue", "ready", "due", "oldest_due_age", "running", "waiting", "de
 class Command(AnsweringCommand):
     """Prints the overview; ends with 1 if a threshold given is exceeded."""
 
-    help = "Show queues, workers and what nobody serves. Exits with 1 if a threshold is exceeded."
+    help = "Show queues, workers, schedules and what nobody serves. Exits with 1 if a threshold is exceeded."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Declare the options; all durations are seconds."""
@@ -33,7 +36,7 @@ class Command(AnsweringCommand):
             "--max-due-age",
             type=seconds(0),
             metavar="S",
-            help="Exit with 1 if a job has been due for longer.",
+            help="Exit with 1 if a job or a schedule has been due for longer.",
         )
         add("--max-due", type=whole(0, 10**12), metavar="N", help="Exit with 1 if a queue has more jobs due.")
         add(
@@ -45,7 +48,7 @@ class Command(AnsweringCommand):
         add(
             "--require-served",
             action="store_true",
-            help="Exit with 1 if a queue or job name with ready jobs is served by no live worker.",
+            help="Exit with 1 if no live worker serves a schedule, or a queue or job name with ready jobs.",
         )
 
     def handle(self, **options: Any) -> None:
@@ -58,15 +61,17 @@ class Command(AnsweringCommand):
             all_names=options["require_served"],
             using=using,
         )
-        problems = list(_problems(found, options))
+        schedules = Survey(declared_rules(), using=using, now=found.at).most_urgent()
+        problems = [*_problems(found, options), *_schedule_problems(schedules, options)]
         if options["json"]:
-            self.stdout.write(json.dumps({**asdict(found), "problems": problems}, default=str, indent=2))
+            content = {**asdict(found), "schedules": list(map(_schedule, schedules)), "problems": problems}
+            self.stdout.write(json.dumps(content, default=str, indent=2))
         else:
-            self._show(found, problems, using)
+            self._show(found, schedules, problems, using)
         if problems:
             raise SystemExit(1)
 
-    def _show(self, found: Overview, problems: list[str], using: str) -> None:
+    def _show(self, found: Overview, schedules: list[Status], problems: list[str], using: str) -> None:
         rows = [[_cell(status, column) for column in _COLUMNS] for status in found.queues]
         empty = "No jobs." if found.dead_counted else "No unfinished jobs."
         self.stdout.write(_table([column.replace("_", " ") for column in _COLUMNS], rows, empty))
@@ -78,6 +83,8 @@ class Command(AnsweringCommand):
             for worker in found.workers
         ]
         self.stdout.write(_table(["worker", "queues", "concurrency", "seen"], rows, reason("no-worker").text))
+        if schedules:
+            self.stdout.write(f"\n{_schedule_table(schedules)}")
         for text in (*(each.text for each in all_paused(using=using)), *_unserved(found)):
             if text not in problems:
                 self.stdout.write(self.style.WARNING(text))
@@ -101,6 +108,46 @@ def _problems(found: Overview, options: dict[str, Any]) -> Iterator[str]:
             yield f"Queue {status.queue}: jobs dead-lettered or quarantined: {dead:,}."
     if options["require_served"]:
         yield from _unserved(found)
+
+
+def _schedule_problems(schedules: list[Status], options: dict[str, Any]) -> Iterator[str]:
+    for status in schedules:
+        if options["max_due_age"] is not None and status.late_by > options["max_due_age"]:
+            yield status.lateness().text
+        if options["require_served"] and status.is_active and not status.served:
+            yield status.unserved().text
+
+
+def _schedule(status: Status) -> dict[str, Any]:
+    row = status.row
+    return {
+        "name": row.name,
+        "source": "stored" if row.is_stored else "code",
+        "rule": row.in_force,
+        "overridden": row.override is not None,
+        "last_at": row.last_at,
+        "next_at": next(map(to_utc, status.upcoming(1)), None),
+        "job_id": row.job_id,
+        "condition": status.condition,
+        "late_by": status.late_by,
+    }
+
+
+def _schedule_table(schedules: list[Status]) -> str:
+    rows = [
+        [
+            visible(each["name"]),
+            each["source"] + ", overridden" * each["overridden"],
+            visible(each["rule"]),
+            *(f"{at:%Y-%m-%d %H:%M:%S}" if at else "-" for at in (each["last_at"], each["next_at"])),
+            each["condition"],
+        ]
+        for each in map(_schedule, schedules)
+    ]
+    table = _table(["schedule", "source", "rule", "last (UTC)", "next (UTC)", "condition"], rows, "")
+    if sum(status.row.is_stored for status in schedules) >= MOST_STORED:
+        table += "\nThese are the stored schedules that fail or come due first. The admin lists all."
+    return table
 
 
 def _served(worker: WorkerStatus) -> str:

@@ -9,10 +9,11 @@ from django.core.serializers.json import DjangoJSONEncoder
 from django.db import DatabaseError
 from django.utils.connection import ConnectionDoesNotExist
 
-from django_backwave.client.why import id_of, why
+from django_backwave import schedules
+from django_backwave.client.why import why
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.database import usable_database
-from django_backwave.reasons import Answer, visible
+from django_backwave.reasons import Answer, ScheduleAnswer, visible
 
 
 class Command(AnsweringCommand):
@@ -23,33 +24,39 @@ class Command(AnsweringCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         """Declare the options."""
         add = parser.add_argument
-        add("id", metavar="ID", help="The job's id, or a log line that contains it.")
+        add("id", nargs="?", metavar="ID", help="The job's id, or a log line that contains it.")
+        add("--schedule", metavar="NAME", help="Ask about a schedule instead of a job.")
         add("--json", action="store_true", help="Print one JSON object.")
         add("--database", metavar="ALIAS", help="Where the jobs are. Default: where they are enqueued.")
 
     def handle(self, **options: Any) -> None:
         """Ask, and print the answer."""
+        job, name, using = options["id"], options["schedule"], options["database"]
+        if (job is None) == (name is None):
+            raise CommandError("Give either a job's ID or --schedule NAME.", returncode=2)
         try:
-            job_id = id_of(options["id"])
+            answer = why(job, using=using) if name is None else schedules.why(name, using=using)
         except ValueError as error:
             raise CommandError(str(error), returncode=2) from None
-        try:
-            answer = why(job_id, using=options["database"])
         except (DatabaseError, ConnectionDoesNotExist):
-            usable_database(options["database"])  # only now, because it would wait for a locked table
+            usable_database(using)  # only now, because it would wait for a locked table
             raise
         self.stdout.write(_json(answer) if options["json"] else _text(answer))
         if answer.act:
             raise SystemExit(1)
 
 
-def _json(answer: Answer) -> str:
-    state = None if answer.state is None else answer.state.name.lower()
-    return json.dumps(asdict(answer) | {"state": state, "act": answer.act}, cls=DjangoJSONEncoder, indent=2)
+def _json(answer: Answer | ScheduleAnswer) -> str:
+    values = asdict(answer) | {"act": answer.act}
+    if isinstance(answer, Answer) and answer.state is not None:
+        values["state"] = answer.state.name.lower()
+    return json.dumps(values, cls=DjangoJSONEncoder, indent=2)
 
 
-def _text(answer: Answer) -> str:
-    lines = [] if answer.state is None else [f"{visible(answer.name or '')}: {answer.state.label}"]
+def _text(answer: Answer | ScheduleAnswer) -> str:
+    lines = []
+    if isinstance(answer, Answer) and answer.state is not None:
+        lines.append(f"{visible(answer.name or '')}: {answer.state.label}")
     for number, reason in enumerate(answer.reasons):
         lines.append(f"Also: {reason.text}" if number else reason.text)
         if reason.remedy:

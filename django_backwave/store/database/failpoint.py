@@ -35,6 +35,8 @@ POINTS = (
     "prune: operations deleted",
     "once: row locked",
     "once: mark written",
+    "schedule: jobs written",
+    "schedule: row changed",
 )
 
 _armed: dict[str, Callable[[], None]] = {}

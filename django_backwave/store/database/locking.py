@@ -12,7 +12,7 @@ from typing import Any
 from django.db import DatabaseError, InterfaceError, OperationalError, connections
 from django.db.models import Model, QuerySet
 
-from django_backwave.models import Job, Key
+from django_backwave.models import Job, Key, Schedule
 from django_backwave.store.database.transactions import committing
 
 
@@ -84,7 +84,7 @@ def patience(seconds: float, using: str) -> Iterator[None]:
     with connection.cursor() as cursor:
         cursor.execute(ask)
         before = cursor.fetchone()[0]
-        cursor.execute(tell.format(f"{millis:d}", f"{math.ceil(millis / 1000):d}"))
+        cursor.execute(tell.format(f"{millis:d}", f"{math.ceil(seconds):d}"))
     try:
         yield
     finally:
@@ -118,7 +118,7 @@ def _by_primary_key(
     execute: Callable[..., Any], sql: str, params: Any, many: bool, context: dict[str, Any]
 ) -> Any:
     quoted = context["connection"].ops.quote_name
-    for model in (Job, Key):
+    for model in (Job, Key, Schedule):
         sql = _hinted(sql, quoted(model._meta.db_table), quoted(model._meta.pk.column))
     return execute(sql, params, many, context)
 

@@ -1,9 +1,10 @@
-"""Checks for late jobs, unserved queues and names, old pauses and silent workers."""
+"""Checks for late jobs and schedules, unserved queues and names, old pauses and silent workers."""
 
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime
 
+from django_backwave.core.schedules import Rule
 from django_backwave.durations import seconds_between
 from django_backwave.models import Pause, Worker
 from django_backwave.reasons import WORDINGS, Reason, reason
@@ -14,6 +15,7 @@ from django_backwave.store.operate.pause import pauses
 from django_backwave.store.reads import monitor, why
 from django_backwave.store.reads.monitor import SILENCE
 from django_backwave.store.reads.overview import unserved_queues
+from django_backwave.store.reads.schedules import Condition, Survey
 
 #: Silent workers that are looked at.
 MOST = 100
@@ -79,6 +81,17 @@ def check_pauses(limits: Limits, *, using: str, now: datetime | None) -> Iterato
     at = clock.read(using, now)
     old = Pause.objects.using(using).filter(at__lte=clock.after(at, -limits.pause_age)).order_by("at")
     yield from _warning("pauses", [why.paused(pause, at) for pause in old.readable()[: why.MOST_NAMED + 1]])
+
+
+def check_schedules(declared: Mapping[str, Rule], *, using: str, now: datetime | None) -> Iterator[Result]:
+    """Report schedules that are late or fail, and those that no worker has seen or can enqueue."""
+    reasons = []
+    for status in Survey(declared, using=using, now=now).most_urgent():
+        if status.condition in (Condition.LATE, Condition.FAILING):
+            reasons.append(status.lateness())
+        elif status.condition in (Condition.UNSEEN, Condition.UNKNOWN_JOB) and not status.served:
+            reasons.append(status.unserved())
+    yield from _warning("schedules", reasons)
 
 
 def _warning(check: str, reasons: list[Reason]) -> Iterator[Result]:

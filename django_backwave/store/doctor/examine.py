@@ -1,6 +1,6 @@
 """Make all checks, each group of them within its bounds, and answer for each."""
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import datetime
 from functools import cache, partial
@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from django.db import DatabaseError, connections
 
+from django_backwave.core.schedules import Rule
 from django_backwave.core.states import TERMINAL
 from django_backwave.models.readable import is_unreadable
 from django_backwave.store.database.timeouts import time_limit
@@ -29,20 +30,29 @@ class _Group(NamedTuple):
 
 
 def examine(
-    *, known: Collection[str] | None, limits: Limits | None = None, using: str, now: datetime | None = None
+    *,
+    known: Collection[str] | None,
+    declared: Mapping[str, Rule] | None = None,
+    limits: Limits | None = None,
+    using: str,
+    now: datetime | None = None,
 ) -> list[Result]:
     """Return the answer of every check, in a fixed order; writes nothing and holds no snapshot.
 
     ``known`` are the job names that this code defines, None if that cannot be said. Each statement has a
     time-out. Rows are sampled, ``limits.rows`` of each state, so the cost does not grow with the history. A
-    check that cannot be made says so instead of ending the others.
+    check that cannot be made says so instead of ending the others. ``declared`` has this code's schedules.
     """
-    groups = _groups(known, limits or Limits(), using, now)
+    groups = _groups(known, declared or {}, limits or Limits(), using, now)
     return [result for group in groups for result in _answers(group, limits or Limits(), using)]
 
 
 def _groups(
-    known: Collection[str] | None, limits: Limits, using: str, now: datetime | None
+    known: Collection[str] | None,
+    declared: Mapping[str, Rule],
+    limits: Limits,
+    using: str,
+    now: datetime | None,
 ) -> Iterator[_Group]:
     # Read once, by the first check that needs it.
     @cache
@@ -73,6 +83,7 @@ def _groups(
         ("unknown-names",), lambda: backlog.check_names(running() + ready(), known, using=using, now=now)
     )
     yield _Group(("pauses",), partial(backlog.check_pauses, limits, using=using, now=now))
+    yield _Group(("schedules",), partial(backlog.check_schedules, declared, using=using, now=now))
     yield _Group(("silent-workers",), partial(backlog.check_silent, limits, using=using, now=now))
     yield _Group(("dead-rows",), partial(server.check_dead_rows, limits, using=using))
     yield _Group(("open-transactions",), partial(server.check_transactions, limits, using=using))

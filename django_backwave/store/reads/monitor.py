@@ -78,7 +78,14 @@ def pauses_of(queue: str, name: str, *, using: str) -> list[Pause]:
 
 def actions_on_pauses(*, limit: int = 20, using: str) -> list[Action]:
     """Return what operators did to queues and job names, newest first."""
-    return list(Action.objects.using(using).filter(job_id=None).order_by("-at", "-pk").readable()[:limit])
+    actions = Action.objects.using(using).filter(job_id=None, schedule=None)
+    return list(actions.order_by("-at", "-pk").readable()[:limit])
+
+
+def actions_on_schedule(schedule_id: str, *, limit: int = 20, using: str) -> list[Action]:
+    """Return what was done to a schedule, newest first."""
+    actions = Action.objects.using(using).filter(job_id=None, schedule=schedule_id)
+    return list(actions.order_by("-at", "-pk").readable()[:limit])
 
 
 def live_workers(*, using: str, now: datetime | None = None) -> list[Worker]:

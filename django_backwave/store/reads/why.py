@@ -5,7 +5,7 @@ It reads no arguments, causes or messages, so everybody who may see a job may se
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import cached_property, partial
 from itertools import chain
@@ -43,22 +43,35 @@ MOST_COUNTED, MOST_NAMED = 10_000, 5
 
 def explain(job_id: UUID, *, using: str, now: datetime | None = None) -> Answer:
     """Return at least one reason. After a time-out the answer has those that were found before it."""
-    at, job, found = clock.read(using, now), None, list[Reason]()
+    at, job = clock.read(using, now), None
     rows = Job.objects.using(using).filter(pk=job_id)
+    with collecting(using) as found:
+        job = rows.defer("cause", *JSON_COLUMNS).readable().first()
+        if job is not None and job.state in STATE_LABELS:
+            found += reasons_of(job, at, using=using)
+        else:
+            job = None
+            found += [reason("unreadable")] if rows.exists() else _missing(job_id, at, using)
+    name, state = (job.name, job.job_state) if job else (None, None)
+    return Answer(id=job_id, database=using, name=name, state=state, at=at, reasons=tuple(found))
+
+
+@contextmanager
+def collecting(using: str) -> Iterator[list[Reason]]:
+    """Give a list for reasons. A read that takes too long ends the block, and becomes the last of them."""
+    found: list[Reason] = []
     try:
         with time_limit(TIME_LIMIT, using):
-            job = rows.defer("cause", *JSON_COLUMNS).readable().first()
-            if job is not None and job.state in STATE_LABELS:
-                found += _Inquiry(job, at, using).reasons()
-            else:
-                job = None
-                found += [reason("unreadable")] if rows.exists() else _missing(job_id, at, using)
+            yield found
     except OperationalError as error:
         if not (took_too_long(error) or lock_timed_out(error)):
             raise
         found.append(reason("no-answer", seconds=TIME_LIMIT))
-    name, state = (job.name, job.job_state) if job else (None, None)
-    return Answer(id=job_id, database=using, name=name, state=state, at=at, reasons=tuple(found))
+
+
+def reasons_of(job: Job, at: datetime, *, using: str) -> Iterable[Reason]:
+    """Return the reasons of a job whose row has been read."""
+    return _Inquiry(job, at, using).reasons()
 
 
 def paused(pause: Pause, at: datetime) -> Reason:

@@ -1,0 +1,129 @@
+"""``schedule()``, and the schedules that this process's code has declared with it."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from datetime import timedelta, tzinfo
+from traceback import walk_stack
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from django.apps import apps
+
+from django_backwave.client import discovery, registry
+from django_backwave.client.payload import check_schedule_name, shown
+from django_backwave.client.schedules import Schedule, checked, naming, task_to_schedule
+from django_backwave.compat import AnyTask
+from django_backwave.conf import jobs_database
+from django_backwave.core.bounds import SCHEDULE_ID_LENGTH
+from django_backwave.core.schedules import CODE, STORED, Rule
+from django_backwave.core.typed import cleaned, exact_name
+from django_backwave.exceptions import InvalidSchedule, ScheduleNotFound
+from django_backwave.rules import rule_of
+
+if TYPE_CHECKING:
+    from django_backwave.store.reads.schedules import Status, Survey
+
+
+class Origin(NamedTuple):
+    """The module that declares a schedule. ``run`` tells one import or start-up from the next."""
+
+    module: str
+    run: object
+    at_startup: bool
+
+
+_declared: dict[str, tuple[Schedule, Origin]] = {}
+
+
+def schedule(
+    task: AnyTask,
+    when: str | timedelta,
+    *,
+    tz: str | tzinfo | None = None,
+    args: Sequence[Any] = (),
+    kwargs: Mapping[str, Any] | None = None,
+    name: str | None = None,
+    occurrence: str | None = None,
+    overlap: bool = False,
+    catch_up: int = 1,
+) -> Schedule:
+    """Declare that workers enqueue a task at regular times. Call it at the top level of an app's jobs.py.
+
+    docs/schedules.md describes the arguments. Raises InvalidSchedule.
+    """
+    origin, own = _origin(), task_to_schedule(task)
+    name = own.job_name if name is None else name
+    with naming(name):
+        made = checked(
+            Schedule(
+                id=CODE + check_schedule_name(name),
+                task=own,
+                rule=rule_of(when, tz),
+                args=args,
+                kwargs={} if kwargs is None else kwargs,
+                occurrence=occurrence,
+                overlap=overlap,
+                catch_up=catch_up,
+            )
+        )
+    if made.id in _declared:
+        _, first = _declared[made.id]
+        if first.module != origin.module or first.run is origin.run:
+            modules = " and ".join(dict.fromkeys([first.module, origin.module]))
+            raise InvalidSchedule(f"Schedule {name!r} is declared twice, in {modules}. Give one a name=.")
+    if registry.resolve(own.job_name) is None:  # a task of another backend
+        registry.register(own)
+    _declared[made.id] = made, origin
+    return made
+
+
+def _origin() -> Origin:
+    frames = [frame for frame, _ in walk_stack(sys._getframe(2))]
+    imported = (frame.f_globals for frame in frames if frame.f_code.co_name == "<module>")
+    if not apps.ready:
+        return Origin(frames[0].f_globals.get("__name__", ""), apps.app_configs, at_startup=True)
+    if any(frame.f_code.co_name == "exec_module" for frame in frames):
+        module = next(imported)
+        return Origin(module.get("__name__", ""), module.get("__spec__"), at_startup=False)
+    raise InvalidSchedule(
+        "schedule() declares at import, and no worker would know of this call. Move it to the top level of "
+        "an app's jobs.py. At run time use schedules.put()."
+    )
+
+
+def declared() -> dict[str, Schedule]:
+    """Return this code's schedules by id, after discovery."""
+    discovery.discover_if_possible()
+    return {id: made for id, (made, _) in list(_declared.items())}
+
+
+def declared_rules() -> dict[str, Rule]:
+    """Return the rules of this code's schedules by id."""
+    return {id: made.rule for id, made in declared().items()}
+
+
+def declaring_modules() -> dict[str, str]:
+    """Return the module of each schedule by name, except for those that Django's start-up declares."""
+    return {made.name: origin.module for made, origin in _declared.values() if not origin.at_startup}
+
+
+def find(name: str, survey: Survey | None = None) -> Status:
+    """Return the declared or stored schedule with a name or id. Raises ScheduleNotFound."""
+    from django_backwave.store.reads.schedules import Survey  # this module may load before the models
+
+    if not isinstance(name, str):
+        raise TypeError(f"Give a schedule's name, such as 'shop.jobs.sync_stock', got {shown(name)}.")
+    survey = survey or Survey(declared_rules(), using=jobs_database())
+    typed = name[: 2 * SCHEDULE_ID_LENGTH]
+    for text in filter(str.isprintable, dict.fromkeys([typed, cleaned(typed)])):
+        found = survey.find([text] if text.startswith((CODE, STORED)) else [CODE + text, STORED + text])
+        if len(found) > 1:
+            raise InvalidSchedule(
+                f"Two schedules have this name. Write {CODE + text!r} or {STORED + text!r}."
+            )
+        if found:
+            return found[0]
+    nearest = exact_name(typed, [each.name for each in declared().values()]).nearest
+    advice = f"Did you mean {nearest!r}?" if nearest else "manage.py backwave_status lists schedules."
+    raise ScheduleNotFound(f"No schedule is declared or stored as {shown(name)}. {advice}")

@@ -1,0 +1,236 @@
+"""Checks a schedule's definition, and builds the job of an occurrence."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from django_backwave.client import discovery, hooks, keys, payload, registry
+from django_backwave.client.backend import job_options
+from django_backwave.client.jobs import BackWaveTask, adopt
+from django_backwave.client.payload import shown
+from django_backwave.compat import AnyTask, Task
+from django_backwave.conf import jobs_database
+from django_backwave.core.bounds import MOST_OCCURRENCES, NAME_LENGTH
+from django_backwave.core.jsontext import decode_json, encode_json
+from django_backwave.core.keys import OnConflict, Window
+from django_backwave.core.schedules import Row, Rule, key_of
+from django_backwave.core.typed import exact_name
+from django_backwave.core.work import NewJob
+from django_backwave.exceptions import InvalidJob, InvalidSchedule
+from django_backwave.ids import new_id
+from django_backwave.rules import stored_rule
+
+#: Stands for an occurrence when a definition is checked.
+_SAMPLE = datetime(2000, 1, 1, tzinfo=UTC)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Schedule:
+    """A task, its arguments, and the rule that says when it is enqueued."""
+
+    id: str
+    task: BackWaveTask
+    rule: Rule
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any]
+    occurrence: str | None
+    overlap: bool
+    catch_up: int
+
+    @property
+    def name(self) -> str:
+        """The schedule's name."""
+        return self.id.partition(":")[2]
+
+    @property
+    def one_at_a_time(self) -> bool:
+        """Whether its jobs get the schedule's key. A job's own key takes that one's place."""
+        return not self.overlap and self.task.key is None
+
+    def upcoming(self, count: int = 5) -> list[datetime]:
+        """Return the next occurrences in the schedule's zone, without regard to a pause or an override."""
+        return next_times(self.rule, count)
+
+    def under(self, row: Row) -> Schedule:
+        """Return the schedule with its row's override, whose zone then applies to ``occurrence``."""
+        return replace(self, rule=stored_rule(row.override)) if row.override else self
+
+    def jobs_for(self, occurrences: Sequence[datetime], at: datetime) -> dict[datetime, NewJob]:
+        """Return the job of each occurrence that has not expired. Calls the key function and the hooks."""
+        task = self.task
+        if self.one_at_a_time:
+            key, occurrences = keys.FixedKey(key_of(self.id)), occurrences[-1:]
+            task = task.with_checked(key=key, unique_for=Window.UNFINISHED, on_conflict=OnConflict.RETURN)
+        jobs = {}
+        for occurrence in occurrences:
+            seconds = task.expires
+            expires = occurrence + timedelta(seconds=seconds) if isinstance(seconds, float | int) else None
+            if expires is None or expires > at:
+                kwargs = self._kwargs(occurrence)
+                jobs[occurrence] = NewJob(
+                    id=new_id(),
+                    payload=payload.encode_arguments(task.module_path, self.args, kwargs),
+                    intent=keys.intent_of(task, self.args, kwargs),
+                    headers=hooks.headers_for(task),
+                    **job_options(task),
+                )._replace(expires=expires)
+        return jobs
+
+    def _kwargs(self, occurrence: datetime) -> Mapping[str, Any]:
+        if self.occurrence is None:
+            return self.kwargs
+        parameter, _, pattern = self.occurrence.partition(":")
+        local = occurrence.astimezone(self.rule.zone)
+        return {**self.kwargs, parameter: local.strftime(pattern) if pattern else local.isoformat()}
+
+    def to_row(self, at: datetime) -> Row:
+        """Return the row that stores this schedule."""
+        call = {"args": self.args, "kwargs": self.kwargs, "occurrence": self.occurrence}
+        return Row.new(self.id, self.rule, at)._replace(
+            job_name=self.task.job_name,
+            call=encode_json(call | {"schema": self.task.schema}),
+            overlap=self.overlap,
+            catch_up=self.catch_up,
+        )
+
+    @classmethod
+    def from_row(cls, row: Row) -> Schedule:
+        """Return a stored schedule. Arguments that no longer fit make an unroutable job, like any old one."""
+        task, call = storable(row.job_name or ""), call_of(row)
+        return cls(
+            id=row.id,
+            task=task.with_checked(schema=call["schema"]),
+            rule=stored_rule(row.in_force),
+            args=call["args"],
+            kwargs=call["kwargs"],
+            occurrence=call["occurrence"],
+            overlap=row.overlap,
+            catch_up=min(row.catch_up, MOST_OCCURRENCES),
+        )
+
+
+def call_of(row: Row) -> dict[str, Any]:
+    """Return the decoded call of a stored schedule. Raises InvalidSchedule if it was damaged by hand."""
+    try:
+        call: dict[str, Any] = decode_json(row.call or "")
+    except (ValueError, RecursionError):
+        call = {}
+    match call:
+        case {"args": list(), "kwargs": dict(), "occurrence": str() | None, "schema": str() | None}:
+            return call
+    raise InvalidSchedule(f"The stored arguments of {row.name!r} are unreadable. Store the schedule again.")
+
+
+def storable_names() -> list[str]:
+    """Return the job names that a stored schedule may run: all that code registers, except our own."""
+    discovery.discover_if_possible()
+    tasks = registry.tasks()
+    return [task.job_name for task in tasks if not task.module_path.startswith("django_backwave.")]
+
+
+def storable(job_name: str) -> BackWaveTask:
+    """Return the task with this name or alias. The name is never imported."""
+    task = registry.resolve(job_name)
+    if task is None or task.module_path.startswith("django_backwave."):
+        nearest = exact_name(job_name[:NAME_LENGTH], storable_names()).nearest
+        advice = f"Did you mean {nearest!r}?" if nearest else "Define it with @job in an app's jobs.py."
+        raise InvalidSchedule(f"This code has no job named {shown(job_name)}. {advice}")
+    return task
+
+
+def next_times(rule: Rule, count: int) -> list[datetime]:
+    """Return the next occurrences of a rule, by the database's clock."""
+    from django_backwave.store.database import clock  # this module may load before the models
+
+    _check_count(count, "count")
+    return rule.upcoming(clock.read(jobs_database()), count)
+
+
+def task_to_schedule(task: AnyTask) -> BackWaveTask:
+    """Return a task as ours. Raises InvalidSchedule for anything else."""
+    if not isinstance(task, Task):
+        raise InvalidSchedule(f"A schedule needs a job, got {shown(task)}. Decorate the function with @job.")
+    return adopt(task)
+
+
+@contextmanager
+def naming(name: object) -> Iterator[None]:
+    """Put a schedule's name into the refusals of a block."""
+    try:
+        yield
+    except InvalidJob as error:
+        raise InvalidSchedule(f"Schedule {shown(name)}: {error}") from None
+
+
+def checked(schedule: Schedule) -> Schedule:
+    """Return a schedule with a copy of its arguments, or raise InvalidJob. Calls no key function or hook."""
+    task, args, kwargs = schedule.task, schedule.args, schedule.kwargs
+    if not isinstance(args, list | tuple):
+        raise InvalidSchedule(f"args must be a list or a tuple, got {shown(args)}. For example: args=[7].")
+    if not isinstance(kwargs, Mapping):
+        raise InvalidSchedule(f'kwargs must be a dict, such as {{"customer": 7}}, got {shown(kwargs)}.')
+    if task.run_after is not None:
+        raise InvalidSchedule("A schedule says itself when its job is due. Leave out run_after.")
+    if isinstance(task.expires, datetime):
+        raise InvalidSchedule("expires counts from each occurrence. Give seconds or a timedelta.")
+    _check_occurrence(schedule)
+    _check_overlap(schedule)
+    job_options(task)
+    if misfit := registry.binds(task, args, schedule._kwargs(_SAMPLE)):
+        takes = ", ".join(registry.parameters(task)) or "nothing"
+        raise InvalidSchedule(f"The arguments do not fit {task.module_path}: {misfit}. It takes: {takes}.")
+    payload.encode_arguments(task.module_path, args, schedule._kwargs(_SAMPLE))
+    _check_key(schedule)
+    return replace(schedule, **decode_json(payload.encode_arguments(task.module_path, args, kwargs)))
+
+
+def _check_count(value: object, what: str) -> None:
+    if type(value) is not int or not 1 <= value <= MOST_OCCURRENCES:
+        advice = " To drop late occurrences, give the job using(expires=60)." if what == "catch_up" else ""
+        raise InvalidSchedule(
+            f"{what} must be a whole number from 1 to {MOST_OCCURRENCES:,}, got {shown(value)}.{advice}"
+        )
+
+
+def _check_occurrence(schedule: Schedule) -> None:
+    given: object = schedule.occurrence
+    if given is None:
+        return
+    if not (isinstance(given, str) and given.isprintable() and re.fullmatch(r"\w+(:.*%.*)?", given)):
+        raise InvalidSchedule(
+            'occurrence must name a parameter, as in "at", or a parameter and a strftime format, as in '
+            f'"day:%Y-%m-%d"; got {shown(given)}.'
+        )
+    if (parameter := given.partition(":")[0]) in schedule.kwargs:
+        raise InvalidSchedule(f"The parameter {parameter!r} gets the occurrence. Take it out of kwargs.")
+
+
+def _check_overlap(schedule: Schedule) -> None:
+    if not isinstance(schedule.overlap, bool):
+        raise InvalidSchedule(f"overlap must be True or False, got {shown(schedule.overlap)}.")
+    _check_count(schedule.catch_up, "catch_up")
+    if schedule.catch_up > 1 and schedule.one_at_a_time:
+        raise InvalidSchedule(
+            f"catch_up must be 1 if jobs run one at a time, got {schedule.catch_up}. Allow overlap, or give "
+            "the job a key of its own."
+        )
+
+
+def _check_key(schedule: Schedule) -> None:
+    """Refuse a key that would silently give the schedule one job, ever."""
+    task = schedule.task
+    if schedule.one_at_a_time or isinstance(task.key, keys.KeyFunction):
+        return
+    samples = (_SAMPLE, datetime(2111, 11, 11, 13, 11, 11, tzinfo=UTC))
+    first, second = (keys.intent_of(task, schedule.args, schedule._kwargs(each)) for each in samples)
+    only_once = task.unique_for is Window.FOREVER and task.on_conflict is not OnConflict.NEW_GENERATION
+    if first and first == second and only_once:
+        raise InvalidSchedule(
+            f"Every occurrence would have the key {shown(first.key)}, so the job would run only once. Make "
+            'the occurrence a part of the key, or give the job unique_for="unfinished".'
+        )

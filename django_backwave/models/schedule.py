@@ -1,0 +1,53 @@
+"""The schedule: how far its occurrences are dealt with, and for a stored one its whole definition."""
+
+from django.db import models
+from django.utils.translation import gettext_lazy as _
+
+from django_backwave.core.bounds import ACTOR_LENGTH, NAME_LENGTH, SCHEDULE_ID_LENGTH
+from django_backwave.models.fields import ExactCharField, ExactTextField, InstantField
+from django_backwave.models.readable import Readable
+
+
+class Schedule(models.Model):
+    """One schedule, ``code:NAME`` or ``stored:NAME``. Its jobs commit together with a move of this row."""
+
+    id = ExactCharField(_("id"), max_length=SCHEDULE_ID_LENGTH, primary_key=True)
+    # The stored time, or the one that a worker declared last; from when it counts; an operator's time.
+    rule = ExactTextField(_("rule"))
+    since = InstantField(_("since"))
+    override = ExactTextField(_("override"), null=True)
+
+    # No occurrence up to done_until gets a job any more. Workers look at the row again at next_at.
+    done_until = InstantField(_("done until"))
+    next_at = InstantField(_("next at"), db_index=True)
+    # The last occurrence, and the job that it got or that stood in its way.
+    last_at = InstantField(_("last at"), null=True)
+    job_id = models.UUIDField(_("job"), null=True)
+    # The value of done_until before the clock went back by more than a day.
+    rewound_from = InstantField(_("rewound from"), null=True)
+
+    # Since when its enqueue fails, and the class of the last error.
+    failed_at = InstantField(_("failed at"), null=True, db_index=True)
+    error = ExactTextField(_("error"), null=True)
+
+    paused_at = InstantField(_("paused at"), null=True)
+    paused_by = ExactCharField(_("paused by"), max_length=ACTOR_LENGTH, default="", db_default="")
+    changed_at = InstantField(_("changed at"), null=True)
+    changed_by = ExactCharField(_("changed by"), max_length=ACTOR_LENGTH, default="", db_default="")
+
+    # Only for stored schedules. The call is JSON text: {"args", "kwargs", "occurrence", "schema"}.
+    job_name = ExactCharField(_("job name"), max_length=NAME_LENGTH, null=True)
+    call = ExactTextField(_("call"), null=True)
+    overlap = models.BooleanField(_("overlap"), default=False, db_default=False)
+    catch_up = models.PositiveSmallIntegerField(_("catch up"), default=1, db_default=1)
+
+    objects = Readable.as_manager()
+
+    class Meta:
+        verbose_name = _("schedule")
+        verbose_name_plural = _("schedules")
+        default_permissions = ("view",)
+        permissions = (("store_schedule", "Can store schedules, and so run any job with any arguments"),)
+
+    def __str__(self) -> str:
+        return str(self.id)

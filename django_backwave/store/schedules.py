@@ -1,0 +1,155 @@
+"""Enqueues the jobs of schedules, in one transaction with the move of their rows (G13).
+
+Lock order: schedules, keys, jobs.
+"""
+
+from collections.abc import Collection, Iterable, Sequence
+from datetime import datetime
+from typing import NamedTuple
+
+from django.db import connections
+from django.db.models import F, Q, QuerySet, Value
+
+from django_backwave.core.keys import Admission
+from django_backwave.core.schedules import CLOCK_ERROR, Row
+from django_backwave.core.states import JobState
+from django_backwave.core.work import NewJob
+from django_backwave.instants import to_utc
+from django_backwave.models import Job, Schedule
+from django_backwave.models.fields import by_instant
+from django_backwave.store import enqueue, keys
+from django_backwave.store.database import clock, notify
+from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.locking import patience, unlocked, writing
+from django_backwave.store.database.upsert import upsert
+from django_backwave.store.keys import Landed
+
+#: Seconds that a worker waits for a lock that it can't skip, such as an uncommitted key.
+PATIENCE = 0.05
+
+
+class Move(NamedTuple):
+    """A row as it was read, the row to write, and the job of each occurrence."""
+
+    before: Row
+    after: Row
+    jobs: dict[datetime, NewJob]
+
+
+class Dealt(NamedTuple):
+    """What came of one occurrence."""
+
+    schedule_id: str
+    occurrence: datetime
+    job: NewJob
+    landed: Landed
+
+
+def rows_of(schedules: QuerySet[Schedule]) -> list[Row]:
+    """Read rows with their instants in UTC: local times would compare wrongly in autumn."""
+    return [
+        Row._make(to_utc(value) if isinstance(value, datetime) else value for value in values)
+        for values in schedules.values_list(*Row._fields)
+    ]
+
+
+def by_ids(ids: Iterable[str], *, using: str) -> QuerySet[Schedule]:
+    """Return these schedules, in the order in which they are locked."""
+    return Schedule.objects.using(using).readable().filter(pk__in=list(ids)).order_by("pk")
+
+
+def served(
+    ids: Collection[str], job_names: Collection[str], *, without: Collection[str], using: str
+) -> QuerySet[Schedule]:
+    """Return the schedules with these ids or stored job names, in the order in which they come due."""
+    rows = Schedule.objects.using(using).readable().filter(Q(pk__in=ids) | Q(job_name__in=job_names))
+    return rows.exclude(pk__in=without).order_by(by_instant("next_at"))
+
+
+def first_due(schedules: QuerySet[Schedule]) -> tuple[datetime, datetime] | None:
+    """Return when the first one comes due, and the database's time. This is an idle worker's one query."""
+    now = clock.statement(schedules.db)
+    is_known = isinstance(now, Value)  # MySQL would return a given instant as text
+    for next_at, *asked in schedules.values_list("next_at", *[] if is_known else [now])[:1]:
+        return to_utc(next_at), to_utc(asked[0]) if asked else clock.read(schedules.db)
+    return None
+
+
+def due_ids(schedules: QuerySet[Schedule], at: datetime, *, most: int) -> list[str]:
+    """Return the ids of those that have been due longest."""
+    return list(schedules.filter(next_at__lte=at).values_list("pk", flat=True)[:most])
+
+
+def insert(rows: Iterable[Row], *, using: str) -> None:
+    """Insert rows, except those that somebody else has just inserted."""
+    # An upsert that changes nothing of weight: after INSERT IGNORE, MySQL's shared locks would deadlock.
+    upsert(Schedule, [Schedule(**row._asdict()) for row in sorted(rows)], ["error"], using=using)
+
+
+def overwrite(rows: Iterable[Row], *, using: str) -> None:
+    """Write rows that the caller has locked."""
+    upsert(Schedule, [Schedule(**row._asdict()) for row in rows], Row._fields[1:], using=using)
+
+
+def apply(moves: Sequence[Move], *, using: str) -> dict[str, list[Dealt]]:
+    """Commit moves with their jobs, and return those that were made, by id.
+
+    This is the fence of schedules: a move is made only while its row is exactly as it was read. One whose
+    row or key somebody else has locked is left out.
+    """
+    # MySQL counts in whole seconds, and might end a view's transaction to solve a deadlock with ours.
+    with writing(using), patience(0 if connections[using].vendor == "mysql" else PATIENCE, using):
+        mine = set(rows_of(unlocked(by_ids((move.before.id for move in moves), using=using), using=using)))
+        moves = [move for move in moves if move.before in mine]
+        held = keys.held_by_others([job for move in moves for job in move.jobs.values()], using=using)
+        moves = [move for move in moves if held.isdisjoint(job.id for job in move.jobs.values())]
+        landed = iter(land([job for move in moves for job in move.jobs.values()], using=using))
+        passing("schedule: jobs written")
+        made = {
+            move.before.id: [Dealt(move.before.id, *each, next(landed)) for each in move.jobs.items()]
+            for move in moves
+        }
+        overwrite((_with_job(move.after, made[move.before.id]) for move in moves), using=using)
+    return made
+
+
+def _with_job(row: Row, dealt: Sequence[Dealt]) -> Row:
+    return row._replace(job_id=dealt[-1].landed.job_id) if dealt else row
+
+
+def land(jobs: Sequence[NewJob], *, using: str) -> list[Landed]:
+    """Enqueue jobs in the open transaction. A key that refuses its job does not affect the others."""
+    if not jobs:
+        return []
+    at = clock.read(using)
+    plain, keyed = [job for job in jobs if not job.intent], [job for job in jobs if job.intent]
+    enqueue.write(plain, at, using=using)
+    enqueue.wake(plain, using=using)
+    by_key = keys.enqueue(keyed, skip_refused=True, using=using) if keyed else []
+    _hurry(by_key, at, using)
+    rest = iter(by_key)
+    return [next(rest) if job.intent else Landed(Admission.NEW, job.id, None, job.name, at) for job in jobs]
+
+
+def _hurry(landed: Sequence[Landed], at: datetime, using: str) -> None:
+    """Make jobs in the way due now if they wait for a retry, or were enqueued while the clock was ahead."""
+    met = [each.job_id for each in landed if each.admission not in (Admission.NEW, Admission.TAKEN)]
+    jobs = Job.objects.using(using)
+    later = jobs.filter(Q(failures__gt=0) | Q(enqueued_at__gt=at), state=JobState.READY.value, due_at__gt=at)
+    queues = dict(unlocked(later.filter(pk__in=met).order_by("pk"), using=using).values_list("pk", "queue"))
+    jobs.filter(pk__in=queues).update(due_at=at)
+    notify.wake(set(queues.values()), using=using)
+
+
+def rewind(at: datetime, *, using: str) -> int:
+    """Make schedules count from now that a wrong clock has left far ahead, and return their number."""
+    if not _ahead(at, using).exists():  # on SQLite even an empty UPDATE waits for the write lock
+        return 0
+    at = clock.read(using)  # again, because this process may have been frozen for days
+    return _ahead(at, using).update(rewound_from=F("done_until"), done_until=at, since=at, next_at=at)
+
+
+def _ahead(at: datetime, using: str) -> QuerySet[Schedule]:
+    edge = at + CLOCK_ERROR
+    ahead = Q(done_until__gt=edge) | Q(since__gt=edge) | Q(failed_at__gt=edge)
+    return Schedule.objects.using(using).readable().filter(ahead)

@@ -1,0 +1,61 @@
+"""``run_schedules()``: moves the clock from occurrence to occurrence, and enqueues as a worker would."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from datetime import datetime, timedelta
+
+from django_backwave.client.declarations import declared, find
+from django_backwave.client.discovery import discover_once, task_of
+from django_backwave.client.lookup import backend_for
+from django_backwave.client.results import JobResult
+from django_backwave.client.schedules import Schedule
+from django_backwave.conf import jobs_database
+from django_backwave.core.keys import Admission
+from django_backwave.testing import clock
+from django_backwave.testing.running import end_of, run_jobs
+from django_backwave.worker.timetable import Look, Timetable
+
+
+def run_schedules(
+    *schedules: str | Schedule, until: datetime | timedelta, run: bool = False
+) -> list[JobResult]:
+    """Enqueue what these schedules make up to an instant, or for that long; return the new jobs in order.
+
+    It moves the clock that ``virtual_clock`` has opened, else one for this call. With ``run``, jobs also run
+    as they come due, as in ``run_jobs``. The error of a key function or a hook is raised here.
+    """
+    if not schedules:
+        raise TypeError('run_schedules() needs names, as in run_schedules("shop.jobs.report", until=...).')
+    discover_once()
+    using, made = jobs_database(), list[JobResult]()
+    with ExitStack() as stack:
+        moving = clock.current() or stack.enter_context(clock.virtual_clock())
+        end = end_of(until, moving.tell(using))
+        ids = [find(each.id if isinstance(each, Schedule) else each).row.id for each in schedules]
+        timetable = Timetable(declared(), only=ids, random=lambda: 0.0, using=using)
+        while True:
+            look, now = timetable.look(), moving.tell(using)
+            made += _new_jobs(look)
+            if look.rest == 0:
+                continue
+            step = max(now, end if look.rest is None else min(end, now + timedelta(seconds=look.rest)))
+            if run:
+                run_jobs(until=step)
+            else:
+                moving.move_to(step)
+            if now >= end:
+                break
+    for result in made if run else ():
+        result.refresh()
+    return made
+
+
+def _new_jobs(look: Look) -> Iterator[JobResult]:
+    for error in look.failures.values():
+        raise error
+    for _, _, job, landed in look.dealt:
+        if landed.admission is Admission.NEW:
+            backend = backend_for(task_of(job.name), job.queue)
+            result = backend.get_result(str(job.id))
+            backend.tell_enqueued([result])
+            yield result

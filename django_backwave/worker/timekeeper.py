@@ -1,0 +1,111 @@
+"""The timekeeper: looks at the schedules in a thread and on a connection of its own.
+
+So a slow key function, a locked key or a missing table holds up neither claims nor leases.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from django.db import connections
+
+from django_backwave.client.declarations import declared
+from django_backwave.core.protocol import Woken
+from django_backwave.store.database.errors import one_line
+from django_backwave.worker import clock
+from django_backwave.worker.database import trouble
+from django_backwave.worker.database.connections import drop_connection, tidy
+from django_backwave.worker.database.courtesy import Courtesy
+from django_backwave.worker.database.sessions import own_connection
+from django_backwave.worker.timetable import Look, Timetable
+
+if TYPE_CHECKING:
+    from django_backwave.worker.worker import Worker
+
+#: The most seconds between two looks: somebody may have stored or changed a schedule.
+LOOK_EVERY = 5.0
+
+#: The same while there is no schedule at all, and after repeated errors.
+LONGEST_REST = 60.0
+
+#: After a look it rests this many times its processor time, so that jobs get the interpreter at midnight too.
+YIELD = 6.0
+
+
+class Timekeeper:
+    """Looks until the worker has ended."""
+
+    def __init__(self, worker: Worker) -> None:
+        """Serve a worker; ``run`` is the body of the timekeeper's thread."""
+        self._worker = worker
+        self.declared = declared()
+        self._timetable = Timetable(self.declared, using=worker.using, writing=self._writing)
+        self._courtesy = Courtesy(worker.using)
+        self._backoff = 0.0
+        self.round_at = clock.monotonic()
+        self.connection: Any = None  # the main thread cuts it if it hangs
+
+    def run(self) -> None:
+        """Look, and rest until the next occurrence."""
+        worker = self._worker
+        own_connection(worker.using, lease=worker.options.lease)
+        try:
+            while not worker.exited.is_set():
+                self.round_at, spent = clock.monotonic(), time.thread_time()
+                due = self.round_at + self._round()  # from before the look, or it would delay the next one
+                pause = min(1.0, YIELD * (time.thread_time() - spent))
+                self.round_at = max(due, clock.monotonic() + pause)
+                worker.exited.wait(self.round_at - clock.monotonic())
+        finally:
+            drop_connection(worker.using)
+
+    def _round(self) -> float:
+        """Look once, and return the seconds from this look to the next."""
+        worker = self._worker
+        tidy(worker.using)
+        self.connection = connections[worker.using]
+        try:
+            look = self._timetable.look()
+        except Exception as error:
+            trouble.met_by_handler(error, worker.using)
+            self._close(own=True)
+            line = "action=schedules_unavailable error=%s: %s"
+            worker.notifier.log(logging.WARNING, line, type(error).__name__, one_line(error))
+            self._backoff = min(max(1.0, 2 * self._backoff), LONGEST_REST)
+            return self._backoff
+        self._backoff = 0.0
+        self._tell(look)
+        self._close(own=look.rest is None)
+        return LONGEST_REST if look.rest is None else min(look.rest, LOOK_EVERY)
+
+    def _close(self, *, own: bool) -> None:
+        """Close the connections that hooks have opened, and perhaps our own."""
+        for connection in connections.all(initialized_only=True):
+            if own or connection.alias != self._worker.using:
+                drop_connection(connection.alias)
+
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
+        with self._worker.turn.taken(), self._courtesy.writing():
+            yield
+        self._worker.exited.wait(self._courtesy.rest())
+
+    def _tell(self, look: Look) -> None:
+        worker = self._worker
+        for queue in {each.job.queue for each in look.dealt}:
+            worker.pump.put(Woken(clock.monotonic(), queue))
+        worker.notifier.scheduled(look.dealt)
+        for schedule_id, error in look.failures.items():
+            line = "action=schedule_failed schedule=%s error=%s: its job is not enqueued; workers try again"
+            worker.notifier.log(logging.ERROR, line, schedule_id, type(error).__name__, exc_info=error)
+        if look.rewound:
+            worker.notifier.log(
+                logging.ERROR,
+                "action=schedules_rewound count=%s: the database's clock has gone back by more than a day, "
+                "so these schedules count from now",
+                look.rewound,
+            )

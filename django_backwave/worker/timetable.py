@@ -1,0 +1,175 @@
+"""One worker's looks at the schedules: find what is due, build the jobs, and commit them.
+
+It has no thread and no clock of its own, so ``run_schedules()`` and the simulator use it too. Jobs are built
+before the transaction, because a key function or a hook may be slow, or fail in the database.
+"""
+
+from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+
+from django_backwave.client import registry
+from django_backwave.client.schedules import Schedule
+from django_backwave.core.schedules import CLOCK_ERROR, LAST_RETRY, NEVER, Declared, Row, Rule, advance
+from django_backwave.exceptions import InvalidSchedule
+from django_backwave.rules import stored_rule
+from django_backwave.store import schedules as store
+from django_backwave.store.database import clock, errors
+from django_backwave.store.schedules import Dealt, Move
+
+#: A transaction takes this many schedules, and no further one once it has so many jobs or characters.
+SLICE, SLICE_JOBS, SLICE_TEXT = 100, 1000, 2**20
+
+#: The wait before a schedule is looked at again that somebody else held.
+AGAIN = timedelta(seconds=0.5)
+
+
+@dataclass
+class Look:
+    """What one look did. ``rest``: the seconds until more is due, None if there is no schedule at all."""
+
+    rest: float | None = 0.0
+    dealt: list[Dealt] = field(default_factory=list)
+    failures: dict[str, Exception] = field(default_factory=dict)
+    rewound: int = 0
+
+
+class Timetable:
+    """Remembers when each declared schedule is due, so an idle look asks no rule."""
+
+    def __init__(
+        self,
+        declared: Mapping[str, Schedule],
+        *,
+        using: str,
+        only: Collection[str] | None = None,
+        random: Callable[[], float] = clock.chance,
+        writing: Callable[[], AbstractContextManager[object]] = nullcontext,
+    ) -> None:
+        """Serve the declared schedules and the stored ones of registered jobs, or ``only`` some ids."""
+        self._declared = {id: each for id, each in declared.items() if only is None or id in only}
+        self._using, self._only, self._random, self._writing = using, only, random, writing
+        self._at = NEVER  # the database's time at the latest look
+        self._due: dict[str, datetime] = {}  # when each declared one needs a look
+        self._seen: dict[str, datetime] = {}  # when each declared one last owed nothing more
+        self._put_off: dict[str, datetime] = {}  # until when
+        self._suspects: set[str] = set()  # their slice has failed, so each goes alone
+
+    def look(self) -> Look:
+        """Deal with one slice of what is due. Raises only errors that concern the whole database."""
+        ids, names = (list(self._declared), registry.names()) if self._only is None else (self._only, [])
+        served = store.served(ids, names, without=list(self._put_off), using=self._using)
+        found = store.first_due(served)
+        if found is None and not self._declared and not self._put_off:
+            return Look(rest=None)
+        first, at = found or (NEVER, clock.read(self._using))
+        if self._at - at > CLOCK_ERROR:
+            return self._start(at)
+        self._at = at
+        due = self._due | self._put_off
+        ready = {id for id, when in due.items() if when <= at}
+        self._put_off = {id: when for id, when in self._put_off.items() if id not in ready}
+        if first <= at:
+            ready |= set(store.due_ids(served, at, most=5 * SLICE))
+        if not ready:
+            return Look(rest=max(0.0, (min([first, *due.values()]) - at).total_seconds()))
+        return self._deal_with(self._slice(ready))
+
+    def _start(self, at: datetime) -> Look:
+        """Begin with an empty memory: at the first look, and after the clock has gone far back."""
+        rewound = store.rewind(at, using=self._using)
+        self._at, self._seen, self._put_off = at, {}, {}
+        self._due = dict.fromkeys(self._declared, at - CLOCK_ERROR)
+        return Look(rewound=rewound)
+
+    def _slice(self, ready: set[str]) -> list[str]:
+        """Choose at random, so that workers share the work."""
+        ids = sorted(sorted(ready), key=lambda _: self._random())
+        return [id for id in ids if id not in self._suspects][:SLICE] or ids[:1]
+
+    def _deal_with(self, ids: list[str]) -> Look:
+        look, moves, jobs, text = Look(), list[Move](), 0, 0
+        for row in self._read(ids):
+            try:
+                move = self._plan(row)
+            except Exception as error:  # no schedule may stop another
+                move = self._failure(row, error, look)
+            moves.append(move)
+            jobs, text = jobs + len(move.jobs), text + len(row.call or "")
+            if jobs >= SLICE_JOBS or text >= SLICE_TEXT:
+                break
+        try:
+            self._commit(moves, look)
+        except Exception as error:
+            self._recover(moves, error, look)
+        return look
+
+    def _read(self, ids: list[str]) -> list[Row]:
+        """Read rows, and insert those of declared schedules that are new or were deleted."""
+        rows = store.rows_of(store.by_ids(ids, using=self._using))
+        if new := (self._declared.keys() & ids) - {row.id for row in rows}:
+            with self._writing():
+                store.insert(
+                    [Row.new(id, self._declared[id].rule, self._at) for id in new], using=self._using
+                )
+            rows += store.rows_of(store.by_ids(new, using=self._using))
+            unreadable = new - {row.id for row in rows}
+            self._due |= dict.fromkeys(unreadable, self._at + LAST_RETRY)
+        return rows
+
+    def _plan(self, row: Row) -> Move:
+        if row.is_stored:
+            schedule, own = Schedule.from_row(row), None
+        else:
+            schedule = self._declared[row.id]
+            own = Declared(schedule.rule, self._seen.get(row.id))
+        owed, after = advance(row, _in_force(row, schedule), own, catch_up=schedule.catch_up, at=self._at)
+        return Move(row, after, schedule.under(row).jobs_for(owed, self._at) if owed else {})
+
+    def _failure(self, row: Row, error: Exception, look: Look) -> Move:
+        look.failures[row.id] = error
+        return Move(row, row.failed(type(error.__cause__ or error).__name__, self._at), {})
+
+    def _commit(self, moves: list[Move], look: Look) -> None:
+        made: dict[str, list[Dealt]] = {move.before.id: [] for move in moves if move.after == move.before}
+        if changes := [move for move in moves if move.before.id not in made]:
+            with self._writing():
+                made |= store.apply(changes, using=self._using)
+        for _, row, _ in moves:
+            if row.id in made:
+                look.dealt += made[row.id]
+                self._remember(row, failed=row.id in look.failures)
+            if row.id not in made or row.next_at <= self._at:
+                self._put_off[row.id] = self._at + AGAIN
+
+    def _remember(self, row: Row, *, failed: bool) -> None:
+        if not failed:
+            self._suspects.discard(row.id)
+        if row.id in self._declared and failed:
+            self._due[row.id] = row.next_at
+        elif row.id in self._declared:
+            self._due[row.id], self._seen[row.id] = self._declared[row.id].rule.after(self._at), self._at
+
+    def _recover(self, moves: list[Move], error: Exception, look: Look) -> None:
+        """Narrow a failed transaction down to the schedule that causes it."""
+        locked = errors.lock_timed_out(error) or errors.lost_deadlock(error)
+        if errors.in_doubt(error) or errors.is_read_only(error) or errors.notify_queue_full(error):
+            raise error
+        self._suspects |= {move.before.id for move in moves}
+        if len(moves) > 1:
+            return
+        row = moves[0].before
+        if locked:
+            self._put_off[row.id] = self._at + AGAIN
+        else:
+            self._commit([self._failure(row, error, look)], look)
+
+
+def _in_force(row: Row, schedule: Schedule) -> Rule:
+    """Return the row's rule. Code's own replaces one that can't be read, but never an override."""
+    if row.override:
+        return stored_rule(row.override)
+    with suppress(InvalidSchedule):
+        return schedule.rule if row.rule == schedule.rule.text else stored_rule(row.rule)
+    return schedule.rule

@@ -1,0 +1,43 @@
+"""Schedules under kills, freezes, lost replies, old code and operators. BACKWAVE_TEST_SEEDS asks for more."""
+
+import os
+from datetime import timedelta
+
+import pytest
+
+from django_backwave.core.schedules import Row
+from tests.simulation.faults import Plan
+from tests.simulation.schedules import run
+
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres")]
+
+
+def test_no_oracle_objects(database):
+    for seed in range(int(os.environ.get("BACKWAVE_TEST_SEEDS", "6"))):
+        world = run(Plan(seed, database.name), database)
+
+        assert world.violation is None, seed
+        assert len(world.oracles.jobs) > 30
+
+
+def forgetful(row, dealt):
+    return row._replace(done_until=row.since)
+
+
+def making_up(row, rule, at, real=Row.restarted):
+    return real(row, rule, at)._replace(done_until=row.done_until)
+
+
+@pytest.mark.parametrize(
+    ("oracle", "target", "broken"),
+    [
+        ("occurrence", "store.schedules._with_job", forgetful),
+        ("punctual", "core.schedules.LATE", timedelta(0)),
+        ("early", "core.schedules.Row.restarted", making_up),
+    ],
+)
+def test_an_oracle_notices(database, monkeypatch, oracle, target, broken):
+    monkeypatch.setattr(f"django_backwave.{target}", broken)
+    violations = (run(Plan(seed, database.name), database).violation for seed in range(40))
+
+    assert any(each and each.oracle == oracle for each in violations)
