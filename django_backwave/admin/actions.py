@@ -54,9 +54,9 @@ class ActionAdmin(ListedAdmin):
 
     @admin.display(description=_("job, queue or name"))
     def job(self, action: Any) -> SafeString | str:
-        """The job, queue or job name."""
+        """The job, queue, job name or schedule."""
         if action.job_id is None:
-            return action.queue or action.name or NOTHING
+            return action.queue or action.name or action.schedule or NOTHING
         url = address("job_change", action.job_id, site=self.admin_site.name) if action.linked else ""
         return linked(url, format_html("<code>{}</code>", action.job_id))
 

@@ -99,10 +99,11 @@ def short_id(job_id: Any) -> SafeString:
 def job_name(name: str) -> SafeString:
     """Return the function's name, and its module below; long ones break where words end."""
     module, _dot, function = name.rpartition(".")
-    return format_html('<span class="bw-name">{}</span>', two_lines(_breaking(function), _breaking(module)))
+    return format_html('<span class="bw-name">{}</span>', two_lines(breaking(function), breaking(module)))
 
 
-def _breaking(name: str) -> SafeString:
+def breaking(name: str) -> SafeString:
+    """Return a name that may break after dots and underscores."""
     parts = name.replace("_", "_\n").replace(".", ".\n").split("\n")
     return format_html_join(mark_safe("<wbr>"), "{}", ((part,) for part in parts))
 

@@ -4,9 +4,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from django.contrib.admin.utils import quote
-from django.http import QueryDict
+from django.http import HttpRequest, QueryDict
 from django.urls import NoReverseMatch, reverse
 from django.utils.html import format_html
+from django.utils.http import url_has_allowed_host_and_scheme
 from django.utils.safestring import SafeString
 
 
@@ -22,3 +23,11 @@ def address(page: str, *keys: Any, site: str, query: QueryDict | Mapping[str, An
 def linked(url: str, text: Any) -> SafeString:
     """Return a text that leads to an address, if there is one."""
     return format_html('<a href="{}">{}</a>', url, text) if url else format_html("{}", text)
+
+
+def back_or(request: HttpRequest, default: str) -> str:
+    """Return the address that a form sent as ``next``, if it is on this site."""
+    back = request.POST.get("next", "")
+    return (
+        back if back.isprintable() and url_has_allowed_host_and_scheme(back, allowed_hosts=None) else default
+    )

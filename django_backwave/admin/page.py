@@ -1,6 +1,6 @@
 """The contents of a job's page."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
@@ -69,7 +69,7 @@ def job_page(job: Job, *, now: datetime, secrets: bool, may: Mapping[str, bool],
     attempts = monitor.history(job.pk, secrets=secrets, using=using)
     return JobPage(
         state=display.state_badge(job),
-        reasons=_reasons(job, now, may_operate=may["operate"], using=using),
+        reasons=for_user(explain(job.pk, using=using, now=now).reasons, may_operate=may["operate"]),
         may_cancel=may["cancel"] and state in UNFINISHED and job.cancel_requested_at is None,
         may_requeue=may["requeue"] and state in REQUEUEABLE,
         may_operate=may["operate"] and state in PENDING,
@@ -100,9 +100,8 @@ def took(job: Any, now: datetime) -> SafeString:
     return display.two_lines(age, _("old"))
 
 
-def _reasons(job: Job, now: datetime, *, may_operate: bool, using: str) -> list[Reason]:
-    """Return why a job does not run. Only operators see which connection has locked it."""
-    found = explain(job.pk, using=using, now=now).reasons
+def for_user(found: Iterable[Reason], *, may_operate: bool) -> list[Reason]:
+    """Return reasons as a user may see them: only operators learn which connection has locked a job."""
     return [reason("locked") if each.code == "locked" and not may_operate else each for each in found]
 
 
@@ -217,6 +216,10 @@ def verb(action: Action) -> str:
         "change": _("change"),
         "pause": _("pause"),
         "resume": _("resume"),
+        "store": _("store"),
+        "remove": _("remove"),
+        "override": _("override the time"),
+        "take_back": _("take back the time"),
     }
     return known.get(action.verb, action.verb)
 
@@ -233,8 +236,12 @@ def result(action: Action) -> str:
         "already paused": _("already paused"),
         "resumed": _("resumed"),
         "not paused": _("not paused"),
+        "added": _("added"),
+        "removed": _("removed"),
+        "enqueued": _("enqueued"),
+        "job exists": _("job exists"),
     }
     told = known.get(action.result, action.result)
     if action.job_id is not None and action.queue:
         return _("%(result)s, to the queue %(queue)s") % {"result": told, "queue": action.queue}
-    return told
+    return f"{told}: {action.detail}" if action.detail else told

@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import signal
 import time
+from datetime import date, timedelta
 
-from django.db.models import F
+from django.db.models import Count, F, Sum
 
-from django_backwave import Backoff, GiveUp, JobContext, job
+from django_backwave import Backoff, GiveUp, JobContext, job, schedule
 from shop import gateway, middle
 from shop.models import Entry, Order, Stock
 
@@ -37,6 +38,17 @@ def send_receipt(context: JobContext, order_id: int) -> dict[str, str]:
     )
     Order.objects.filter(pk=order.pk).update(receipt=receipt)
     return {"receipt": receipt}
+
+
+@job(queue_name="reports", key="sales:{day}")
+def add_up_sales(day: str) -> dict[str, int]:
+    """Add up the orders of the day before this one."""
+    orders = Order.objects.filter(created_at__date=date.fromisoformat(day) - timedelta(days=1))
+    return orders.aggregate(orders=Count("pk"), cents=Sum("amount", default=0))
+
+
+# One report for each day, even after a week without workers (G13).
+nightly = schedule(add_up_sales, "0 3 * * *", occurrence="day:%Y-%m-%d", catch_up=7)
 
 
 # How many steps of a tenth of a second it takes to pack a parcel; SHOP_STEPS in the environment changes that.

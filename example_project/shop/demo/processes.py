@@ -20,7 +20,9 @@ from django.conf import settings
 from django.db import DatabaseError, connection
 from django.test.utils import setup_test_environment, teardown_test_environment
 
+from django_backwave import schedules
 from shop.demo.show import DemoFailed, wait_until
+from shop.jobs import nightly
 
 MANAGE = Path(__file__).resolve().parents[2] / "manage.py"
 
@@ -193,6 +195,7 @@ def _database(folder: Path) -> Iterator[None]:
         os.environ["DATABASE_URL"] = (
             f"sqlite:///{quote(name)}" if on_sqlite else url._replace(path=f"/{name}").geturl()
         )
+        schedules.pause(nightly.name)  # or a run at 3:00 would count one job too many
         yield
     finally:
         connection.close()

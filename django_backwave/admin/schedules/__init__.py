@@ -1,0 +1,1 @@
+"""The pages of schedules: ``views`` answers requests, ``forms`` reads input, ``display`` formats."""

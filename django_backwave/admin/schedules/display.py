@@ -1,0 +1,128 @@
+"""Formats a schedule for the list and for its page."""
+
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import cached_property
+from typing import Any
+
+from django.utils.dates import WEEKDAYS_ABBR
+from django.utils.html import format_html, format_html_join
+from django.utils.safestring import SafeString, mark_safe
+from django.utils.translation import gettext_lazy as _
+
+from django_backwave.admin import display
+from django_backwave.admin.links import address, linked
+from django_backwave.client.schedules import Schedule
+from django_backwave.core.schedules import Row
+from django_backwave.durations import NOTHING
+from django_backwave.exceptions import InvalidSchedule
+from django_backwave.instants import to_rim
+from django_backwave.models import Job
+from django_backwave.store.reads.schedules import Condition, Status
+
+_BADGES = {
+    Condition.RETIRED: (_("not in this code"), "quiet"),
+    Condition.UNSEEN: (_("seen by no worker"), "warn"),
+    Condition.PAUSED: (_("paused"), "warn"),
+    Condition.FAILING: (_("failing"), "bad"),
+    Condition.UNKNOWN_JOB: (_("no worker knows this job"), "bad"),
+    Condition.LATE: (_("late"), "bad"),
+    Condition.ON_TIME: (_("on time"), "good"),
+}
+
+
+@dataclass
+class Shown:
+    """A schedule as templates use it. ``declared``: its definition in this code, if any."""
+
+    status: Status
+    declared: Schedule | None
+    last_job: Job | None
+    may_view_jobs: bool
+    site: str
+
+    @property
+    def row(self) -> Row:
+        """The row."""
+        return self.status.row
+
+    @cached_property
+    def definition(self) -> Schedule | None:
+        """Its task and arguments, if this process knows them."""
+        with suppress(InvalidSchedule):
+            return Schedule.from_row(self.row) if self.row.is_stored else self.declared
+        return None
+
+    @property
+    def job_name(self) -> str:
+        """The name of its jobs."""
+        return self.declared.task.job_name if self.declared else self.row.job_name or ""
+
+    @property
+    def own_rule(self) -> str:
+        """The time that applies without an override."""
+        return self.declared.rule.text if self.declared else self.row.rule
+
+    def name(self) -> SafeString:
+        """Return its name for a narrow column."""
+        return display.breaking(self.row.name)
+
+    def badge(self) -> SafeString:
+        """Return its condition, and who has paused it."""
+        badge = display.badge(*_BADGES[self.status.condition])
+        by = self.row.paused_by
+        return display.two_lines(badge, _("by %(actor)s") % {"actor": by}) if by else badge
+
+    def source(self) -> Any:
+        """Return who defines it."""
+        row, by = self.row, {"actor": self.row.changed_by or _("the application")}
+        if row.is_stored:
+            return _("stored, time overridden") if row.override else _("stored by %(actor)s") % by
+        return _("code, time overridden by %(actor)s") % by if row.override else _("code")
+
+    def rule(self) -> SafeString:
+        """Return the time in force, with its zone and its sentence."""
+        rule = self.status.rule
+        code = format_html("<code>{}</code>", rule.when if rule else self.row.in_force)
+        return display.two_lines(code, f"{rule.explain()}, {rule.zone}") if rule else code
+
+    def upcoming(self) -> Any:
+        """Return the next three occurrences in its zone, with UTC as the tooltip."""
+        times = ((utc, day, local) for day, local, _offset, utc in map(time_cells, self.status.upcoming(3)))
+        return format_html_join(mark_safe("<br>"), '<time title="{} UTC">{} {}</time>', times) or NOTHING
+
+    def last(self) -> Any:
+        """Return its last job's state as a link, and how long ago the last occurrence was."""
+        job, at = self.last_job, self.row.last_at
+        ago = "" if at is None else display.relative(at, self.status.at)
+        if job is None:
+            return ago or NOTHING
+        url = address("job_change", job.pk, site=self.site) if self.may_view_jobs else ""
+        return display.two_lines(linked(url, display.state_badge(job)), ago)
+
+    def facts(self) -> list[tuple[Any, Any]]:
+        """Return the labels and values of its page."""
+        row, schedule = self.row, self.definition
+        facts = [(_("Job"), self.job_name or NOTHING), (_("Source"), self.source()), (_("Time"), self.rule())]
+        if self.own_rule != row.in_force:
+            label = _("Stored time") if row.is_stored else _("Code now says")
+            facts.append((label, format_html("<code>{}</code>", self.own_rule)))
+        facts += [
+            (_("Last time"), display.instant(row.last_at and to_rim(row.last_at))),
+            (_("Last job"), self.last()),
+        ]
+        if schedule is not None:
+            overlap = _("allowed") if schedule.overlap else _("one at a time")
+            facts += [
+                (_("Overlap"), _("the job's key decides") if schedule.task.key else overlap),
+                (_("Catch up"), schedule.catch_up),
+                (_("Occurrence parameter"), schedule.occurrence or NOTHING),
+            ]
+        return facts
+
+
+def time_cells(local: datetime) -> tuple[Any, str, str, str]:
+    """Return an occurrence's weekday, local time, offset and UTC."""
+    here, utc = (f"{each:%Y-%m-%d %H:%M:%S}".removesuffix(":00") for each in (local, local.astimezone(UTC)))
+    return WEEKDAYS_ABBR[local.weekday()], here, f"{local:%:z}", utc

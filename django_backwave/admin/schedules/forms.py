@@ -1,0 +1,202 @@
+"""The forms that change a schedule's time, and that store a schedule."""
+
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from django import forms
+from django.conf import settings
+from django.core.exceptions import ValidationError
+from django.utils.html import strip_tags
+from django.utils.text import format_lazy
+from django.utils.translation import gettext_lazy as _
+
+from django_backwave.admin import display
+from django_backwave.client import registry
+from django_backwave.client.payload import check_schedule_name
+from django_backwave.client.schedules import Schedule, call_of, checked, storable, storable_names
+from django_backwave.conf import jobs_database
+from django_backwave.core.bounds import MOST_OCCURRENCES
+from django_backwave.core.schedules import STORED, Row, Rule
+from django_backwave.exceptions import InvalidJob
+from django_backwave.instants import to_rim
+from django_backwave.rules import Every, rule_of, stored_rule, zone_of
+from django_backwave.store.database import clock
+from django_backwave.store.operate import schedules as store
+
+
+class TimeForm(forms.Form):
+    """Overrides a schedule's time. A valid form has its ``rule``."""
+
+    when = forms.CharField(
+        label=_("Time"),
+        help_text=_("Minute, hour, day of month, month, day of week. 0 7 * * mon-fri is 7:00 on weekdays."),
+    )
+    tz = forms.CharField(label=_("Time zone"), widget=forms.TextInput({"list": "bw-zones"}))
+    version = forms.CharField(required=False, widget=forms.HiddenInput)
+
+    rule: Rule
+
+    def __init__(self, data: Any, row: Row | None) -> None:
+        super().__init__(data, initial={"tz": settings.TIME_ZONE, "version": _version(row)})
+        self.row, self._before = row, None
+        if row is not None:
+            with suppress(InvalidJob):  # a damaged time can still be replaced
+                self._before = stored_rule(self._shown_rule(row))
+                self.initial = {**self.initial, "when": self._before.when, "tz": str(self._before.zone)}
+
+    def _shown_rule(self, row: Row) -> str:
+        return row.in_force
+
+    def clean_tz(self) -> str:
+        """Return the zone's proper name."""
+        with _as_validation_error():
+            return zone_of(self.cleaned_data["tz"]).key
+
+    def clean(self) -> None:
+        """Read the time. Only code can set an interval, but the form may keep one."""
+        when = self.cleaned_data.get("when")
+        if isinstance(self._before, Every) and when == self._before.when:
+            self.rule = self._before
+        elif when:
+            with _as_validation_error("when"):
+                self.rule = rule_of(when, self.cleaned_data.get("tz"))
+
+    def write(self, actor: str) -> str:
+        """Make the change, and return the schedule's id. Raises ValidationError if somebody came first."""
+        row: Any = self.row
+        rule = None if self.rule.text == row.rule else self.rule
+        store.override(row, rule, guard=self._guard, actor=actor, using=jobs_database())
+        return str(row.id)
+
+    def _guard(self, row: Row | None) -> None:
+        if _version(row) == self.cleaned_data["version"]:
+            return
+        if row is None or row.changed_at is None:
+            raise ValidationError(_("Somebody has deleted this schedule. Open it from the list again."))
+        if self.row is None:
+            text = _("There is a schedule “%(name)s” already. Change that one, or choose another name.")
+            raise ValidationError(text, params={"name": row.name})
+        self.data = {**dict(self.data.items()), "version": _version(row)}
+        raise ValidationError(
+            _("%(actor)s changed this schedule at %(at)s. Its time is %(rule)s. Save again to replace that."),
+            params={
+                "actor": row.changed_by or _("The application"),
+                "at": strip_tags(display.instant(to_rim(row.changed_at))),
+                "rule": row.in_force,
+            },
+        )
+
+
+class _JSONField(forms.CharField):
+    """JSON of the same type as an example. Empty means no arguments."""
+
+    def __init__(self, label: Any, example: list[Any] | dict[str, Any]) -> None:
+        self._kind, self._example = type(example), json.dumps(example)
+        help_text = format_lazy(_("JSON, such as {}"), self._example)
+        super().__init__(label=label, required=False, help_text=help_text, widget=forms.Textarea({"rows": 2}))
+
+    def clean(self, value: Any) -> Any:
+        text, params = super().clean(value), {"example": self._example}
+        try:
+            parsed = json.loads(text) if text else self._kind()
+        except (ValueError, RecursionError) as error:
+            refusal = _("This is not JSON: %(error)s. Use straight double quotes, as in %(example)s.")
+            raise ValidationError(refusal, params=params | {"error": str(error)}) from None
+        if not isinstance(parsed, self._kind):
+            raise ValidationError(_("This needs the same brackets as %(example)s."), params=params)
+        return parsed
+
+
+class StoredForm(TimeForm):
+    """Adds or changes a stored schedule."""
+
+    name = forms.CharField(label=_("Name"))
+    job = forms.ChoiceField(label=_("Job"))
+    kwargs = _JSONField(_("Arguments by name"), {"customer": 3})
+    args = _JSONField(_("Arguments by position"), [3, "pdf"])
+    occurrence = forms.CharField(
+        label=_("Occurrence parameter"),
+        required=False,
+        empty_value=None,
+        help_text=_("The parameter that gets the scheduled time, if any: at, or day:%Y-%m-%d"),
+    )
+    one_at_a_time = forms.BooleanField(
+        label=_("One at a time"),
+        required=False,
+        initial=True,
+        help_text=_("Make no job while the last one is unfinished. If the job has a key, that key decides."),
+    )
+    catch_up = forms.IntegerField(
+        label=_("Catch up"),
+        initial=1,
+        min_value=1,
+        max_value=MOST_OCCURRENCES,
+        help_text=_("How many missed times get a job after an outage."),
+    )
+
+    field_order = ["name", "job", "when", "tz"]
+
+    def __init__(self, data: Any, row: Row | None) -> None:
+        super().__init__(data, row)
+        job: Any = self.fields["job"]
+        job.choices = [("", "---------"), *((name, name) for name in storable_names())]
+        if row is not None:
+            self.fields["name"].disabled = True
+            self.initial = {**self.initial, **_stored_values(row)}
+
+    def _shown_rule(self, row: Row) -> str:
+        return row.rule
+
+    def clean_name(self) -> str:
+        """Return a name that a schedule can have."""
+        with _as_validation_error():
+            return check_schedule_name(self.cleaned_data["name"])
+
+    def clean(self) -> None:
+        """Check the whole definition, as ``schedules.put`` does."""
+        super().clean()
+        if self.errors:
+            return
+        values = self.cleaned_data
+        with _as_validation_error():
+            self._schedule = checked(
+                Schedule(
+                    id=STORED + values["name"],
+                    task=storable(values["job"]),
+                    rule=self.rule,
+                    overlap=not values["one_at_a_time"],
+                    **{name: values[name] for name in ("args", "kwargs", "occurrence", "catch_up")},
+                )
+            )
+
+    def write(self, actor: str) -> str:
+        """Store the schedule."""
+        using = jobs_database()
+        store.put(self._schedule.to_row(clock.read(using)), guard=self._guard, actor=actor, using=using)
+        return self._schedule.id
+
+
+def _stored_values(row: Row) -> dict[str, Any]:
+    task = registry.resolve(row.job_name or "")  # the row may have a former name
+    values: dict[str, Any] = {"name": row.name, "job": task.job_name if task else ""}
+    with suppress(InvalidJob):
+        call = call_of(row)
+        values |= {
+            name: json.dumps(call[name], ensure_ascii=False) for name in ("args", "kwargs") if call[name]
+        }
+        values["occurrence"] = call["occurrence"]
+    return values | {"one_at_a_time": not row.overlap, "catch_up": row.catch_up}
+
+
+def _version(row: Row | None) -> str:
+    return row.changed_at.isoformat() if row and row.changed_at else ""
+
+
+@contextmanager
+def _as_validation_error(field: str | None = None) -> Iterator[None]:
+    try:
+        yield
+    except InvalidJob as error:
+        raise ValidationError({field: str(error)} if field else str(error)) from None

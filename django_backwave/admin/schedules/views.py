@@ -1,0 +1,196 @@
+"""Lists schedules, shows one, and carries out its forms and buttons."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from django.contrib import admin, messages
+from django.contrib.admin.utils import unquote
+from django.core.exceptions import PermissionDenied, ValidationError
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.template.response import TemplateResponse
+from django.urls import path
+from django.utils.translation import gettext_lazy as _
+
+from django_backwave import schedules
+from django_backwave.admin import display, page
+from django_backwave.admin.base import VIEW_PAYLOAD, ReadOnlyAdmin
+from django_backwave.admin.links import address, back_or
+from django_backwave.admin.operations import OPERATE, actor_of
+from django_backwave.admin.schedules.display import Shown, time_cells
+from django_backwave.admin.schedules.forms import StoredForm, TimeForm
+from django_backwave.client.declarations import declared, declared_rules, find
+from django_backwave.client.schedules import next_times
+from django_backwave.conf import jobs_database
+from django_backwave.core.bounds import NAME_LENGTH
+from django_backwave.core.typed import cleaned
+from django_backwave.durations import NOTHING
+from django_backwave.exceptions import InvalidJob, ScheduleNotFound
+from django_backwave.models import Schedule
+from django_backwave.rules import zone_names
+from django_backwave.store.operate import schedules as store
+from django_backwave.store.reads import generations, monitor
+from django_backwave.store.reads.schedules import Status, Survey
+
+#: Whoever has it can run every job with any arguments, so no other permission includes it.
+STORE = "django_backwave.store_schedule"
+
+#: Each button's function, and its messages for "changed" and "nothing changed".
+_BUTTONS: dict[str, tuple[Callable[..., bool], Any, Any]] = {
+    "pause": (
+        schedules.pause,
+        _("The schedule %(name)s is paused. Jobs that it has made go on."),
+        _("Nothing was changed: the schedule %(name)s was already paused."),
+    ),
+    "resume": (
+        schedules.resume,
+        _("The schedule %(name)s goes on at its next time."),
+        _("Nothing was changed: the schedule %(name)s was not paused."),
+    ),
+    "run_now": (
+        lambda name, actor: schedules.run_now(name, actor=actor).created,
+        _("The job of the schedule %(name)s is enqueued."),
+        _("The schedule %(name)s made no new job, because another job has its key. See its last job."),
+    ),
+    "take_back": (
+        schedules.take_back,
+        _("The schedule %(name)s is back at its own time."),
+        _("Nothing was changed: the time of the schedule %(name)s was not overridden."),
+    ),
+}
+
+
+@admin.register(Schedule)
+class ScheduleAdmin(ReadOnlyAdmin):
+    """Has views of its own, because a declared schedule may have no row yet."""
+
+    def get_urls(self) -> list[Any]:
+        """Return each page's address, with the permissions that it needs besides ``view_schedule``."""
+        pages: dict[str, tuple[Callable[..., HttpResponse], list[str]]] = {
+            "changelist": (self._list, []),
+            "add": (self._edit, [STORE]),
+            "change": (self._show, []),
+            "edit": (self._edit, [STORE, VIEW_PAYLOAD]),
+            "delete": (self._delete, [STORE]),
+            "time": (self._change_time, [OPERATE]),
+            **{verb: (partial(self._press, verb=verb), [OPERATE]) for verb in _BUTTONS},
+        }
+        return [
+            path(
+                {"changelist": "", "add": "add/"}.get(name, f"<path:object_id>/{name}/"),
+                self.admin_site.admin_view(partial(self._dispatch, view=view, needs=needs)),
+                name=f"django_backwave_schedule_{name}",
+            )
+            for name, (view, needs) in pages.items()
+        ]
+
+    def has_add_permission(self, request: HttpRequest) -> bool:
+        """Whether the user may store schedules."""
+        return self.has_view_permission(request) and request.user.has_perm(STORE)
+
+    def _dispatch(
+        self, request: HttpRequest, view: Callable[..., HttpResponse], needs: list[str], object_id: str = ""
+    ) -> HttpResponse:
+        if not (self.has_view_permission(request) and request.user.has_perms(needs)):
+            raise PermissionDenied
+        try:
+            return view(request, find(unquote(object_id))) if object_id else view(request)
+        except (InvalidJob, ScheduleNotFound) as error:
+            # The text of a key function's error may quote the arguments.
+            secret = isinstance(error, InvalidJob) and not request.user.has_perm(VIEW_PAYLOAD)
+            text = _("Nothing was changed: %(error)s") % {"error": type(error).__name__}
+            messages.error(request, text if secret else str(error))
+            return HttpResponseRedirect(self._url())
+
+    def _list(self, request: HttpRequest) -> HttpResponse:
+        after, typed = (request.GET.get(name, "")[:NAME_LENGTH].replace("\0", "") for name in ("after", "q"))
+        survey, size = Survey(declared_rules(), using=jobs_database()), self.list_per_page
+        found = survey.page(after=after, search=cleaned(typed), size=size + 1)
+        more = found[size - 1].row.id if len(found) > size else ""
+        shown = self._shown(request, found[:size])
+        return self._render(request, "schedules", _("Schedules"), schedules=shown, q=typed, more=more)
+
+    def _show(self, request: HttpRequest, status: Status) -> HttpResponse:
+        [shown], row = self._shown(request, [status]), status.row
+        arguments: Any = display.hidden(VIEW_PAYLOAD)
+        if request.user.has_perm(VIEW_PAYLOAD):
+            known = shown.definition
+            arguments = known and display.pretty({"args": known.args, "kwargs": known.kwargs})
+        return self._render(
+            request,
+            "schedule",
+            row.name,
+            schedule=shown,
+            arguments=arguments,
+            reasons=page.for_user(schedules.why(row.id).reasons, may_operate=request.user.has_perm(OPERATE)),
+            times=list(map(time_cells, status.upcoming(5))),
+            actions=[
+                (display.instant(each.at), each.actor or NOTHING, page.verb(each), page.result(each))
+                for each in monitor.actions_on_schedule(row.id, using=jobs_database())
+            ],
+        )
+
+    def _change_time(self, request: HttpRequest, status: Status) -> HttpResponse:
+        title = _("Change the time of %(name)s") % {"name": status.row.name}
+        return self._form(request, TimeForm(request.POST or None, status.row), title, status)
+
+    def _edit(self, request: HttpRequest, status: Status | None = None) -> HttpResponse:
+        row = status.row if status else None
+        if row and not row.is_stored:
+            raise PermissionDenied
+        title = _("Change %(name)s") % {"name": row.name} if row else _("Add a schedule")
+        return self._form(request, StoredForm(request.POST or None, row), title, status)
+
+    def _form(self, request: HttpRequest, form: TimeForm, title: Any, status: Status | None) -> HttpResponse:
+        """Show a form, and with valid input the next times. Only the button below those saves."""
+        times = list(map(time_cells, next_times(form.rule, 5))) if form.is_valid() else []
+        if times and "_save" in request.POST:
+            try:
+                schedule_id = form.write(actor_of(request))
+            except ValidationError as error:
+                form.add_error(None, error)
+            else:
+                messages.success(request, _("The schedule is saved."))
+                return HttpResponseRedirect(self._url(schedule_id))
+        shown = self._shown(request, [status])[0] if status else None
+        return self._render(
+            request, "schedule_form", title, form=form, times=times, schedule=shown, zones=zone_names()
+        )
+
+    def _delete(self, request: HttpRequest, status: Status) -> HttpResponse:
+        row = status.row
+        if request.method != "POST":
+            title = _("Delete %(name)s?") % {"name": row.name}
+            return self._render(request, "schedule_delete", title, row=row)
+        store.remove(row.id, actor=actor_of(request), using=jobs_database())
+        messages.success(request, _("The schedule %(name)s is deleted.") % {"name": row.name})
+        return HttpResponseRedirect(self._url())
+
+    def _press(self, request: HttpRequest, status: Status, verb: str) -> HttpResponse:
+        """Act on POST. A GET, as after a new login, only shows the schedule."""
+        if request.method == "POST":
+            act, changed, unchanged = _BUTTONS[verb]
+            if act(status.row.id, actor=actor_of(request)):
+                messages.success(request, changed % {"name": status.row.name})
+            else:
+                messages.warning(request, unchanged % {"name": status.row.name})
+        return HttpResponseRedirect(back_or(request, self._url(status.row.id)))
+
+    def _shown(self, request: HttpRequest, statuses: list[Status]) -> list[Shown]:
+        jobs: Any = generations.states_of(
+            filter(None, (each.row.job_id for each in statuses)), using=jobs_database()
+        )
+        code, may_view_jobs = declared(), request.user.has_perm("django_backwave.view_job")
+        return [
+            Shown(each, code.get(each.row.id), jobs.get(each.row.job_id), may_view_jobs, self.admin_site.name)
+            for each in statuses
+        ]
+
+    def _render(self, request: HttpRequest, template: str, title: Any, **context: Any) -> HttpResponse:
+        request.current_app = self.admin_site.name
+        context = self.admin_site.each_context(request) | context | {"title": title, "opts": self.opts}
+        return TemplateResponse(request, f"admin/django_backwave/{template}.html", context)
+
+    def _url(self, *schedule_id: str) -> str:
+        name = "schedule_change" if schedule_id else "schedule_changelist"
+        return address(name, *schedule_id, site=self.admin_site.name)

@@ -1,0 +1,180 @@
+"""The pages of schedules."""
+
+from html import unescape
+
+import pytest
+from django.contrib.admin.utils import quote
+
+from django_backwave import schedules
+from django_backwave.models import Action, Job, Schedule
+from tests.admin.conftest import staff, told, url
+from tests.schedules.handlers import tick, unkeyable
+from tests.schedules.support import HOUR, declare, keeper, live, made, ticking
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+
+FORM = {"name": "report", "job": "tick", "when": "0 7 * * mon", "tz": "europe/berlin", "catch_up": "1"}
+SAVE = {"_save": ""}
+
+
+def at(page, schedule_id="stored:report"):
+    return url("schedule", page, *([] if page in ("add", "changelist") else [quote(schedule_id)]))
+
+
+def text(response):
+    assert response.status_code == 200
+    return unescape(response.text)
+
+
+def opened(client, address):
+    """Return what a browser would send of an untouched form."""
+    return {field.name: field.value() for field in client.get(address).context["form"] if field.value()}
+
+
+def test_the_next_times_come_before_saving(superuser):
+    assert "_save" not in text(superuser.get(at("add")))
+
+    page = text(superuser.post(at("add"), FORM))
+
+    assert "At 07:00 on Monday, Europe/Berlin" in page
+    assert "<td>Mon</td><td>2026-03-30 07:00</td><td>+02:00</td><td>2026-03-30 05:00</td>" in page
+    assert not Schedule.objects.exists()
+    assert told(superuser.post(at("add"), FORM | SAVE, follow=True)) == ["The schedule is saved."]
+    assert "a schedule “report” already" in text(superuser.post(at("add"), FORM | SAVE | {"when": "@daily"}))
+    assert Schedule.objects.get().rule == "0 7 * * mon Europe/Berlin"
+
+
+@pytest.mark.parametrize(
+    ("field", "typed", "said"),
+    [
+        ("when", "7:00", "0 7 * * *"),
+        ("when", "every 1 s", "needs 5 fields"),
+        ("when", "100% * * * *", "must be 0 to 59"),
+        ("tz", "Berlin", "Did you mean 'Europe/Berlin'"),
+        ("job", "os.getcwd", "Select a valid choice"),
+        ("kwargs", "{who: 3}", "double quotes"),
+        ("kwargs", "[3]", "same brackets"),
+        ("kwargs", '{"woh": 3}', "It takes: at, who"),
+        ("args", "[NaN]", "not valid JSON"),
+        ("args", '["\\ud800"]', "surrogate"),
+        ("name", "a\tb", "invisible"),
+    ],
+)
+def test_bad_input_is_named_and_kept(superuser, field, typed, said):
+    response = superuser.post(at("add"), FORM | SAVE | {field: typed})
+
+    assert said in text(response)
+    assert response.context["form"][field].value() == typed
+    assert not Schedule.objects.exists()
+
+
+@pytest.mark.parametrize("page", ["edit", "time"])
+def test_an_untouched_form_changes_nothing(superuser, page):
+    schedules.put("report", tick, HOUR, kwargs={"who": "Zoë"}, occurrence="at", overlap=True, catch_up=4)
+    before = Schedule.objects.values().get()
+
+    assert superuser.post(at(page), opened(superuser, at(page)) | SAVE).status_code == 302
+    assert Schedule.objects.values().get() == before
+
+
+@pytest.mark.parametrize("page", ["edit", "time"])
+def test_somebody_elses_change_is_not_overwritten_unseen(superuser, clock, page):
+    schedules.put("report", tick, "@daily")
+    form = opened(superuser, at(page)) | SAVE | {"when": "@yearly"}
+    clock.advance(HOUR)
+    schedules.put("report", tick, "@hourly", actor="ben")
+
+    response = superuser.post(at(page), form)
+
+    assert "ben changed this schedule at 2026-03-01 13:00:00" in text(response)
+    assert Schedule.objects.get().changed_by == "ben"
+    superuser.post(at(page), form | {"version": response.context["form"]["version"].value()})
+    assert Schedule.objects.get().next_at.year == 2027
+
+
+def test_an_operator_changes_codes_time_and_takes_it_back(clock):
+    ana = staff("ana", "view_schedule", "operate_job")
+    ticking()
+    assert "seen by no worker" in text(ana.get(at("changelist")))
+
+    page = text(ana.post(at("time", "code:tick"), {"when": "15 * * * *", "tz": "UTC"} | SAVE, follow=True))
+    live(clock, HOUR, keeper())
+    for verb in ("take_back", "pause", "run_now", "resume"):
+        ana.post(at(verb, "code:tick"))
+    live(clock, HOUR, keeper())
+
+    assert "Code now says" in page
+    assert "Back to code's time" in page
+    assert made() == ["01 12:15", "01 13:00", "01 14:00"]
+    assert Action.objects.filter(actor__endswith=" ana", schedule="code:tick").count() == 5
+
+
+NEEDS = {
+    **dict.fromkeys(["changelist", "change"], ()),
+    **dict.fromkeys(["time", "pause", "resume", "run_now", "take_back"], ("operate_job",)),
+    **dict.fromkeys(["add", "delete"], ("store_schedule",)),
+    "edit": ("store_schedule", "view_payload"),
+}
+
+
+@pytest.mark.parametrize("page", NEEDS)
+def test_each_page_needs_its_permissions_and_a_get_changes_nothing(page):
+    schedules.put("report", tick, "@daily", args=["s3cret"])
+    needed = {"view_schedule", *NEEDS[page]}
+
+    for lacking in needed:
+        client = staff(
+            lacking, *{"view_schedule", "operate_job", "store_schedule", "view_payload"} - {lacking}
+        )
+        assert client.post(at(page), FORM | SAVE).status_code == 403
+    shown = text(staff("ana", *needed).get(at(page), follow=True))
+
+    assert ("s3cret" in shown) == ("view_payload" in needed)
+    assert (Action.objects.count(), Job.objects.count()) == (1, 0)
+
+
+def test_a_failing_run_now_keeps_its_message_secret():
+    declare(unkeyable, "@daily")
+    response = staff("ana", "view_schedule", "operate_job").post(at("run_now", "code:unkeyable"), follow=True)
+
+    assert told(response) == ["Nothing was changed: InvalidArguments"]
+
+
+def test_any_name_stays_text_and_can_be_deleted(superuser):
+    name = "<b>Zoë</b>/50%_3A?#/delete/"
+    schedules.put(name, tick, "@daily")
+
+    for address in (at("changelist"), at("change", f"stored:{name}"), url("action", "changelist")):
+        assert "&lt;b&gt;Zoë" in superuser.get(address).text
+    superuser.post(at("delete", f"stored:{name}"))
+
+    assert "No schedule is declared" in told(superuser.get(at("change", f"stored:{name}"), follow=True))[-1]
+
+
+@pytest.mark.parametrize("column", ["rule", "override", "call", "job_name"])
+def test_a_damaged_row_can_still_be_seen_and_paused(superuser, clock, column):
+    schedules.put("report", tick, "@hourly")
+    Schedule.objects.update(**{column: "nonsense"})
+    clock.advance(HOUR)
+    keeper()
+
+    for page in ("changelist", "change", "edit", "time"):
+        assert "report" in text(superuser.get(at(page)))
+    superuser.post(at("pause"))
+    assert Schedule.objects.get().paused_at == clock.now
+
+
+def test_the_list_has_pages_and_a_search(superuser, django_assert_max_num_queries):
+    def names(**query):
+        with django_assert_max_num_queries(6):
+            context = superuser.get(at("changelist"), query).context
+        return [each.row.name for each in context["schedules"]], context["more"]
+
+    for number in range(30):
+        ticking(name=f"a{number:02}")
+        schedules.put(f"B{number:02}", tick, "@daily")
+
+    first, more = names()
+
+    assert first + names(after=more)[0] == [f"{letter}{number:02}" for letter in "aB" for number in range(30)]
+    assert names(q=" b07\0") == (["B07"], "")
