@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
-from django.db import connections
 from django.db.models import F, Q, QuerySet, Value
 
 from django_backwave.core.keys import Admission
@@ -24,7 +23,7 @@ from django_backwave.store.database.locking import patience, unlocked, writing
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.keys import Landed
 
-#: Seconds that a worker waits for a lock that it can't skip, such as an uncommitted key.
+#: Seconds that a worker waits for a lock that it can't skip, such as an uncommitted key. MySQL makes it 1.
 PATIENCE = 0.05
 
 
@@ -97,8 +96,7 @@ def apply(moves: Sequence[Move], *, using: str) -> dict[str, list[Dealt]]:
     This is the fence of schedules: a move is made only while its row is exactly as it was read. One whose
     row or key somebody else has locked is left out.
     """
-    # MySQL counts in whole seconds, and might end a view's transaction to solve a deadlock with ours.
-    with writing(using), patience(0 if connections[using].vendor == "mysql" else PATIENCE, using):
+    with writing(using), patience(PATIENCE, using):
         mine = set(rows_of(unlocked(by_ids((move.before.id for move in moves), using=using), using=using)))
         moves = [move for move in moves if move.before in mine]
         held = keys.held_by_others([job for move in moves for job in move.jobs.values()], using=using)

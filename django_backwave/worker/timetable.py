@@ -54,7 +54,7 @@ class Timetable:
         self._due: dict[str, datetime] = {}  # when each declared one needs a look
         self._seen: dict[str, datetime] = {}  # when each declared one last owed nothing more
         self._put_off: dict[str, datetime] = {}  # until when
-        self._suspects: set[str] = set()  # their slice has failed, so each goes alone
+        self._suspects: dict[str, datetime] = {}  # when their transaction failed; each now goes alone
 
     def look(self) -> Look:
         """Deal with one slice of what is due. Raises only errors that concern the whole database."""
@@ -86,7 +86,8 @@ class Timetable:
     def _slice(self, ready: set[str]) -> list[str]:
         """Choose at random, so that workers share the work."""
         ids = sorted(sorted(ready), key=lambda _: self._random())
-        return [id for id in ids if id not in self._suspects][:SLICE] or ids[:1]
+        sound = [id for id in ids if id not in self._suspects]
+        return sound[:SLICE] or [min(ids, key=self._suspects.__getitem__)]
 
     def _deal_with(self, ids: list[str]) -> Look:
         look, moves, jobs, text = Look(), list[Move](), 0, 0
@@ -145,7 +146,7 @@ class Timetable:
 
     def _remember(self, row: Row, *, failed: bool) -> None:
         if not failed:
-            self._suspects.discard(row.id)
+            self._suspects.pop(row.id, None)
         if row.id in self._declared and failed:
             self._due[row.id] = row.next_at
         elif row.id in self._declared:
@@ -156,7 +157,7 @@ class Timetable:
         locked = errors.lock_timed_out(error) or errors.lost_deadlock(error)
         if errors.in_doubt(error) or errors.is_read_only(error) or errors.notify_queue_full(error):
             raise error
-        self._suspects |= {move.before.id for move in moves}
+        self._suspects |= {move.before.id: self._at for move in moves}
         if len(moves) > 1:
             return
         row = moves[0].before

@@ -84,7 +84,7 @@ def patience(seconds: float, using: str) -> Iterator[None]:
     with connection.cursor() as cursor:
         cursor.execute(ask)
         before = cursor.fetchone()[0]
-        cursor.execute(tell.format(f"{millis:d}", f"{math.ceil(seconds):d}"))
+        cursor.execute(tell.format(f"{millis:d}", f"{math.ceil(millis / 1000):d}"))
     try:
         yield
     finally:
