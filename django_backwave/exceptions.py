@@ -60,6 +60,12 @@ class ScheduleNotFound(BackWaveError, LookupError):
     code = "schedule_not_found"
 
 
+class ParentPruned(BackWaveError, LookupError):
+    """A parent whose result was asked for has been pruned."""
+
+    code = "parent_pruned"
+
+
 class ForeignTransaction(InvalidJob):
     """The caller's open transaction is on another database than the jobs (G1)."""
 

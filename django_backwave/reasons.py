@@ -189,6 +189,40 @@ WORDINGS = {
     ),
     "claimed": Wording(_("The worker %(worker)s has claimed it, and has not reported its start yet.")),
     "running": Wording(_("It has been running for %(time)s on %(worker)s.")),
+    # After other jobs.
+    "after": Wording(
+        ngettext_lazy(
+            "It comes after %(name)s, which is %(state)s.",
+            "It comes after %(count)s jobs that have not ended. The first is %(name)s, which is %(state)s.",
+            "count",
+        ),
+        _("See the job %(job)s."),
+    ),
+    "after-dead": Wording(
+        ngettext_lazy(
+            "It comes after %(name)s, which is %(state)s.",
+            "It comes after %(count)s jobs that have failed. The first is %(name)s, which is %(state)s.",
+            "count",
+        ),
+        _("Requeue the job %(job)s, and this one follows by itself. To start without it, use Run now."),
+        act=True,
+    ),
+    "after-lost": Wording(
+        _("It comes after the job %(job)s, which is gone."), _("Use Run now, or cancel it."), act=True
+    ),
+    "after-untold": Wording(
+        _("The jobs before it have ended, and a worker should act on that within seconds.")
+    ),
+    "after-untold/late": Wording(
+        _("A job before it ended %(time)s ago, and no worker has acted on that."),
+        _("Start a worker of this release, and look for a transaction that locks this job."),
+        act=True,
+    ),
+    "after-cancelled": Wording(
+        _("It was cancelled because it comes after the job %(job)s, which was %(state)s."),
+        _("Requeue both if the work is still wanted."),
+        operation="requeue",
+    ),
     # Not started.
     "waiting": Wording(
         _("It waits for something that this release does not know."),

@@ -38,6 +38,7 @@ NAMES = {
     "G11": "Deploys are free",
     "G12": "Cost",
     "G13": "Schedules",
+    "G14": "After",
     "retries": "Retries and backoff",
     "expiry": "Expiry",
     "capabilities": "What the database can do",

@@ -39,7 +39,7 @@ SUCCEEDED = Succeeded("null")
 SECOND = "second"
 
 _queues = count(1)
-_NEW_JOB = set(NewJob._fields)
+_NEW_JOB = set(NewJob._fields) - {"state"}  # a RUNNING row needs its lease in the same statement
 
 
 def after(seconds: float) -> datetime:

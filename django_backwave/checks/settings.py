@@ -5,6 +5,7 @@ from typing import Any
 
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning, register
+from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 from django.utils.module_loading import import_string
 
@@ -13,6 +14,7 @@ from django_backwave.client.backend import BackWaveBackend
 from django_backwave.client.options import alias_defaults
 from django_backwave.compat import InvalidTaskBackend, task_backends
 from django_backwave.core.policy import duration
+from django_backwave.store import reactions
 
 
 @register()
@@ -110,6 +112,14 @@ def _is_callable(path: str) -> bool:
         return False
 
 
+def _is_reaction(_: Any) -> bool:
+    try:
+        reactions.for_all()
+    except ImproperlyConfigured:
+        return False
+    return True
+
+
 def _is_duration(value: Any, least: float = 0.0) -> bool:
     return bool(duration(value, least=least))
 
@@ -135,6 +145,7 @@ RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "MODULES": (is_names, "a list of module names"),
     "ON_ENQUEUE": _HOOKS,
     "AROUND": _HOOKS,
+    "ON_DEAD_LETTER": (_is_reaction, "the dotted path of a job without a key that takes a job's id, or None"),
     "ALLOW_SEPARATE_TRANSACTION": (lambda value: isinstance(value, bool), "True or False"),
     "MAX_PAYLOAD": _SIZE,
     "MAX_OUTPUT": _SIZE,

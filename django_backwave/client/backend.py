@@ -17,7 +17,7 @@ from django.db import DatabaseError, connections, transaction
 
 from django_backwave import conf
 from django_backwave.audience import enqueues_are_heard
-from django_backwave.client import hooks, notes, payload, receipts, registry
+from django_backwave.client import hooks, latches, payload, receipts, registry
 from django_backwave.client.discovery import task_of
 from django_backwave.client.jobs import BackWaveTask, adopt
 from django_backwave.client.keys import intent_of
@@ -36,8 +36,7 @@ from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.keys import Intent
 from django_backwave.core.operation import Resolution
 from django_backwave.core.pickling import pickled_as
-from django_backwave.core.policy import Backoff
-from django_backwave.core.work import OPTIONS, NewJob
+from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidArguments, InvalidJob
 from django_backwave.ids import new_id, new_ids
 
@@ -81,6 +80,8 @@ class BackWaveBackend(Marked, BaseTaskBackend):
             using = self._send(told, [new])
             if new.intent is not None:
                 return self._enqueue_by_key(task, [new], told, using)[0]
+            if new.after:
+                return self._enqueued(task, *enqueue.insert_children([new], using=using), told)[0]
             at = enqueue.insert_one(new, using=using)
             return self._enqueued(task, [new], at, told)[0]
 
@@ -136,7 +137,7 @@ class BackWaveBackend(Marked, BaseTaskBackend):
 
         self.validate_task(task)
         own = adopt(task)
-        options = job_options(own)
+        options = own.shared_fields()
         text = _payload(task, args, kwargs)
         intent = intent_of(own, args, kwargs)
         options["headers"] = hooks.headers_for(task)
@@ -161,6 +162,8 @@ class BackWaveBackend(Marked, BaseTaskBackend):
             using = self._send(told, new)
             if new[0].intent is not None:
                 return self._enqueue_by_key(task, new, told, using)
+            if new[0].after:
+                return self._enqueued(task, *enqueue.insert_children(new, using=using), told)
             at = enqueue.insert_many(new, using=using)
             return self._enqueued(task, new, at, told)
 
@@ -170,11 +173,12 @@ class BackWaveBackend(Marked, BaseTaskBackend):
 
         self.validate_task(task)
         own = adopt(task)
-        options = job_options(own)
+        options = own.shared_fields()
         most = conf.size("MAX_PAYLOAD")
         checked = [_numbered(own, task, item, number, most) for number, item in enumerate(calls)]
         if not checked:
             return []
+        latches.check_pairs(len(checked), len(own.after))
         options["headers"] = hooks.headers_for(task)
         return [
             NewJob(id=id, payload=text, intent=intent, **options)
@@ -295,23 +299,6 @@ def _refuse_broken(answers: Iterable[tuple[Any, Any]], using: str) -> None:
 
 
 _NUMBER = "It is number {} of the calls, counted from 0."
-
-
-def job_options(own: BackWaveTask) -> dict[str, Any]:
-    """Return what all jobs of a task have in common, as ``NewJob`` takes it."""
-    where = own.module_path
-    run_after = payload.instant_of(own.run_after, where)
-    return {
-        **{field: getattr(own, option) for option, field in OPTIONS.items()},
-        "name": own.job_name,
-        "queue": payload.check_new_queue(own.queue_name, where),
-        "priority": int(own.priority),
-        "run_after": run_after,
-        "backoff": own.backoff if isinstance(own.backoff, Backoff) else Backoff(),
-        "tags": notes.words(own.tags),
-        "expires": payload.expiry_of(own.expires, run_after, where),
-        "schema": own.schema,
-    }
 
 
 def _payload(task: AnyTask, args: Sequence[Any], kwargs: Mapping[str, Any], most: int | None = None) -> str:

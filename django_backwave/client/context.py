@@ -11,12 +11,14 @@ from uuid import UUID
 
 from django_backwave.client.notes import Notes, Progress
 from django_backwave.compat import AnyContext
+from django_backwave.core.latches import Side
 from django_backwave.core.protocol import StopReason
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import Stopped
 
 if TYPE_CHECKING:
     from django_backwave.client.jobs import BackWaveTask
+    from django_backwave.client.relatives import Relatives
     from django_backwave.client.results import JobResult
     from django_backwave.models import Attempt
 
@@ -122,12 +124,14 @@ class JobContext(AnyContext):
         "_result",
         "_switch",
         "_task",
+        "_using",
         "_worker",
     )
 
     _claimed: Claimed
     _earlier: Callable[[], Sequence[Attempt]]
     _task: BackWaveTask
+    _using: str | None
     _worker: str
     _switch: StopSwitch
     _result: JobResult | None
@@ -147,12 +151,13 @@ class JobContext(AnyContext):
         once: Callable[[str], OnceBlock],
         notes: Notes | None = None,
         earlier: Callable[[], Sequence[Attempt]] = tuple,
+        using: str | None = None,
     ) -> None:
         """Take what the worker knows; the result is built when somebody asks for it.
 
         ``earlier`` reads the job's attempts before this one.
         """
-        values = (atomic, claimed, earlier, None, notes or Notes(), once, None, switch, task, worker)
+        values = (atomic, claimed, earlier, None, notes or Notes(), once, None, switch, task, using, worker)
         for name, value in zip(self.__slots__, values, strict=True):
             object.__setattr__(self, name, value)  # its base is a frozen dataclass
 
@@ -187,6 +192,12 @@ class JobContext(AnyContext):
     def failures(self) -> int:
         """How many attempts have failed before this one; ``max_attempts`` counts these."""
         return self._claimed.failures
+
+    def parents(self) -> Relatives:
+        """Return the results of the jobs that this one came after. A coroutine uses ``async for``."""
+        from django_backwave.client import results
+
+        return results.relatives(self.job_id, Side.PARENTS, self._using)
 
     def idempotency_key(self, name: str = "") -> str:
         """Return a key for an outside effect: the same in every attempt of this job.

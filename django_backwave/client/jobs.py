@@ -98,6 +98,7 @@ class BackWaveTask(Options):
         ``expires``: a datetime, aware under USE_TZ; or seconds, or a timedelta, from the enqueue on, by the
         database's clock. ``tags``: labels, and pairs of key and value, ``["vip", ("customer", "7")]``.
         ``key``: the key itself, or a function of the arguments; a placeholder in it is refused.
+        ``after``: the jobs to wait for, as results, handles or ids.
         """
         for option in options.keys() - PER_ENQUEUE:
             raise TypeError(
@@ -113,6 +114,8 @@ class BackWaveTask(Options):
             changed["key"] = keys.as_fixed_key(changed["key"], self.module_path)
         task = self.with_checked(**checked(changed, self.module_path))
         task.get_backend().validate_task(task)
+        if task.after:
+            _ours(task, "after")  # another backend would run it at once
         if "key" in changed and task.key is not None:
             task.key.check(task)
         return task
@@ -207,6 +210,8 @@ def job(
             ("expires", "using(expires=...)"),
             ("tags", "using(tags=...)"),
             ("deadline", "using(deadline=...)"),
+            ("after", "using(after=...)"),
+            ("if_failed", "using(after=..., if_failed=...)"),
             ("job_name", "name=..."),
         ):
             if option in options:

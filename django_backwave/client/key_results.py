@@ -40,6 +40,7 @@ def results_of(
 
     ``read``: also those that are new may have come further already.
     """
+    read = read or bool(new[0].after)  # only the row says whether it waits
     # A later call of the same batch may have replaced a new job.
     existing = {end.job_id for end in landed if read or end.admission is not Admission.NEW}
     rows = monitor.find_all(existing, using=using) if existing else {}
@@ -76,6 +77,12 @@ def conflict(
             result,
         )
     there = f"{where} has generation {landed.generation}, {result.state.label}: job {landed.job_id}"
+    if landed.admission is Admission.UNLATCHED:
+        return DuplicateKey(
+            f"{there}. It exists already, and does not wait for the jobs in after. Give those keys too, so "
+            "that a repeat finds the same ones, or choose another key.",
+            result,
+        )
     if landed.admission is Admission.BUSY:
         return KeyBusy(
             f"{there}. on_conflict={asked!r} needs one that {_ADMITTED[asked]}. error.result is that job.",

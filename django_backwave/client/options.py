@@ -7,8 +7,9 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Literal, TypedDict
+from uuid import UUID
 
-from django_backwave.client import keys, notes, payload, registry
+from django_backwave.client import keys, latches, notes, payload, registry
 from django_backwave.client.keys import KeyMaker
 from django_backwave.client.payload import shown
 from django_backwave.compat import (
@@ -19,13 +20,18 @@ from django_backwave.compat import (
     InvalidTaskBackend,
 )
 from django_backwave.core.bounds import LONGEST, MOST_FAILURES, SHORTEST
+from django_backwave.core.jsontext import encode_json
 from django_backwave.core.keys import OnConflict, Window
+from django_backwave.core.latches import IfFailed, Parent
 from django_backwave.core.operation import DEADLINE
 from django_backwave.core.policy import Backoff, duration
+from django_backwave.core.work import IS_REACTION, OPTIONS, NewJob, to_json
 from django_backwave.exceptions import InvalidJob
 
 if TYPE_CHECKING:
+    from django_backwave.client.handles import JobHandle
     from django_backwave.client.notes import Tag
+    from django_backwave.client.results import JobResult
 
 
 #: The options for which an alias in TASKS can set defaults.
@@ -33,6 +39,8 @@ PER_ALIAS = ("max_attempts", "backoff", "lease", "timeout")
 
 #: Takes the exception and the job's result; returns the delay until the next try, or None to give up.
 type BackoffFunction = Callable[[Any, Any], float | timedelta | None]
+
+type AnyJob = JobResult | JobHandle | UUID | str
 
 type ErrorClasses = type[BaseException] | Sequence[type[BaseException]]
 
@@ -63,6 +71,49 @@ class Options(AnyTask):
     schema: str | None = None
     accepts: tuple[str | None, ...] = ()
     deadline: float = DEADLINE
+    after: tuple[Parent, ...] = ()
+    if_failed: IfFailed = IfFailed.WAIT
+    on_dead_letter: str | None = None  # the reaction, as a row stores it
+
+    def shared_fields(self) -> dict[str, Any]:
+        """Return what all jobs of this task have in common, as ``NewJob`` takes it."""
+        where = self.module_path
+        run_after = payload.instant_of(self.run_after, where)
+        if self.after and self.on_conflict is OnConflict.REPLACE:
+            raise InvalidJob(
+                f"{where} can't have both after and on_conflict='replace': a replaced job keeps its parents. "
+                "Leave one of them out."
+            )
+        return {
+            **{field: getattr(self, option) for option, field in OPTIONS.items()},
+            "name": self.job_name,
+            "queue": payload.check_new_queue(self.queue_name, where),
+            "priority": int(self.priority),
+            "run_after": run_after,
+            "backoff": self.backoff if isinstance(self.backoff, Backoff) else Backoff(),
+            "tags": notes.words(self.tags),
+            "expires": payload.expiry_of(self.expires, run_after, where),
+            "schema": self.schema,
+            "after": self.after,
+            "if_failed": self.if_failed,
+            "reaction": self.on_dead_letter,
+        }
+
+    def as_reaction(self) -> str:
+        """Return this task as the reaction to a dead letter, for a row. Raises InvalidJob."""
+        for option in ("on_dead_letter", "key", "after", "run_after", "expires"):
+            if getattr(self, option):
+                raise InvalidJob(
+                    f"{self.module_path} reacts to dead letters, so it can't have {option}. Remove it."
+                )
+        if misfit := registry.binds(self, [""], {}):
+            raise InvalidJob(f"{self.module_path} must take one argument, the dead job's id: {misfit}.")
+        job = NewJob(id=UUID(int=0), payload="", **self.shared_fields())
+        return _Reaction(encode_json(to_json(job._replace(reaction=IS_REACTION))))
+
+
+class _Reaction(str):
+    """A reaction that was checked. A task that is built again from its fields passes it on."""
 
 
 class EnqueueOptions(TypedDict, total=False):
@@ -82,6 +133,8 @@ class EnqueueOptions(TypedDict, total=False):
     on_conflict: Literal["return", "new_generation", "reject", "replace"] | None
     unique_for: Literal["forever", "unfinished", "pending"] | float | timedelta | None
     deadline: float | timedelta | None
+    after: AnyJob | Iterable[AnyJob] | None
+    if_failed: Literal["wait", "cancel", "run_anyway"] | None
 
 
 PER_ENQUEUE = tuple(EnqueueOptions.__annotations__)
@@ -107,6 +160,7 @@ class PlainOptions(TypedDict, total=False):
     unique_for: Literal["forever", "unfinished", "pending"] | float | timedelta
     schema: str
     accepts: Sequence[str | None]
+    on_dead_letter: AnyTask
 
 
 class JobOptions(PlainOptions, total=False):
@@ -255,22 +309,33 @@ def _schemas(value: Any, what: str) -> tuple[str | None, ...]:
     return tuple(_schema(schema, what) for schema in value)
 
 
+def _reaction(value: Any, what: str) -> str | None:
+    if isinstance(value, Options):
+        return value.as_reaction()
+    if value is not None and not isinstance(value, _Reaction):
+        raise InvalidJob(f"{what} must be a job, got {shown(value)}. Decorate the function with @job.")
+    return value
+
+
 def _listed(words: Any) -> str:
     return ", ".join(repr(str(word)) for word in words)
 
 
 _CHECKS: dict[str, Callable[[Any, str], Any]] = {
     "accepts": _schemas,
+    "after": latches.as_parents,
     "aliases": _aliases,
     "atomic": _boolean,
     "backoff": _backoff,
     "deadline": _deadline,
     "give_up_on": _error_classes,
     "expires": _expires,
+    "if_failed": latches.as_if_failed,
     "key": keys.as_key,
     "lease": _seconds,
     "max_attempts": _max_attempts,
     "on_conflict": _on_conflict,
+    "on_dead_letter": _reaction,
     "retry_on": _error_classes,
     "schema": _schema,
     "tags": _tags,

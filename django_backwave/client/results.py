@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, cast, overload
+from uuid import UUID
 
 from asgiref.sync import sync_to_async
 
@@ -15,10 +16,13 @@ from django_backwave.client.handles import JobHandle
 from django_backwave.client.jobs import BackWaveTask, adopt
 from django_backwave.client.lookup import OURS, backend_for, first_of_ours
 from django_backwave.client.notes import Progress, Tag, Word
+from django_backwave.client.relatives import Relatives
 from django_backwave.compat import AnyResult, AnyTask, TaskError, TaskResultStatus
+from django_backwave.conf import jobs_database
 from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.keys import Admission
+from django_backwave.core.latches import Side
 from django_backwave.core.outcome import CANCEL_CAUSE, ErrorInfo
 from django_backwave.core.pickling import pickled_as
 from django_backwave.core.states import FAILURES, AttemptOutcome, JobState
@@ -100,6 +104,14 @@ class JobResult(AnyResult):  # type: ignore[misc] # frozen at run time, not in t
             name=task.job_name,
             schema=self.schema,
         )
+
+    def parents(self) -> Relatives:
+        """Return the jobs that this one comes after."""
+        return relatives(UUID(self.id), Side.PARENTS)
+
+    def children(self) -> Relatives:
+        """Return the jobs that come directly after this one."""
+        return relatives(UUID(self.id), Side.CHILDREN)
 
     def dumps(self) -> str:
         """Return the handle as signed text, for ``JobHandle.loads``."""
@@ -209,6 +221,15 @@ class Enqueued(Sequence[JobResult]):
         return self._built[place]
 
 
+def relatives(job_id: UUID, side: Side, using: str | None = None) -> Relatives:
+    """Return a job's parents or children."""
+
+    def build(row: Job) -> JobResult:
+        return of_row(row, backend_for(task_of(row.name), row.queue))
+
+    return Relatives(job_id, side, build, using=using or jobs_database())
+
+
 def give_receipt(result: JobResult, receipt: Receipt | None) -> None:
     """Attach the receipt to an enqueue's result."""
     object.__setattr__(result, "receipt", receipt)
@@ -218,7 +239,7 @@ def _of_new(task: AnyTask, job: NewJob, enqueued_at: datetime, backend: str) -> 
     return JobResult(
         task=task,
         id=str(job.id),
-        state=JobState.READY,
+        state=JobState(job.state),
         status=TaskResultStatus.READY,
         enqueued_at=enqueued_at,
         started_at=None,

@@ -10,7 +10,6 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from django_backwave.client import discovery, hooks, keys, payload, registry
-from django_backwave.client.backend import job_options
 from django_backwave.client.jobs import BackWaveTask, adopt
 from django_backwave.client.payload import shown
 from django_backwave.compat import AnyTask, Task
@@ -77,7 +76,7 @@ class Schedule:
                     payload=payload.encode_arguments(task.module_path, self.args, kwargs),
                     intent=keys.intent_of(task, self.args, kwargs),
                     headers=hooks.headers_for(task),
-                    **job_options(task),
+                    **task.shared_fields(),
                 )._replace(expires=expires)
         return jobs
 
@@ -174,13 +173,13 @@ def checked(schedule: Schedule) -> Schedule:
         raise InvalidSchedule(f"args must be a list or a tuple, got {shown(args)}. For example: args=[7].")
     if not isinstance(kwargs, Mapping):
         raise InvalidSchedule(f'kwargs must be a dict, such as {{"customer": 7}}, got {shown(kwargs)}.')
-    if task.run_after is not None:
-        raise InvalidSchedule("A schedule says itself when its job is due. Leave out run_after.")
+    if task.run_after is not None or task.after:
+        raise InvalidSchedule("A schedule says itself when its job is due. Leave out run_after and after.")
     if isinstance(task.expires, datetime):
         raise InvalidSchedule("expires counts from each occurrence. Give seconds or a timedelta.")
     _check_occurrence(schedule)
     _check_overlap(schedule)
-    job_options(task)
+    task.shared_fields()
     if misfit := registry.binds(task, args, schedule._kwargs(_SAMPLE)):
         takes = ", ".join(registry.parameters(task)) or "nothing"
         raise InvalidSchedule(f"The arguments do not fit {task.module_path}: {misfit}. It takes: {takes}.")

@@ -8,6 +8,7 @@ TAG_KEY_LENGTH = 50
 TAG_VALUE_LENGTH = 100
 MARK_LENGTH = 100
 KEY_LENGTH = 255
+LANE_LENGTH = 255
 SCHEMA_LENGTH = 100
 SCHEDULE_NAME_LENGTH, SCHEDULE_ID_LENGTH = 200, 210
 RULE_LENGTH = 500
@@ -38,3 +39,6 @@ HEADERS_SIZE = 4 * 1024
 
 #: How many attempts of a job are kept.
 KEPT_ATTEMPTS = 100
+
+#: The jobs that one job may come after, and the pairs of parent and child that one call may write.
+MOST_PARENTS, MOST_PAIRS = 10_000, 100_000

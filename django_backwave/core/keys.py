@@ -72,6 +72,7 @@ class Admission(Enum):
     DUPLICATE = "duplicate"  # refused: there is a generation
     BUSY = "busy"  # refused: there is a generation that is unfinished
     TAKEN = "taken"  # refused: the key belongs to another job name
+    UNLATCHED = "unlatched"  # refused: the generation does not wait for the parents given
 
 
 def decide(intent: Intent, current: Current | None) -> Admission:

@@ -26,7 +26,7 @@ class JobState(IntEnum):
 
 
 #: The stored numbers, for SQL.
-READY, RUNNING = JobState.READY.value, JobState.RUNNING.value
+WAITING, READY, RUNNING = JobState.WAITING.value, JobState.READY.value, JobState.RUNNING.value
 SUCCEEDED, CANCELLED = JobState.SUCCEEDED.value, JobState.CANCELLED.value
 
 TERMINAL = frozenset({JobState.SUCCEEDED, JobState.CANCELLED, JobState.DEAD_LETTERED, JobState.QUARANTINED})
@@ -34,6 +34,9 @@ TERMINAL = frozenset({JobState.SUCCEEDED, JobState.CANCELLED, JobState.DEAD_LETT
 #: Not claimed by anybody, and to run.
 PENDING = frozenset({JobState.WAITING, JobState.READY})
 UNFINISHED = PENDING | {JobState.RUNNING}
+
+#: Terminal states that get a reaction.
+GIVEN_UP = frozenset({JobState.DEAD_LETTERED, JobState.QUARANTINED})
 
 #: Terminal states that a requeue may leave.
 REQUEUEABLE = frozenset({JobState.DEAD_LETTERED, JobState.QUARANTINED, JobState.CANCELLED})
@@ -44,9 +47,9 @@ MOVES: dict[JobState, frozenset[JobState]] = {
     JobState.READY: frozenset({JobState.RUNNING, JobState.CANCELLED}),
     JobState.RUNNING: frozenset({JobState.READY, *TERMINAL}),
     JobState.SUCCEEDED: frozenset(),
-    JobState.CANCELLED: frozenset({JobState.READY}),
-    JobState.DEAD_LETTERED: frozenset({JobState.READY}),
-    JobState.QUARANTINED: frozenset({JobState.READY}),
+    JobState.CANCELLED: PENDING,
+    JobState.DEAD_LETTERED: PENDING,
+    JobState.QUARANTINED: PENDING,
 }
 
 

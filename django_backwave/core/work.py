@@ -12,8 +12,10 @@ from typing import Any, NamedTuple, Self
 from uuid import UUID
 
 from django_backwave.core.keys import Intent, OnConflict, Window
+from django_backwave.core.latches import IfFailed, Parent
 from django_backwave.core.pickling import pickled_as
 from django_backwave.core.policy import Backoff
+from django_backwave.core.states import READY
 
 
 @pickled_as("store.enqueue")
@@ -41,7 +43,18 @@ class NewJob(NamedTuple):
     intent: Intent | None = None
     generation: int | None = None
     schema: str | None = None
+    after: tuple[Parent, ...] = ()
+    if_failed: IfFailed = IfFailed.WAIT
+    state: int = READY  # the store makes it WAITING if a parent holds it
+    reaction: str | None = None  # the JSON text of the job to enqueue if this one is given up
     # Add fields here, with a default: pickles store them by position.
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Leave out the defaults at the end, so that a release with fewer fields can load it."""
+        size = len(self)
+        while self[size - 1] == self._field_defaults.get(self._fields[size - 1], ...):
+            size -= 1
+        return NewJob, self[:size]
 
     @property
     def key(self) -> str | None:
@@ -55,6 +68,9 @@ class NewJob(NamedTuple):
         return self.expires
 
 
+#: The ``reaction`` of a job that is one itself. It gets none, so there are no loops.
+IS_REACTION = ""
+
 #: The field that stores each option of a task.
 OPTIONS = {
     "queue_name": "queue",
@@ -67,11 +83,13 @@ OPTIONS = {
 
 #: The fields that are stored unchanged, each in the column of its name.
 STORED = [
-    name for name in NewJob._fields if name not in ("run_after", "backoff", "tags", "expires", "intent")
+    name
+    for name in NewJob._fields
+    if name not in ("run_after", "backoff", "tags", "expires", "intent", "after", "if_failed")
 ]
 
-#: The columns that say which job a row is. The other columns of ``columns()`` are its work.
-IDENTITY = ("id", "queue", "key", "generation", "enqueued_at")
+#: The columns that say which job a row is and where it stands. The others of ``columns()`` are its work.
+IDENTITY = ("id", "queue", "key", "generation", "enqueued_at", "state")
 
 
 def columns(jobs: Sequence[NewJob], at: Any) -> dict[str, Sequence[Any]]:
@@ -107,6 +125,8 @@ def _json_value(value: Any) -> Any:
             return value.isoformat()
         case Backoff():
             return astuple(value)
+        case (Parent(), *_):
+            return [[str(id), queue, key] for id, queue, key in value]
         case Intent(key, on_conflict, window, names):
             return [key, on_conflict, window, sorted(names)]
     return value
@@ -127,6 +147,10 @@ def _field_value(name: str, value: Any) -> Any:
             key, on_conflict, window, names = value
             until = Window(window) if isinstance(window, str) else window
             return Intent(key, OnConflict(on_conflict), until, frozenset(names))
+        case "after":
+            return tuple(Parent(UUID(id), queue, key) for id, queue, key in value)
+        case "if_failed":
+            return IfFailed(value)
         case "tags":
             return tuple((key, text) for key, text in value)
     return value
@@ -182,6 +206,7 @@ class _Row(NamedTuple):
     schema: str | None
     logical_key: str | None
     generation: int | None
+    latching: int | None
     # Add columns above this line. A claim computes or converts the fields below it.
     due_at: datetime
     enqueued_at: datetime

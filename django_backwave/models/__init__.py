@@ -4,6 +4,7 @@ from django_backwave.models.action import Action
 from django_backwave.models.attempt import Attempt
 from django_backwave.models.job import Job
 from django_backwave.models.key import Key
+from django_backwave.models.latch import Latch
 from django_backwave.models.lease import Lease
 from django_backwave.models.mark import Mark
 from django_backwave.models.operation import Operation
@@ -17,6 +18,7 @@ __all__ = [
     "Attempt",
     "Job",
     "Key",
+    "Latch",
     "Lease",
     "Mark",
     "Operation",

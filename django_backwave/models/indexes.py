@@ -61,6 +61,15 @@ class PresentIndex(StateIndex):
         return index
 
 
+class WaitingIndex(PresentIndex):
+    """Keeps the rows whose first column is null on PostgreSQL, where no other index has waiting jobs."""
+
+    def _plain(self, schema_editor: BaseDatabaseSchemaEditor) -> models.Index:
+        if schema_editor.connection.vendor == "postgresql":
+            return StateIndex._plain(self, schema_editor)
+        return super()._plain(schema_editor)
+
+
 class FilledIndex(_PerVendor):
     """Leaves out the rows whose first column is null, where the database can."""
 

@@ -7,7 +7,14 @@ from django.db.models import ExpressionWrapper, F
 from django.utils.translation import gettext_lazy as _
 
 from django_backwave.core import work
-from django_backwave.core.bounds import KEY_LENGTH, NAME_LENGTH, QUEUE_LENGTH, SCHEMA_LENGTH, WORKER_LENGTH
+from django_backwave.core.bounds import (
+    KEY_LENGTH,
+    LANE_LENGTH,
+    NAME_LENGTH,
+    QUEUE_LENGTH,
+    SCHEMA_LENGTH,
+    WORKER_LENGTH,
+)
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import TERMINAL, UNFINISHED, JobState
 from django_backwave.core.work import NewJob
@@ -19,7 +26,7 @@ from django_backwave.models.fields import (
     InstantField,
     JSONTextField,
 )
-from django_backwave.models.indexes import FilledIndex, PresentIndex, StateIndex
+from django_backwave.models.indexes import FilledIndex, PresentIndex, StateIndex, WaitingIndex
 from django_backwave.models.readable import Readable
 
 STATE_LABELS = {
@@ -84,6 +91,12 @@ class Job(models.Model):
     schema = ExactCharField(_("schema"), max_length=SCHEMA_LENGTH, null=True)
     # Whether somebody waits for the end, and wants to be notified of it.
     awaited = models.BooleanField(_("awaited"), null=True)
+    # Whether other jobs wait for the end: ARMED or OWED, see ``core/latches.py``.
+    latching = models.SmallIntegerField(_("latching"), null=True)
+    # The job to enqueue if this one is given up, as JSON text. Empty: this job is such a reaction.
+    reaction = ExactTextField(_("reaction"), null=True)
+    # Reserved for limits. A WAITING job without a lane waits for other jobs.
+    lane = ExactCharField(_("lane"), max_length=LANE_LENGTH, null=True)
 
     objects = Readable.as_manager()
 
@@ -113,6 +126,12 @@ class Job(models.Model):
             StateIndex(name="backwave_finished", states=sorted(TERMINAL), fields=["state", "finished_at"]),
             FilledIndex(name="backwave_key", fields=["key", "queue", "generation"]),
             PresentIndex(name="backwave_unfinished_key", states=sorted(UNFINISHED), fields=["key", "queue"]),
+            FilledIndex(name="backwave_latching", fields=["latching", "id"]),
+            WaitingIndex(
+                name="backwave_waiting",
+                states=[JobState.WAITING],
+                fields=["lane", "queue", "priority", "due_at", "id"],
+            ),
         )
         constraints = (
             models.CheckConstraint(

@@ -2,7 +2,7 @@
 
 Every UPDATE that can end a job takes its columns from here: ORM statements through ``following``, and
 PostgreSQL's batches through ``following_sql``. A flag on the job's row says that somebody depends on its end,
-so other jobs pay nothing. The only such flag is ``awaited``, which notifies a ``wait()``.
+so other jobs pay nothing. ``awaited`` notifies a ``wait()``, and ``latching`` becomes a debt to the children.
 """
 
 from collections.abc import Sequence
@@ -14,6 +14,7 @@ from uuid import UUID
 from django.db.models import BooleanField, Case, F, Q, SmallIntegerField, Value, When
 from django.db.models.expressions import RawSQL
 
+from django_backwave.core.latches import OWED
 from django_backwave.core.outcome import CANCEL_CAUSE, EXPIRED_CAUSE, Decision
 from django_backwave.core.states import CANCELLED, PENDING, JobState
 from django_backwave.models import Job
@@ -24,18 +25,25 @@ from django_backwave.store.database.locking import is_postgres
 
 def following(using: str, where: Q | None = None) -> dict[str, Any]:
     """Return what an UPDATE must also write for jobs that end: all rows, or those matching ``where``."""
-    if not is_postgres(using) or not notify.tells():
-        return {}
-    told = RawSQL(_notifying("%s", "", "true"), [notify.ENDED], BooleanField())  # noqa: S611
-    return {"awaited": told if where is None else Case(When(where, then=told), default=F("awaited"))}
+    values: dict[str, Any] = {"latching": RawSQL(_owing("", "true"), [], SmallIntegerField())}  # noqa: S611
+    if is_postgres(using) and notify.tells():
+        values["awaited"] = RawSQL(_notifying("%s", "", "true"), [notify.ENDED], BooleanField())  # noqa: S611
+    if where is None:
+        return values
+    return {name: Case(When(where, then=value), default=F(name)) for name, value in values.items()}
 
 
 def following_sql(has_ended: str, *, tells: bool) -> str:
     """Return the same as a part of SET, for rows ``j`` that meet a condition. It needs ``PARAMETERS``."""
-    return f"awaited = {_notifying('%(ended)s', 'j.', has_ended) if tells else 'j.awaited'}"
+    awaited = _notifying("%(ended)s", "j.", has_ended) if tells else "j.awaited"
+    return f"awaited = {awaited}, latching = {_owing('j.', has_ended)}"
 
 
 PARAMETERS = {"ended": notify.ENDED}
+
+
+def _owing(row: str, has_ended: str) -> str:
+    return f"CASE WHEN {row}latching IS NOT NULL AND ({has_ended}) THEN {OWED} ELSE {row}latching END"
 
 
 def _notifying(channel: str, row: str, has_ended: str) -> str:

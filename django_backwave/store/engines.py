@@ -8,12 +8,13 @@ from django_backwave.core.work import AttemptKey
 from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.orders import Taken
 from django_backwave.store.portable.claim import claim
-from django_backwave.store.portable.insert import insert
+from django_backwave.store.portable.insert import insert, insert_latches
 from django_backwave.store.portable.renew import renew
 from django_backwave.store.portable.scan import scan
 from django_backwave.store.portable.settle import settle
 from django_backwave.store.postgres import batch
 from django_backwave.store.postgres.insert import insert as insert_arrays
+from django_backwave.store.postgres.insert import insert_latches as latch_arrays
 from django_backwave.store.postgres.renew import renew as renew_batch
 from django_backwave.store.postgres.scan import scan as scan_at_once
 
@@ -22,6 +23,7 @@ class Engine(NamedTuple):
     """One function for each statement. ``settle_and_claim``, if there is one, takes one round trip."""
 
     insert: Callable[..., None]
+    insert_latches: Callable[..., None]
     scan: Callable[..., dict[str, float]]
     claim: Callable[..., Taken]
     renew: Callable[..., dict[AttemptKey, bool]]
@@ -29,8 +31,10 @@ class Engine(NamedTuple):
     settle_and_claim: Callable[..., tuple[dict[AttemptKey, Verdict], Taken]] | None = None
 
 
-PORTABLE = Engine(insert, scan, claim, renew, settle)
-POSTGRES = Engine(insert_arrays, scan_at_once, batch.claim, renew_batch, batch.settle, batch.run)
+PORTABLE = Engine(insert, insert_latches, scan, claim, renew, settle)
+POSTGRES = Engine(
+    insert_arrays, latch_arrays, scan_at_once, batch.claim, renew_batch, batch.settle, batch.run
+)
 
 
 def engine(using: str) -> Engine:

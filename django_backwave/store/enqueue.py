@@ -10,12 +10,14 @@ from django.db import connections, transaction
 
 from django_backwave import conf
 from django_backwave.core import work
+from django_backwave.core.states import READY, WAITING
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import ForeignTransaction, InvalidJob
 from django_backwave.instants import to_utc
 from django_backwave.models import Job
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.locking import writing
 from django_backwave.store.database.transactions import (
     committing,
     dispose_statement,
@@ -23,6 +25,7 @@ from django_backwave.store.database.transactions import (
     in_transaction,
 )
 from django_backwave.store.engines import engine
+from django_backwave.store.latches import shut
 from django_backwave.store.tags import insert_tags
 
 #: Rows per INSERT of ``insert_many``, and characters of payloads and headers; of one job it takes all.
@@ -97,12 +100,31 @@ def insert_many(jobs: Sequence[NewJob], *, using: str, now: datetime | None = No
     return at
 
 
-def write(jobs: Sequence[NewJob], at: datetime, *, using: str) -> None:
-    """Insert jobs and their tags in the transaction that is open."""
+def insert_children(
+    jobs: Sequence[NewJob], *, using: str, now: datetime | None = None
+) -> tuple[Sequence[NewJob], datetime]:
+    """Insert jobs that come after the same parents; return them with their state, and the instant.
+
+    Raises InvalidJob for a parent that does not exist, and leaves the caller's transaction usable.
+    """
+    refuse_foreign_transaction(using)
+    at = clock.read(using, now)
+    refuse_never_due(jobs, at)
+    with writing(using):
+        jobs = write(jobs, at, using=using)
+        wake(jobs, using=using)
+    return jobs, at
+
+
+def write(jobs: Sequence[NewJob], at: datetime, *, using: str) -> Sequence[NewJob]:
+    """Insert jobs with their tags and latches in the open transaction. All must have the same parents."""
+    if jobs and jobs[0].after and shut.for_new(jobs, using=using):
+        jobs = [job._replace(state=WAITING) for job in jobs]
     for batch in _batches(jobs):
         engine(using).insert(batch, at, using)
     passing("enqueue: row written")
     insert_tags({job.id: job.tags for job in jobs if job.tags}, using=using)
+    return jobs
 
 
 def _batches(jobs: Sequence[NewJob]) -> Iterator[Sequence[NewJob]]:
@@ -120,7 +142,7 @@ def _batches(jobs: Sequence[NewJob]) -> Iterator[Sequence[NewJob]]:
 
 def wake(jobs: Iterable[NewJob], *, using: str) -> None:
     """Wake idle workers for those jobs that are due at once."""
-    notify.wake({job.queue for job in jobs if job.run_after is None}, using=using)
+    notify.wake({job.queue for job in jobs if job.run_after is None and job.state == READY}, using=using)
 
 
 def work_of(job: NewJob, at: datetime) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from uuid import UUID
 from django.db.models import Q
 
 from django_backwave.core.outcome import Abandoned, Decision, Numbers, Released, decide, under_cancel
-from django_backwave.core.states import AttemptOutcome, JobState
+from django_backwave.core.states import GIVEN_UP, AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt, Job, Lease
 from django_backwave.models.lease import LeaseQuerySet
@@ -23,6 +23,7 @@ from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import unlocked, writing
 from django_backwave.store.ends import Late, cancel_late
 from django_backwave.store.entries import attempt_row, trim_attempts
+from django_backwave.store.reactions import react
 from django_backwave.store.unreadable import past_unreadable, require
 
 #: How many leases one sweep disposes of at most.
@@ -129,6 +130,7 @@ def _dispose(
     # A row with that number can only be a leftover made by hand: it must not stop every sweep.
     Attempt.objects.using(using).bulk_create(history, ignore_conflicts=True)
     passing("expire: history written")
+    react([row.key.job_id for row in expired if row.state in GIVEN_UP], using=using, now=at)
     trim_attempts([row.key for row in expired], using=using)
     notify.wake(back, using=using)
     return expired

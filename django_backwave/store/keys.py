@@ -27,10 +27,11 @@ from django_backwave.instants import to_utc
 from django_backwave.models import Attempt, Job, Key, Tag
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import passing
-from django_backwave.store.database.locking import unlocked, waiting, writing
+from django_backwave.store.database.locking import NOBODY, unlocked, waiting, writing
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.ends import cancel_late
 from django_backwave.store.enqueue import refuse_foreign_transaction, refuse_never_due, wake, work_of, write
+from django_backwave.store.latches import shut
 from django_backwave.store.tags import insert_tags
 
 #: Keys per statement.
@@ -113,10 +114,21 @@ def enqueue(
             landed = [plan.add(number, job, skip_refused=skip_refused) for number, job in enumerate(jobs)]
             if _hold(plan.held, using):
                 break  # else one of them was claimed after it was read
+        _refuse_unlatched(jobs, landed, using)
         plan.write()
         if now is None:
             wake([*plan.news, *plan.replaced.values()], using=using)
     return landed
+
+
+def _refuse_unlatched(jobs: Sequence[NewJob], landed: Sequence[Landed], using: str) -> None:
+    """Raise Refused if a key leads to a job that does not wait for the parents that were asked for."""
+    found = {each.job_id for each in landed} - {job.id for job in jobs}
+    if found and jobs[0].after:
+        early = shut.not_waiting_for(jobs[0].after, found, using=using)
+        for number, each in enumerate(landed):
+            if each.job_id in early:
+                raise Refused(each._replace(admission=Admission.UNLATCHED), number)
 
 
 # The rows of the keys.
@@ -212,9 +224,6 @@ def _generations(rows: Iterable[Key], at: datetime, using: str) -> dict[UUID, li
     }
 
 
-_NOBODY = UUID(int=0)
-
-
 class _Moved(Exception):
     """A job that was to be held has been claimed."""
 
@@ -225,8 +234,7 @@ def _hold(job_ids: Collection[UUID], using: str) -> bool:
 
 
 def _hold_these(job_ids: Sequence[UUID], using: str) -> bool:
-    # With an id of nobody: of a single row MySQL keeps the lock, whatever its state turns out to be.
-    jobs = Job.objects.using(using).filter(pk__in=[*job_ids, _NOBODY], state__in=PENDING).order_by("pk")
+    jobs = Job.objects.using(using).filter(pk__in=[*job_ids, NOBODY], state__in=PENDING).order_by("pk")
     if connections[using].vendor == "mysql":
         return _hold_asking(jobs, len(job_ids), using)
     try:

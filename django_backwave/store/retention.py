@@ -9,17 +9,20 @@ from uuid import UUID
 
 from django.db import IntegrityError, OperationalError, connections, models
 from django.db.models import Exists, ForeignObjectRel, OuterRef, Q, QuerySet
+from django.db.models.lookups import IsNull
 
 from django_backwave.core.operation import REMEMBERED
-from django_backwave.core.states import TERMINAL, JobState
+from django_backwave.core.states import REQUEUEABLE, TERMINAL, UNFINISHED, JobState
 from django_backwave.instants import to_utc
-from django_backwave.models import Job, Key, Operation, Worker
+from django_backwave.models import Job, Key, Latch, Operation, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import has_row_locks, patience, unlocked, writing
 from django_backwave.store.keys import remember_outcomes
+from django_backwave.store.latches.rows import any_of, column_of
+from django_backwave.store.latches.sweep import give_up
 from django_backwave.store.unreadable import past_unreadable
 
 #: How many rows one slice of a prune deletes at most.
@@ -108,6 +111,11 @@ def prune(
     at, count, failures = clock.read(using, now), 0, PruneFailures(None if looks is None else MOST_REFUSALS)
     free = _unprotected(at, using) & _of(queues)
     for state, end in _ends(keep_done, keep_dead, at):
+        if state is not JobState.SUCCEEDED:
+            give_up(
+                Job.objects.using(using).filter(_of(queues), state=state.value, finished_at__lt=end),
+                using=using,
+            )
         if count < limit and not failures.is_enough:
             count += _prune_state(state, end, free, limit - count, past, looks, failures, using)
     return count
@@ -190,11 +198,18 @@ def _ends(
 
 
 def _unprotected(at: datetime, using: str) -> Q:
-    """Return the condition that a job can go: no row of another app protects it, and no prepared enqueue
-    that can be repeated would ask how it has ended.
+    """Return the condition that a job can go: no row of another app protects it, no child may still read it,
+    and no prepared enqueue that can be repeated would ask how it has ended.
     """
     remembered = Operation.objects.using(using).filter(deadline__gt=clock.after(at, -REMEMBERED))
     free = ~Q(Exists(remembered.filter(pk=OuterRef("pk"))))
+    # A child that has not succeeded may still run, or be requeued.
+    needed = (
+        Latch.objects.using(using)
+        .alias(state=column_of("child_id"))
+        .filter(state__in=UNFINISHED | REQUEUEABLE)
+    )
+    free &= Q(IsNull(any_of(needed, "parent_id"), True))
     for relation in Job._meta.get_fields(include_hidden=True):
         if isinstance(relation, ForeignObjectRel) and relation.on_delete is models.PROTECT:
             rows = relation.related_model._base_manager.using(using)

@@ -10,7 +10,7 @@ from operator import attrgetter
 
 from django_backwave.core.outcome import REFUSED, InDoubt
 from django_backwave.core.protocol import Report, Verdict
-from django_backwave.core.states import AttemptOutcome
+from django_backwave.core.states import GIVEN_UP, AttemptOutcome
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt, Job
 from django_backwave.models.lease import LeaseQuerySet
@@ -22,7 +22,9 @@ from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import by_primary_key, unlocked, writing
 from django_backwave.store.engines import engine
 from django_backwave.store.entries import Entry, entry_of, row_values, write_history
+from django_backwave.store.latches.tell import tell
 from django_backwave.store.orders import Order, Taken
+from django_backwave.store.reactions import react
 
 
 def settle(
@@ -50,7 +52,14 @@ def settle(
         return verdicts
     verdicts |= _write_or_split(entries, worker=worker, using=using, now=now)
     _wake_others(entries, verdicts, using=using)
-    return _with_unmatched(verdicts, entries, worker=worker, using=using, now=now)
+    verdicts = _with_unmatched(verdicts, entries, worker=worker, using=using, now=now)
+    # A job that got its first child while it ran was passed over like a locked one.
+    again = [
+        each.report._replace(sent_before=True) for each in entries if verdicts[each.key] is Verdict.LOCKED
+    ]
+    if again and not _may_be_followed(entries):
+        verdicts |= settle(again, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
+    return verdicts
 
 
 def settle_and_take(
@@ -67,8 +76,9 @@ def settle_and_take(
     If it fails, both may have been applied, or neither, or the settle alone.
     """
     together = engine(using).settle_and_claim
-    if together is not None and not any(isinstance(report.outcome, InDoubt) for report in reports):
-        entries = [entry_of(report, unroutable_grace=unroutable_grace) for report in _ordered(reports)]
+    in_doubt = any(isinstance(report.outcome, InDoubt) for report in reports)
+    entries = [entry_of(report, unroutable_grace=unroutable_grace) for report in _ordered(reports)]
+    if together is not None and not in_doubt and not _may_be_followed(entries):
         looked = look(order, using=using, now=now)
         try:
             verdicts, took = together(entries, looked, worker=worker, using=using, now=now)
@@ -81,6 +91,28 @@ def settle_and_take(
             return verdicts, in_order(looked, took)
     verdicts = settle(reports, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
     return verdicts, take(order, worker=worker, using=using, now=now)
+
+
+def _may_be_followed(entries: Sequence[Entry]) -> bool:
+    """Whether children or reactions may have to commit with these outcomes."""
+    return any(
+        each.report.job.latching or each.report.sent_before or each.decision.state in GIVEN_UP
+        for each in entries
+    )
+
+
+def _write(
+    entries: list[Entry], *, worker: str, using: str, now: datetime | None
+) -> dict[AttemptKey, Verdict]:
+    """Write outcomes. Only a batch that something may follow pays for a transaction around that."""
+    if not _may_be_followed(entries):
+        return engine(using).settle(entries, worker=worker, using=using, now=now)
+    with writing(using):
+        verdicts = engine(using).settle(entries, parents=True, worker=worker, using=using, now=now)
+        tell([each.job_id for each in entries if each.key in verdicts], using=using, now=now)
+        applied = (each for each in entries if verdicts.get(each.key) is Verdict.APPLIED)
+        react([each.job_id for each in applied if each.decision.state in GIVEN_UP], using=using, now=now)
+    return verdicts
 
 
 def _wake_others(entries: Sequence[Entry], verdicts: Mapping[AttemptKey, Verdict], *, using: str) -> None:
@@ -123,9 +155,12 @@ def complete(
     """
     entry = entry_of(report, unroutable_grace=0.0)
     at = clock.read(using, now)
+    values = row_values([entry], at, using)
     with by_primary_key(using):
-        if not leases.update(**row_values([entry], at, using)):
-            return False
+        if not leases.filter(latching=None).update(**values):  # so a job without children pays nothing
+            if not leases.update(**values):
+                return False
+            tell([entry.job_id], using=using, now=now)
     passing("complete: row written")
     write_history([entry], worker, at, door="complete", using=using)
     return True
@@ -135,7 +170,7 @@ def _write_or_split(
     entries: list[Entry], *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, Verdict]:
     try:
-        return engine(using).settle(entries, worker=worker, using=using, now=now)
+        return _write(entries, worker=worker, using=using, now=now)
     except Exception as error:
         if not refuses_data(error):
             raise
@@ -154,11 +189,11 @@ def _write_failure(
     A row with the attempt's number, made by hand, must not keep a job running forever.
     """
     try:
-        return engine(using).settle([entry], worker=worker, using=using, now=now)
+        return _write([entry], worker=worker, using=using, now=now)
     except Exception as error:
         if not refuses_data(error):
             raise
-        return engine(using).settle([entry.bare()], worker=worker, using=using, now=now)
+        return _write([entry.bare()], worker=worker, using=using, now=now)
 
 
 def _refused(entry: Entry, error: Exception) -> Entry:

@@ -3,6 +3,8 @@
 from collections.abc import Iterable, Mapping, Sequence
 from uuid import UUID
 
+from django.db.models import Subquery
+
 from django_backwave.core.bounds import KEPT_TAGS
 from django_backwave.models import Tag
 
@@ -34,3 +36,8 @@ def tagged(key: str, value: str, *, limit: int, using: str) -> list[UUID]:
     """Return the jobs with a tag, newest first, at most ``limit``: one range of one index."""
     tags = Tag.objects.using(using).filter(key=key, value=value).order_by("-job_id")
     return list(tags.values_list("job_id", flat=True)[:limit])
+
+
+def ids_with(key: str, value: str) -> Subquery:
+    """Return the ids of all jobs with a tag, for a query of jobs."""
+    return Subquery(Tag.objects.filter(key=key, value=value).values("job_id"))

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from datetime import datetime
 from functools import partial, wraps
 from typing import Any, NamedTuple
+from uuid import UUID
 
 from django.db import connections
 from django.db.models import Case, F, Field, FloatField, Func, IntegerField, Max, Q, When
@@ -21,6 +22,7 @@ from django_backwave.models.readable import Unreadable, at_risk, is_unreadable
 from django_backwave.store import ends
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import writing
+from django_backwave.store.reactions import react
 
 logger = get_logger("store")
 
@@ -110,6 +112,8 @@ def _quarantine(row: Row, free: Q, at: datetime, using: str) -> int:
     values |= ends.ended(JobState.QUARANTINED, f"Could not be read, and was replaced: {old}.", at, using)
     with writing(using):
         count: int = _addressed(using).filter(free, address=row.address).update(**values)
+        if count:
+            react([values.get("id") or UUID(row.id)], using=using, now=at)
     if count:
         columns = ",".join(field.name for field in row.texts)
         logger.warning("action=set_aside job=%s columns=%s: they cannot be read", row.id, columns)

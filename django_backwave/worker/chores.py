@@ -10,6 +10,7 @@ from django_backwave.core.driver.chores import PRUNE, SWEEP
 from django_backwave.core.protocol import Chore, Woken
 from django_backwave.core.states import JobState
 from django_backwave.store import expire, retention
+from django_backwave.store.latches.sweep import Sweeper
 from django_backwave.worker import clock
 
 if TYPE_CHECKING:
@@ -22,14 +23,20 @@ class Chores:
 
     def __init__(self, worker: Worker, pump: Pump) -> None:
         self._worker, self._pump = worker, pump
+        self._latches = Sweeper()
         self._pruned: dict[JobState, datetime] = {}  # how far earlier prunes have come
 
     def do(self, chore: Chore) -> bool:
         """Do one slice of a chore, and return whether there may be more."""
         return {SWEEP: self._sweep, PRUNE: self._prune}[chore]()
 
+    def before_scan(self) -> None:
+        """Keep a drain from ending while children have not been told."""
+        if self._worker.options.drain and self._sweep():
+            self._worker.feed(Woken(clock.monotonic(), None))
+
     def _sweep(self) -> bool:
-        """End expired leases and cancel expired jobs."""
+        """End expired leases, cancel expired jobs, and tell children of ends."""
         worker = self._worker
         leases = expire.expire(jitter=clock.random, using=worker.using)
         worker.notifier.expired(leases)
@@ -37,7 +44,10 @@ class Chores:
             self._pump.put(Woken(clock.monotonic(), None))
         late = expire.expire_waiting(using=worker.using)
         worker.notifier.late(late)
-        return expire.SLICE in (len(leases), len(late))
+        swept = self._latches.sweep(using=worker.using)
+        if swept.told:
+            worker.feed(Woken(clock.monotonic(), None))  # at once, or a drain could end first
+        return swept.more or expire.SLICE in (len(leases), len(late))
 
     def _prune(self) -> bool:
         """Delete old rows. Operations go first, because they keep their jobs."""

@@ -167,6 +167,7 @@ class Pump:
         worker, using = self._worker, self._worker.using
         match command:
             case Scan(queues):
+                self._chores.before_scan()
                 due = scan(queues, using=using)
                 return Scanned(clock.monotonic(), due, sent_at)
             case Claim():

@@ -45,6 +45,7 @@ from django_backwave.core.protocol import (
 )
 from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.logs import get_logger
+from django_backwave.store import reactions
 from django_backwave.store.database import clock as database_clock
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.worker import clock
@@ -128,6 +129,7 @@ class Worker:
         self.keep_done = conf.seconds_or_none("KEEP_DONE")
         self.keep_dead = conf.seconds_or_none("KEEP_DEAD")
         self._around = hooks.around()  # a wrong path stops the worker, and not each of its jobs
+        reactions.for_all()  # the same
         self.exited = threading.Event()
         self._stuck: tuple[Claimed, ...] = ()
         self._lock = threading.Lock()  # the driver and the executions

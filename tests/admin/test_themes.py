@@ -102,7 +102,14 @@ def test_each_filter_keeps_the_others(superuser, templates):
         page = superuser.get(url("job", "changelist") + "?state=ready&queue=mail").content.decode()
 
     sent = Forms(page).sent
-    assert sent["bw-filters"] == [("queue", "mail"), ("name", ""), ("error", ""), ("key", ""), ("tag", "")]
+    assert sent["bw-filters"] == [
+        ("queue", "mail"),
+        ("name", ""),
+        ("error", ""),
+        ("key", ""),
+        ("parent", ""),
+        ("tag", ""),
+    ]
     assert '<select form="bw-filters" name="state"' in page
     assert '<option value="ready" selected>' in page
     if templates:

@@ -50,6 +50,7 @@ def claimed(**changes) -> Claimed:
         "headers": None,
         "schema": None,
         "logical_key": None,
+        "latching": None,
         "generation": None,
         "due_at": NOW,
         "enqueued_at": NOW - timedelta(hours=1),

@@ -78,7 +78,7 @@ def test_an_unknown_option_is_refused():
     assert str(caught.value) == (
         f"{WHERE} has the unknown option 'max_atempts'. The options are: priority, queue_name, "
         "backend, name, aliases, max_attempts, backoff, retry_on, give_up_on, lease, timeout, atomic, "
-        "key, on_conflict, unique_for, schema, accepts, takes_context."
+        "key, on_conflict, unique_for, schema, accepts, on_dead_letter, takes_context."
     )
     assert resolve(WHERE) is None
 
@@ -320,7 +320,7 @@ def test_the_listed_options_are_those_that_exist():
     """`JobOptions` is for type checkers and for the message; the class is what counts."""
     fields = set(BackWaveTask.__dataclass_fields__)
 
-    elsewhere = {"func", "job_name", "run_after", "expires", "tags", "deadline"}
+    elsewhere = {"func", "job_name", "run_after", "expires", "tags", "deadline", "after", "if_failed"}
     assert set(JobOptions.__annotations__) - {"name"} == fields - elsewhere
 
 

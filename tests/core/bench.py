@@ -63,6 +63,7 @@ def claimed(number: int = 1, **changes: Any) -> Claimed:
         "headers": None,
         "schema": None,
         "logical_key": None,
+        "latching": None,
         "generation": None,
         "due_at": EPOCH,
         "enqueued_at": EPOCH,

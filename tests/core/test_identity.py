@@ -10,7 +10,7 @@ from django_backwave.core.keys import Admission, Current, Intent, OnConflict, St
 
 NAMES = frozenset({"shop.send_receipt", "send-receipt"})
 PENDING, STARTED, SETTLED = Standing
-NEW, RETURN, REPLACE, DUPLICATE, BUSY, TAKEN = Admission
+NEW, RETURN, REPLACE, DUPLICATE, BUSY, TAKEN, UNLATCHED = Admission
 
 
 def intent(on_conflict="return", window="forever"):

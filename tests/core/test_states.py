@@ -39,9 +39,9 @@ def test_the_stored_outcomes_never_change():
         (READY, {RUNNING, CANCELLED}),
         (RUNNING, {READY, SUCCEEDED, CANCELLED, DEAD_LETTERED, QUARANTINED}),
         (SUCCEEDED, set()),
-        (CANCELLED, {READY}),
-        (DEAD_LETTERED, {READY}),
-        (QUARANTINED, {READY}),
+        (CANCELLED, {READY, WAITING}),
+        (DEAD_LETTERED, {READY, WAITING}),
+        (QUARANTINED, {READY, WAITING}),
     ],
 )
 def test_a_state_leads_to_these_and_no_others(state, next_states):
@@ -50,7 +50,7 @@ def test_a_state_leads_to_these_and_no_others(state, next_states):
 
 def test_terminal_states_are_left_by_a_requeue_only():
     assert {state for state in JobState if state.is_terminal} == TERMINAL
-    assert {state for state in TERMINAL if MOVES[state] == {READY}} == REQUEUEABLE
+    assert {state for state in TERMINAL if MOVES[state] == {READY, WAITING}} == REQUEUEABLE
     assert {SUCCEEDED} == TERMINAL - REQUEUEABLE
 
 

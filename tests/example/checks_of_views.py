@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 from typing import Any
+from unittest import mock
 
 import pytest
 from django.test import Client
@@ -15,6 +16,7 @@ from shop.models import Order
 
 from django_backwave import JobState
 from django_backwave.models import Job
+from django_backwave.testing import run_jobs
 
 pytestmark = pytest.mark.django_db
 
@@ -65,7 +67,11 @@ def test_an_order_that_is_packed_too(client: Client) -> None:
     order = place(client, pack="1")
 
     assert Job.objects.get(pk=order.parcel_job).name == pack_parcel.job_name
-    assert Job.objects.count() == 2
+    assert "waits for the payment" in client.get("/").text
+    with mock.patch("time.sleep"):
+        runs = run_jobs()
+    assert [run.result.task.name for run in runs] == ["send_receipt", "pack_parcel", "tell_customer"]
+    assert runs[0].result.output["receipt"] in runs[-1].result.output
 
 
 def test_a_failure_afterwards_leaves_neither(client: Client) -> None:

@@ -146,4 +146,4 @@ def measure(count):
         (job.enqueued_at.timestamp() >= turn, (job.started_at - job.enqueued_at) / SECOND) for job in others
     ]
     before, during = (1000 * median(wait for busy, wait in waits if busy == which) for which in (False, True))
-    print(f"{count} in {took:.2f} s; others start after {during:.1f} ms, before {before:.1f} ms")  # noqa: T201
+    print(f"{count} in {took:.2f} s; others start after {during:.1f} ms, before {before:.1f} ms")

@@ -272,7 +272,8 @@ class InMemory(Database):
             raise error
 
 
-_COLUMNS = [str(field.column) for field in Job._meta.concrete_fields if not field.primary_key]
+# Without `latching`, which changes after the end too.
+_COLUMNS = [str(field.column) for field in Job._meta.concrete_fields if field.name not in ("id", "latching")]
 _FIELDS = (
     *("state", "attempt", "failures", "max_attempts", "worker", "lease_expires_at", "cancel_requested_at"),
     *("expires_at", "queue", "name", "cause", "output"),
@@ -505,7 +506,8 @@ def _since(column: str) -> str:
 
 
 _POSTGRES_JOBS = f"""
-    SELECT replace(id::text, '-', ''), j::text, state, attempt, failures, max_attempts, worker,
+    SELECT replace(id::text, '-', ''), (to_jsonb(j) - 'latching')::text,
+           state, attempt, failures, max_attempts, worker,
            {_since("lease_expires_at")}, cancel_requested_at IS NOT NULL, {_since("expires_at")},
            queue, name, cause, output FROM "{Job._meta.db_table}" j"""  # noqa: S608
 _POSTGRES_ATTEMPTS = f"""

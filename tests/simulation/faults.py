@@ -62,6 +62,7 @@ class Plan:
     database: str
     only: tuple[str, ...] | None = None
     name: str = ""
+    graphs: bool = False  # whether jobs come after others
 
     def to_json(self) -> str:
         """Return the plan as text."""

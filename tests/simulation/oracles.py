@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from django_backwave.core.outcome import EXPIRED_CAUSE, Failed, Succeeded, Unroutable
 from django_backwave.core.protocol import Verdict
-from django_backwave.core.states import FAILURES, MOVES, TERMINAL, AttemptOutcome, JobState
+from django_backwave.core.states import FAILURES, MOVES, PENDING, TERMINAL, AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
 from tests.simulation.database import EMPTY, Dump, Ended, Row
 
@@ -120,6 +120,7 @@ class Oracles:
         """Compare what is committed now with what was before this call's commit."""
         new, old = self.world.database.dump(), self.dump
         self.dump = new
+        self.world.graph.look(call, old, new)
         for job in sorted({*old.jobs, *new.jobs}):
             before, after = old.jobs.get(job), new.jobs.get(job)
             if before is not after and before != after:
@@ -137,7 +138,7 @@ class Oracles:
             self._edge(call, job, old, new)
         self._number(job, old, new)
         if old.state in ENDS:
-            if not (call.kind == "requeue" and new.state == READY):
+            if not (call.kind == "requeue" and new.state in PENDING):
                 self.says("terminal", f"{call.kind} has changed {self._told(job, old)}")
         elif old.state == RUNNING:
             same = new.state == RUNNING and (old.worker, old.attempt) == (new.worker, new.attempt)
@@ -156,7 +157,7 @@ class Oracles:
             self.pruned.add(job)
             if call.kind != "prune" or (old is not None and old.state not in ENDS):
                 self.says("lost", f"{call.kind} has deleted {job[:8]}")
-        elif call.kind != "enqueue" or (new.state, new.attempt, new.failures) != (READY, 0, 0):
+        elif call.kind != "enqueue" or new.state not in PENDING or new.attempt or new.failures:
             self.says("legal-moves", f"{call.kind} has made {self._told(job, new)}")
 
     def _edge(self, call: Call, job: str, old: Row, new: Row) -> None:
@@ -190,7 +191,7 @@ class Oracles:
             self.world.saw(f"too late to start: found by a {'sweep' if call.kind == 'sweep' else 'claim'}")
         elif call.kind == "cancel" and new.cancel:
             self.world.saw("cancelled before it ran")
-        else:
+        elif not self.world.graph.may_cancel(job):
             self.says("cancel", f"{call.kind} has cancelled {self._told(job, old)}: nobody had asked")
 
     def _kept(self, call: Call, job: str, old: Row, new: Row) -> None:
@@ -351,12 +352,12 @@ class Oracles:
         if succeeded != {place for place in dump.ledger if place[0] in dump.jobs}:
             self.says("ledger", f"{sorted(succeeded ^ dump.ledger)} differ between jobs and ledger")
         for job, row in sorted(dump.jobs.items()) if live else ():
-            if row.state not in ENDS:
+            if row.state not in ENDS and not self.world.graph.is_held(job):
                 self.says("liveness", f"{self._told(job, row)} has not ended")
 
     def all_ended(self) -> bool:
-        """Whether every job is in a terminal state."""
-        return all(row.state in ENDS for row in self.dump.jobs.values())
+        """Whether every job is in a terminal state, or waits for an operator."""
+        return all(row.state in ENDS or self.world.graph.is_held(job) for job, row in self.dump.jobs.items())
 
     def _told(self, job: str, row: Row) -> str:
         spec = self.world.by_id.get(job)

@@ -9,6 +9,7 @@ from uuid import UUID
 
 from django.db import transaction
 
+from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Pause
 from django_backwave.store import enqueue
 from django_backwave.store.operate import actions, adjust, pause
@@ -74,7 +75,14 @@ class Client(Person):
 
         def work(_: Call) -> None:
             with transaction.atomic(using=ALIAS):
-                enqueue.insert_one(spec.job, using=ALIAS)
+                job = self._world.graph.with_parents(spec)
+                try:
+                    if job.after:
+                        enqueue.insert_children([job], using=ALIAS)
+                    else:
+                        enqueue.insert_one(job, using=ALIAS)
+                except InvalidJob as error:  # a parent has just been pruned
+                    raise RolledBack from error
                 if regret is not None:
                     raise RolledBack
 

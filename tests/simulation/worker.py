@@ -63,6 +63,7 @@ from django_backwave.core.protocol import (
 from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.store import atomic, claim, expire, heartbeat, release, retention, settle
 from django_backwave.store.database import clock as store_clock
+from django_backwave.store.latches.sweep import Sweeper
 from django_backwave.store.operate import pause
 from tests.app.models import Entry
 from tests.simulation.clock import OwnClock
@@ -143,6 +144,7 @@ class Process:
         self._beat_at = self.now()
         self._interval = self.driver.beat_every()
         self._told_to_stop = False
+        self._latches = Sweeper()
         self.world.note(f"{self.name} starts")
         self._plan_tick()
         self._beat()
@@ -494,6 +496,8 @@ class Process:
     def _sweep(self, jitter: float) -> None:
         expire.expire(jitter=lambda: jitter, using=ALIAS)
         expire.expire_waiting(using=ALIAS)
+        while self.world.plan.graphs and self._latches.sweep(using=ALIAS).more:
+            pass
 
     def _pumped(self, commands: list[StoreCommand], ended: Ended, sent_at: float) -> None:
         self._pumping = False

@@ -13,15 +13,19 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from django_backwave.core.jsontext import encode_json
+from django_backwave.core.latches import Parent
 from django_backwave.core.outcome import Succeeded
 from django_backwave.core.schedules import Row
+from django_backwave.core.work import to_json
 from django_backwave.models import Attempt, Job, Pause
 from django_backwave.rules import rule_of
 from django_backwave.store import keys, marks, prepared, retention, schedules
 from django_backwave.store.atomic import Gate, completing
 from django_backwave.store.database import failpoint
-from django_backwave.store.enqueue import insert_one
+from django_backwave.store.enqueue import insert_children, insert_one
 from django_backwave.store.expire import expire
+from django_backwave.store.latches.sweep import Sweeper
 from django_backwave.store.operate import pause
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.operate.adjust import run_now
@@ -60,6 +64,17 @@ def one_occurrence():
     row = Row.new("code:sync", rule_of("@hourly"), NOW)
     schedules.insert([row], using="default")
     return schedules.Move(row, row._replace(done_until=row.next_at), {row.next_at: new_job()})
+
+
+def child_of(job_id):
+    insert_children([new_job(after=(Parent(job_id),))], using="default", now=NOW)
+
+
+def a_running_parent():
+    parent = claimed()
+    child_of(parent.job_id)
+    Sweeper().sweep(using="default", now=NOW)
+    return report(parent)
 
 
 def transactions() -> dict[str, Transaction]:
@@ -187,6 +202,15 @@ def transactions() -> dict[str, Transaction]:
             claimed, lambda job: marks.begin(job.key, "charge", worker=WORKER, using="default", now=NOW)
         ),
         "once: mark written": finish,
+        "enqueue: latches written": Transaction(lambda: ready().pk, child_of),
+        "tell: latches opened": Transaction(a_running_parent, send),
+        "tell: children freed": Transaction(a_running_parent, send),
+        "announce: latches written": Transaction(
+            lambda: child_of(claimed().job_id), lambda _: Sweeper().sweep(using="default", now=NOW)
+        ),
+        "react: jobs written": Transaction(
+            lambda: report(claimed(max_attempts=1, reaction=encode_json(to_json(new_job()))), FAILED), send
+        ),
         "schedule: jobs written": Transaction(
             one_occurrence, lambda move: schedules.apply([move], using="default")
         ),

@@ -51,7 +51,8 @@ def test_what_waits_is_changed_and_nothing_else_of_it(verb, state):
 
     assert run(verb, job.pk, new_id(), now=after(9)) == [done(verb), None]
 
-    assert Job.objects.values().get(pk=job.pk) == before | WRITTEN[verb]
+    freed = {"state": JobState.READY} if verb == "run_now" else {}
+    assert Job.objects.values().get(pk=job.pk) == before | WRITTEN[verb] | freed
     assert row(bystander).due_at == NOW
     assert row(bystander).queue == "default"
 

@@ -40,7 +40,7 @@ from tests.store.generations import (
 
 pytestmark = pytest.mark.django_db
 
-NEW, RETURN, REPLACE, DUPLICATE, BUSY, TAKEN = Admission
+NEW, RETURN, REPLACE, DUPLICATE, BUSY, TAKEN, UNLATCHED = Admission
 DAY = 24 * 3600.0
 
 

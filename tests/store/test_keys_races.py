@@ -40,7 +40,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 THREADS = 8
 ROUNDS = 12
 
-NEW, RETURN, REPLACE, DUPLICATE, BUSY, TAKEN = Admission
+NEW, RETURN, REPLACE, DUPLICATE, BUSY, TAKEN, UNLATCHED = Admission
 
 
 class RolledBack(Exception):

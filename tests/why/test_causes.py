@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from django_backwave import operations, why
 from django_backwave.core.bounds import LAST_ATTEMPT
+from django_backwave.core.latches import Parent
 from django_backwave.core.outcome import Snoozed, Unroutable
 from django_backwave.core.states import JobState
 from django_backwave.ids import made_at
@@ -19,6 +20,7 @@ from django_backwave.models import Job
 from django_backwave.reasons import WORDINGS
 from django_backwave.store import expire
 from django_backwave.store.database import clock
+from django_backwave.store.enqueue import insert_children
 from django_backwave.store.reads import why as reading
 from tests.api import handlers
 from tests.factories import (
@@ -30,12 +32,14 @@ from tests.factories import (
     after,
     claim,
     claimed,
+    new_job,
     ready,
     reclaimed,
     report,
     row,
     send,
 )
+from tests.latches.support import sweep
 from tests.why.support import NAME, codes, reasons, serve, texts
 
 pytestmark = pytest.mark.django_db
@@ -78,7 +82,18 @@ def paused(**target):
     return job
 
 
+def cancelled_by_its_parent():
+    parent = ready(queue="first")
+    [child], _ = insert_children([new_job(after=(Parent(parent.pk),))], using="default")
+    operations.cancel([parent.pk])
+    sweep()
+    operations.requeue([parent.pk])
+    send(*map(report, claim("first", 1, worker=WORKER, lease=60, using="default", now=NOW)))
+    return row(child)
+
+
 OPERABLE = {
+    "after-cancelled": cancelled_by_its_parent,
     "cancelled": cancelled,
     "expired": expired,
     "given-up": lambda: tried(FAILED, max_attempts=1),

@@ -310,7 +310,7 @@ class Driver:
         self._saw_work(now)
         for key, verdict in verdicts.items():
             if verdict is Verdict.LOCKED:
-                self._held.unwritten(key, now + LOCKED_RETRY, in_doubt=False)
+                self._held.unwritten(key, now + LOCKED_RETRY)
             else:
                 report = self._held.settling.pop(key).report
                 if verdict is Verdict.APPLIED and report is not None and report.started_after is not None:
@@ -383,7 +383,7 @@ class Driver:
                 self._unwritten = True
                 self._most = max(1, len(reports) // 2)
                 for report in reports:
-                    self._held.unwritten(report.job.key, event.now, in_doubt=True)
+                    self._held.unwritten(report.job.key, event.now)
                 if len(reports) == 1 and self._doubt_row(reports[0].job.key, event.now):
                     return  # only this report waits: nothing says that the database is in trouble
             case Scan():

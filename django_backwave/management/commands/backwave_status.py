@@ -77,6 +77,9 @@ class Command(AnsweringCommand):
         self.stdout.write(_table([column.replace("_", " ") for column in _COLUMNS], rows, empty))
         if not found.dead_counted:
             self.stdout.write(f"More than {MOST:,} jobs were given up. Use --exact to count them by queue.")
+        for status in (each for each in found.queues if each.held):
+            text = f"Queue {visible(status.queue)}: jobs that wait for a failed job: {status.held:,}."
+            self.stdout.write(self.style.WARNING(text))
         self.stdout.write("")
         rows = [
             [worker.name, _served(worker), str(worker.concurrency), f"{worker.seen_ago:.0f} s ago"]

@@ -35,6 +35,11 @@ POINTS = (
     "prune: operations deleted",
     "once: row locked",
     "once: mark written",
+    "enqueue: latches written",
+    "tell: latches opened",
+    "tell: children freed",
+    "announce: latches written",
+    "react: jobs written",
     "schedule: jobs written",
     "schedule: row changed",
 )

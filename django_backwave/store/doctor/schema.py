@@ -6,11 +6,35 @@ from django.db import connections
 from django.db.migrations.executor import MigrationExecutor
 from django.db.models import Model
 
-from django_backwave.models import Action, Attempt, Job, Key, Mark, Operation, Pause, Schedule, Tag, Worker
+from django_backwave.models import (
+    Action,
+    Attempt,
+    Job,
+    Key,
+    Latch,
+    Mark,
+    Operation,
+    Pause,
+    Schedule,
+    Tag,
+    Worker,
+)
 from django_backwave.store.doctor.results import Result, Severity, Unavailable, counted, listed
 
 APP = "django_backwave"
-MODELS: tuple[type[Model], ...] = (Job, Attempt, Worker, Action, Tag, Mark, Pause, Key, Operation, Schedule)
+MODELS: tuple[type[Model], ...] = (
+    Job,
+    Attempt,
+    Worker,
+    Action,
+    Tag,
+    Mark,
+    Pause,
+    Key,
+    Operation,
+    Schedule,
+    Latch,
+)
 
 # Finds indexes from a failed CREATE INDEX CONCURRENTLY, and constraints that were never validated.
 _INVALID = """

@@ -20,6 +20,7 @@ from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import waiting, writing
 from django_backwave.store.ends import cancelling
+from django_backwave.store.latches import shut
 
 _REQUEUEABLE = tuple(state.value for state in REQUEUEABLE)
 
@@ -97,6 +98,7 @@ def requeue(
             due_at=at,
             state=JobState.READY.value,
         )
+        shut.for_requeued([job_id for job_id in going if states[job_id] in _REQUEUEABLE], using=using)
         passing("requeue: rows written")
         results = {job_id: _requeue_result(state, job_id in busy) for job_id, state in states.items()}
         results |= dict.fromkeys(never, RequeueResult.NOT_REQUEUEABLE)

@@ -7,12 +7,13 @@ from typing import Any
 from uuid import UUID
 
 from django_backwave.core.actions import ChangeResult, RescheduleResult
-from django_backwave.core.states import PENDING, JobState
+from django_backwave.core.states import PENDING, WAITING, JobState
 from django_backwave.instants import to_utc
 from django_backwave.models import Job
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import writing
+from django_backwave.store.latches import shut
 from django_backwave.store.operate.actions import locked_states, record
 
 
@@ -33,10 +34,11 @@ def reschedule(
 def run_now(
     job_ids: Iterable[UUID], *, actor: str = "", using: str, now: datetime | None = None
 ) -> dict[UUID, RescheduleResult]:
-    """Reschedule jobs to now."""
+    """Reschedule jobs to now. They no longer wait for their parents either."""
     with writing(using):
         values = {"due_at": clock.instant(using, now)}
         states = _adjust("run_now", job_ids, values, "due now", actor=actor, using=using, now=now)
+        shut.open_by_hand([job_id for job_id, state in states.items() if state == WAITING], using=using)
     return {job_id: _result(RescheduleResult, "RESCHEDULED", state) for job_id, state in states.items()}
 
 

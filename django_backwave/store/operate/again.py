@@ -25,7 +25,7 @@ from django_backwave.store.operate.actions import record
 type Place = tuple[str, str]
 
 
-_COPIED = [name for name in STORED if name not in ("id", "generation")]
+_COPIED = [name for name in STORED if name not in ("id", "generation", "state")]
 
 
 def _itself(name: str) -> frozenset[str]:

@@ -18,10 +18,10 @@ from django_backwave.store.entries import Entry, row_values, write_history
 
 
 def settle(
-    entries: list[Entry], *, worker: str, using: str, now: datetime | None
+    entries: list[Entry], *, parents: bool = False, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, Verdict]:
-    """Write the entries that pass the fence, and return their verdicts."""
-    write = partial(_write_groups, entries, worker=worker, using=using, now=now)
+    """Write the entries that pass the fence, and return their verdicts; jobs with children only if asked."""
+    write = partial(_write_groups, entries, parents=parents, worker=worker, using=using, now=now)
     try:
         matched = write(group_key=_same_values)
     except _TornGroup:
@@ -41,6 +41,7 @@ def _write_groups(
     entries: list[Entry],
     *,
     group_key: Callable[[Entry], Hashable],
+    parents: bool,
     worker: str,
     using: str,
     now: datetime | None,
@@ -48,7 +49,7 @@ def _write_groups(
     groups: defaultdict[Hashable, list[Entry]] = defaultdict(list)
     matched: list[Entry] = []
     with writing(using):
-        for entry in _free_entries(entries, using):
+        for entry in _free_entries(entries, parents, using):
             groups[group_key(entry)].append(entry)
         at = clock.read(using, now)
         for group in groups.values():
@@ -63,10 +64,11 @@ def _write_groups(
     return matched
 
 
-def _free_entries(entries: list[Entry], using: str) -> list[Entry]:
+def _free_entries(entries: list[Entry], parents: bool, using: str) -> list[Entry]:
     """Lock the rows that nobody else has locked, and return their entries as a cancel changes them."""
     leases = Lease.objects.using(using).of([entry.job_id for entry in entries]).order_by("pk")
-    cancels = dict(unlocked(leases, using=using).values_list("pk", "cancel_requested_at"))
+    rows = unlocked(leases, using=using).values_list("pk", "cancel_requested_at", "latching")
+    cancels = {pk: asked for pk, asked, latching in rows if parents or latching is None}
     return [
         entry if cancels[entry.job_id] is None else _under_cancel(entry)
         for entry in entries

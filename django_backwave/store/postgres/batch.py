@@ -21,10 +21,16 @@ from django_backwave.store.postgres.settle import settle_part
 
 
 def run(
-    entries: Sequence[Entry], order: Order | None, *, worker: str, using: str, now: datetime | None
+    entries: Sequence[Entry],
+    order: Order | None,
+    *,
+    parents: bool = False,
+    worker: str,
+    using: str,
+    now: datetime | None,
 ) -> tuple[dict[AttemptKey, Verdict], Taken]:
     """Write the entries that the fence lets through, and claim what is ordered, in one statement."""
-    parts = [settle_part(entries, using, now)] if entries else []
+    parts = [settle_part(entries, using, now, parents=parents)] if entries else []
     parts += [claim_part(order, using, now)] if order else []
     sql = "WITH RECURSIVE " + ", ".join(part.tables for part in parts)
     sql += " UNION ALL ".join(part.select for part in parts)

@@ -1,14 +1,16 @@
-"""Inserts many jobs with one statement."""
+"""Inserts many jobs, or their latches, with one statement."""
 
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import Any
+from uuid import UUID
 
 from django.db import connections
 
 from django_backwave.core import work
+from django_backwave.core.latches import NewLatch
 from django_backwave.core.work import NewJob
-from django_backwave.models import Job
+from django_backwave.models import Job, Latch
 from django_backwave.store.postgres import arrays
 
 
@@ -41,6 +43,21 @@ def insert(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
     )
     with connection.cursor() as cursor:
         cursor.execute(sql, [*same, *texts])
+
+
+def insert_latches(parents: Sequence[NewLatch], children: Sequence[UUID], if_failed: str, using: str) -> None:
+    """Insert a latch for each pair of a parent and a child, with one statement."""
+    ids, ends, fresh = zip(*parents, strict=True)
+    sql = f"""
+        INSERT INTO {connections[using].ops.quote_name(Latch._meta.db_table)}
+               (if_failed, child_id, parent_id, ended_as, fresh)
+        SELECT %s::varchar, child, parent.*
+          FROM unnest(%s::uuid[]) AS child, unnest(%s::uuid[], %s::smallint[], %s::bool[]) AS parent"""
+    with connections[using].cursor() as cursor:
+        cursor.execute(
+            sql,
+            [if_failed, arrays.uuids(children), arrays.uuids(ids), arrays.numbers(ends), arrays.flags(fresh)],
+        )
 
 
 #: How a column's values are written as an array, by its type; all others are numbers.

@@ -8,7 +8,7 @@ from django.db import connections
 
 from django_backwave.core.bounds import LONGEST
 from django_backwave.core.outcome import CANCEL_CAUSE, Decision, ErrorInfo
-from django_backwave.core.states import CANCELLED, READY, SUCCEEDED, AttemptOutcome
+from django_backwave.core.states import CANCELLED, SUCCEEDED, AttemptOutcome
 from django_backwave.models import Attempt, Job, Tag
 from django_backwave.store import ends, fence
 from django_backwave.store.database import clock, notify
@@ -17,8 +17,8 @@ from django_backwave.store.postgres import arrays
 from django_backwave.store.postgres.parts import Part, summary
 
 
-def settle_part(entries: Sequence[Entry], using: str, now: datetime | None) -> Part:
-    """Return the part of a statement that writes these entries."""
+def settle_part(entries: Sequence[Entry], using: str, now: datetime | None, *, parents: bool) -> Part:
+    """Return the part of a statement that writes these entries; jobs with children only if ``parents``."""
     quote = connections[using].ops.quote_name
     tagged = [entry for entry in entries if entry.tags]
     tables = _settle_sql(
@@ -28,6 +28,7 @@ def settle_part(entries: Sequence[Entry], using: str, now: datetime | None) -> P
         clock.instant_sql(now),
         clock.moment_sql(now),
         tells=notify.tells(),
+        parents=parents,
     )
     values = {
         **_arrays(entries),
@@ -47,8 +48,13 @@ def _reported(column: str, kind: str, row: str = "m") -> str:
     return f"(%({column})s::{kind}[])[{row}.word]"
 
 
+_HAS_ENDED = f"m.cancelled OR m.state >= {SUCCEEDED}"
+
+
 @cache
-def _settle_sql(jobs: str, attempts: str, tags: str | None, instant: str, moment: str, *, tells: bool) -> str:
+def _settle_sql(
+    jobs: str, attempts: str, tags: str | None, instant: str, moment: str, *, tells: bool, parents: bool
+) -> str:
     # LATERAL with a lock: a plain join with unnest makes the planner scan the table for each batch.
     # ``tags`` is None for a batch without any: most are, and pay for nothing.
     tagged = f"""
@@ -70,7 +76,7 @@ def _settle_sql(jobs: str, attempts: str, tags: str | None, instant: str, moment
              CROSS JOIN LATERAL (
                 SELECT j.cancel_requested_at IS NOT NULL AS asked
                   FROM {jobs} j
-                 WHERE {fence.GUARD.format(instant=instant)}
+                 WHERE {fence.GUARD.format(instant=instant)} {"" if parents else "AND j.latching IS NULL"}
                    FOR NO KEY UPDATE SKIP LOCKED) held
         ), settled AS (
             UPDATE {jobs} j
@@ -82,14 +88,13 @@ def _settle_sql(jobs: str, attempts: str, tags: str | None, instant: str, moment
                             END,
                    worker = '', lease_expires_at = NULL,
                    started_at = COALESCE(m.started_at, j.started_at),
-                   finished_at = CASE WHEN NOT m.cancelled AND m.state = {READY} THEN NULL
-                                 ELSE {moment} END,
+                   finished_at = CASE WHEN {_HAS_ENDED} THEN {moment} END,
                    cause = CASE WHEN m.cancelled THEN %(cancel_cause)s ELSE {_reported("causes", "text")} END,
                    output = {_reported("outputs", "text")},
                    progress = COALESCE({_reported("progresses", "text")}, j.progress),
                    unroutable_since = CASE WHEN {_reported("unroutables", "bool")}
                                       THEN COALESCE(j.unroutable_since, {moment}) END,
-                   {ends.following_sql(f"m.cancelled OR m.state <> {READY}", tells=tells)}
+                   {ends.following_sql(_HAS_ENDED, tells=tells)}
               FROM mine m WHERE j.id = m.id AND j.id = ANY(ARRAY(SELECT id FROM mine))
         ), history AS (
             INSERT INTO {attempts} (job_id, number, worker, started_at, finished_at, outcome,

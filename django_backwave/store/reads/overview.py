@@ -15,6 +15,7 @@ from django_backwave.store.database import clock
 from django_backwave.store.operate.pause import pauses
 from django_backwave.store.orders import priorities, ready_queues
 from django_backwave.store.reads import monitor
+from django_backwave.store.reads.latches import held_by_failures
 from django_backwave.store.reads.queues import MOST, backlogs, count
 
 
@@ -31,6 +32,7 @@ class QueueStatus:
     oldest_due_age: float | None = None
     running: int = 0
     waiting: int = 0
+    held: int = 0  # of the waiting ones, by a parent that has failed
     dead_lettered: int | None = 0
     quarantined: int | None = 0
     at_least: tuple[str, ...] = ()
@@ -72,7 +74,7 @@ def overview(
 ) -> Overview:
     """Count the jobs of each queue, and find the queues and job names that no live worker serves.
 
-    No read looks at more than ``most`` jobs, unless ``all_dead`` or ``all_names`` asks for all. Jobs that
+    Of ready and dead jobs it reads ``most``, unless ``all_dead`` or ``all_names`` asks for all. Jobs that
     succeeded or were cancelled are not counted: there may be millions of them.
     """
     at = clock.read(using, now)
@@ -147,12 +149,11 @@ def _others(most: int, *, all_dead: bool, using: str) -> dict[str, Counter[str] 
 
     Too many dead jobs are not counted at all: a part of them would show 0 for a queue that has thousands.
     """
-    # PostgreSQL has no index of waiting jobs.
-    edge = Job.objects.using(using).order_by("-pk").values_list("pk", flat=True)[most : most + 1]
     counts: dict[str, Counter[str] | None] = {
         "running": _by_queue(_jobs(JobState.RUNNING, using)),
-        "waiting": _by_queue(_jobs(JobState.WAITING, using).filter(*(Q(pk__gt=pk) for pk in edge))),
+        "waiting": _by_queue(_jobs(JobState.WAITING, using)),
     }
+    counts["held"] = _by_queue(held_by_failures(using=using)) if counts["waiting"] else Counter()
     for state in (JobState.DEAD_LETTERED, JobState.QUARANTINED):
         dead = _jobs(state, using).order_by("finished_at")
         counts[state.name.lower()] = _by_queue(dead) if all_dead or not count(dead, most).more else None

@@ -27,7 +27,7 @@ from django_backwave.reasons import Answer, Reason, reason
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
 from django_backwave.store.database.timeouts import time_limit
-from django_backwave.store.reads import generations, monitor, queues
+from django_backwave.store.reads import generations, latches, monitor, queues
 from django_backwave.store.reads.failures import error_of
 from django_backwave.store.reads.locks import lock_holder
 
@@ -116,7 +116,7 @@ class _Inquiry:
             return [reason("expiring", seconds=self._since(job.expires_at))]
         match job.job_state:
             case JobState.WAITING:
-                return [reason("waiting")]
+                return self._waiting()
             case JobState.READY:
                 return self._ready()
             case JobState.RUNNING:
@@ -160,6 +160,9 @@ class _Inquiry:
 
     def _cancelled(self) -> Reason:
         job, asked = self.job, self.job.cancel_requested_at
+        expired = job.expires_at and to_utc(job.expires_at) <= to_utc(job.finished_at or self.at)
+        if asked is None and not expired and (found := latches.why_cancelled(job, using=self.using)):
+            return found
         if asked is None and self._is_past(job.expires_at):
             return reason("expired", seconds=self._since(job.expires_at))
         # An older action belongs to a cancel that a requeue has undone.
@@ -184,6 +187,12 @@ class _Inquiry:
         until = None if keep is None or seconds is None else clock.after(self.at, keep - seconds)
         wording, error = "given-up/kept" if until else "given-up", error_of(self._last_attempt()) or None
         return reason(wording, until=until, failures=job.failures, error=error, seconds=seconds)
+
+    def _waiting(self) -> Iterable[Reason]:
+        if found := latches.why_waiting(self.job, self.at, using=self.using):
+            return found if self._workers else [*found, reason("no-worker")]
+        moved = Job.objects.using(self.using).filter(pk=self.job.pk).exclude(state=self.job.state)
+        return [reason("after-untold", seconds=0.0) if moved.exists() else reason("waiting")]
 
     # Running.
 

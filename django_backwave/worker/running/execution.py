@@ -440,6 +440,7 @@ class Execution:
             once=partial(self._once, task),
             notes=self.notes,
             earlier=self.earlier,
+            using=self.using,
         )
 
     def earlier(self) -> list[Attempt]:

@@ -1,0 +1,60 @@
+"""Checks the options ``after`` and ``if_failed``."""
+
+from collections.abc import Iterable
+from contextlib import suppress
+from itertools import islice
+from typing import Any
+from uuid import UUID
+
+from django_backwave.client.payload import shown
+from django_backwave.compat import Task
+from django_backwave.core.bounds import MOST_PAIRS, MOST_PARENTS
+from django_backwave.core.latches import IfFailed, Parent
+from django_backwave.exceptions import InvalidJob
+
+
+def as_parents(value: Any, what: str) -> tuple[Parent, ...]:
+    """Return the jobs that ``after`` names, each once. Raises InvalidJob."""
+    is_many = isinstance(value, Iterable) and not isinstance(value, str | bytes)
+    given = list(islice(value, MOST_PARENTS + 1)) if is_many else [value]
+    if len(given) > MOST_PARENTS:
+        raise InvalidJob(
+            f"{what} takes {MOST_PARENTS:,} jobs at most, and got more. Let jobs in between wait for a part "
+            "of them each."
+        )
+    return tuple({parent.id: parent for parent in (_parent(each, what) for each in given)}.values())
+
+
+def _parent(given: Any, what: str) -> Parent:
+    if isinstance(given, Parent):
+        return given
+    with suppress(AttributeError, TypeError, ValueError):
+        if isinstance(given, UUID | str):
+            return Parent(UUID(str(given).strip()))
+        job = getattr(given, "handle", given)
+        return Parent(UUID(str(job.id)), *((job.queue, job.key) if job.key else ()))
+    advice = (
+        "Enqueue that job first, and pass its result."
+        if isinstance(given, Task)
+        else "For a time use run_after."
+    )
+    raise InvalidJob(
+        f"{what} takes results, handles or ids of this package's jobs, got {shown(given)}. {advice}"
+    )
+
+
+def as_if_failed(value: Any, what: str) -> IfFailed:
+    """Return the option ``if_failed``. Raises InvalidJob."""
+    try:
+        return IfFailed(value)
+    except ValueError:
+        raise InvalidJob(f"{what} must be 'wait', 'cancel' or 'run_anyway', got {shown(value)}.") from None
+
+
+def check_pairs(children: int, parents: int) -> None:
+    """Raise InvalidJob if one call would write too many latches. One parent may have any number."""
+    if parents > 1 and children * parents > MOST_PAIRS:
+        raise InvalidJob(
+            f"{children:,} jobs after {parents:,} others are {children * parents:,} pairs, and one call "
+            f"writes {MOST_PAIRS:,} at most. Enqueue one job after the {parents:,}, and the others after it."
+        )

@@ -1,0 +1,83 @@
+"""The parents or the children of a job, read in slices."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from functools import cached_property
+from itertools import batched
+from typing import TYPE_CHECKING, overload
+from uuid import UUID
+
+from asgiref.sync import sync_to_async
+
+from django_backwave.core.latches import Side
+from django_backwave.core.states import JobState
+from django_backwave.exceptions import ParentPruned
+
+if TYPE_CHECKING:
+    from django_backwave.client.results import JobResult
+    from django_backwave.models import Job
+
+#: Results that are read at once: 10,000 with large arguments and outputs would take gigabytes.
+SLICE = 100
+
+
+class Relatives(Sequence["JobResult"]):
+    """Results in the order of their enqueues. They are read on demand, and not kept."""
+
+    def __init__(self, job_id: UUID, side: Side, build: Callable[[Job], JobResult], *, using: str) -> None:
+        self._job_id, self._side, self._build, self._using = job_id, side, build, using
+
+    def __repr__(self) -> str:
+        return f"<{self._side.name.lower()} of {self._job_id}>"
+
+    def counts(self) -> Counter[JobState]:
+        """Return how many are in each state now, by one query that reads no arguments or outputs."""
+        from django_backwave.store.reads import latches
+
+        return latches.counts(self._job_id, self._side, using=self._using)
+
+    async def acounts(self) -> Counter[JobState]:
+        """The async version of ``counts``."""
+        return await sync_to_async(self.counts)()
+
+    def __len__(self) -> int:
+        return len(self._ids)
+
+    @overload
+    def __getitem__(self, index: int) -> JobResult: ...
+    @overload
+    def __getitem__(self, index: slice) -> list[JobResult]: ...
+    def __getitem__(self, index: int | slice) -> JobResult | list[JobResult]:
+        ids = self._ids[index]
+        return self._read(ids) if isinstance(ids, list) else self._read([ids])[0]
+
+    def __iter__(self) -> Iterator[JobResult]:
+        for ids in batched(self._ids, SLICE):
+            yield from self._read(ids)
+
+    async def __aiter__(self) -> AsyncIterator[JobResult]:
+        for ids in batched(await sync_to_async(lambda: self._ids)(), SLICE):
+            for result in await sync_to_async(self._read)(ids):
+                yield result
+
+    @cached_property
+    def _ids(self) -> list[UUID]:
+        from django_backwave.store.reads import latches
+
+        return sorted(
+            latches.of(self._job_id, self._side, using=self._using).values_list(self._side.value, flat=True)
+        )
+
+    def _read(self, ids: Sequence[UUID]) -> list[JobResult]:
+        from django_backwave.store.reads import monitor
+
+        rows = monitor.find_all(ids, using=self._using)
+        if self._side is Side.PARENTS and len(rows) < len(ids):
+            # To leave it out would make a sum over the outputs silently wrong.
+            raise ParentPruned(
+                f"The job {min(set(ids) - rows.keys())}, a parent of {self._job_id}, has been pruned with "
+                "its output. counts() still knows how it ended."
+            )
+        return [self._build(rows[id]) for id in ids if id in rows]

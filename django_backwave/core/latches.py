@@ -1,0 +1,66 @@
+"""Decides what a parent's end means for a job that comes after it (G14).
+
+Each pair of parent and child has one latch. A child is free when none of its latches is shut, so there is no
+counter that could drift.
+"""
+
+from enum import StrEnum
+from typing import NamedTuple
+from uuid import UUID
+
+from django_backwave.core.states import CANCELLED, SUCCEEDED, TERMINAL
+
+
+class IfFailed(StrEnum):
+    """What becomes of a child whose parent does not succeed."""
+
+    WAIT = "wait"
+    CANCEL = "cancel"
+    RUN_ANYWAY = "run_anyway"
+
+
+#: Replaces ``if_failed`` when a child is requeued before its failed parent. Only a success opens such a
+#: latch and no end cancels its child, so the order of requeues does not matter.
+HOLD = "hold"
+
+#: ``Job.latching``: children wait for this job; it has ended, and some of them have not been told yet.
+ARMED, OWED = 1, 2
+
+#: ``Latch.ended_as`` of a latch that an operator has opened.
+BY_HAND = -1
+
+
+class Side(StrEnum):
+    """Which relatives of a job; the value is the latch's column with their ids."""
+
+    PARENTS = "parent_id"
+    CHILDREN = "child_id"
+
+
+class Parent(NamedTuple):
+    """A job to wait for. Its key, if known, says how it ended after it has been pruned."""
+
+    id: UUID
+    queue: str | None = None
+    key: str | None = None
+
+
+#: A parent's id, with ``ended_as`` and ``fresh`` of its new latches.
+type NewLatch = tuple[UUID, int | None, bool | None]
+
+
+def opens(if_failed: str, state: int) -> bool:
+    """Whether a parent in this state lets its child go."""
+    return state == SUCCEEDED or (if_failed == IfFailed.RUN_ANYWAY and state in TERMINAL)
+
+
+def cancels(if_failed: str, state: int) -> bool:
+    """Whether a parent in this state cancels its child."""
+    if if_failed == IfFailed.CANCEL:
+        return state in TERMINAL and state != SUCCEEDED
+    return if_failed == IfFailed.WAIT and state == CANCELLED
+
+
+def concerned(state: int) -> list[str]:
+    """Return the values of ``if_failed`` whose children must be told of this state."""
+    return [str(each) for each in (*IfFailed, HOLD) if opens(each, state) or cancels(each, state)]

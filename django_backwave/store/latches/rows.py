@@ -1,0 +1,53 @@
+"""The queries and conditions about latches that all doors share."""
+
+from collections.abc import Collection, Iterable
+from itertools import batched
+from typing import Any
+from uuid import UUID
+
+from django.db.models import OuterRef, Q, QuerySet, Subquery
+
+from django_backwave.core.states import WAITING
+from django_backwave.models import Job, Latch
+from django_backwave.store.database.locking import unlocked
+
+#: A job that waits for other jobs. With a lane it would wait for a limit.
+AFTER_OTHERS = Q(state=WAITING, lane=None)
+
+#: Ids per statement.
+BATCH = 1000
+
+
+def shut(using: str) -> QuerySet[Latch]:
+    """Return the latches that hold their children."""
+    return Latch.objects.using(using).filter(ended_as=None)
+
+
+def jobs(ids: Collection[UUID], using: str) -> QuerySet[Job]:
+    """Return jobs by id, in the order in which they are locked."""
+    return Job.objects.using(using).filter(pk__in=ids).order_by("pk")
+
+
+def states(ids: Iterable[UUID], using: str) -> dict[UUID, int]:
+    """Return the state of each job that exists."""
+    batches = (jobs(batch, using).values_list("pk", "state") for batch in batched(ids, BATCH))
+    return {pk: state for rows in batches for pk, state in rows}
+
+
+def lock_free(ids: Collection[UUID], using: str) -> dict[UUID, int]:
+    """Lock the jobs that nobody else has locked, and return their states."""
+    return dict(unlocked(jobs(ids, using), using=using).values_list("pk", "state"))
+
+
+def any_of(latches: QuerySet[Latch], side: str) -> Any:
+    """Return, for a query of jobs, the id of a latch that has the job on this side, or NULL.
+
+    Unlike EXISTS, a planner can't turn this into a join that reads all latches.
+    """
+    own = latches.filter(**{side: OuterRef("pk")})
+    return Subquery(own.values("pk")[:1])
+
+
+def column_of(side: str, column: str = "state") -> Any:
+    """Return, for a query of latches, a column of the job on one side, or NULL if it is gone."""
+    return Subquery(Job.objects.filter(pk=OuterRef(side)).values(column))

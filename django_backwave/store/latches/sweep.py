@@ -1,0 +1,121 @@
+"""Tells the children that no outcome's transaction has told.
+
+A job that has ended with its flag still up is a debt. That covers cancels, expiry, lapsed leases, locked
+children, thousands of children, and workers of a release without latches.
+"""
+
+from collections.abc import Collection
+from datetime import datetime
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.db.models import QuerySet
+
+from django_backwave.core.latches import ARMED, HOLD, OWED, IfFailed
+from django_backwave.core.states import CANCELLED, TERMINAL
+from django_backwave.models import Job, Latch
+from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.locking import unlocked, writing
+from django_backwave.store.latches import rows, tell
+from django_backwave.store.unreadable import past_unreadable
+
+
+class Swept(NamedTuple):
+    """``told``: children may have become ready. ``more``: the next sweep should follow at once."""
+
+    told: bool
+    more: bool
+
+
+class _Ring:
+    """Walks rows by id, a slice at a time, so rows that stay can't hide those behind them."""
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self.past: Any = None
+
+    def next(self, found: QuerySet[Any], column: str) -> dict[Any, Any]:
+        rest = found if self.past is None else found.filter(pk__gt=self.past)
+        page = dict(rest.order_by("pk").values_list("pk", column)[: self._size])
+        self.past = list(page)[-1] if len(page) == self._size else None
+        return page
+
+
+class Sweeper:
+    """One worker's sweeps. With nothing to do, a sweep is three reads of small indexes."""
+
+    def __init__(self) -> None:
+        self._fresh, self._armed, self._owed = _Ring(rows.BATCH), _Ring(rows.BATCH), _Ring(tell.SLICE)
+        self._again = False  # this round over the debts has left work, or made some
+        self._in_a_hurry = False
+
+    @past_unreadable
+    def sweep(self, *, using: str, now: datetime | None = None) -> Swept:
+        """Announce a slice of fresh latches, or pay a slice of debts, or both."""
+        jobs, told = Job.objects.using(using), tell.Told()
+        if self._owed.past is None:
+            fresh = Latch.objects.using(using).filter(fresh__in=[True])  # a bare boolean finds no index
+            told = announce(self._fresh.next(fresh, "parent_id"), using=using, now=now)
+            self._again |= bool(told.latches)
+            if self._fresh.past is not None:
+                return Swept(told=bool(told.latches), more=True)
+        if not self._in_a_hurry:
+            _find_unmarked(self._armed.next(jobs.filter(latching=ARMED), "state"), using)
+        paid = pay(self._owed.next(jobs.filter(latching=OWED), "latching"), using=using, now=now)
+        self._again |= paid.latches >= tell.SLICE or bool(paid.cancelled)
+        self._in_a_hurry = self._again or self._owed.past is not None
+        self._again &= self._owed.past is not None
+        return Swept(told=bool(told.latches or paid.latches), more=self._in_a_hurry)
+
+
+def announce(fresh: dict[int, UUID], *, using: str, now: datetime | None = None) -> tell.Told:
+    """Flag the parents of fresh latches. A parent that is gone counts as cancelled."""
+    if not fresh:
+        return tell.Told()
+    latches, parents = Latch.objects.using(using), set(fresh.values())
+    with writing(using):
+        mine = rows.lock_free(parents, using)
+        theirs = latches.filter(pk__in=[pk for pk, parent in fresh.items() if parent in mine])
+        latches.filter(pk__in=list(unlocked(theirs, using=using).values_list("pk", flat=True))).update(
+            fresh=None
+        )
+        passing("announce: latches written")
+        _flag(mine, using)
+        others = parents - mine.keys()
+        gone = dict.fromkeys(others - rows.states(others, using).keys(), CANCELLED)
+        return tell.open_latches(rows.shut(using).filter(parent_id__in=gone), gone, using=using, now=now)
+
+
+def pay(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) -> tell.Told:
+    """Tell a slice of the children of these debts."""
+    if not job_ids:
+        return tell.Told()
+    with writing(using):
+        return tell.tell(rows.lock_free(job_ids, using), using=using, now=now)
+
+
+def _find_unmarked(armed: dict[UUID, int], using: str) -> None:
+    """Mark the debts of a release that ends jobs without looking at their flag."""
+    flags = tell.flags({pk: state for pk, state in armed.items() if state in TERMINAL}, using)
+    if unmarked := [pk for pk, flag in flags.items() if flag != ARMED]:
+        with writing(using):
+            _flag(rows.lock_free(unmarked, using), using)
+
+
+def _flag(states: dict[UUID, int], using: str) -> None:
+    for has_ended, ids in tell.grouped((pk, state in TERMINAL) for pk, state in states.items()).items():
+        flag = OWED if has_ended else ARMED
+        rows.jobs(ids, using).exclude(latching=flag).update(latching=flag)
+
+
+def give_up(old: QuerySet[Job], *, using: str) -> None:
+    """Have the sweep cancel the children that still wait for these failed jobs, so that every job ends."""
+    ids = list(old.filter(latching=ARMED).order_by("finished_at").values_list("pk", flat=True)[: tell.SLICE])
+    if not ids:
+        return
+    with writing(using):
+        mine = dict(unlocked(old.filter(pk__in=ids), using=using).values_list("pk", "state"))
+        patient = rows.shut(using).filter(parent_id__in=mine, if_failed__in=(IfFailed.WAIT, HOLD))
+        pks = list(unlocked(patient[: 10 * rows.BATCH], using=using).values_list("pk", flat=True))
+        Latch.objects.using(using).filter(pk__in=pks).update(if_failed=IfFailed.CANCEL)
+        _flag(mine, using)

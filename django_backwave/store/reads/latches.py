@@ -1,0 +1,95 @@
+"""Reads a job's parents and children, and what holds a waiting job up."""
+
+from collections import Counter
+from datetime import datetime
+from typing import Any
+from uuid import UUID
+
+from django.db.models import QuerySet
+
+from django_backwave.core.latches import ARMED, IfFailed, Side, concerned
+from django_backwave.core.states import CANCELLED, REQUEUEABLE, TERMINAL, UNFINISHED, JobState
+from django_backwave.durations import seconds_between
+from django_backwave.instants import to_utc
+from django_backwave.models import Job, Latch
+from django_backwave.models.job import STATE_LABELS
+from django_backwave.reasons import Reason, reason
+from django_backwave.store.latches import rows
+
+#: Seconds after which a sweep should have told a child.
+UNTOLD = 60.0
+
+
+def of(job_id: UUID, side: Side, *, using: str) -> QuerySet[Any]:
+    """Return the latches to a job's parents or children, each with the ``state`` of that relative.
+
+    A pruned parent has the state None.
+    """
+    latches = Latch.objects.using(using).readable().annotate(state=rows.column_of(side.value))
+    if side is Side.PARENTS:
+        return latches.filter(child_id=job_id)
+    return latches.filter(parent_id=job_id, state__isnull=False)
+
+
+def counts(job_id: UUID, side: Side, *, using: str) -> Counter[JobState]:
+    """Count relatives by state. A pruned parent counts as it had ended."""
+    found = Counter[JobState]()
+    for (state, ended_as), number in Counter(
+        of(job_id, side, using=using).values_list("state", "ended_as")
+    ).items():
+        last_known = ended_as if ended_as in TERMINAL else CANCELLED
+        found[JobState(last_known if state is None else state)] += number
+    return found
+
+
+def held_by_failures(*, using: str) -> QuerySet[Job]:
+    """Return the jobs that wait for a failed parent, and so for an operator."""
+    jobs = Job.objects.using(using)
+    failed = jobs.filter(latching=ARMED, state__in=REQUEUEABLE).values("pk")
+    return jobs.filter(
+        rows.AFTER_OTHERS, pk__in=rows.shut(using).filter(parent_id__in=failed).values("child_id")
+    )
+
+
+def waiting_children(job_ids: list[UUID], *, most: int, using: str) -> int:
+    """Count the children that a cancel of these jobs would cancel too."""
+    unfinished = [pk for pk, state in rows.states(job_ids, using).items() if state in UNFINISHED]
+    latches = rows.shut(using).filter(
+        parent_id__in=unfinished, if_failed__in=(IfFailed.WAIT, IfFailed.CANCEL)
+    )
+    waiting = latches.alias(state=rows.column_of("child_id")).filter(state=JobState.WAITING.value)
+    return len(set(waiting.values_list("child_id", flat=True)[:most]))
+
+
+def why_waiting(job: Job, at: datetime, *, using: str) -> list[Reason]:
+    """Say which parents hold a job, the worst first."""
+    columns = [rows.column_of("parent_id", name) for name in ("name", "finished_at")]
+    shut = of(job.pk, Side.PARENTS, using=using).filter(ended_as=None)
+    groups: dict[str, list[dict[str, Any]]] = {"after-lost": [], "after-dead": [], "after": []}
+    untold = []
+    for parent, if_failed, fresh, state, name, end in sorted(
+        shut.values_list("parent_id", "if_failed", "fresh", "state", *columns)
+    ):
+        if if_failed in concerned(state) or (state is None and fresh):
+            # A child that was enqueued or requeued after the end has waited only since then.
+            untold.append(seconds_between(max(end or job.due_at, job.due_at, key=to_utc), at))
+        elif state not in STATE_LABELS:
+            groups["after-lost"].append({"job": str(parent)})
+        else:
+            values = {"job": str(parent), "name": name, "state": JobState(state).label}
+            groups["after" if state in UNFINISHED else "after-dead"].append(values)
+    found = [reason(code, count=len(parents), **parents[0]) for code, parents in groups.items() if parents]
+    if untold and (not found or max(untold) >= UNTOLD):
+        seconds = max(0.0, *untold)
+        found.append(reason("after-untold/late" if seconds >= UNTOLD else "after-untold", seconds=seconds))
+    return found
+
+
+def why_cancelled(job: Job, *, using: str) -> Reason | None:
+    """Say which parent's end has cancelled a job, if any."""
+    failed = Latch.objects.using(using).filter(child_id=job.pk, ended_as__in=REQUEUEABLE)
+    for parent, state in failed.exclude(if_failed=IfFailed.RUN_ANYWAY).values_list("parent_id", "ended_as")[
+        :1
+    ]:
+        return reason("after-cancelled", job=str(parent), state=JobState(state or CANCELLED).label)
+    return None

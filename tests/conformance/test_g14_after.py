@@ -1,0 +1,205 @@
+"""G14: a job that comes after others starts once all have ended as it asked, and never before."""
+
+import pytest
+from django.db import connection, transaction
+from django.test.utils import CaptureQueriesContext
+
+from django_backwave import JobState, operations
+from django_backwave.core.latches import Parent
+from django_backwave.core.protocol import Renewal, Verdict
+from django_backwave.models import Job, Latch
+from django_backwave.store.enqueue import insert_children
+from django_backwave.store.heartbeat import renew
+from django_backwave.store.latches import shut, tell
+from django_backwave.store.orders import Order
+from django_backwave.store.settle import settle_and_take
+from django_backwave.testing import run_jobs
+from tests.factories import FAILED, NOW, STRANGER, WORKER, new_job, report, second_connection, send
+from tests.latches.handlers import atomic_step
+from tests.latches.support import FATAL, claim, end, finish, many, one, start, states, sweep
+from tests.store.races import locked
+
+pytestmark = [
+    pytest.mark.guarantee("G14"),
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.usefixtures("clock"),
+]
+
+
+@pytest.mark.parametrize("moment", ["before the start", "while it runs", "after the end"])
+@pytest.mark.parametrize(
+    ("ending", "expected"),
+    [
+        ("success", "ready ready ready"),
+        ("death", "waiting cancelled ready"),
+        ("cancel", "cancelled cancelled ready"),
+    ],
+)
+def test_each_end_and_each_policy(moment, ending, expected):
+    def at(here):
+        return [one(parent, if_failed=each) for each in ("wait", "cancel", "run_anyway") if here == moment]
+
+    parent = one()
+    children = at("before the start")
+    job = start(parent)
+    children += at("while it runs")
+    if ending == "cancel":
+        parent.cancel()
+    end(job, *[] if ending == "success" else [FATAL])
+    children += at("after the end")
+    if moment != "before the start":  # otherwise they were told with the outcome
+        sweep()
+
+    assert states(*children) == expected
+    assert sweep() == 1
+
+
+def test_only_the_recorded_end_of_the_last_parent_frees(clock):
+    first, second = one(), one()
+    child = one([first, second, first], if_failed="run_anyway")
+    job = start(first)
+
+    assert [end(job), end(job)] == [Verdict.APPLIED, Verdict.STALE]
+    job = start(second)
+    assert send(report(job), worker=STRANGER) == [Verdict.STALE]
+    end(job, FAILED)
+    sweep()
+    assert states(child) == "waiting"
+    clock.advance(hours=1)
+    finish(second)
+
+    assert start(child).due_at == clock.now
+
+
+def test_an_atomic_parent_frees_its_child_with_its_commit():
+    child = one(atomic_step.enqueue())
+
+    run_jobs(limit=1)
+
+    assert states(child) == "ready"
+
+
+def test_a_child_that_came_after_the_claim_is_not_missed_by_the_busy_statement():
+    parent = one()
+    job, child = start(parent), one(parent)
+    sweep()
+    order, given = (
+        Order("none", 1, 1, 60),
+        {"worker": WORKER, "unroutable_grace": 0, "using": "default", "now": NOW},
+    )
+
+    settle_and_take([report(job)], order, **given)
+    assert states(parent, child) in ("running waiting", "succeeded ready")
+    settle_and_take([report(job, sent_before=True)], order, **given)
+
+    assert states(parent, child) == "succeeded ready"
+
+
+def test_a_rollback_leaves_no_child_latch_or_flag():
+    parent = one()
+    with transaction.atomic():
+        one(parent)
+        transaction.set_rollback(True)
+
+    assert (Job.objects.get().latching, Latch.objects.count()) == (None, 0)
+
+
+def test_a_parent_that_an_older_release_has_ended_is_found():
+    parent = one()
+    child = one(parent)
+    Job.objects.filter(pk=parent.id).update(state=JobState.SUCCEEDED, finished_at=NOW)
+
+    sweep()
+
+    assert states(child) == "ready"
+
+
+def test_cancelled_and_deleted_children_hide_no_others():
+    parent = one()
+    children = many(900, parent)
+    operations.cancel([each.id for each in children[:300]])
+    Job.objects.filter(pk__in=[each.id for each in children[300:600]])._raw_delete("default")
+
+    finish(parent)
+    sweep()
+
+    assert parent.children().counts() == {JobState.CANCELLED: 300, JobState.READY: 300}
+    assert not Job.objects.exclude(latching=None).exists()
+
+
+def test_a_requeued_child_leaves_its_lane():
+    child = one(one())
+    child.cancel()
+    Job.objects.filter(pk=child.id).update(lane="crm")
+
+    child.requeue()
+
+    assert Job.objects.values_list("state", "lane").get(pk=child.id) == (JobState.WAITING, None)
+
+
+@pytest.mark.needs("row_locks")
+@pytest.mark.parametrize("just_claimed", [False, True])
+def test_an_open_enqueue_does_not_lock_a_running_parent(monkeypatch, just_claimed):
+    job = start(one())
+    child = new_job(after=(Parent(job.job_id),))
+    if just_claimed:
+        monkeypatch.setattr(shut, "_parent_states", lambda *_: {job.job_id: JobState.READY})
+
+    with second_connection() as view, transaction.atomic(using=view):
+        insert_children([child], using=view)
+        assert renew({job.key: None}, worker=WORKER, lease=60, using="default", now=NOW) == {
+            job.key: Renewal.RENEWED
+        }
+        assert end(job) is Verdict.APPLIED
+        sweep()
+    sweep()
+
+    assert Job.objects.get(pk=child.id).state == JobState.READY
+
+
+@pytest.mark.needs("row_locks")
+def test_a_locked_child_delays_no_outcome_and_no_other_debt():
+    child, other = one(many(tell.SLICE + 50)), one()
+    others_child = one(other, if_failed="run_anyway")
+
+    with locked(Job.objects.get(pk=child.id)):
+        assert set(send(*map(report, claim("default", 999)))) == {Verdict.APPLIED}
+        other.cancel()
+        sweep()
+        assert states(child, others_child) == "waiting ready"
+        with CaptureQueriesContext(connection) as statements:
+            sweep()
+        assert not [each for each in statements if each["sql"].startswith("UPDATE")]
+    sweep()
+
+    assert states(child) == "ready"
+
+
+@pytest.mark.needs("row_locks")
+def test_locked_children_hide_no_others():
+    parent = one()
+    children = many(tell.SLICE + 2, parent)
+
+    with locked(*Job.objects.filter(pk__in=[each.id for each in children[:-1]])):
+        finish(parent)
+
+    assert states(children[-1]) == "ready"
+
+
+@pytest.mark.needs("row_locks")
+@pytest.mark.parametrize("was_told", [False, True])
+def test_a_child_that_is_requeued_while_its_parent_ends_is_not_lost(was_told):
+    parent = one()
+    child = one(parent)
+    (parent if was_told else child).cancel()
+    sweep()
+    parent.requeue()
+    job = start(parent)
+
+    with second_connection() as operator, transaction.atomic(using=operator):
+        operations.requeue([child.id], using=operator)
+        assert end(job) is Verdict.APPLIED
+        sweep()
+    sweep()
+
+    assert states(child) == "ready"

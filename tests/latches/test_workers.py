@@ -1,0 +1,116 @@
+"""Real workers, and sizes. With -s and BACKWAVE_TEST_ROWS=10000 these print the figures of the docs."""
+
+import os
+import re
+import time
+from contextlib import ExitStack
+from functools import partial
+from statistics import median
+
+import pytest
+from django.db import connection, transaction
+from django.test.utils import CaptureQueriesContext
+
+from django_backwave import JobState
+from django_backwave.models import Job
+from django_backwave.store.database import clock
+from tests.latches.handlers import doomed, total
+from tests.latches.support import claim, end, many, one, states, sweep
+from tests.processes import wait_until
+from tests.worker import support
+from tests.worker.support import SHORT_LEASE, outcomes, read, run_worker, started, wait_for_state
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+MODULES = {"BACKWAVE_TEST_MODULES": "tests.latches.handlers"}
+ROWS = int(os.environ.get("BACKWAVE_TEST_ROWS", "600"))
+worker = partial(support.worker, **MODULES)
+
+
+@pytest.mark.process
+@pytest.mark.sample
+def test_a_drain_runs_a_whole_workflow():
+    callback = total.using(after=many(3, one())).enqueue()
+    dead = doomed.using(after=callback).enqueue()
+    held, cancelled = one(dead), one(one(one(dead, if_failed="cancel")))
+    clean_up = one(cancelled, if_failed="run_anyway")
+
+    assert run_worker("--drain", **MODULES).code == 0
+
+    assert states(held, cancelled, clean_up) == "waiting cancelled succeeded"
+    assert (callback.wait(0), Job.objects.get(name="alert").output) == ([0, 1, 2], dead.id)
+
+
+@pytest.mark.process
+@pytest.mark.only_on("postgres", "mysql")
+def test_a_transaction_that_outlasts_the_lease_costs_the_parent_nothing(tmp_path):
+    with worker(*SHORT_LEASE):
+        parent = started(tmp_path / "parent")
+        with transaction.atomic():
+            child = one(parent.job.pk)
+            first_end = read(parent.job).lease_expires_at
+            wait_until(lambda: clock.read("default") > first_end)
+        parent.go()
+        wait_until(lambda: states(child) == "succeeded")
+
+    assert outcomes(parent.job) == [(1, "succeeded")]
+
+
+@pytest.mark.process
+def test_many_children_of_one_parent():
+    with worker("--queue", "first"):
+        with transaction.atomic():
+            began = time.monotonic()
+            many(ROWS, one(queue_name="first"))
+        enqueued = time.monotonic()
+        wait_until(lambda: not Job.objects.filter(state=JobState.WAITING).exists())
+
+    took = time.monotonic() - enqueued
+    print(f"{ROWS} children: enqueued in {enqueued - began:.1f} s, ready after {took:.1f} s")
+    assert Job.objects.filter(state=JobState.READY).count() == ROWS
+
+
+@pytest.mark.process
+@pytest.mark.only_on("postgres", "mysql")
+def test_six_workers_end_many_parents_of_one_child():
+    with ExitStack() as stack:
+        for _ in range(6):
+            stack.enter_context(worker("--poll", "0.1"))
+        with transaction.atomic():
+            began = time.monotonic()
+            child = one(many(ROWS))
+        enqueued, waits = time.monotonic(), []
+        while states(child) == "waiting" or not waits:
+            other = wait_for_state(Job.objects.get(pk=one().id), JobState.SUCCEEDED)
+            waits.append((other.started_at - other.enqueued_at).total_seconds())
+            assert time.monotonic() - enqueued < 300
+        took = time.monotonic() - enqueued
+
+    print(f"{ROWS} parents: enqueued in {enqueued - began:.1f} s, ended at {ROWS / took:.0f}/s")
+    print(f"other jobs wait {median(waits):.2f} s, {max(waits):.2f} s at most")
+    assert child.parents().counts() == {JobState.SUCCEEDED: ROWS}
+
+
+@pytest.mark.slow
+@pytest.mark.only_on("postgres", "sqlite")
+def test_telling_one_child_reads_no_other_latches():
+    one(many(3000))
+    many(3000, one())
+    [job] = claim("default")
+    with connection.cursor() as cursor:
+        if connection.vendor == "postgresql":
+            cursor.execute("ANALYZE django_backwave_latch")
+        with CaptureQueriesContext(connection) as statements:
+            end(job)
+            sweep()
+        plans = []
+        for sql in [each["sql"] for each in statements if "backwave_latch" in each["sql"]]:
+            cursor.execute(
+                ("EXPLAIN QUERY PLAN " if connection.vendor == "sqlite" else "EXPLAIN ANALYZE ") + sql
+            )
+            plans += [str(row[-1]) for row in cursor.fetchall()]
+
+    assert len(plans) > 5
+    assert [
+        line for line in plans if re.search(r"^SCAN|Removed by Filter: \d{3}|actual.* rows=\d{3}", line)
+    ] == []

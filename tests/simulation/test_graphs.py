@@ -1,0 +1,45 @@
+"""Random graphs under all faults. BACKWAVE_TEST_SEEDS=1000 asks for more."""
+
+import os
+from collections import Counter
+
+import pytest
+
+from django_backwave.store.latches import rows
+from tests.simulation.faults import Plan
+from tests.simulation.graph import CANCELLED, READY, WAITING
+from tests.simulation.runs import run
+
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres")]
+
+
+def test_no_child_is_early_lost_or_run_twice(database):
+    edges = Counter()
+    for seed in range(int(os.environ.get("BACKWAVE_TEST_SEEDS", "12"))):
+        result = run(Plan(seed, database.name, graphs=True), database)
+        assert result.violation is None, (seed, result.trace[-30:])
+        edges += result.edges
+
+    assert {(WAITING, READY), (WAITING, CANCELLED), (CANCELLED, WAITING)} <= edges.keys()
+
+
+def free_all(ids, at, using):
+    rows.jobs(ids, using).filter(state=WAITING).update(state=READY)
+
+
+@pytest.mark.only_on("sqlite")
+@pytest.mark.parametrize(
+    ("oracle", "target", "broken"),
+    [
+        ("latch", "tell._free", free_all),
+        ("latch", "shut.for_requeued", lambda *_, **__: None),
+        ("liveness", "shut._arm", lambda ids, using: ids),
+        ("liveness", "sweep._flag", lambda *_: None),
+        ("cancel", "tell.opens", lambda *_: False),
+    ],
+)
+def test_an_oracle_notices(database, monkeypatch, oracle, target, broken):
+    monkeypatch.setattr(f"django_backwave.store.latches.{target}", broken)
+    violations = (run(Plan(seed, database.name, graphs=True), database).violation for seed in range(60))
+
+    assert next(filter(None, violations)).oracle == oracle
