@@ -43,6 +43,9 @@ LINES: dict[tuple[JobState, JobState], tuple[str, str, tuple[int, int], str]] = 
     (D, R): ("M870 183 H900 V30 H320 V188", "", (0, 0), "middle"),
     (Q, R): ("M870 263 H900 V30", "", (0, 0), "middle"),
     (C, R): ("M870 363 H900 V30", "requeue, by an operator", (336, 48), "start"),
+    (C, W): ("M320 30 H90 V188", "if a parent holds it", (106, 48), "start"),
+    (D, W): ("M320 30 H90 V188", "", (0, 0), "middle"),
+    (Q, W): ("M320 30 H90 V188", "", (0, 0), "middle"),
 }
 
 #: Text that belongs to no single line.
@@ -52,7 +55,6 @@ NOTES = [
     ((425, 344), "middle", "released, snoozed, unroutable"),
     ((790, 221), "middle", "failures used up, or gave up"),
     ((790, 301), "middle", "unroutable beyond the grace"),
-    ((100, 258), "start", "planned"),
 ]
 
 STYLE = """

@@ -69,6 +69,13 @@ def pack_parcel(context: JobContext, order_id: int, steps: int = STEPS) -> dict[
     return {"order": order_id, "steps": steps}
 
 
+@job(queue_name="parcels", takes_context=True)
+def tell_customer(context: JobContext, order_id: int) -> str:
+    """Write to the customer. It comes after the payment and the packing, and reads their outputs (G14)."""
+    paid, _packed = context.parents()
+    return f"Order {order_id} is on its way. Your receipt is {paid.output['receipt']}."
+
+
 @job(queue_name="stock", atomic=True, max_attempts=100, backoff=Backoff(base=1, cap=1))
 def take_once(order_id: int) -> None:
     """Take an order's pieces from the stock, and enter that in the ledger: exactly once (G7).

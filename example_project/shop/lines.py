@@ -62,6 +62,8 @@ class JobLine:
         return [*facts, *self._time(self.job)]
 
     def _time(self, job: Job) -> list[str]:
+        if job.job_state is JobState.WAITING:
+            return ["waits for the payment"]
         if job.job_state is JobState.READY:
             wait = (job.due_at - self.now).total_seconds()
             return [f"due in {_duration(wait)}" if wait > 0 else "waits for a worker"]

@@ -16,7 +16,7 @@ from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_POST, require_safe
 
 from django_backwave.models import Job
-from shop.jobs import pack_parcel, send_receipt
+from shop.jobs import pack_parcel, send_receipt, tell_customer
 from shop.lines import JobLine, OrderCard
 from shop.models import Order
 
@@ -63,8 +63,8 @@ def newest_orders(request: HttpRequest) -> HttpResponse:
 def place_order(request: HttpRequest) -> HttpResponse:
     """Write an order and enqueue its jobs: all of it, or nothing.
 
-    With ``pack`` in the form a slow job follows from the order, too. With ``fail`` something goes
-    wrong after everything was written.
+    With ``pack`` in the form the parcel is packed after the payment, and the customer is told after
+    both. With ``fail`` something goes wrong after everything was written.
     """
     form = OrderForm(request.POST)
     if not form.is_valid():
@@ -74,9 +74,12 @@ def place_order(request: HttpRequest) -> HttpResponse:
             order = form.save(commit=False)
             order.amount = PRICES[order.item] * order.quantity
             order.save()
-            order.receipt_job = send_receipt.enqueue(order.pk).id
+            paid = send_receipt.enqueue(order.pk)
+            order.receipt_job = paid.id
             if "pack" in request.POST:
-                order.parcel_job = pack_parcel.enqueue(order.pk).id
+                packed = pack_parcel.using(after=paid).enqueue(order.pk)
+                tell_customer.using(after=[paid, packed]).enqueue(order.pk)
+                order.parcel_job = packed.id
             order.save(update_fields=["receipt_job", "parcel_job"])
             if "fail" in request.POST:
                 raise OutOfStock(f"The last {order.item} has just been sold.")
@@ -95,7 +98,8 @@ def pack(request: HttpRequest, order_id: int) -> HttpResponse:
         if earlier is not None and not earlier.job_state.is_terminal:
             messages.warning(request, f"Order {order.pk} is being packed already.")
             return _to(order)
-        order.parcel_job = pack_parcel.enqueue(order.pk).id
+        payment = Job.objects.filter(pk=order.receipt_job).values_list("pk", flat=True)  # unless pruned
+        order.parcel_job = pack_parcel.using(after=payment).enqueue(order.pk).id
         order.save(update_fields=["parcel_job"])
     messages.success(request, f"Order {order.pk} will be packed.")
     return _to(order)
