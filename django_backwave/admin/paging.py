@@ -53,14 +53,14 @@ class Position:
 class Walk:
     """A way through rows along an index.
 
-    It goes by the instant ``key``, or else by the primary key alone. Each lane is a condition behind which
-    an index gives that order; several lanes are merged. ``rest`` is what no index serves: it is
+    It goes by the instant ``key``, or else by the primary key alone. Each track is a condition behind which
+    an index gives that order; several tracks are merged. ``rest`` is what no index serves: it is
     looked for among the next ``WINDOW`` rows only.
     """
 
     key: str | None = None
     descending: bool = True
-    lanes: tuple[Q, ...] = field(default_factory=lambda: (Q(),))
+    tracks: tuple[Q, ...] = field(default_factory=lambda: (Q(),))
     rest: Q = field(default_factory=Q)
 
     def order(self, *, forward: bool) -> list[Any]:
@@ -86,7 +86,7 @@ class Walk:
         return Position(getattr(row, self.key) if self.key else None, row.pk)
 
     def rank(self, position: Position) -> tuple[Any, Any]:
-        """Return what positions of several lanes compare by."""
+        """Return what positions of several tracks compare by."""
         return (None if position.at is None else to_utc(position.at), position.pk)
 
 
@@ -126,27 +126,27 @@ def _read(
     rows: QuerySet[Any], walk: Walk, *, size: int, start: Position | None, forward: bool
 ) -> tuple[list[Any], Position | None]:
     """Return up to one row more than ``size``, and where the window ended if it did."""
-    lanes = [rows.filter(lane).order_by(*walk.order(forward=forward)) for lane in walk.lanes]
+    tracks = [rows.filter(track).order_by(*walk.order(forward=forward)) for track in walk.tracks]
     if start is not None:
-        lanes = [lane.filter(walk.side(start, beyond=True, forward=forward)) for lane in lanes]
+        tracks = [track.filter(walk.side(start, beyond=True, forward=forward)) for track in tracks]
     stop = None
     if walk.rest:
-        stop = _window_end(lanes, walk, forward=forward)
+        stop = _window_end(tracks, walk, forward=forward)
         if stop is not None:
-            lanes = [lane.filter(walk.side(stop, beyond=False, forward=forward)) for lane in lanes]
-        lanes = [lane.filter(walk.rest) for lane in lanes]
-    found = _merged(rows, lanes, walk, size=size + 1, forward=forward) if lanes else []
+            tracks = [track.filter(walk.side(stop, beyond=False, forward=forward)) for track in tracks]
+        tracks = [track.filter(walk.rest) for track in tracks]
+    found = _merged(rows, tracks, walk, size=size + 1, forward=forward) if tracks else []
     return found, stop
 
 
 def _merged(
-    rows: QuerySet[Any], lanes: Sequence[QuerySet[Any]], walk: Walk, *, size: int, forward: bool
+    rows: QuerySet[Any], tracks: Sequence[QuerySet[Any]], walk: Walk, *, size: int, forward: bool
 ) -> list[Any]:
-    """Return the first rows of all lanes together."""
-    if len(lanes) == 1:
-        return list(lanes[0][:size])
+    """Return the first rows of all tracks together."""
+    if len(tracks) == 1:
+        return list(tracks[0][:size])
     # Only keys are read of what may not be shown.
-    places = _places([lane[:size] for lane in lanes], walk)
+    places = _places([track[:size] for track in tracks], walk)
     places.sort(key=walk.rank, reverse=walk.descending is forward)
     found = {row.pk: row for row in rows.filter(pk__in=[place.pk for place in places[:size]])}
     shown = [(found[place.pk], place) for place in places[:size] if place.pk in found]
@@ -156,12 +156,12 @@ def _merged(
     return [row for row, _ in shown]
 
 
-def _window_end(lanes: Sequence[QuerySet[Any]], walk: Walk, *, forward: bool) -> Position | None:
-    """Return the nearest end of the lanes' shares of the window, None if all lanes end before."""
-    if not lanes:
+def _window_end(tracks: Sequence[QuerySet[Any]], walk: Walk, *, forward: bool) -> Position | None:
+    """Return the nearest end of the tracks' shares of the window, None if all tracks end before."""
+    if not tracks:
         return None
-    last = max(1, WINDOW // len(lanes)) - 1
-    ends = _places([lane[last : last + 1] for lane in lanes], walk)
+    last = max(1, WINDOW // len(tracks)) - 1
+    ends = _places([track[last : last + 1] for track in tracks], walk)
     nearest = max if walk.descending is forward else min
     return nearest(ends, key=walk.rank) if ends else None
 

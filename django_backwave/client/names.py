@@ -9,14 +9,14 @@ from django_backwave.store.reads import monitor
 logger = get_logger("names")
 
 #: The most pairs of queue and priority with ready jobs that are read. MySQL ends a recursion at 1,000.
-MOST_LANES = 900
+MOST_TRACKS = 900
 
 
 def known_queues(using: str) -> set[str]:
     """Return the queues that have ready jobs, and those that workers, code or settings name."""
     discovery.discover_if_possible()
     return {
-        *(queue for queue, _ in monitor.ready_lanes(limit=MOST_LANES, using=using)),
+        *(queue for queue, _ in monitor.ready_tracks(limit=MOST_TRACKS, using=using)),
         *(queue for worker in monitor.live_workers(using=using) for queue in worker.queues or ()),
         *(task.queue_name for task in registry.tasks()),
         *(queue for alias in task_backends.settings.values() for queue in alias.get("QUEUES") or ()),

@@ -161,8 +161,8 @@ class TestMillion:
         record_property("looked at", looked_at)
         print(f"{connection.vendor} {query or 'all'}: {looked_at} steps, {len(sent)} queries")  # noqa: T201
         assert_bounded(sent, looked_at)
-        lanes = 2 * 21 if connection.vendor == "sqlite" and "ready" in query else 0
-        assert len(sent) - lanes <= 16
+        tracks = 2 * 21 if connection.vendor == "sqlite" and "ready" in query else 0
+        assert len(sent) - tracks <= 16
         if "rare" not in query and not re.search("waiting|quarantined|q=0190", query):
             assert response.context["cl"].result_list
 

@@ -285,8 +285,8 @@ def test_the_queues_and_their_numbers(operator, monkeypatch):
     assert lines["busy"] == ["0", "0", "1", "\N{EN DASH}"]
 
 
-def test_of_more_lanes_than_are_counted_the_numbers_are_at_least(operator, monkeypatch):
-    monkeypatch.setattr(queues, "MOST_LANES", 1)
+def test_of_more_tracks_than_are_counted_the_numbers_are_at_least(operator, monkeypatch):
+    monkeypatch.setattr(queues, "MOST_TRACKS", 1)
     for queue in ("a", "b"):
         ready(queue=queue, now=None)
 

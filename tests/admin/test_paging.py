@@ -155,8 +155,8 @@ def test_the_way_back_ends_on_a_whole_first_page(superuser, crowd):
     assert len(second) == 4
 
 
-def test_too_many_lanes_fall_back_to_the_window(superuser, crowd, monkeypatch):
-    monkeypatch.setattr(jobs_admin, "MOST_LANES", 3)
+def test_too_many_tracks_fall_back_to_the_window(superuser, crowd, monkeypatch):
+    monkeypatch.setattr(jobs_admin, "MOST_TRACKS", 3)
 
     there, _ = walk(superuser, "?state=ready")
 

@@ -30,7 +30,7 @@ from django_backwave.store.reads import monitor
 SLICE = 500
 
 #: Pairs of queue and priority of which ready jobs are looked at.
-MOST_LANES = 900
+MOST_TRACKS = 900
 
 
 class Row(NamedTuple):
@@ -75,11 +75,11 @@ class History:
 
 def ready_rows(limits: Limits, *, using: str) -> list[Row]:
     """Return the first ready jobs of each queue and priority, in the order in which they come due."""
-    lanes = monitor.ready_lanes(limit=MOST_LANES, using=using)
-    share = max(1, limits.rows // max(1, len(lanes)))
+    tracks = monitor.ready_tracks(limit=MOST_TRACKS, using=using)
+    share = max(1, limits.rows // max(1, len(tracks)))
     ready = Job.objects.using(using).filter(state=JobState.READY.value)
     found: list[Row] = []
-    for queue, priority in lanes:
+    for queue, priority in tracks:
         found += _read(
             ready.filter(queue=queue, priority=priority).order_by(by_instant("due_at"), "pk")[:share]
         )

@@ -73,7 +73,7 @@ _LEVELS = f"""level(priority) AS (
 
 #: The same for many queues, one after the other: due jobs may have a queue's lowest priority.
 _LEVELS_OF_MANY = f"""level AS MATERIALIZED (
-            SELECT given.queue, lane.priority
+            SELECT given.queue, track.priority
               FROM unnest(%(queues)s::varchar[]) AS given(queue) CROSS JOIN LATERAL (
                 WITH RECURSIVE step(priority) AS (
                     (SELECT j.priority FROM {{table}} j
@@ -84,7 +84,7 @@ _LEVELS_OF_MANY = f"""level AS MATERIALIZED (
                         SELECT j.priority FROM {{table}} j
                          WHERE j.state = {READY} AND j.queue = given.queue AND j.priority < step.priority
                          ORDER BY j.priority DESC LIMIT 1) below
-                ) SELECT step.priority FROM step) lane
+                ) SELECT step.priority FROM step) track
         )"""
 
 

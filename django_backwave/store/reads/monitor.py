@@ -101,7 +101,7 @@ def workers_named(names: Iterable[str], *, using: str) -> dict[str, Worker]:
     return {worker.name: worker for worker in rows.readable()}
 
 
-def ready_lanes(*, queue: str | None = None, limit: int, using: str) -> list[tuple[str, int]]:
+def ready_tracks(*, queue: str | None = None, limit: int, using: str) -> list[tuple[str, int]]:
     """Return pairs of queue and priority with ready jobs: of all queues, or of one; at most ``limit``.
 
     One statement, which goes through the claim's index from one pair to the next, whatever the number
@@ -110,13 +110,13 @@ def ready_lanes(*, queue: str | None = None, limit: int, using: str) -> list[tup
     connection = connections[using]
     # As bytes where text may be none: one word that is no UTF-8 would fail the whole statement.
     word = "CAST(queue AS BLOB)" if connection.vendor == "sqlite" else "queue"
-    sql = _lanes_sql(connection.ops.quote_name(Job._meta.db_table), word, one=queue is not None)
+    sql = _tracks_sql(connection.ops.quote_name(Job._meta.db_table), word, one=queue is not None)
     with connection.cursor() as cursor:
         cursor.execute(sql, {"queue": queue, "limit": limit})
-        return list(_sound_lanes(cursor.fetchall()))
+        return list(_sound_tracks(cursor.fetchall()))
 
 
-def _sound_lanes(rows: Iterable[tuple[Any, Any]]) -> Iterator[tuple[str, int]]:
+def _sound_tracks(rows: Iterable[tuple[Any, Any]]) -> Iterator[tuple[str, int]]:
     """Leave out what somebody has written by hand in the place of a queue or a priority."""
     for name, priority in rows:
         with suppress(UnicodeDecodeError):
@@ -126,7 +126,7 @@ def _sound_lanes(rows: Iterable[tuple[Any, Any]]) -> Iterator[tuple[str, int]]:
 
 
 @cache
-def _lanes_sql(table: str, word: str, *, one: bool) -> str:
+def _tracks_sql(table: str, word: str, *, one: bool) -> str:
     ready = f"FROM {table} j WHERE j.state = {JobState.READY.value}"
     # Ordering one queue by its name would be no order, and PostgreSQL might read the table instead.
     queues = (
@@ -141,16 +141,16 @@ def _lanes_sql(table: str, word: str, *, one: bool) -> str:
     )
     # Scalar sub-selects, for all of our databases take them in a recursion.
     return f"""
-        WITH RECURSIVE held AS ({queues}), lane AS (
+        WITH RECURSIVE held AS ({queues}), track AS (
             SELECT held.queue,
                    (SELECT j.priority {ready} AND j.queue = held.queue ORDER BY j.priority LIMIT 1)
                        AS priority
               FROM held WHERE held.queue IS NOT NULL
              UNION ALL
-            SELECT lane.queue,
-                   (SELECT j.priority {ready} AND j.queue = lane.queue AND j.priority > lane.priority
+            SELECT track.queue,
+                   (SELECT j.priority {ready} AND j.queue = track.queue AND j.priority > track.priority
                      ORDER BY j.priority LIMIT 1)
-              FROM lane WHERE lane.priority IS NOT NULL
+              FROM track WHERE track.priority IS NOT NULL
         )
-        SELECT {word}, priority FROM lane WHERE priority IS NOT NULL LIMIT %(limit)s
+        SELECT {word}, priority FROM track WHERE priority IS NOT NULL LIMIT %(limit)s
     """

@@ -126,7 +126,7 @@ def _all_ready(ready: QuerySet[Job], at: datetime) -> dict[str, dict[str, Any]]:
 
 def _first_ready(most: int, at: datetime, using: str) -> dict[str, dict[str, Any]]:
     """Count the ready jobs of every queue and priority up to a bound."""
-    lanes = [
+    tracks = [
         (queue, priority) for queue in ready_queues(None, using) for priority in priorities(queue, using)
     ]
     return {
@@ -136,7 +136,7 @@ def _first_ready(most: int, at: datetime, using: str) -> dict[str, dict[str, Any
             "oldest_due_age": _age(backlog.oldest_due, at),
             "at_least": tuple(name for name in ("ready", "due") if getattr(backlog, name).more),
         }
-        for queue, backlog in backlogs(lanes, most=most, at=at, using=using).items()
+        for queue, backlog in backlogs(tracks, most=most, at=at, using=using).items()
     }
 
 

@@ -19,7 +19,7 @@ from django_backwave.store.database import clock
 from django_backwave.store.reads import monitor
 
 #: Numbers end here, for each pair of queue and priority; so do the lists of such pairs and of pauses.
-MOST, MOST_LANES, MOST_PAUSES = 100_000, 300, 500
+MOST, MOST_TRACKS, MOST_PAUSES = 100_000, 300, 500
 
 #: Running jobs that are looked at, of all queues together.
 MOST_RUNNING = 10_000
@@ -56,9 +56,9 @@ def paused(kind: Pause.Kind, *, using: str) -> list[Pause]:
 def queue_lines(others: Iterable[str] = (), *, using: str, now: datetime | None = None) -> list[QueueLine]:
     """Return the queues that have ready or running jobs, those that are paused, and these others."""
     pauses = {pause.target: pause for pause in paused(Pause.Kind.QUEUE, using=using)}
-    lanes = monitor.ready_lanes(limit=MOST_LANES + 1, using=using)
-    ready = backlogs(lanes[:MOST_LANES], most=MOST, at=clock.read(using, now), using=using)
-    rest = Number(more=len(lanes) > MOST_LANES)
+    tracks = monitor.ready_tracks(limit=MOST_TRACKS + 1, using=using)
+    ready = backlogs(tracks[:MOST_TRACKS], most=MOST, at=clock.read(using, now), using=using)
+    rest = Number(more=len(tracks) > MOST_TRACKS)
     running = _running(using)
     queues = sorted({*ready, *running, *pauses, *others})
     return [
@@ -83,11 +83,11 @@ class Backlog(NamedTuple):
 
 
 def backlogs(
-    lanes: Iterable[tuple[str, int]], *, most: int, at: datetime, using: str
+    tracks: Iterable[tuple[str, int]], *, most: int, at: datetime, using: str
 ) -> defaultdict[str, Backlog]:
     """Count up to ``most`` jobs of each pair of queue and priority; return the sums by queue."""
     found: defaultdict[str, Backlog] = defaultdict(Backlog)
-    for queue, priority in lanes:
+    for queue, priority in tracks:
         jobs = Job.objects.using(using).filter(state=JobState.READY.value, queue=queue, priority=priority)
         jobs = jobs.order_by(by_instant("due_at"))  # or PostgreSQL may read the table and not the index
         due, before = jobs.filter(due_at__lte=at), found[queue]
@@ -108,7 +108,7 @@ def ahead_of(job: Job, *, most: int, at: datetime, using: str) -> Number:
     """Count the jobs that claims take before a due job, among the first ``most`` of its queue."""
     connection = connections[using]
     jobs, pauses = (connection.ops.quote_name(model._meta.db_table) for model in (Job, Pause))
-    lanes = monitor.ready_lanes(queue=job.queue, limit=MOST_LANES, using=using)
+    tracks = monitor.ready_tracks(queue=job.queue, limit=MOST_TRACKS, using=using)
 
     def head(priority: int, due_by: str) -> str:
         return f"""SELECT * FROM (
@@ -117,7 +117,7 @@ def ahead_of(job: Job, *, most: int, at: datetime, using: str) -> Number:
              ORDER BY due_at, id LIMIT {most + 1:d}) head"""
 
     # One index range for each priority, so that jobs that are due later are never read.
-    heads = [head(priority, "%(at)s") for _, priority in lanes if priority > job.priority]
+    heads = [head(priority, "%(at)s") for _, priority in tracks if priority > job.priority]
     heads.append(head(job.priority, "%(due)s") + " WHERE due_at < %(due)s OR id < %(id)s")
     sql = f"""
         SELECT COUNT(*), COUNT(CASE WHEN (expires_at IS NULL OR expires_at > %(at)s)
