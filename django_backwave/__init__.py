@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from django_backwave.client.declarations import schedule
     from django_backwave.client.handles import JobHandle
     from django_backwave.client.jobs import aenqueue_many, enqueue_many, job
+    from django_backwave.client.limits import Limit
     from django_backwave.client.prepared import PreparedEnqueue
     from django_backwave.client.receipts import Receipt, atomic
     from django_backwave.client.results import JobResult
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from django_backwave.core.operation import Disposition, Resolution
     from django_backwave.core.policy import Backoff
     from django_backwave.core.states import JobState
-    from django_backwave.exceptions import EnqueueOutcomeUnknown, GiveUp, Retry, Snooze, Stopped
+    from django_backwave.exceptions import EnqueueOutcomeUnknown, GiveUp, Retry, SlowDown, Snooze, Stopped
 
 __version__ = "0.1.0"
 
@@ -42,10 +43,12 @@ _HOMES = {
     "JobHandle": "django_backwave.client.handles",
     "JobResult": "django_backwave.client.results",
     "JobState": "django_backwave.core.states",
+    "Limit": "django_backwave.client.limits",
     "PreparedEnqueue": "django_backwave.client.prepared",
     "Receipt": "django_backwave.client.receipts",
     "Resolution": "django_backwave.core.operation",
     "Retry": "django_backwave.exceptions",
+    "SlowDown": "django_backwave.exceptions",
     "Snooze": "django_backwave.exceptions",
     "Stopped": "django_backwave.exceptions",
     "aenqueue_many": "django_backwave.client.jobs",
@@ -68,10 +71,12 @@ __all__ = [
     "JobHandle",
     "JobResult",
     "JobState",
+    "Limit",
     "PreparedEnqueue",
     "Receipt",
     "Resolution",
     "Retry",
+    "SlowDown",
     "Snooze",
     "Stopped",
     "aenqueue_many",

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from django_backwave.core.operation import Disposition
 from django_backwave.core.policy import delay_seconds
 from django_backwave.core.protocol import StopReason
+from django_backwave.core.retry_after import read_retry_after
 from django_backwave.core.states import JobState
 
 if TYPE_CHECKING:
@@ -64,6 +65,12 @@ class ParentPruned(BackWaveError, LookupError):
     """A parent whose result was asked for has been pruned."""
 
     code = "parent_pruned"
+
+
+class NotLimited(BackWaveError, RuntimeError):
+    """A job without ``at_once`` has asked for ``context.fence``."""
+
+    code = "not_limited"
 
 
 class ForeignTransaction(InvalidJob):
@@ -274,6 +281,18 @@ class Snooze(Exception):
     def __init__(self, delay: float | timedelta) -> None:
         super().__init__(delay)
         self.seconds = delay_seconds("Snooze", delay)
+
+
+class SlowDown(Snooze):
+    """Raised by a handler that was told to slow down: it snoozes, and its limit starts nothing meanwhile.
+
+    ``after``: seconds, a timedelta, or the text of a Retry-After header, which counts for a day at most.
+    None, or a text that can't be read, means a minute.
+    """
+
+    def __init__(self, after: float | timedelta | str | bytes | None = None) -> None:
+        Exception.__init__(self, after)
+        self.seconds, self.until = read_retry_after(after)
 
 
 class Retry(Exception):

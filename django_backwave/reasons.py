@@ -223,6 +223,44 @@ WORDINGS = {
         _("Requeue both if the work is still wanted."),
         operation="requeue",
     ),
+    # Under a limit.
+    "old-workers": Wording(
+        _("Only workers of an older release could take it, and those start no jobs under a limit."),
+        _("Finish the deploy."),
+        act=True,
+    ),
+    "limit-unknown": Wording(
+        _("No worker has declared the limit %(limit)s."),
+        _("Start a worker whose code declares it."),
+        act=True,
+    ),
+    "limit-stopped": Wording(
+        _("An operator has set the limit %(limit)s to none at once."),
+        _("Change it on the page Limits."),
+        act=True,
+    ),
+    "limit-closed": Wording(
+        _("The limit %(limit)s is closed until %(until)s, because a handler was told to slow down."),
+        _("If the other side is ready, open it on the page Limits."),
+    ),
+    "limit-closed/pace": Wording(_("The pace of the limit %(limit)s allows the next start in %(time)s.")),
+    "limit-full": Wording(
+        _("The limit %(limit)s is full: %(count)s running, the longest for %(time)s."),
+        _("See the job %(job)s, or allow more at once."),
+    ),
+    "limit-turn": Wording(
+        ngettext_lazy(
+            "%(count)s job of the lane %(lane)s comes first, and lanes take turns.",
+            "%(count)s jobs of the lane %(lane)s come first, and lanes take turns.",
+            "count",
+        )
+    ),
+    "limit-turn/many": Wording(
+        _("At least %(count)s jobs of the lane %(lane)s come first, and lanes take turns.")
+    ),
+    "limit-turn/first": Wording(
+        _("It is the next job of the lane %(lane)s, and needs its turn and a free slot.")
+    ),
     # Not started.
     "waiting": Wording(
         _("It waits for something that this release does not know."),

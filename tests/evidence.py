@@ -39,6 +39,7 @@ NAMES = {
     "G12": "Cost",
     "G13": "Schedules",
     "G14": "After",
+    "G15": "Limits",
     "retries": "Retries and backoff",
     "expiry": "Expiry",
     "capabilities": "What the database can do",

@@ -4,8 +4,18 @@ from django_backwave.admin.actions import ActionAdmin
 from django_backwave.admin.jobs import JobAdmin
 from django_backwave.admin.keys import KeyAdmin
 from django_backwave.admin.leases import LeaseAdmin
+from django_backwave.admin.limits import LimitAdmin
 from django_backwave.admin.queues import PauseAdmin
 from django_backwave.admin.schedules.views import ScheduleAdmin
 from django_backwave.admin.workers import WorkerAdmin
 
-__all__ = ["ActionAdmin", "JobAdmin", "KeyAdmin", "LeaseAdmin", "PauseAdmin", "ScheduleAdmin", "WorkerAdmin"]
+__all__ = [
+    "ActionAdmin",
+    "JobAdmin",
+    "KeyAdmin",
+    "LeaseAdmin",
+    "LimitAdmin",
+    "PauseAdmin",
+    "ScheduleAdmin",
+    "WorkerAdmin",
+]

@@ -12,6 +12,7 @@ from django.utils.translation import gettext as _
 
 from django_backwave.admin import display
 from django_backwave.admin.base import VIEW_PAYLOAD
+from django_backwave.admin.links import address, linked
 from django_backwave.client.notes import Progress, Word
 from django_backwave.core.states import FAILURES, PENDING, REQUEUEABLE, UNFINISHED, AttemptOutcome, JobState
 from django_backwave.durations import NOTHING, duration, seconds_between
@@ -59,7 +60,9 @@ class JobPage:
     actions: list[tuple[Any, ...]] = field(default_factory=list)
 
 
-def job_page(job: Job, *, now: datetime, secrets: bool, may: Mapping[str, bool], using: str) -> JobPage:
+def job_page(
+    job: Job, *, now: datetime, secrets: bool, may: Mapping[str, bool], site: str, using: str
+) -> JobPage:
     """Read what else belongs to a job, and lay it out.
 
     Without ``secrets``, the permission to see payloads, neither arguments nor headers, tags, output, cause,
@@ -75,7 +78,7 @@ def job_page(job: Job, *, now: datetime, secrets: bool, may: Mapping[str, bool],
         may_operate=may["operate"] and state in PENDING,
         due_input=display.for_input(job.due_at),
         time_zone=timezone.get_current_timezone_name(),
-        facts=_facts(job, now),
+        facts=[*_facts(job, now), *_lane(job, site if may["view_limit"] else None)],
         lease=_lease(job, now, using) if state is JobState.RUNNING else [],
         arguments=display.pretty(job.payload) if secrets else display.hidden(VIEW_PAYLOAD),
         progress=_progress(job, now, secrets=secrets),
@@ -132,6 +135,17 @@ def _facts(job: Job, now: datetime) -> Facts:
         (_("Backoff"), display.backoff(job)),
         (_("Lease"), _("worker's default") if lease is None else duration(lease)),
         (_("Time-out"), _("none") if timeout is None else duration(timeout)),
+    ]
+
+
+def _lane(job: Job, site: str | None) -> Facts:
+    if not job.lane:
+        return []
+    return [
+        (
+            _("Lane"),
+            linked(address("limit_change", job.lane, site=site) if site else "", job.lane.removesuffix("/")),
+        )
     ]
 
 
@@ -216,6 +230,9 @@ def verb(action: Action) -> str:
         "change": _("change"),
         "pause": _("pause"),
         "resume": _("resume"),
+        "set_limit": _("set a limit"),
+        "reset_limit": _("reset a limit"),
+        "open_limit": _("open a limit"),
         "store": _("store"),
         "remove": _("remove"),
         "override": _("override the time"),

@@ -17,9 +17,9 @@ from django.core.checks import CheckMessage, Error, Warning, register
 from django.urls import get_resolver
 
 from django_backwave.checks.settings import is_names
-from django_backwave.client import discovery, registry
+from django_backwave.client import discovery, limits, registry
 from django_backwave.client.declarations import declaring_modules
-from django_backwave.exceptions import DuplicateJobName
+from django_backwave.exceptions import DuplicateJobName, InvalidJob
 
 
 @register()
@@ -40,7 +40,7 @@ def check_handlers(**_: Any) -> list[CheckMessage]:
     if getattr(settings, "ROOT_URLCONF", None):
         with suppress(Exception):  # Django's own check reports it
             get_resolver().url_patterns  # noqa: B018 - reading it imports it
-    return [*_out_of_reach(found), *_accepted_twice()]
+    return [*_out_of_reach(found), *_accepted_twice(), *_differing_limits()]
 
 
 def _modules_can_be_read() -> bool:
@@ -93,6 +93,13 @@ def _accepted_twice() -> Iterator[CheckMessage]:
                 hint="Take it out of accepts, or correct it: the schema that was meant is not accepted.",
                 id="django_backwave.W007",
             )
+
+
+def _differing_limits() -> Iterator[CheckMessage]:
+    try:
+        limits.declared(registry.tasks())
+    except InvalidJob as error:
+        yield Error(str(error), hint="Declare it once, and import it.", id="django_backwave.E008")
 
 
 def _schema(name: str | None) -> str:

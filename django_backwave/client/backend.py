@@ -17,7 +17,7 @@ from django.db import DatabaseError, connections, transaction
 
 from django_backwave import conf
 from django_backwave.audience import enqueues_are_heard
-from django_backwave.client import hooks, latches, payload, receipts, registry
+from django_backwave.client import hooks, latches, limits, payload, receipts, registry
 from django_backwave.client.discovery import task_of
 from django_backwave.client.jobs import BackWaveTask, adopt
 from django_backwave.client.keys import intent_of
@@ -33,7 +33,6 @@ from django_backwave.compat import (
 )
 from django_backwave.conf import jobs_database
 from django_backwave.core.actions import CancelResult, RequeueResult
-from django_backwave.core.keys import Intent
 from django_backwave.core.operation import Resolution
 from django_backwave.core.pickling import pickled_as
 from django_backwave.core.work import NewJob
@@ -138,10 +137,9 @@ class BackWaveBackend(Marked, BaseTaskBackend):
         self.validate_task(task)
         own = adopt(task)
         options = own.shared_fields()
-        text = _payload(task, args, kwargs)
-        intent = intent_of(own, args, kwargs)
+        options |= _of_call(own, task, args, kwargs)
         options["headers"] = hooks.headers_for(task)
-        return NewJob(id=new_id(), payload=text, intent=intent, **options)
+        return NewJob(id=new_id(), **options)
 
     def _send(self, told: receipts.Enqueuing, new: Sequence[NewJob]) -> str:
         """Record that these jobs are being sent, and return their database."""
@@ -181,8 +179,7 @@ class BackWaveBackend(Marked, BaseTaskBackend):
         latches.check_pairs(len(checked), len(own.after))
         options["headers"] = hooks.headers_for(task)
         return [
-            NewJob(id=id, payload=text, intent=intent, **options)
-            for id, (text, intent) in zip(new_ids(len(checked)), checked, strict=True)
+            NewJob(id=id, **call, **options) for id, call in zip(new_ids(len(checked)), checked, strict=True)
         ]
 
     async def aenqueue_many(
@@ -301,20 +298,22 @@ def _refuse_broken(answers: Iterable[tuple[Any, Any]], using: str) -> None:
 _NUMBER = "It is number {} of the calls, counted from 0."
 
 
-def _payload(task: AnyTask, args: Sequence[Any], kwargs: Mapping[str, Any], most: int | None = None) -> str:
+def _of_call(
+    own: BackWaveTask, task: AnyTask, args: Sequence[Any], kwargs: Mapping[str, Any], most: int | None = None
+) -> dict[str, Any]:
+    """Return the fields of a ``NewJob`` that depend on its arguments."""
     reason = registry.binds(task, args, kwargs)
     if reason is not None:
         raise InvalidArguments(f"The arguments do not fit {task.module_path}: {reason}.")
-    return payload.encode_arguments(task.module_path, args, kwargs, most=most)
+    text = payload.encode_arguments(task.module_path, args, kwargs, most=most)
+    return {"payload": text, "intent": intent_of(own, args, kwargs), **limits.fields_of(own, args, kwargs)}
 
 
-def _numbered(
-    own: BackWaveTask, task: AnyTask, item: Any, number: int, most: int
-) -> tuple[str, Intent | None]:
-    """Return payload and key of one of many calls."""
+def _numbered(own: BackWaveTask, task: AnyTask, item: Any, number: int, most: int) -> dict[str, Any]:
+    """Return the fields of one of many calls."""
     try:
         args, kwargs = _call(item)
-        return _payload(task, args, kwargs, most), intent_of(own, args, kwargs)
+        return _of_call(own, task, args, kwargs, most)
     except InvalidJob as error:
         error.add_note(_NUMBER.format(number))
         raise

@@ -14,7 +14,7 @@ from django_backwave.compat import AnyContext
 from django_backwave.core.latches import Side
 from django_backwave.core.protocol import StopReason
 from django_backwave.core.work import Claimed
-from django_backwave.exceptions import Stopped
+from django_backwave.exceptions import NotLimited, Stopped
 
 if TYPE_CHECKING:
     from django_backwave.client.jobs import BackWaveTask
@@ -192,6 +192,16 @@ class JobContext(AnyContext):
     def failures(self) -> int:
         """How many attempts have failed before this one; ``max_attempts`` counts these."""
         return self._claimed.failures
+
+    @property
+    def fence(self) -> int:
+        """A number that rises with each holder of this attempt's place. Raises NotLimited without one.
+
+        With ``at_once=1``, an outside resource can refuse numbers below the highest that it has seen.
+        """
+        if self._claimed.fence is None:
+            raise NotLimited(f"{self._claimed.name} holds no place. Give it limit=Limit(at_once=1).")
+        return self._claimed.fence
 
     def parents(self) -> Relatives:
         """Return the results of the jobs that this one came after. A coroutine uses ``async for``."""

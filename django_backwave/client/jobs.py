@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, Self, Unpack, cast,
 
 from asgiref.sync import sync_to_async
 
-from django_backwave.client import keys, payload, registry
+from django_backwave.client import keys, limits, payload, registry
 from django_backwave.client.lookup import OURS, first_of_ours, is_ours
 from django_backwave.client.options import (
     PER_ENQUEUE,
@@ -70,6 +70,7 @@ class BackWaveTask(Options):
         backend.validate_task(self)
         if self.key is not None:
             self.key.check(self)
+        object.__setattr__(self, "limit", limits.completed(self))
         registry.register(self)
 
     @classmethod

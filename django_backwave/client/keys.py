@@ -35,52 +35,57 @@ class KeyFormat:
 
     text: str
 
-    def check(self, task: BackWaveTask) -> None:
+    def check(self, task: BackWaveTask, option: str = "key") -> None:
         """Raise InvalidJob for a malformed name, and for one that is no parameter of the function."""
-        what = f"key of {task.module_path}"
+        what = f"{option} of {task.module_path}"
         known = registry.parameters(task)
-        for name in self._names(what):
+        for name in self.names(what):
             if name not in known:
                 raise InvalidJob(
                     f"{what} names {name!r}, which is not a parameter of the function. The parameters are: "
                     f"{', '.join(known) or 'none'}. Write a literal brace twice."
                 )
 
-    def _names(self, what: str) -> list[str]:
+    def names(self, what: str, *, is_key: bool = True) -> list[str]:
+        """Return the arguments that it names. Only a key could be a function instead."""
         try:
             fields = [field[1:] for field in Formatter().parse(self.text) if field[1] is not None]
         except ValueError as error:
             raise InvalidJob(
-                f"{what} is not a valid format: {error}, in {shown(self.text)}. {_FORMS}"
+                f"{what} is not a valid format: {error}, in {shown(self.text)}." + f" {_FORMS}" * is_key
             ) from None
         for name, spec, conversion in fields:
             if not str(name).isidentifier() or conversion or "{" in str(spec):
                 raise InvalidJob(
                     f"{what} may name arguments only, as in {{order_id}} or {{number:06d}}, got "
-                    f"{shown(self.text)}. For anything else write a module-level function."
+                    f"{shown(self.text)}." + " For anything else write a module-level function." * is_key
                 )
         return [str(name) for name, _, _ in fields]
 
-    def __call__(self, task: BackWaveTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Return the key of a call with these arguments."""
+    def __call__(
+        self, task: BackWaveTask, args: Sequence[Any], kwargs: Mapping[str, Any], word: str = "key"
+    ) -> Any:
+        """Return the key, or the lane, of a call with these arguments."""
+        what, is_key = f"The {word} of {task.module_path}", word == "key"
         try:
             values = registry.bound(task, args, kwargs)
         except TypeError as error:
             raise InvalidArguments(
-                f"The key of {task.module_path} cannot be made: {error}. If a decorator hands arguments in, "
-                "let key be a function."
+                f"{what} cannot be made: {error}."
+                + " If a decorator hands arguments in, let key be a function." * is_key
             ) from None
-        names = self._names(f"key of {task.module_path}")
+        names = self.names(what)
         for name in names:
             if not isinstance(values[name], str | int | float):
+                advice = " For other values, use a function as the key." if is_key else ""
                 raise InvalidArguments(
-                    f"The key of {task.module_path} is made of {name!r}, which must be a string or a "
-                    f"number, got {shown(values[name])}. For other values, use a function as the key."
+                    f"{what} is made of {name!r}, which must be a string or a "
+                    f"number, got {shown(values[name])}.{advice}"
                 )
         try:
             return self.text.format(**{name: _as_stored(values[name]) for name in names})
         except (ValueError, OverflowError) as error:
-            raise InvalidArguments(f"The key of {task.module_path} cannot be made: {error}.") from None
+            raise InvalidArguments(f"{what} cannot be made: {error}.") from None
 
 
 def _as_stored(value: str | float) -> str | float:

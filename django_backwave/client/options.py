@@ -9,8 +9,9 @@ from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Literal, TypedDict
 from uuid import UUID
 
-from django_backwave.client import keys, latches, notes, payload, registry
+from django_backwave.client import keys, latches, limits, notes, payload, registry
 from django_backwave.client.keys import KeyMaker
+from django_backwave.client.limits import Limit
 from django_backwave.client.payload import shown
 from django_backwave.compat import (
     DEFAULT_TASK_BACKEND_ALIAS,
@@ -74,6 +75,8 @@ class Options(AnyTask):
     after: tuple[Parent, ...] = ()
     if_failed: IfFailed = IfFailed.WAIT
     on_dead_letter: str | None = None  # the reaction, as a row stores it
+    limit: Limit | None = None
+    turns: str | None = None
 
     def shared_fields(self) -> dict[str, Any]:
         """Return what all jobs of this task have in common, as ``NewJob`` takes it."""
@@ -161,6 +164,8 @@ class PlainOptions(TypedDict, total=False):
     schema: str
     accepts: Sequence[str | None]
     on_dead_letter: AnyTask
+    limit: Limit
+    turns: str
 
 
 class JobOptions(PlainOptions, total=False):
@@ -333,6 +338,7 @@ _CHECKS: dict[str, Callable[[Any, str], Any]] = {
     "if_failed": latches.as_if_failed,
     "key": keys.as_key,
     "lease": _seconds,
+    "limit": limits.as_limit,
     "max_attempts": _max_attempts,
     "on_conflict": _on_conflict,
     "on_dead_letter": _reaction,
@@ -340,5 +346,6 @@ _CHECKS: dict[str, Callable[[Any, str], Any]] = {
     "schema": _schema,
     "tags": _tags,
     "timeout": _seconds,
+    "turns": limits.as_format,
     "unique_for": _window,
 }

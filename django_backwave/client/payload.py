@@ -150,23 +150,23 @@ def _converted_key(key: Any) -> str:
 
 def check_name(name: Any, where: str) -> str:
     """Return a job name that its column can hold; raise InvalidJob for any other."""
-    return _checked_word(name, f"The job name of {where}", NAME_LENGTH, "Choose one with @job(name=...).")
+    return checked_word(name, f"The job name of {where}", NAME_LENGTH, "Choose one with @job(name=...).")
 
 
 def check_mark(name: Any) -> str:
     """Return a mark's name that its column can hold; raise InvalidJob for any other."""
-    return _checked_word(name, "The name in context.once(name)", MARK_LENGTH, "Choose a short fixed word.")
+    return checked_word(name, "The name in context.once(name)", MARK_LENGTH, "Choose a short fixed word.")
 
 
 def check_key(key: Any, what: str) -> str:
     """Return a key that its column can hold; raise InvalidJob for any other."""
     remedy = "If it is too long, hash it in a key function."
-    return _checked_word(key, what, KEY_LENGTH, remedy)
+    return checked_word(key, what, KEY_LENGTH, remedy)
 
 
 def check_schedule_name(name: Any) -> str:
     """Return a name that a schedule can have; raise InvalidJob for any other."""
-    text = _checked_word(name, "The name", SCHEDULE_NAME_LENGTH, 'For example: "report-17".')
+    text = checked_word(name, "The name", SCHEDULE_NAME_LENGTH, 'For example: "report-17".')
     if text != text.strip() or not text.isprintable() or text.startswith((CODE, STORED)):
         raise InvalidJob(
             f"The name must have no outer spaces or invisible characters, and not begin with {CODE!r} or "
@@ -177,12 +177,12 @@ def check_schedule_name(name: Any) -> str:
 
 def check_schema(name: Any, what: str) -> str:
     """Return a schema's name that its column can hold; raise InvalidJob for any other."""
-    return _checked_word(name, what, SCHEMA_LENGTH, 'For example: "receipt/2".')
+    return checked_word(name, what, SCHEMA_LENGTH, 'For example: "receipt/2".')
 
 
 def check_queue(name: Any, where: str) -> str:
     """Return a queue name that its column can hold; raise InvalidJob for any other."""
-    return _checked_word(name, f"The queue name of {where}", QUEUE_LENGTH, "Choose another queue_name.")
+    return checked_word(name, f"The queue name of {where}", QUEUE_LENGTH, "Choose another queue_name.")
 
 
 def check_new_queue(name: Any, where: str) -> str:
@@ -332,7 +332,8 @@ def _decoded(value: bytes) -> str:
         raise ValueError(f"Bytes that are not UTF-8 ({shown(value)})") from None
 
 
-def _checked_word(value: Any, what: str, longest: int, remedy: str) -> str:
+def checked_word(value: Any, what: str, longest: int, remedy: str) -> str:
+    """Return a text that a column of this length can hold; raise InvalidJob for any other."""
     if not issubclass(type(value), str):
         raise InvalidJob(f"{what} must be a string, got {shown(value)}. {remedy}")
     if not 0 < len(value) <= longest:

@@ -42,3 +42,7 @@ KEPT_ATTEMPTS = 100
 
 #: The jobs that one job may come after, and the pairs of parent and child that one call may write.
 MOST_PARENTS, MOST_PAIRS = 10_000, 100_000
+
+#: A limit's name and a tenant's, which make a lane; a limit's numbers; the seconds of its period.
+LIMIT_LENGTH, TENANT_LENGTH = 140, 100
+MOST_AT_ONCE, MOST_STARTS, LONGEST_PERIOD = 1000, 10**9, 31 * 24 * 3600

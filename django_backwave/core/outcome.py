@@ -93,6 +93,7 @@ class Snoozed:
     """The handler asked to run again after some seconds; no failure counts."""
 
     seconds: float
+    closes: bool = False  # its limit starts nothing meanwhile
 
 
 @dataclass(frozen=True, slots=True)

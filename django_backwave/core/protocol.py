@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -114,6 +115,10 @@ class ClaimAnswered:
     past: tuple[Place, ...] = ()
     late: int = 0
     passed: int = 0
+    lined: frozenset[str] = frozenset()  # queues in which jobs went to their lanes; these count as ``late``
+    strays: bool = False  # it has claimed jobs that must be handed back
+    more: bool = False  # of lanes: the next claim may find something at once
+    again_in: float = math.inf  # of lanes: seconds until one may open
 
 
 @dataclass(frozen=True, slots=True)

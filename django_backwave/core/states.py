@@ -6,7 +6,7 @@ from enum import IntEnum, StrEnum
 class JobState(IntEnum):
     """The state of a job. The numbers are stored in rows, and never change."""
 
-    WAITING = 0  # for other jobs to finish
+    WAITING = 0  # for other jobs to finish, or in the lane of a limit
     READY = 1  # to be claimed as soon as it is due
     RUNNING = 2  # claimed: a worker holds its lease
     SUCCEEDED = 3
@@ -43,9 +43,9 @@ REQUEUEABLE = frozenset({JobState.DEAD_LETTERED, JobState.QUARANTINED, JobState.
 
 #: Every legal move. The tests and the simulator hold every door of the store to this table.
 MOVES: dict[JobState, frozenset[JobState]] = {
-    JobState.WAITING: frozenset({JobState.READY, JobState.CANCELLED}),
-    JobState.READY: frozenset({JobState.RUNNING, JobState.CANCELLED}),
-    JobState.RUNNING: frozenset({JobState.READY, *TERMINAL}),
+    JobState.WAITING: frozenset({JobState.READY, JobState.RUNNING, JobState.CANCELLED}),
+    JobState.READY: frozenset({JobState.WAITING, JobState.RUNNING, JobState.CANCELLED}),
+    JobState.RUNNING: PENDING | TERMINAL,
     JobState.SUCCEEDED: frozenset(),
     JobState.CANCELLED: PENDING,
     JobState.DEAD_LETTERED: PENDING,

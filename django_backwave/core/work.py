@@ -45,8 +45,9 @@ class NewJob(NamedTuple):
     schema: str | None = None
     after: tuple[Parent, ...] = ()
     if_failed: IfFailed = IfFailed.WAIT
-    state: int = READY  # the store makes it WAITING if a parent holds it
+    state: int = READY  # WAITING in a lane, or if the store finds that a parent holds it
     reaction: str | None = None  # the JSON text of the job to enqueue if this one is given up
+    lane: str | None = None
     # Add fields here, with a default: pickles store them by position.
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -89,7 +90,7 @@ STORED = [
 ]
 
 #: The columns that say which job a row is and where it stands. The others of ``columns()`` are its work.
-IDENTITY = ("id", "queue", "key", "generation", "enqueued_at", "state")
+IDENTITY = ("id", "queue", "key", "generation", "enqueued_at", "state", "lane")
 
 
 def columns(jobs: Sequence[NewJob], at: Any) -> dict[str, Sequence[Any]]:
@@ -207,12 +208,14 @@ class _Row(NamedTuple):
     logical_key: str | None
     generation: int | None
     latching: int | None
+    lane: str | None
     # Add columns above this line. A claim computes or converts the fields below it.
     due_at: datetime
     enqueued_at: datetime
     claimed_at: datetime
     unroutable_for: float | None
     may_wait: bool = True
+    fence: int | None = None
 
 
 class Claimed(_Row):

@@ -20,7 +20,7 @@ class Migration(migrations.Migration):
         migrations.AddIndex(
             model_name="job",
             index=django_backwave.models.indexes.WaitingIndex(
-                fields=["lane", "queue", "priority", "due_at", "id"], name="backwave_waiting", states=[0]
+                fields=["queue", "lane", "-priority", "due_at", "id"], name="backwave_waiting", states=[0]
             ),
         ),
     ]

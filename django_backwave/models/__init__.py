@@ -6,9 +6,11 @@ from django_backwave.models.job import Job
 from django_backwave.models.key import Key
 from django_backwave.models.latch import Latch
 from django_backwave.models.lease import Lease
+from django_backwave.models.limit import Limit
 from django_backwave.models.mark import Mark
 from django_backwave.models.operation import Operation
 from django_backwave.models.pause import Pause
+from django_backwave.models.place import Place
 from django_backwave.models.schedule import Schedule
 from django_backwave.models.tag import Tag
 from django_backwave.models.worker import Worker
@@ -20,9 +22,11 @@ __all__ = [
     "Key",
     "Latch",
     "Lease",
+    "Limit",
     "Mark",
     "Operation",
     "Pause",
+    "Place",
     "Schedule",
     "Tag",
     "Worker",

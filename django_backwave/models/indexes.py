@@ -61,13 +61,14 @@ class PresentIndex(StateIndex):
         return index
 
 
-class WaitingIndex(PresentIndex):
-    """Keeps the rows whose first column is null on PostgreSQL, where no other index has waiting jobs."""
+class WaitingIndex(StateIndex):
+    """Has only the jobs with a lane on SQLite, where the claim's index finds the other waiting ones."""
 
     def _plain(self, schema_editor: BaseDatabaseSchemaEditor) -> models.Index:
-        if schema_editor.connection.vendor == "postgresql":
-            return StateIndex._plain(self, schema_editor)
-        return super()._plain(schema_editor)
+        index = super()._plain(schema_editor)
+        if schema_editor.connection.vendor == "sqlite":
+            index.condition = models.Q(lane__isnull=False)
+        return index
 
 
 class FilledIndex(_PerVendor):

@@ -95,7 +95,7 @@ class Job(models.Model):
     latching = models.SmallIntegerField(_("latching"), null=True)
     # The job to enqueue if this one is given up, as JSON text. Empty: this job is such a reaction.
     reaction = ExactTextField(_("reaction"), null=True)
-    # Reserved for limits. A WAITING job without a lane waits for other jobs.
+    # Where it waits under a limit. A WAITING job without a lane waits for other jobs.
     lane = ExactCharField(_("lane"), max_length=LANE_LENGTH, null=True)
 
     objects = Readable.as_manager()
@@ -130,7 +130,7 @@ class Job(models.Model):
             WaitingIndex(
                 name="backwave_waiting",
                 states=[JobState.WAITING],
-                fields=["lane", "queue", "priority", "due_at", "id"],
+                fields=["queue", "lane", "-priority", "due_at", "id"],
             ),
         )
         constraints = (

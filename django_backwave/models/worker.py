@@ -29,6 +29,8 @@ class Worker(models.Model):
     names = JSONTextField(_("job names served"))
     # The ids of the schedules that its code declares; null if it does not look at schedules.
     schedules = JSONTextField(_("schedules"), null=True)
+    # The names of the limits that its code declares; null for a release without limits.
+    limits = JSONTextField(_("limits"), null=True)
     concurrency = models.PositiveIntegerField(_("concurrency"))
     version = ExactCharField(_("version"), max_length=50)
 

@@ -21,7 +21,7 @@ def take(order: Order, *, worker: str, using: str, now: datetime | None = None) 
     Each becomes RUNNING with the next attempt number and a lease of its own seconds, or of the order's where
     it has none; or CANCELLED, without an attempt, if it has expired. Rows locked by others are passed over.
     No two claims ever return the same attempt. While names are left alone it looks at a bounded number of
-    jobs.
+    jobs. A job with a lane goes there instead.
     """
     order = look(order, using=using, now=now)
     return in_order(order, engine(using).claim(order, worker=worker, using=using, now=now))
@@ -40,7 +40,7 @@ def in_order(order: Order, took: Taken) -> Taken:
     """Sort what was taken in queue order, and say how far the claim has looked."""
     turn = {queue: number for number, queue in enumerate(order.queues)}
     took.jobs.sort(key=lambda job: (turn[job.queue], -job.priority, job.due_at, job.job_id.int))
-    full = len(took.jobs) + len(took.late) + took.passed == order.limit
+    full = len(took.jobs) + len(took.late) + len(took.lined) + took.passed == order.limit
     # Skipped jobs are still ready, so the next claim must not start behind them.
     if full or took.passed or order.among is None:
         return took._replace(past=order.past)

@@ -3,16 +3,19 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
+from django_backwave.core.limits import Sight
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.work import AttemptKey
 from django_backwave.store.database.locking import is_postgres
-from django_backwave.store.orders import Taken
+from django_backwave.store.orders import Started, Taken
+from django_backwave.store.portable import lanes
 from django_backwave.store.portable.claim import claim
 from django_backwave.store.portable.insert import insert, insert_latches
 from django_backwave.store.portable.renew import renew
 from django_backwave.store.portable.scan import scan
 from django_backwave.store.portable.settle import settle
 from django_backwave.store.postgres import batch
+from django_backwave.store.postgres import lanes as lanes_at_once
 from django_backwave.store.postgres.insert import insert as insert_arrays
 from django_backwave.store.postgres.insert import insert_latches as latch_arrays
 from django_backwave.store.postgres.renew import renew as renew_batch
@@ -28,12 +31,26 @@ class Engine(NamedTuple):
     claim: Callable[..., Taken]
     renew: Callable[..., dict[AttemptKey, bool]]
     settle: Callable[..., dict[AttemptKey, Verdict]]
+    list_lanes: Callable[..., tuple[list[str], bool]]
+    read_gates: Callable[..., Sight]
+    start: Callable[..., Started]
     settle_and_claim: Callable[..., tuple[dict[AttemptKey, Verdict], Taken]] | None = None
 
 
-PORTABLE = Engine(insert, insert_latches, scan, claim, renew, settle)
+PORTABLE = Engine(
+    insert, insert_latches, scan, claim, renew, settle, lanes.list_lanes, lanes.read_gates, lanes.start
+)
 POSTGRES = Engine(
-    insert_arrays, latch_arrays, scan_at_once, batch.claim, renew_batch, batch.settle, batch.run
+    insert_arrays,
+    latch_arrays,
+    scan_at_once,
+    batch.claim,
+    renew_batch,
+    batch.settle,
+    lanes_at_once.list_lanes,
+    lanes_at_once.read_gates,
+    lanes_at_once.start,
+    batch.run,
 )
 
 

@@ -142,7 +142,9 @@ def _batches(jobs: Sequence[NewJob]) -> Iterator[Sequence[NewJob]]:
 
 def wake(jobs: Iterable[NewJob], *, using: str) -> None:
     """Wake idle workers for those jobs that are due at once."""
-    notify.wake({job.queue for job in jobs if job.run_after is None and job.state == READY}, using=using)
+    notify.wake(
+        {job.queue for job in jobs if job.run_after is None and (job.state == READY or job.lane)}, using=using
+    )
 
 
 def work_of(job: NewJob, at: datetime) -> dict[str, Any]:

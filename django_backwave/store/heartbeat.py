@@ -48,6 +48,7 @@ def announce(
     excluded: Sequence[str] = (),
     names: Sequence[str],
     schedules: Sequence[str] | None = None,
+    limits: Sequence[str] = (),
     concurrency: int,
     version: str,
     using: str,
@@ -60,6 +61,7 @@ def announce(
         "excluded_queues": list(excluded) or None,
         "names": list(names),
         "schedules": schedules,
+        "limits": list(limits),
         "concurrency": concurrency,
     }
     row = Worker(name=name, host=host, pid=pid, started_at=started_at, version=version, **values)

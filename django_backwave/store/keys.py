@@ -400,7 +400,10 @@ class _Plan:
         for job_id, job in self.replaced.items():
             # The new work may be routable even if the old was not.
             work = work_of(job, at) | {"unroutable_since": None, "cause": ""}
-            Job.objects.using(using).filter(pk=job_id, state__in=PENDING).update(**work)
+            pending = Job.objects.using(using).filter(pk=job_id, state__in=PENDING)
+            # A job without a lane gets none here, because it may wait for other jobs.
+            if not pending.filter(lane=None).update(**work):
+                pending.update(**work, lane=job.lane, state=job.state)
             Tag.objects.using(using).filter(job_id=job_id).delete()
             passing("replace: row written")
         insert_tags({job_id: job.tags for job_id, job in self.replaced.items() if job.tags}, using=using)

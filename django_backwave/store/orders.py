@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from django.db.models import QuerySet
 
-from django_backwave.core.protocol import Claim, Place
-from django_backwave.core.states import READY
+from django_backwave.core.driver.dispatch import queue_of
+from django_backwave.core.limits import Grant
+from django_backwave.core.protocol import Claim, ClaimAnswered, Place
+from django_backwave.core.states import READY, WAITING
 from django_backwave.core.work import Claimed
 from django_backwave.models import Job
+from django_backwave.models.readable import Readable
 from django_backwave.store.ends import Late
 from django_backwave.store.paused_names import PausedNames
 from django_backwave.store.unreadable import require
@@ -38,7 +42,7 @@ class Order(NamedTuple):
     @classmethod
     def of(cls, claim: Claim, *, lease: float) -> Order:
         """Return what a worker's claim asks for; ``lease`` is the worker's own."""
-        queue, limit, slots = claim.queue, claim.limit, claim.slots
+        queue, limit, slots = queue_of(claim.queue), claim.limit, claim.slots
         return cls(queue, limit, slots, lease, claim.without, claim.past, also=claim.also)
 
     @property
@@ -59,6 +63,40 @@ class Taken(NamedTuple):
     late: list[Late]
     passed: int = 0
     past: tuple[Place, ...] = ()
+    lined: tuple[tuple[str, str], ...] = ()  # queue and lane of each job that went to its lane instead
+    strays: bool = False  # some that should have gone are still the worker's
+    more: bool = False  # of lanes: the next take may find something at once
+    again_in: float = math.inf  # of lanes: seconds until one may open
+
+    def answer(self, claim: Claim, *, sent_at: float, now: float) -> ClaimAnswered:
+        """Return the driver's event."""
+        return ClaimAnswered(
+            now,
+            claim,
+            self.jobs,
+            sent_at,
+            late=len(self.late) + len(self.lined),
+            passed=self.passed,
+            past=self.past,
+            lined=frozenset(queue for queue, _ in self.lined),
+            strays=self.strays,
+            more=self.more,
+            again_in=self.again_in,
+        )
+
+
+#: The grants that still held, each with its job, or with None if its lane had no more.
+type Started = list[tuple[Grant, Claimed | None]]
+
+
+def waiting_jobs(using: str) -> Readable[Job]:
+    """Return the jobs that wait for others, or in a lane."""
+    return Job.objects.using(using).filter(state=WAITING)
+
+
+def in_lane(queue: str, lane: str, using: str) -> QuerySet[Job]:
+    """Return the jobs of a lane, in the order in which they start."""
+    return waiting_jobs(using).filter(queue=queue, lane=lane).order_by("-priority", "due_at", "pk")
 
 
 def ready_jobs(using: str) -> QuerySet[Job]:

@@ -11,6 +11,7 @@ from django_backwave.core.protocol import Chore, Woken
 from django_backwave.core.states import JobState
 from django_backwave.store import expire, retention
 from django_backwave.store.latches.sweep import Sweeper
+from django_backwave.store.limits import gates
 from django_backwave.worker import clock
 
 if TYPE_CHECKING:
@@ -59,7 +60,7 @@ class Chores:
             past=self._pruned,
             looks=retention.LOOKS,
         )
-        for part in (retention.prune_operations, jobs, retention.forget):
+        for part in (retention.prune_operations, jobs, retention.forget, gates.prune):
             counts.append(part(using=worker.using))
             self._pump.round_at = clock.monotonic()
         retention.prune_workers(using=worker.using)

@@ -161,6 +161,7 @@ class Heart:
                     excluded=sorted(worker.options.excluded),
                     names=registry.names(),
                     schedules=sorted(worker.timekeeper.declared) if worker.timekeeper else None,
+                    limits=sorted(worker.pump.lanes.declared),
                     concurrency=worker.options.concurrency,
                     version=__version__,
                     using=worker.using,

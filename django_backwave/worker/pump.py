@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import DatabaseError, InterfaceError, connections
 
+from django_backwave.client import registry
+from django_backwave.core.driver.dispatch import is_lanes
 from django_backwave.core.protocol import (
     Chore,
     ChoreDone,
@@ -43,6 +45,7 @@ from django_backwave.worker.database import trouble
 from django_backwave.worker.database.connections import drop_connection, tidy
 from django_backwave.worker.database.courtesy import Courtesy
 from django_backwave.worker.database.sessions import own_connection
+from django_backwave.worker.lanes import Lanes
 
 if TYPE_CHECKING:
     from django_backwave.worker.worker import Worker
@@ -64,6 +67,9 @@ class Pump:
         self._one_statement = engine(worker.using).settle_and_claim is not None
         self._troubled: set[str] = set()  # what has failed lately
         self._chores = Chores(worker, self)
+        self.lanes = Lanes(
+            registry.tasks(), worker=worker.name, using=worker.using, thorough=worker.options.drain
+        )
         self.failover = trouble.Failover(worker)
         self.round_at = clock.monotonic()
         self.connection: Any = None  # the main thread cuts it if it hangs
@@ -131,7 +137,7 @@ class Pump:
     def _carry_out(self, command: StoreCommand) -> list[Event]:
         claim = None
         joins = self._one_statement and isinstance(command, Settle) and self._errands
-        if joins and isinstance(self._errands[0], Claim):
+        if joins and isinstance(self._errands[0], Claim) and not is_lanes(self._errands[0].queue):
             claim = self._errands.popleft()
         sent_at = clock.monotonic()
         try:
@@ -168,10 +174,12 @@ class Pump:
         match command:
             case Scan(queues):
                 self._chores.before_scan()
-                due = scan(queues, using=using)
+                due = scan(queues, using=using) | self.lanes.scan(queues)
                 return Scanned(clock.monotonic(), due, sent_at)
             case Claim():
                 order = Order.of(command, lease=worker.options.lease)
+                if is_lanes(command.queue):
+                    return self.lanes.take(order).answer(command, sent_at=sent_at, now=clock.monotonic())
                 taken = take(order, worker=worker.name, using=using)
                 return self._claimed(command, taken, sent_at)
             case Settle(reports):
@@ -188,15 +196,7 @@ class Pump:
 
     def _claimed(self, command: Claim, taken: Taken, sent_at: float) -> ClaimAnswered:
         self._worker.notifier.late(taken.late)
-        return ClaimAnswered(
-            clock.monotonic(),
-            command,
-            taken.jobs,
-            sent_at,
-            late=len(taken.late),
-            passed=taken.passed,
-            past=taken.past,
-        )
+        return self.lanes.line_up(taken).answer(command, sent_at=sent_at, now=clock.monotonic())
 
     def _trouble(self, command: StoreCommand, error: Exception) -> None:
         self._troubled.add(_name(command))

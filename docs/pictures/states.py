@@ -31,7 +31,10 @@ BOXES = {
 
 #: For each move: the line's path, its label, the label's place, and how the label is anchored.
 LINES: dict[tuple[JobState, JobState], tuple[str, str, tuple[int, int], str]] = {
-    (W, R): ("M170 213 H238", "last parent", (205, 182), "middle"),
+    (W, R): ("M170 203 H238", "last parent", (205, 182), "middle"),
+    (R, W): ("M240 223 H172", "to its lane", (205, 254), "middle"),
+    (W, G): ("M120 190 V70 H540 V188", "its limit lets it start", (336, 64), "start"),
+    (G, W): ("M500 190 V84 H150 V188", "to its lane, unrun", (336, 101), "start"),
     (R, G): ("M400 203 H468", "claim", (434, 193), "middle"),
     (G, R): ("M500 236 V290 H350 V238", "", (0, 0), "middle"),
     (G, S): ("M630 200 C670 200 665 103 708 103", "returned", (640, 128), "end"),
@@ -42,8 +45,8 @@ LINES: dict[tuple[JobState, JobState], tuple[str, str, tuple[int, int], str]] = 
     (W, C): ("M90 236 V379 H708", "", (0, 0), "middle"),
     (D, R): ("M870 183 H900 V30 H320 V188", "", (0, 0), "middle"),
     (Q, R): ("M870 263 H900 V30", "", (0, 0), "middle"),
-    (C, R): ("M870 363 H900 V30", "requeue, by an operator", (336, 48), "start"),
-    (C, W): ("M320 30 H90 V188", "if a parent holds it", (106, 48), "start"),
+    (C, R): ("M870 363 H900 V30", "requeue, by an operator", (336, 22), "start"),
+    (C, W): ("M320 30 H90 V188", "if a parent holds it", (106, 22), "start"),
     (D, W): ("M320 30 H90 V188", "", (0, 0), "middle"),
     (Q, W): ("M320 30 H90 V188", "", (0, 0), "middle"),
 }

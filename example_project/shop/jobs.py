@@ -9,13 +9,14 @@ from datetime import date, timedelta
 
 from django.db.models import Count, F, Sum
 
-from django_backwave import Backoff, GiveUp, JobContext, job, schedule
+from django_backwave import Backoff, GiveUp, JobContext, Limit, job, schedule
 from shop import gateway, middle
 from shop.models import Entry, Order, Stock
 
 
 @job(
     queue_name="receipts",
+    limit=Limit("gateway", at_once=5),  # over all workers (G15)
     max_attempts=5,
     backoff=Backoff(base=2, cap=300),
     takes_context=True,

@@ -63,7 +63,7 @@ class JobLine:
 
     def _time(self, job: Job) -> list[str]:
         if job.job_state is JobState.WAITING:
-            return ["waits for the payment"]
+            return ["waits for a worker and a place" if job.lane else "waits for the payment"]
         if job.job_state is JobState.READY:
             wait = (job.due_at - self.now).total_seconds()
             return [f"due in {_duration(wait)}" if wait > 0 else "waits for a worker"]

@@ -51,6 +51,7 @@ def claimed(**changes) -> Claimed:
         "schema": None,
         "logical_key": None,
         "latching": None,
+        "lane": None,
         "generation": None,
         "due_at": NOW,
         "enqueued_at": NOW - timedelta(hours=1),

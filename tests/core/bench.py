@@ -64,6 +64,7 @@ def claimed(number: int = 1, **changes: Any) -> Claimed:
         "schema": None,
         "logical_key": None,
         "latching": None,
+        "lane": None,
         "generation": None,
         "due_at": EPOCH,
         "enqueued_at": EPOCH,

@@ -35,9 +35,9 @@ def test_the_stored_outcomes_never_change():
 @pytest.mark.parametrize(
     ("state", "next_states"),
     [
-        (WAITING, {READY, CANCELLED}),
-        (READY, {RUNNING, CANCELLED}),
-        (RUNNING, {READY, SUCCEEDED, CANCELLED, DEAD_LETTERED, QUARANTINED}),
+        (WAITING, {READY, RUNNING, CANCELLED}),
+        (READY, {WAITING, RUNNING, CANCELLED}),
+        (RUNNING, {WAITING, READY, SUCCEEDED, CANCELLED, DEAD_LETTERED, QUARANTINED}),
         (SUCCEEDED, set()),
         (CANCELLED, {READY, WAITING}),
         (DEAD_LETTERED, {READY, WAITING}),

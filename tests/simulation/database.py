@@ -49,6 +49,7 @@ class Row(NamedTuple):
     name: str
     cause: str
     output: str | None
+    lane: str | None
     whole: Any
 
 
@@ -276,7 +277,7 @@ class InMemory(Database):
 _COLUMNS = [str(field.column) for field in Job._meta.concrete_fields if field.name not in ("id", "latching")]
 _FIELDS = (
     *("state", "attempt", "failures", "max_attempts", "worker", "lease_expires_at", "cancel_requested_at"),
-    *("expires_at", "queue", "name", "cause", "output"),
+    *("expires_at", "queue", "name", "cause", "output", "lane"),
 )
 _PLACES = [_COLUMNS.index(name) for name in _FIELDS]
 # A plus before a column keeps Python's driver from parsing each instant.
@@ -509,7 +510,7 @@ _POSTGRES_JOBS = f"""
     SELECT replace(id::text, '-', ''), (to_jsonb(j) - 'latching')::text,
            state, attempt, failures, max_attempts, worker,
            {_since("lease_expires_at")}, cancel_requested_at IS NOT NULL, {_since("expires_at")},
-           queue, name, cause, output FROM "{Job._meta.db_table}" j"""  # noqa: S608
+           queue, name, cause, output, lane FROM "{Job._meta.db_table}" j"""  # noqa: S608
 _POSTGRES_ATTEMPTS = f"""
     SELECT replace(job_id::text, '-', ''), number, worker, outcome, a::text
       FROM "{Attempt._meta.db_table}" a"""  # noqa: S608

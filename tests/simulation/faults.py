@@ -63,6 +63,7 @@ class Plan:
     only: tuple[str, ...] | None = None
     name: str = ""
     graphs: bool = False  # whether jobs come after others
+    limits: bool = False
 
     def to_json(self) -> str:
         """Return the plan as text."""

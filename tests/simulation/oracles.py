@@ -121,6 +121,7 @@ class Oracles:
         new, old = self.world.database.dump(), self.dump
         self.dump = new
         self.world.graph.look(call, old, new)
+        self.world.limits.look(new)
         for job in sorted({*old.jobs, *new.jobs}):
             before, after = old.jobs.get(job), new.jobs.get(job)
             if before is not after and before != after:
@@ -210,7 +211,7 @@ class Oracles:
             self.says("one-outcome", f"{self._told(job, old)} was ended before")
         self.ends[job, old.attempt] = (call.kind, call.owner.name)
         live = (old.lease or 0) > _evaluated(call, self.world.clock.micros, last=call.kind == "sweep")
-        if call.kind in REPORTS | {"release"}:
+        if call.kind in REPORTS | {"release"} or (call.kind in CLAIMS and new.state == JobState.WAITING):
             self._ended_by_holder(call, job, old, new, live=live)
         elif call.kind == "sweep":
             self.world.saw("lease swept")
@@ -228,7 +229,7 @@ class Oracles:
 
     def _ended_by_holder(self, call: Call, job: str, old: Row, new: Row, *, live: bool) -> None:
         mine = call.owner.name == old.worker and live
-        if call.kind in REPORTS:
+        if call.kind in REPORTS and new.state != JobState.WAITING:  # else its claim put it into a lane
             mine = mine and call.attempts.get(job) == old.attempt
         if not mine:
             self.says(

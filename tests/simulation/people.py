@@ -75,7 +75,7 @@ class Client(Person):
 
         def work(_: Call) -> None:
             with transaction.atomic(using=ALIAS):
-                job = self._world.graph.with_parents(spec)
+                job = self._world.limits.in_lane(self._world.graph.with_parents(spec), spec.number)
                 try:
                     if job.after:
                         enqueue.insert_children([job], using=ALIAS)

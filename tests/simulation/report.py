@@ -8,9 +8,12 @@ from collections.abc import Iterable
 from django_backwave.core.states import MOVES, JobState
 from tests.simulation.runs import Result
 
-#: Every move of the table, but for those of WAITING: nothing makes a job wait for others yet.
+#: Every move of the table, but for those of WAITING, which test_graphs.py and test_limits.py demand.
 EDGES = frozenset(
-    (old.value, new.value) for old, news in MOVES.items() for new in news if old is not JobState.WAITING
+    (old.value, new.value)
+    for old, news in MOVES.items()
+    for new in news
+    if JobState.WAITING not in (old, new)
 )
 
 #: What a few hundred seeds must have met, on either database.

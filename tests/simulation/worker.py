@@ -12,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django_backwave.client.context import StopSwitch
+from django_backwave.core.driver.dispatch import is_lanes
 from django_backwave.core.driver.driver import Driver, Options
 from django_backwave.core.outcome import (
     Cancelled,
@@ -65,9 +66,11 @@ from django_backwave.store import atomic, claim, expire, heartbeat, release, ret
 from django_backwave.store.database import clock as store_clock
 from django_backwave.store.latches.sweep import Sweeper
 from django_backwave.store.operate import pause
+from django_backwave.worker.lanes import Lanes
 from tests.app.models import Entry
 from tests.simulation.clock import OwnClock
 from tests.simulation.database import ALIAS, Ended
+from tests.simulation.limits import TASKS
 from tests.simulation.workload import Spec, run_time
 from tests.simulation.world import Call, Expected, Refused, World
 
@@ -145,6 +148,14 @@ class Process:
         self._interval = self.driver.beat_every()
         self._told_to_stop = False
         self._latches = Sweeper()
+        self._lanes = Lanes(
+            TASKS if self.world.plan.limits else (),
+            worker=self.name,
+            using=ALIAS,
+            thorough=False,
+            random=self.world.streams.of("lanes", *self.place).unit,
+            monotonic=self.now,
+        )
         self.world.note(f"{self.name} starts")
         self._plan_tick()
         self._beat()
@@ -452,7 +463,8 @@ class Process:
         self._pumping = True
         command, paused = self._errands.popleft()
         commands = [command]
-        if isinstance(command, Settle) and self._errands and isinstance(self._errands[0][0], Claim):
+        following = self._errands[0][0] if self._errands else None
+        if isinstance(command, Settle) and isinstance(following, Claim) and not is_lanes(following.queue):
             command, paused = self._errands.popleft()
             commands.append(command)
         kind, work = self._errand(commands)
@@ -463,11 +475,12 @@ class Process:
     def _errand(self, commands: list[StoreCommand]) -> tuple[str, Any]:
         """Return what to do at the store: its kind, and the call."""
         match commands[0]:
+            case Scan(queues) if self.world.plan.limits:
+                return "scan", lambda _: claim.scan(queues, using=ALIAS) | self._lanes.scan(queues)
             case Scan(queues):
                 return "scan", lambda _: claim.scan(queues, using=ALIAS)
             case Claim() as command:
-                order = claim.Order.of(command, lease=self.options.lease)
-                return "claim", lambda _: claim.take(order, worker=self.name, using=ALIAS)
+                return "claim", lambda _: self._claim(command)
             case Settle(reports):
                 return self._settling(reports, commands[1:])
             case ReleaseUnknown(known):
@@ -487,7 +500,18 @@ class Process:
         if not claims:
             return "settle", lambda _: settle.settle(reports, **given)
         order = claim.Order.of(claims[0], lease=self.options.lease)
-        return "settle+claim", lambda _: settle.settle_and_take(reports, order, **given)
+
+        def both(_: Call) -> Any:
+            verdicts, taken = settle.settle_and_take(reports, order, **given)
+            return verdicts, self._lanes.line_up(taken)
+
+        return "settle+claim", both
+
+    def _claim(self, command: Claim) -> claim.Taken:
+        order = claim.Order.of(command, lease=self.options.lease)
+        if is_lanes(command.queue):
+            return self._lanes.take(order)
+        return self._lanes.line_up(claim.take(order, worker=self.name, using=ALIAS))
 
     def _release(self, known: frozenset[AttemptKey]) -> bool:
         release.release_unknown(known, worker=self.name, using=ALIAS)
@@ -536,15 +560,7 @@ class Process:
                 self.executions.pop(key, None)
 
     def _answered(self, command: Any, taken: claim.Taken, sent_at: float) -> ClaimAnswered:
-        return ClaimAnswered(
-            self.now(),
-            command,
-            taken.jobs,
-            sent_at,
-            late=len(taken.late),
-            passed=taken.passed,
-            past=taken.past,
-        )
+        return taken.answer(command, sent_at=sent_at, now=self.now())
 
     def _call(
         self,

@@ -16,6 +16,7 @@ from tests.simulation.clock import SECOND, Clock
 from tests.simulation.database import Answer, Database, Ended, Parked, Running
 from tests.simulation.faults import Faults, Plan
 from tests.simulation.graph import Graph
+from tests.simulation.limits import Limits
 from tests.simulation.oracles import Oracles, Violation
 from tests.simulation.streams import Stream, Streams
 from tests.simulation.workload import HORIZON, Spec, workload
@@ -117,6 +118,7 @@ class World:
         self.faults = Faults(plan, self.streams, open_=lambda: self.clock.seconds < HORIZON)
         self.specs = workload(self.streams)
         self.graph = Graph(self)
+        self.limits = Limits(self)
         self.by_id: dict[str, Spec] = {spec.job.id.hex: spec for spec in self.specs}
         self.oracles = Oracles(self)
         self.violation: Violation | None = None

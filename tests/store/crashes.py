@@ -49,6 +49,8 @@ from tests.factories import (
     report,
     send,
 )
+from tests.limits.handlers import push
+from tests.limits.support import start
 from tests.store.generations import one_to_forget, one_to_replace, one_to_run_again, one_to_send_back
 
 
@@ -75,6 +77,13 @@ def a_running_parent():
     child_of(parent.job_id)
     Sweeper().sweep(using="default", now=NOW)
     return report(parent)
+
+
+def in_a_lane() -> None:
+    """Leave a limited job whose limit and places have their rows."""
+    push.enqueue()
+    start()
+    push.enqueue()
 
 
 def transactions() -> dict[str, Transaction]:
@@ -211,6 +220,7 @@ def transactions() -> dict[str, Transaction]:
         "react: jobs written": Transaction(
             lambda: report(claimed(max_attempts=1, reaction=encode_json(to_json(new_job()))), FAILED), send
         ),
+        "lane: jobs taken": Transaction(in_a_lane, lambda _: start()),
         "schedule: jobs written": Transaction(
             one_occurrence, lambda move: schedules.apply([move], using="default")
         ),

@@ -599,7 +599,7 @@ def test_workers_forget_by_themselves(monkeypatch):
         keep_dead=1.0,
         name="w",
         grace=1.0,
-        options=SimpleNamespace(lease=60.0),
+        options=SimpleNamespace(lease=60.0, drain=False),
     )
     errands = pump.Pump(worker)
 

@@ -472,7 +472,11 @@ def test_a_workers_errand_forgets_a_slice_and_says_when_there_is_more(monkeypatc
     monkeypatch.setattr(retention, "SLICE", 2)
     monkeypatch.setattr(retention, "prune_operations", partial(prune_operations, limit=2))
     worker = SimpleNamespace(
-        using="default", keep_done=None, keep_dead=None, options=SimpleNamespace(lease=60.0)
+        using="default",
+        keep_done=None,
+        keep_dead=None,
+        name="w",
+        options=SimpleNamespace(lease=60.0, drain=False),
     )
     errands = pump.Pump(worker)
     for _ in range(3):

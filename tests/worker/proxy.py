@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import threading
+import time
 from typing import Self
 
 from tests.postgres import free_port
@@ -13,7 +14,8 @@ from tests.postgres import free_port
 class Proxy:
     """Forwards to a port of this machine; use it as a context manager."""
 
-    def __init__(self, target: int) -> None:
+    def __init__(self, target: int, *, delay: float = 0.0) -> None:
+        self._delay = delay  # seconds, each way
         self.target = target  # of the connections to come
         self.port = free_port()
         self._flowing = threading.Event()
@@ -101,7 +103,9 @@ class Proxy:
     def _forward(self, source: socket.socket, sink: socket.socket) -> None:
         said = False
         with contextlib.suppress(OSError):
+            sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while data := source.recv(65_536):
+                time.sleep(self._delay)
                 self._flowing.wait()
                 if source in self._frozen:
                     continue  # the network takes it, and nobody answers

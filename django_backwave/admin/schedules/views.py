@@ -8,7 +8,6 @@ from django.contrib import admin, messages
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied, ValidationError
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.template.response import TemplateResponse
 from django.urls import path
 from django.utils.translation import gettext_lazy as _
 
@@ -108,7 +107,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         found = survey.page(after=after, search=cleaned(typed), size=size + 1)
         more = found[size - 1].row.id if len(found) > size else ""
         shown = self._shown(request, found[:size])
-        return self._render(request, "schedules", _("Schedules"), schedules=shown, q=typed, more=more)
+        return self.render(request, "schedules", _("Schedules"), schedules=shown, q=typed, more=more)
 
     def _show(self, request: HttpRequest, status: Status) -> HttpResponse:
         [shown], row = self._shown(request, [status]), status.row
@@ -116,7 +115,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         if request.user.has_perm(VIEW_PAYLOAD):
             known = shown.definition
             arguments = known and display.pretty({"args": known.args, "kwargs": known.kwargs})
-        return self._render(
+        return self.render(
             request,
             "schedule",
             row.name,
@@ -153,7 +152,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
                 messages.success(request, _("The schedule is saved."))
                 return HttpResponseRedirect(self._url(schedule_id))
         shown = self._shown(request, [status])[0] if status else None
-        return self._render(
+        return self.render(
             request, "schedule_form", title, form=form, times=times, schedule=shown, zones=zone_names()
         )
 
@@ -161,7 +160,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         row = status.row
         if request.method != "POST":
             title = _("Delete %(name)s?") % {"name": row.name}
-            return self._render(request, "schedule_delete", title, row=row)
+            return self.render(request, "schedule_delete", title, row=row)
         store.remove(row.id, actor=actor_of(request), using=jobs_database())
         messages.success(request, _("The schedule %(name)s is deleted.") % {"name": row.name})
         return HttpResponseRedirect(self._url())
@@ -185,11 +184,6 @@ class ScheduleAdmin(ReadOnlyAdmin):
             Shown(each, code.get(each.row.id), jobs.get(each.row.job_id), may_view_jobs, self.admin_site.name)
             for each in statuses
         ]
-
-    def _render(self, request: HttpRequest, template: str, title: Any, **context: Any) -> HttpResponse:
-        request.current_app = self.admin_site.name
-        context = self.admin_site.each_context(request) | context | {"title": title, "opts": self.opts}
-        return TemplateResponse(request, f"admin/django_backwave/{template}.html", context)
 
     def _url(self, *schedule_id: str) -> str:
         name = "schedule_change" if schedule_id else "schedule_changelist"

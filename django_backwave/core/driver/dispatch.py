@@ -1,8 +1,26 @@
 """Which queue to claim from next: those with due jobs, in turn, so that none starves."""
 
 from collections import OrderedDict
-from collections.abc import Iterable
-from itertools import islice
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice, takewhile
+
+#: No queue's name has this character.
+_LANES = "\0"
+
+
+def lanes_of(queue: str) -> str:
+    """Return the name under which a queue's lanes take turns with the queues."""
+    return _LANES + queue
+
+
+def is_lanes(name: str) -> bool:
+    """Whether a name stands for the lanes of a queue."""
+    return name.startswith(_LANES)
+
+
+def queue_of(name: str) -> str:
+    """Return the queue behind a name."""
+    return name.removeprefix(_LANES)
 
 
 class Rotation:
@@ -11,7 +29,9 @@ class Rotation:
     Belief is only a hint: an empty claim corrects it, and a scan finds what it missed.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, order: Sequence[str] = ()) -> None:
+        """With an ``order``, a queue's turn comes only while no earlier one has due jobs."""
+        self._ranks = {queue: rank for rank, queue in enumerate(order)}
         self._turns: OrderedDict[str, None] = OrderedDict()
 
     def __bool__(self) -> bool:
@@ -23,15 +43,27 @@ class Rotation:
         for name in names:
             self._turns.setdefault(name)
 
+    def _in_order(self) -> Iterator[str]:
+        if not self._ranks:
+            return iter(self._turns)
+        return iter(sorted(self._turns, key=lambda name: self._ranks[queue_of(name)]))
+
+    @property
+    def lanes_are_next(self) -> bool:
+        """Whether the next claim is from lanes."""
+        return is_lanes(next(self._in_order(), ""))
+
     def next(self) -> str:
         """Return the queue whose turn it is, and put it at the end of the round."""
-        name = next(iter(self._turns))
+        name = next(self._in_order())
         self._turns.move_to_end(name)
         return name
 
     def others(self, count: int) -> tuple[str, ...]:
         """Return the next queues in the round, up to so many, except for the one that was served last."""
-        return tuple(islice(self._turns, min(count, len(self._turns) - 1)))
+        last = next(reversed(self._turns))
+        names = (name for name in self._in_order() if name != last)
+        return tuple(islice(takewhile(lambda name: not is_lanes(name), names), count))
 
     def served(self, names: Iterable[str]) -> None:
         """Put queues at the end of the round: they had their turn along with another."""

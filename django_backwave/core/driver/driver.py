@@ -18,7 +18,7 @@ from operator import attrgetter
 
 from django_backwave.core.driver.ahead import PATIENCE, Ahead
 from django_backwave.core.driver.chores import LOCKED_RETRY, Upkeep
-from django_backwave.core.driver.dispatch import Rotation
+from django_backwave.core.driver.dispatch import Rotation, is_lanes, lanes_of, queue_of
 from django_backwave.core.driver.holding import NEVER, Held, Holding
 from django_backwave.core.driver.lookout import Lookout
 from django_backwave.core.driver.pauses import Pauses
@@ -89,6 +89,7 @@ class Options:
     lease: float = 60.0
     poll: float = 1.0
     drain: bool = False
+    strict: bool = False
     max_jobs: int | None = None
     shutdown_timeout: float = 25.0
 
@@ -105,7 +106,8 @@ class Driver:
         self.options = options
         self._random = random
         self._held = Holding()
-        self._rotation = Rotation()
+        self._rotation = Rotation(options.queues or () if options.strict else ())
+        self._with_lanes: dict[str, None] = {}  # queues, the one that was served longest ago first
         self._pauses = Pauses()
         self._watermarks = Watermarks()
         self._ahead = Ahead(options.concurrency)
@@ -228,13 +230,13 @@ class Driver:
     def _claimed(self, event: ClaimAnswered) -> list[Command]:
         self._claiming = None
         self._database_answered()
-        more = self._pauses.looked(event)
-        self._watermarks.answered(event)
+        more = self._looked(event)
         # Until jobs come that may wait: else each claim ahead would only lock those that may not.
         self._free_slots_only = event.passed > 0 or (
             self._free_slots_only and not any(job.may_wait for job in event.jobs)
         )
         self._pass_turn(event, more=more)
+        self._add_lanes(sorted(event.lined))
         if self._ending:
             # The worker was stopped during the claim: hand its jobs back before they start.
             if event.jobs:
@@ -256,6 +258,27 @@ class Driver:
         # Hand back waiting jobs that were paused during the claim.
         return commands + self._withdraw(self._pauses.covered(event.jobs))
 
+    def _looked(self, event: ClaimAnswered) -> bool:
+        """Keep how far a claim has come, and return whether it stopped before the end."""
+        if event.strays:
+            self._upkeep.want_release()
+        if not is_lanes(event.command.queue):
+            self._watermarks.answered(event)
+            return self._pauses.looked(event)
+        if event.jobs:
+            queue = queue_of(event.command.queue)
+            self._with_lanes[queue] = self._with_lanes.pop(queue, None)
+        self._lookout.by(event.now + event.again_in)
+        return event.more
+
+    def _add_lanes(self, queues: Iterable[str]) -> None:
+        self._rotation.add(lanes_of(queue) for queue in queues if queue not in self._pauses.queues)
+
+    def _fill_places(self, ended: Iterable[Claimed]) -> None:
+        """Claim from lanes when a limited job ends. Its limit may have jobs in several queues."""
+        if self._with_lanes and any(job.lane for job in ended):
+            self._add_lanes(self._with_lanes)
+
     def _pass_turn(self, event: ClaimAnswered, *, more: bool) -> None:
         """Choose the next queue after a claim. ``more``: the claim didn't reach the end of its queue."""
         command = event.command
@@ -273,6 +296,7 @@ class Driver:
     def _finished(self, reports: Sequence[Report], now: float) -> None:
         if reports and self._room_since is None:
             self._room_since = now
+        self._fill_places(report.job for report in reports)
         write_at = now if self._ending else now + LINGER
         for report in reports:
             if report.took is not None:
@@ -308,6 +332,7 @@ class Driver:
     def _settled(self, now: float, verdicts: Mapping[AttemptKey, Verdict]) -> None:
         self._unwritten, self._trouble, self._most = False, 0, BATCH
         self._saw_work(now)
+        self._fill_places(held.job for held in self._held.settling.values())
         for key, verdict in verdicts.items():
             if verdict is Verdict.LOCKED:
                 self._held.unwritten(key, now + LOCKED_RETRY)
@@ -347,7 +372,12 @@ class Driver:
     def _scanned(self, event: Scanned) -> None:
         self._database_answered()
         closed = self._pauses.queues | self.options.excluded
-        due = self._lookout.answered(event, closed=closed, busy=bool(self._rotation))
+        due = self._lookout.answered(
+            event, closed={*closed, *map(lanes_of, closed)}, busy=bool(self._rotation)
+        )
+        found = [queue_of(name) for name in due if is_lanes(name)]
+        ages = {queue: age for age, queue in enumerate(self._with_lanes)}
+        self._with_lanes = dict.fromkeys(sorted(found, key=lambda queue: ages.get(queue, -1)))
         if len(due) > 1 + MORE_QUEUES:
             # Workers that see the same queues begin at different ones, or each would meet the others' locks.
             start = int(self._random() * len(due))
@@ -363,7 +393,7 @@ class Driver:
             self._lookout.told(queue)
 
     def _paused(self, event: Paused) -> list[Command]:
-        for queue in event.queues:
+        for queue in (*event.queues, *map(lanes_of, event.queues)):
             self._rotation.drop(queue)
         if not self._pauses.learn(event):
             return []
@@ -541,7 +571,9 @@ class Driver:
     @property
     def _capacity(self) -> int:
         """How many jobs may be held that have not ended: the slots, and what may wait for one."""
-        return self.options.concurrency + (0 if self._free_slots_only else self._ahead.room)
+        # A limited job that waited for a slot would hold its place without running.
+        free_slots_only = self._free_slots_only or self._rotation.lanes_are_next
+        return self.options.concurrency + (0 if free_slots_only else self._ahead.room)
 
     @property
     def _waiting(self) -> int:

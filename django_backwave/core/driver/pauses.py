@@ -7,6 +7,7 @@ when the pauses change, when jobs are handed back, and a while after a claim has
 
 from collections.abc import Iterable
 
+from django_backwave.core.driver.dispatch import is_lanes
 from django_backwave.core.protocol import Claim, ClaimAnswered, Paused, Place
 from django_backwave.core.work import AttemptKey, Claimed
 
@@ -63,6 +64,8 @@ class Pauses:
 
         If no name is paused, it looks behind the places ``past``, and in other queues ``also``.
         """
+        if is_lanes(queue):
+            return Claim(queue, limit, slots, self._names)
         if not self._names:
             return Claim(queue, limit, slots, past=past, also=also)
         if queue in self._again_at and now >= self._again_at[queue]:

@@ -8,11 +8,13 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from django_backwave.client.declarations import declared_rules
+from django_backwave.durations import duration
 from django_backwave.instants import to_utc
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.arguments import seconds, whole
 from django_backwave.management.database import usable_database
 from django_backwave.reasons import reason, visible
+from django_backwave.store.reads.limits import LaneStatus
 from django_backwave.store.reads.overview import Overview, QueueStatus, WorkerStatus, overview
 from django_backwave.store.reads.queues import MOST
 from django_backwave.store.reads.schedules import MOST_STORED, Status, Survey
@@ -86,6 +88,8 @@ class Command(AnsweringCommand):
             for worker in found.workers
         ]
         self.stdout.write(_table(["worker", "queues", "concurrency", "seen"], rows, reason("no-worker").text))
+        if found.lanes:
+            self.stdout.write(f"\n{_lane_table(found.lanes)}")
         if schedules:
             self.stdout.write(f"\n{_schedule_table(schedules)}")
         for text in (*(each.text for each in all_paused(using=using)), *_unserved(found)):
@@ -151,6 +155,21 @@ def _schedule_table(schedules: list[Status]) -> str:
     if sum(status.row.is_stored for status in schedules) >= MOST_STORED:
         table += "\nThese are the stored schedules that fail or come due first. The admin lists all."
     return table
+
+
+def _lane_table(lanes: list[LaneStatus]) -> str:
+    rows = [
+        [
+            visible(each.lane.removesuffix("/")),
+            visible(each.queue),
+            str(each.waiting),
+            "-" if each.at_once is None else f"{each.running} of {each.at_once}",
+            f"{each.starts} in {duration(each.per)}" if each.starts else "-",
+            f"{each.closed_until:%Y-%m-%d %H:%M:%S}" if each.closed_until else "-",
+        ]
+        for each in lanes
+    ]
+    return _table(["lane", "queue", "waiting", "running", "pace", "closed until (UTC)"], rows, "")
 
 
 def _served(worker: WorkerStatus) -> str:

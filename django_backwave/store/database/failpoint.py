@@ -40,6 +40,7 @@ POINTS = (
     "tell: children freed",
     "announce: latches written",
     "react: jobs written",
+    "lane: jobs taken",
     "schedule: jobs written",
     "schedule: row changed",
 )

@@ -53,7 +53,7 @@ def check_served(
     """Report queues with due jobs that no live worker serves."""
     late = [queue for queue, age in ages.items() if age > limits.unserved]
     unserved = unserved_queues(late, monitor.live_workers(using=using, now=now))
-    yield from _warning("unserved-queues", [reason("queue-unserved", queue=queue) for queue in unserved])
+    yield from warning("unserved-queues", [reason("queue-unserved", queue=queue) for queue in unserved])
 
 
 def check_names(
@@ -80,7 +80,7 @@ def check_pauses(limits: Limits, *, using: str, now: datetime | None) -> Iterato
     """Report what has been paused for so long that it may have been forgotten."""
     at = clock.read(using, now)
     old = Pause.objects.using(using).filter(at__lte=clock.after(at, -limits.pause_age)).order_by("at")
-    yield from _warning("pauses", [why.paused(pause, at) for pause in old.readable()[: why.MOST_NAMED + 1]])
+    yield from warning("pauses", [why.paused(pause, at) for pause in old.readable()[: why.MOST_NAMED + 1]])
 
 
 def check_schedules(declared: Mapping[str, Rule], *, using: str, now: datetime | None) -> Iterator[Result]:
@@ -91,10 +91,10 @@ def check_schedules(declared: Mapping[str, Rule], *, using: str, now: datetime |
             reasons.append(status.lateness())
         elif status.condition in (Condition.UNSEEN, Condition.UNKNOWN_JOB) and not status.served:
             reasons.append(status.unserved())
-    yield from _warning("schedules", reasons)
+    yield from warning("schedules", reasons)
 
 
-def _warning(check: str, reasons: list[Reason]) -> Iterator[Result]:
+def warning(check: str, reasons: list[Reason]) -> Iterator[Result]:
     """Report facts in the sentences that ``why()`` has for them."""
     if named := reasons[: why.MOST_NAMED]:
         more = " backwave_status lists the others." if named != reasons else ""

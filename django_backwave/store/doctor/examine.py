@@ -13,6 +13,7 @@ from django_backwave.core.states import TERMINAL
 from django_backwave.models.readable import is_unreadable
 from django_backwave.store.database.timeouts import time_limit
 from django_backwave.store.doctor import backlog, latches, rows, schema, server
+from django_backwave.store.doctor.limits import LANE_CHECKS, check_lanes
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable
 
 #: Steps of SQLite's machine that stand for one second there: it has no time-out for statements.
@@ -78,6 +79,7 @@ def _groups(
     yield _Group(rows.ROW_CHECKS, lambda: rows.check_rows(sample()))
     yield _Group(rows.HISTORY_CHECKS, lambda: rows.check_history(sample(), using=using))
     yield _Group(latches.CHECKS, partial(latches.check_waiting, limits, using=using, now=now))
+    yield _Group(LANE_CHECKS, partial(check_lanes, limits, using=using, now=now))
     yield _Group(("late-jobs",), lambda: backlog.check_late(ages(), limits))
     yield _Group(("unserved-queues",), lambda: backlog.check_served(ages(), limits, using=using, now=now))
     yield _Group(

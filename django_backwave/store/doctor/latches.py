@@ -38,7 +38,7 @@ CHECKS = tuple(_FINDINGS)
 def check_waiting(limits: Limits, *, using: str, now: datetime | None) -> Iterator[Result]:
     """Report waiting jobs that will not start by themselves."""
     waiting = Job.objects.using(using).filter(rows.AFTER_OTHERS)
-    ids = list(waiting.order_by("lane", "queue").values_list("pk", flat=True)[: limits.rows])
+    ids = list(waiting.order_by("queue").values_list("pk", flat=True)[: limits.rows])
     if not ids:
         return
     long_ago = clock.after(clock.read(using, now), -limits.unswept)

@@ -12,9 +12,11 @@ from django_backwave.models import (
     Job,
     Key,
     Latch,
+    Limit,
     Mark,
     Operation,
     Pause,
+    Place,
     Schedule,
     Tag,
     Worker,
@@ -34,6 +36,8 @@ MODELS: tuple[type[Model], ...] = (
     Operation,
     Schedule,
     Latch,
+    Limit,
+    Place,
 )
 
 # Finds indexes from a failed CREATE INDEX CONCURRENTLY, and constraints that were never validated.

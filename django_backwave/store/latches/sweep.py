@@ -110,7 +110,7 @@ def _flag(states: dict[UUID, int], using: str) -> None:
 
 def give_up(old: QuerySet[Job], *, using: str) -> None:
     """Have the sweep cancel the children that still wait for these failed jobs, so that every job ends."""
-    ids = list(old.filter(latching=ARMED).order_by("finished_at").values_list("pk", flat=True)[: tell.SLICE])
+    ids = list(old.filter(latching=ARMED).values_list("pk", flat=True)[: tell.SLICE])
     if not ids:
         return
     with writing(using):

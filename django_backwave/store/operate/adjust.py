@@ -7,7 +7,7 @@ from typing import Any
 from uuid import UUID
 
 from django_backwave.core.actions import ChangeResult, RescheduleResult
-from django_backwave.core.states import PENDING, WAITING, JobState
+from django_backwave.core.states import PENDING, READY, WAITING, JobState
 from django_backwave.instants import to_utc
 from django_backwave.models import Job
 from django_backwave.store.database import clock, notify
@@ -28,6 +28,9 @@ def reschedule(
     with writing(using):
         values = {"due_at": to_utc(due_at)}
         states = _adjust("reschedule", job_ids, values, when, actor=actor, using=using, now=now)
+        waiting = [job_id for job_id, state in states.items() if state == WAITING]
+        # Lanes hold only jobs that are due. A claim puts them back then.
+        Job.objects.using(using).filter(pk__in=waiting, lane__isnull=False).update(state=READY)
     return {job_id: _result(RescheduleResult, "RESCHEDULED", state) for job_id, state in states.items()}
 
 

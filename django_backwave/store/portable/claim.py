@@ -11,7 +11,7 @@ from uuid import UUID
 from django.db.models import QuerySet
 
 from django_backwave.core.bounds import LAST_ATTEMPT
-from django_backwave.core.states import RUNNING
+from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.core.work import CLAIMED, Claimed
 from django_backwave.instants import to_utc
 from django_backwave.models import Job, Lease
@@ -34,12 +34,21 @@ def claim(order: Order, *, worker: str, using: str, now: datetime | None) -> Tak
         if not picked:
             return Taken([], [])
         late = [pick.job_id for pick in picked if pick.expires_at and to_utc(pick.expires_at) <= at]
-        in_time = [pick for pick in picked if pick.job_id not in late]
+        lined = {
+            pick.job_id: (pick.queue, pick.lane)
+            for pick in picked
+            if pick.lane is not None and pick.job_id not in late
+        }
+        if lined:
+            require(all(isinstance(lane, str) for _, lane in lined.values()))
+            ready_jobs(using).filter(pk__in=lined).update(state=WAITING)
+        in_time = [pick for pick in picked if pick.job_id not in late and pick.lane is None]
         soon = [pick.job_id for pick in in_time if not pick.may_wait]
         passed = set(soon[order.slots :])
         wanted = [pick.job_id for pick in in_time if pick.job_id not in passed]
         gone = cancel_late(late, at=at, using=using)
-        return Taken(_take(wanted, worker=worker, lease=order.lease, at=at, using=using), gone, len(passed))
+        jobs = lease_jobs(ready_jobs(using), wanted, worker=worker, lease=order.lease, at=at, using=using)
+        return Taken(jobs, gone, len(passed), lined=tuple(lined.values()))
 
 
 class _Pick(NamedTuple):
@@ -49,6 +58,8 @@ class _Pick(NamedTuple):
     expires_at: datetime | None
     failures: int
     max_attempts: int
+    queue: str
+    lane: str | None
 
     @property
     def may_wait(self) -> bool:
@@ -64,7 +75,7 @@ def _pick(order: Order, at: datetime, using: str) -> list[_Pick]:
     picked: dict[UUID, _Pick] = {}
     for due in chain.from_iterable(_due(queue, at, using, order.among) for queue in order.queues):
         room = due.order_by("due_at", "pk")[: order.limit - len(picked)]
-        rows = unlocked(room, using=using).values_list("pk", "expires_at", "failures", "max_attempts")
+        rows = unlocked(room, using=using).values_list("pk", *_Pick._fields[1:])
         picked |= {pick.job_id: pick for pick in starmap(_Pick, rows)}
         if len(picked) == order.limit:
             break
@@ -80,9 +91,11 @@ def _due(queue: str, at: datetime, using: str, among: PausedNames | None) -> Ite
         yield from among.parts(due, priority) if among else (due,)
 
 
-def _take(picked: list[UUID], *, worker: str, lease: float, at: datetime, using: str) -> list[Claimed]:
+def lease_jobs(
+    among: QuerySet[Job], picked: list[UUID], *, worker: str, lease: float, at: datetime, using: str
+) -> list[Claimed]:
     """Take the jobs picked, except for those that somebody else took where they could not be locked."""
-    rows = ready_jobs(using).filter(pk__in=picked).values_list(*_SELECTED)
+    rows = among.filter(pk__in=picked).values_list(*_SELECTED)
     groups: defaultdict[tuple[int, float], list[Claimed]] = defaultdict(list)
     for row in rows:
         job = _claimed(row, at)
@@ -90,17 +103,13 @@ def _take(picked: list[UUID], *, worker: str, lease: float, at: datetime, using:
     taken = []
     for (attempt, seconds), jobs in groups.items():
         ids = [job.job_id for job in jobs]
-        changed = (
-            ready_jobs(using)
-            .filter(pk__in=ids, attempt=attempt)
-            .update(
-                attempt=attempt + 1,
-                worker=worker,
-                started_at=None,
-                progress=None,
-                lease_expires_at=clock.after(at, seconds),
-                state=RUNNING,
-            )
+        changed = among.filter(pk__in=ids, attempt=attempt).update(
+            attempt=attempt + 1,
+            worker=worker,
+            started_at=None,
+            progress=None,
+            lease_expires_at=clock.after(at, seconds),
+            state=RUNNING,
         )
         if changed < len(ids):
             mine = Lease.objects.using(using).of(ids).held_by(worker, attempt + 1)
@@ -128,5 +137,5 @@ def _claimed(row: tuple[Any, ...], at: datetime) -> Claimed:
     require(_fit(*map(type, row)))
     *plain, due_at, enqueued_at, unroutable_since, expires_at = row
     since = None if unroutable_since is None else (at - to_utc(unroutable_since)).total_seconds()
-    job = Claimed._make((*plain, to_utc(due_at), to_utc(enqueued_at), at, since, True))
+    job = Claimed._make((*plain, to_utc(due_at), to_utc(enqueued_at), at, since, True, None))
     return job._replace(may_wait=may_wait(job.failures, job.max_attempts, expires_at))

@@ -6,7 +6,7 @@ a worker under load settles one batch and claims the next in the same.
 """
 
 from collections.abc import Sequence
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any
 
 from django_backwave.core.protocol import Verdict
@@ -15,7 +15,7 @@ from django_backwave.store.ends import Late
 from django_backwave.store.entries import Entry, trim
 from django_backwave.store.orders import Order, Taken
 from django_backwave.store.postgres import plans
-from django_backwave.store.postgres.claim import claim_part
+from django_backwave.store.postgres.claim import Aware, claim_part, claimed_of
 from django_backwave.store.postgres.parts import NUMBER, TEXT
 from django_backwave.store.postgres.settle import settle_part
 
@@ -56,15 +56,18 @@ def settle(entries: Sequence[Entry], **how: Any) -> dict[AttemptKey, Verdict]:
 def _answer(rows: list[tuple[Any, ...]], entries: Sequence[Entry]) -> tuple[dict[AttemptKey, Verdict], Taken]:
     jobs: list[Claimed] = []
     late: list[Late] = []
-    settled, passed, aware = "", 0, _Aware()
+    lined: list[tuple[str, str]] = []
+    settled, passed, aware = "", 0, Aware()
     for row in rows:
         if row[1] is None:
             settled, passed = row[TEXT] or settled, row[NUMBER] or passed
         elif row[0]:
             late.append(Late(row[1], row[2]))
+        elif (job := claimed_of(row, aware)).lane is None:
+            jobs.append(job)
         else:
-            jobs.append(_claimed(row, aware))
-    return _verdicts(settled, entries), Taken(jobs, late, passed)
+            lined.append((job.queue, job.lane))
+    return _verdicts(settled, entries), Taken(jobs, late, passed, lined=tuple(lined))
 
 
 def _verdicts(settled: str, entries: Sequence[Entry]) -> dict[AttemptKey, Verdict]:
@@ -73,16 +76,3 @@ def _verdicts(settled: str, entries: Sequence[Entry]) -> dict[AttemptKey, Verdic
         entries[abs(place) - 1].key: Verdict.APPLIED if place > 0 else Verdict.CANCELLED
         for place in map(int, settled.split())
     }
-
-
-class _Aware(dict["datetime", "datetime"]):
-    """Instants by what the statement says of them: those of a batch are the same few, over and over."""
-
-    def __missing__(self, at: datetime) -> datetime:
-        aware = self[at] = at.replace(tzinfo=UTC)
-        return aware
-
-
-def _claimed(row: tuple[Any, ...], aware: _Aware) -> Claimed:
-    due, enqueued, claimed, unroutable_for, may_wait = row[-5:]
-    return Claimed._make((*row[1:-5], aware[due], aware[enqueued], aware[claimed], unroutable_for, may_wait))

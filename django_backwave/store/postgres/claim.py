@@ -1,6 +1,6 @@
 """The SQL of a claim: it takes rows with SKIP LOCKED and starts their leases."""
 
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import cache
 from typing import Any
 
@@ -8,8 +8,8 @@ from django.db import connections
 
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.outcome import EXPIRED_CAUSE
-from django_backwave.core.states import CANCELLED, READY, RUNNING
-from django_backwave.core.work import CLAIMED
+from django_backwave.core.states import CANCELLED, READY, RUNNING, WAITING
+from django_backwave.core.work import CLAIMED, Claimed
 from django_backwave.models import Job, fields
 from django_backwave.store import ends
 from django_backwave.store.database import clock, notify
@@ -115,8 +115,10 @@ def _claim_sql(
     behind = _PAST.format(and_queue=" AND level.queue = %(queue)s" if many else "") if past else ""
     condition = _IN_WINDOW if among else _BEYOND if past else ""
     return f"""{levels}, pick AS MATERIALIZED (
-            SELECT due.id, due.late, due.may_wait FROM level{behind} CROSS JOIN LATERAL (
-                SELECT j.id, COALESCE(j.expires_at <= {statement}, false) AS late, {_MAY_WAIT} AS may_wait
+            SELECT due.id, due.late, due.late OR due.lined AS unrun, due.may_wait
+              FROM level{behind} CROSS JOIN LATERAL (
+                SELECT j.id, COALESCE(j.expires_at <= {statement}, false) AS late, {_MAY_WAIT} AS may_wait,
+                       j.lane IS NOT NULL AS lined
                   FROM {table} j
                  WHERE j.state = {READY} AND j.queue = {queue} AND j.priority = level.priority
                    AND j.due_at <= {statement} AND j.attempt < {LAST_ATTEMPT}{condition}
@@ -125,33 +127,54 @@ def _claim_sql(
              LIMIT %(limit)s
         ){_CHOSEN if choosy else ""}, claimed AS (
         UPDATE {table} j
-           SET state = CASE WHEN pick.late THEN {CANCELLED} ELSE {RUNNING} END,
-               attempt = CASE WHEN pick.late THEN j.attempt ELSE j.attempt + 1 END,
-               worker = CASE WHEN pick.late THEN '' ELSE %(worker)s END,
-               started_at = CASE WHEN pick.late THEN j.started_at END,
-               progress = CASE WHEN pick.late THEN j.progress END,
-               lease_expires_at = CASE WHEN NOT pick.late THEN
+           SET state = CASE WHEN pick.late THEN {CANCELLED} WHEN pick.unrun THEN {WAITING} ELSE {RUNNING} END,
+               attempt = CASE WHEN pick.unrun THEN j.attempt ELSE j.attempt + 1 END,
+               worker = CASE WHEN pick.unrun THEN '' ELSE %(worker)s END,
+               started_at = CASE WHEN pick.unrun THEN j.started_at END,
+               progress = CASE WHEN pick.unrun THEN j.progress END,
+               lease_expires_at = CASE WHEN NOT pick.unrun THEN
                    {moment} + make_interval(secs => {clock.LEASE}) END,
                finished_at = CASE WHEN pick.late THEN {moment} ELSE j.finished_at END,
                cause = CASE WHEN pick.late THEN %(expired)s ELSE j.cause END,
                {ends.following_sql("pick.late", tells=tells)}
           FROM {"chosen" if choosy else "pick"} pick
          WHERE j.id = pick.id AND j.id = ANY(ARRAY(SELECT id FROM {"chosen" if choosy else "pick"}))
-        RETURNING pick.late, {", ".join(f'j."{name}"' for name in CLAIMED)},
+        RETURNING pick.late, {returned(moment)})"""
+
+
+def returned(moment: str) -> str:
+    """Return the columns that ``claimed_of`` reads, after a first one of the caller's."""
+    return f"""{", ".join(f'j."{name}"' for name in CLAIMED)},
                ({fields.readable("j.due_at")}) AT TIME ZONE 'UTC',
                ({fields.readable("j.enqueued_at")}) AT TIME ZONE 'UTC',
                {moment} AT TIME ZONE 'UTC',
                extract(epoch FROM {moment} - j.unroutable_since)::float8,
-               {_MAY_WAIT})"""
+               {_MAY_WAIT}"""
+
+
+class Aware(dict["datetime", "datetime"]):
+    """Instants by what the statement says of them: those of a batch are the same few, over and over."""
+
+    def __missing__(self, at: datetime) -> datetime:
+        aware = self[at] = at.replace(tzinfo=UTC)
+        return aware
+
+
+def claimed_of(row: tuple[Any, ...], aware: Aware) -> Claimed:
+    """Return the job in a row of a statement's answer."""
+    due, enqueued, claimed, unroutable_for, may_wait = row[-5:]
+    return Claimed._make(
+        (*row[1:-5], aware[due], aware[enqueued], aware[claimed], unroutable_for, may_wait, None)
+    )
 
 
 #: Of those that may not wait only as many as there are free slots; the locks on the others end at once.
 _CHOSEN = """, chosen AS (
-            SELECT id, late FROM (
-                SELECT id, late, may_wait, count(*) FILTER (WHERE NOT (late OR may_wait))
+            SELECT id, late, unrun FROM (
+                SELECT id, late, unrun, may_wait, count(*) FILTER (WHERE NOT (unrun OR may_wait))
                        OVER (ROWS UNBOUNDED PRECEDING) AS nth
                   FROM pick) each
-             WHERE late OR may_wait OR nth <= %(slots)s
+             WHERE unrun OR may_wait OR nth <= %(slots)s
         )"""
 
 

@@ -78,7 +78,7 @@ def pauses_of(queue: str, name: str, *, using: str) -> list[Pause]:
 
 def actions_on_pauses(*, limit: int = 20, using: str) -> list[Action]:
     """Return what operators did to queues and job names, newest first."""
-    actions = Action.objects.using(using).filter(job_id=None, schedule=None)
+    actions = Action.objects.using(using).filter(job_id=None, schedule=None, verb__in=("pause", "resume"))
     return list(actions.order_by("-at", "-pk").readable()[:limit])
 
 

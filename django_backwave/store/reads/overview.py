@@ -14,9 +14,12 @@ from django_backwave.models import Job, Worker
 from django_backwave.store.database import clock
 from django_backwave.store.operate.pause import pauses
 from django_backwave.store.orders import priorities, ready_queues
-from django_backwave.store.reads import monitor
+from django_backwave.store.reads import limits, monitor
 from django_backwave.store.reads.latches import held_by_failures
 from django_backwave.store.reads.queues import MOST, backlogs, count
+
+#: The longest lanes that are listed.
+MOST_LANES = 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,6 +65,7 @@ class Overview:
     paused_queues: list[str]
     paused_names: list[str]
     dead_counted: bool
+    lanes: list[limits.LaneStatus]
 
 
 def overview(
@@ -90,17 +94,23 @@ def overview(
             numbers.setdefault(queue, {})[name] = None if by_queue is None else by_queue[queue]
     queues = [QueueStatus(queue=queue, **numbers[queue]) for queue in sorted(numbers)]
     paused = pauses(using=using)
+    lanes = limits.waiting(using=using) if others["waiting"] else []
+    with_lanes = {queue for _, queue, _ in lanes}
+    if lanes:
+        limited = _jobs(JobState.WAITING, using).filter(lane__gt="")
+        names |= set(_names(limited if all_names else limited[:most]))
     return Overview(
         at=at,
         queues=queues,
         workers=[_status(worker, at) for worker in workers],
         unserved_queues=unserved_queues(
-            (each.queue for each in queues if each.ready or each.running), workers
+            (each.queue for each in queues if each.ready or each.running or each.queue in with_lanes), workers
         ),
         unserved_names=sorted(names - {name for worker in workers for name in worker.names}),
         paused_queues=sorted(paused.queues),
         paused_names=sorted(paused.names),
         dead_counted=None not in others.values(),
+        lanes=limits.statuses(lanes[:MOST_LANES], at, using=using),
     )
 
 

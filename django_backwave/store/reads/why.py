@@ -27,7 +27,7 @@ from django_backwave.reasons import Answer, Reason, reason
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
 from django_backwave.store.database.timeouts import time_limit
-from django_backwave.store.reads import generations, latches, monitor, queues
+from django_backwave.store.reads import generations, latches, limits, monitor, queues
 from django_backwave.store.reads.failures import error_of
 from django_backwave.store.reads.locks import lock_holder
 
@@ -116,7 +116,7 @@ class _Inquiry:
             return [reason("expiring", seconds=self._since(job.expires_at))]
         match job.job_state:
             case JobState.WAITING:
-                return self._waiting()
+                return self._waiting() if job.lane is None else self._in_lane()
             case JobState.READY:
                 return self._ready()
             case JobState.RUNNING:
@@ -187,6 +187,12 @@ class _Inquiry:
         until = None if keep is None or seconds is None else clock.after(self.at, keep - seconds)
         wording, error = "given-up/kept" if until else "given-up", error_of(self._last_attempt()) or None
         return reason(wording, until=until, failures=job.failures, error=error, seconds=seconds)
+
+    def _in_lane(self) -> Iterator[Reason]:
+        yield from chain(self._time(), self._pauses(), self._route(), self._spent(), self._locked())
+        if self._able and all(each.limits is None for each in self._able):
+            yield reason("old-workers")
+        yield from limits.why_in_lane(self.job, self.at, using=self.using)
 
     def _waiting(self) -> Iterable[Reason]:
         if found := latches.why_waiting(self.job, self.at, using=self.using):

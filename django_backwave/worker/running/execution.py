@@ -21,6 +21,7 @@ from django_backwave.client.context import Completion, JobContext, StopSwitch
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.notes import Notes, Progress
 from django_backwave.client.payload import encode_output, plain_output
+from django_backwave.core import retry_after
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.outcome import (
     Cancelled,
@@ -36,7 +37,7 @@ from django_backwave.core.outcome import (
 )
 from django_backwave.core.protocol import Report, StopReason
 from django_backwave.core.work import AttemptKey, Claimed
-from django_backwave.exceptions import NotAtomic, NotOnce, Retry, Snooze, Stopped
+from django_backwave.exceptions import NotAtomic, NotOnce, Retry, SlowDown, Snooze, Stopped
 from django_backwave.logs import get_logger
 from django_backwave.models import Attempt
 from django_backwave.store.atomic import DatabaseBusy, Gate, LeaseGone, completing
@@ -375,7 +376,7 @@ class Execution:
             logger.warning("action=atomic_put_off job=%s name=%s: %s", self.job.job_id, self.job.name, word)
             return Released(BUSY_DELAY)
         if isinstance(word, Snooze):
-            return Snoozed(word.seconds)
+            return self._slowed(word) if isinstance(word, SlowDown) else Snoozed(word.seconds)
         if _means_stop(error) and self.switch.reason is not None:
             return self._stopped(error)
         # Not an assignment: a frozen dataclass may be an exception, too.
@@ -442,6 +443,17 @@ class Execution:
             earlier=self.earlier,
             using=self.using,
         )
+
+    def _slowed(self, word: SlowDown) -> Snoozed:
+        job, seconds = self.job, word.seconds
+        if word.until is not None:
+            since_claim = clock.monotonic() - self.claimed_at
+            seconds = retry_after.bounded((word.until - job.claimed_at).total_seconds() - since_claim)
+        if job.lane is None:
+            logger.warning(
+                "action=no_limit job=%s name=%s: SlowDown only snoozes this job", job.job_id, job.name
+            )
+        return Snoozed(seconds, closes=True)
 
     def earlier(self) -> list[Attempt]:
         """Return the job's attempts before this one; none where the database cannot be asked now."""

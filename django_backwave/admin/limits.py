@@ -1,0 +1,238 @@
+"""The pages of limits: who holds places, who waits, and the operators' numbers."""
+
+from collections import Counter
+from datetime import datetime
+from typing import Any
+
+from django import forms
+from django.contrib import admin, messages
+from django.contrib.admin.utils import unquote
+from django.core.exceptions import PermissionDenied, ValidationError
+from django.db.models import Q
+from django.http import HttpRequest, HttpResponseRedirect
+from django.utils.translation import gettext_lazy as _
+
+from django_backwave.admin import display
+from django_backwave.admin.base import ReadOnlyAdmin
+from django_backwave.admin.links import address, linked
+from django_backwave.admin.operations import OPERATE, actor_of
+from django_backwave.client.limits import checked_numbers
+from django_backwave.conf import jobs_database
+from django_backwave.core.bounds import TENANT_LENGTH
+from django_backwave.core.limits import Gate, Numbers, lane_of, limit_of
+from django_backwave.core.typed import cleaned
+from django_backwave.durations import NOTHING, duration
+from django_backwave.exceptions import InvalidJob
+from django_backwave.instants import to_rim
+from django_backwave.models import Job, Limit
+from django_backwave.store.database import clock
+from django_backwave.store.operate import limits as store
+from django_backwave.store.orders import in_lane
+from django_backwave.store.reads import limits
+
+#: The rows of each table on a limit's page.
+SHOWN = 20
+
+_GATE = (_("Running"), _("Pace"), _("Closed until"), _("Waiting"))
+
+
+class NumbersForm(forms.Form):
+    """An operator's numbers. An empty field goes back to the code's."""
+
+    at_once = forms.IntegerField(label=_("At once"), required=False)
+    starts = forms.IntegerField(label=_("Starts"), required=False)
+    per = forms.FloatField(label=_("Per seconds"), required=False)
+
+    def clean(self) -> None:
+        """Check them as ``operations.set_limit`` does."""
+        at_once, starts, per = map(self.cleaned_data.get, Numbers._fields)
+        try:
+            self.numbers = checked_numbers(at_once, starts, per, "This limit", fewest=0)
+        except InvalidJob as error:
+            raise ValidationError(str(error).replace("of This", "of this")) from None
+
+
+@admin.register(Limit)
+class LimitAdmin(ReadOnlyAdmin):
+    """Lists limits. Each has a page, and so has each tenant of one that counts for each."""
+
+    def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
+        """Show all limits."""
+        if not self.has_view_permission(request):
+            raise PermissionDenied
+        using, waiting = jobs_database(), Counter[str]()
+        for lane, _queue, count in limits.waiting(using=using):
+            waiting[limit_of(lane)] += count
+        rules = {rule.key: rule for rule in limits.rules(using=using)}
+        gates = limits.gates(rules, clock.read(using), using=using)
+        running = Counter(map(limit_of, limits.held(using=using).values_list("gate", flat=True)))
+        rows: list[Any] = [
+            (self._link(name), *_cells(gate, running[name]), f"{waiting[name]:,}", _set_by(rules[name]))
+            for name, gate in gates.items()
+        ]
+        unknown = display.badge(_("seen by no worker"), "warn")
+        rows += [(name, unknown, "", "", f"{waiting[name]:,}", "") for name in waiting if name not in rules]
+        table = {"title": _("Limits"), "head": (_("Limit"), *_GATE, _("Numbers")), "rows": rows}
+        return self.render(request, "limits", _("Limits"), table=table)
+
+    def changeform_view(
+        self,
+        request: HttpRequest,
+        object_id: str | None = None,
+        form_url: str = "",
+        extra_context: dict[str, Any] | None = None,
+    ) -> Any:
+        """Show a limit or a tenant, and carry out its buttons."""
+        posted = request.method == "POST"
+        if (
+            object_id is None
+            or not self.has_view_permission(request)
+            or (posted and not request.user.has_perm(OPERATE))
+        ):
+            raise PermissionDenied
+        key, using = unquote(object_id), jobs_database()
+        if tenant := cleaned(request.GET.get("tenant", "")):
+            return HttpResponseRedirect(self._url(lane_of(limit_of(key), tenant)))
+        usable = "\0" not in key and len(key.partition("/")[2]) <= TENANT_LENGTH
+        gate = limits.gates([key], clock.read(using), using=using).get(key) if usable else None
+        if gate is None:
+            return self._get_obj_does_not_exist_redirect(request, self.opts, object_id)  # type: ignore[attr-defined]
+        initial = {name: getattr(gate.row, f"set_{name}") for name in Numbers._fields}
+        form = NumbersForm(request.POST if posted else None, initial=initial)
+        if posted and (changed := _operate(request, gate.row.key, form)) is not None:
+            if changed:
+                messages.success(request, _("The limit is changed. Running jobs go on."))
+            else:
+                messages.warning(request, _("Nothing was changed."))
+            return HttpResponseRedirect(request.path)
+        return self.render(
+            request, "limit", gate.row.key, form=form, gate=gate, **self._contents(request, gate)
+        )
+
+    def _contents(self, request: HttpRequest, gate: Gate) -> dict[str, Any]:
+        key, using = gate.row.key, jobs_database()
+        rows = Limit.objects.using(using).in_bulk([key, limit_of(key)])
+        rule = rows[limit_of(key)]
+        lanes = [each for each in limits.waiting(using=using) if key in (each[0], limit_of(each[0]))]
+        places = limits.held(using=using).filter(
+            limits.under(key, "gate") if key == rule.key else Q(gate=key)
+        )
+        values = (*_cells(gate, places.count()), f"{sum(count for *_names, count in lanes):,}")
+        facts = [
+            *zip(_GATE, values, strict=True),
+            (_("Numbers"), _set_by(rows.get(key), rule)),
+            (_("Code says"), _in_words(Numbers(rule.at_once, rule.starts, rule.per))),
+        ]
+        tables = [self._tenants(gate, lanes)] if gate.row.each else []
+        if request.user.has_perm("django_backwave.view_job"):
+            share = max(1, SHOWN // max(1, len(lanes)))
+            heads = (
+                in_lane(queue, lane, using).values_list("pk", flat=True)[:share]
+                for lane, queue, _count in lanes[:SHOWN]
+            )
+            tables += [
+                self._jobs(
+                    request, _("Who holds places"), [place.job_id for place in places[:SHOWN]], gate.at
+                ),
+                self._jobs(
+                    request,
+                    _("Who waits first in the longest lanes"),
+                    [pk for ids in heads for pk in ids],
+                    gate.at,
+                ),
+            ]
+        return {"facts": facts, "tables": [table for table in tables if table["rows"]]}
+
+    def _tenants(self, gate: Gate, lanes: list[tuple[str, str, int]]) -> dict[str, Any]:
+        """Return the tenants with the most waiting jobs, and those that are closed or have own numbers."""
+        using, waiting = jobs_database(), Counter[str]()
+        for lane, _queue, count in lanes:
+            waiting[lane] += count
+        special = Q(set_at_once__isnull=False) | Q(set_starts__isnull=False) | Q(closed_until__gt=gate.at)
+        own = (
+            Limit.objects.using(using)
+            .filter(limits.under(gate.row.key, "key"), special)
+            .exclude(pk=gate.row.key)
+        )
+        keys = [
+            *dict(waiting.most_common(SHOWN)),
+            *own.order_by("pk").values_list("pk", flat=True)[: 10 * SHOWN],
+        ]
+        rows = [
+            (self._link(lane), *_cells(its, its.held), f"{waiting[lane]:,}")
+            for lane, its in limits.gates(keys, gate.at, using=using).items()
+        ]
+        return {"title": _("Tenants"), "head": (_("Lane"), *_GATE), "rows": rows}
+
+    def _jobs(self, request: HttpRequest, title: Any, ids: list[Any], at: datetime) -> dict[str, Any]:
+        site = self.admin_site
+        visible: Any = (
+            site.get_model_admin(Job).get_queryset(request) if site.is_registered(Job) else Job.objects.none()
+        )
+        jobs = visible.only("name", "lane", "queue", "worker", "due_at", "started_at").readable().in_bulk(ids)
+        rows = [
+            (
+                linked(address("job_change", job.pk, site=site.name), display.short_id(job.pk)),
+                display.name_and_queue(job),
+                (job.lane or "").removesuffix("/"),
+                display.two_lines(
+                    display.relative((job.worker and job.started_at) or job.due_at, at), job.worker
+                ),
+            )
+            for job in filter(None, map(jobs.get, ids))
+        ]
+        return {"title": title, "head": (_("Job"), _("Name"), _("Lane"), _("Since")), "rows": rows}
+
+    def _url(self, key: str) -> str:
+        return address("limit_change", key, site=self.admin_site.name)
+
+    def _link(self, key: str) -> Any:
+        return linked(self._url(key), display.breaking(key))
+
+
+def _operate(request: HttpRequest, key: str, form: NumbersForm) -> bool | None:
+    """Return whether the button changed anything, or None if the form has errors."""
+    actor, using = actor_of(request), jobs_database()
+    if "_open" in request.POST:
+        return store.reopen(key, actor=actor, using=using)
+    if "_reset" in request.POST:
+        return store.set_numbers(key, Numbers(), keep=False, actor=actor, using=using)
+    return (
+        store.set_numbers(key, form.numbers, keep=False, actor=actor, using=using)
+        if form.is_valid()
+        else None
+    )
+
+
+def _cells(gate: Gate, running: int) -> tuple[Any, Any, Any]:
+    at_once, until = gate.numbers.at_once, gate.row.closed_until
+    text = _("%(running)s; each may run %(most)s") if gate.row.each else _("%(running)s of %(most)s")
+    places: Any = NOTHING if at_once is None else text % {"running": running, "most": at_once}
+    closed = (
+        display.instant_and_relative(to_rim(until), gate.at) if until and gate.closed_for > 0 else NOTHING
+    )
+    return (
+        display.badge(_("stopped"), "bad") if at_once == 0 else places,
+        _pace(gate.numbers) or NOTHING,
+        closed,
+    )
+
+
+def _pace(numbers: Numbers) -> str:
+    return (
+        _("%(starts)s starts in %(per)s") % {"starts": numbers.starts, "per": duration(numbers.per)}
+        if numbers.starts
+        else ""
+    )
+
+
+def _in_words(numbers: Numbers) -> Any:
+    at_once = _("%(most)s at once") % {"most": numbers.at_once} if numbers.at_once else ""
+    return ", ".join(filter(None, [at_once, _pace(numbers)])) or _("no numbers")
+
+
+def _set_by(*rows: Limit | None) -> Any:
+    for row in rows:
+        if row and (row.set_at_once is not None or row.set_starts):
+            return _("set by %(actor)s") % {"actor": row.set_by or _("the application")}
+    return _("from code")

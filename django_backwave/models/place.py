@@ -1,0 +1,41 @@
+"""The place: one of the ``at_once`` rows of a gate, which a running job holds."""
+
+from typing import Any
+
+from django.db import models
+from django.db.models import OuterRef, Subquery
+from django.utils.translation import gettext_lazy as _
+
+from django_backwave.core.bounds import LANE_LENGTH
+from django_backwave.models.fields import ExactCharField
+from django_backwave.models.job import Job
+from django_backwave.models.readable import Readable
+
+
+class Place(models.Model):
+    """Names its last holder. It is free once that attempt no longer runs, so nothing can leak."""
+
+    id = ExactCharField(_("id"), max_length=LANE_LENGTH, primary_key=True)
+    gate = ExactCharField(_("gate"), max_length=LANE_LENGTH)
+    number = models.PositiveIntegerField(_("number"))
+    job_id = models.UUIDField(_("job"), null=True)
+    attempt = models.PositiveIntegerField(_("attempt"), default=0)
+    fence = models.BigIntegerField(_("fencing number"))
+
+    objects = Readable.as_manager()
+
+    class Meta:
+        verbose_name = _("place")
+        verbose_name_plural = _("places")
+        default_permissions = ()
+        indexes = (models.Index(name="backwave_place_gate", fields=["gate"]),)
+
+    def __str__(self) -> str:
+        return str(self.id)
+
+    @staticmethod
+    def holder_state() -> Any:
+        """Return what selects the state of the attempt that a place names; NULL if it is long over."""
+        return Subquery(
+            Job.objects.filter(pk=OuterRef("job_id"), attempt=OuterRef("attempt")).values("state")
+        )

@@ -1,0 +1,163 @@
+"""Lists lanes, reads their gates, and starts their jobs, with one statement each."""
+
+from collections.abc import Collection, Mapping, Sequence
+from datetime import UTC, datetime
+from functools import cache
+
+from django_backwave.core import protocol
+from django_backwave.core.bounds import LAST_ATTEMPT
+from django_backwave.core.limits import Grant, LimitRow, PlaceRow, Sight
+from django_backwave.core.states import RUNNING, WAITING
+from django_backwave.models import Job, Limit, Place
+from django_backwave.models.fields import readable
+from django_backwave.store.database import clock
+from django_backwave.store.orders import Order, Started
+from django_backwave.store.postgres import arrays, plans
+from django_backwave.store.postgres.claim import Aware, claimed_of, returned
+
+#: The lanes that one step of a listing returns.
+STEP = 200
+
+_JOBS, _LIMITS, _PLACES = (f'"{model._meta.db_table}"' for model in (Job, Limit, Place))
+
+_WAITING = f"{_JOBS} j WHERE j.state = {WAITING} AND j.queue = %(queue)s"
+
+
+def list_lanes(queue: str, below: str | None, using: str) -> tuple[list[str], bool]:
+    """Return the next lanes of a queue, last first, and whether there may be more.
+
+    Backwards, because behind an old snapshot a lane begins with the entries of jobs that are gone.
+    """
+    step = f"SELECT j.lane FROM {_WAITING} AND j.lane {{}} ORDER BY j.lane DESC LIMIT 1"
+    sql = f"""
+        WITH RECURSIVE found(lane) AS (
+            ({step.format("< %(below)s" if below else "IS NOT NULL")})
+            UNION ALL
+            SELECT next.lane FROM found CROSS JOIN LATERAL ({step.format("< found.lane")}) next
+        ) SELECT lane FROM found LIMIT {STEP}"""
+    lanes = [lane for (lane,) in plans.fetch("lanes", sql, {"queue": queue, "below": below}, using=using)]
+    return lanes, len(lanes) == STEP
+
+
+def read_gates(keys: Collection[str], using: str, now: datetime | None) -> Sight:
+    """Read these rows of limits and lanes, with their places. There must be at least one key."""
+    found = plans.fetch(
+        "gates", _gates_sql(clock.moment_sql(now)), {"keys": arrays.texts(keys), "now": now}, using=using
+    )
+    rows, places = {}, list[PlaceRow]()
+    for _, key, held, spent_at, until, *rest in found:
+        if spent_at is not None:
+            rows[key] = LimitRow(
+                key, spent_at.replace(tzinfo=UTC), until and until.replace(tzinfo=UTC), *rest
+            )
+        places += [PlaceRow(key, number, fence, state == RUNNING) for number, fence, state in held or ()]
+    return Sight(found[0][0].replace(tzinfo=UTC), rows, places)
+
+
+@cache
+def _gates_sql(moment: str) -> str:
+    state = f"SELECT j.state FROM {_JOBS} j WHERE j.id = p.job_id AND j.attempt = p.attempt"
+    instants = [f"({readable(name)}) AT TIME ZONE 'UTC'" for name in LimitRow._fields[1:3]]
+    columns = ", ".join([*instants, *(f'"{name}"' for name in LimitRow._fields[3:])])
+    return f"""
+        SELECT {moment} AT TIME ZONE 'UTC', given.key,
+               (SELECT array_agg(ARRAY[p.number, p.fence, ({state})]) FROM {_PLACES} p
+                 WHERE p.gate = given.key), own.*
+          FROM unnest(%(keys)s::varchar[]) AS given(key)
+          LEFT JOIN LATERAL (SELECT {columns} FROM {_LIMITS} l WHERE l.key = given.key LIMIT 1) own ON true"""
+
+
+def start(
+    order: Order,
+    grants: Sequence[Grant],
+    past: Mapping[str, protocol.Place],
+    *,
+    worker: str,
+    using: str,
+    now: datetime | None,
+) -> Started:
+    """Start a job for each grant that still holds. ``past``: where to begin in some of the lanes."""
+    paced = list(dict.fromkeys(each.gate for each in grants if each.gate.numbers.rate))
+    values = {
+        "worker": worker,
+        "now": now,
+        "queue": order.queue,
+        "lease": order.lease,
+        "without": arrays.texts(order.without),
+        "lanes": arrays.texts(each.lane for each in grants),
+        "places": arrays.texts(each.place.id if each.place else None for each in grants),
+        "seen": arrays.numbers(each.place.fence if each.place else None for each in grants),
+        "fences": arrays.numbers(each.fence for each in grants),
+        "paces": arrays.texts(each.gate.row.key if each.gate in paced else None for each in grants),
+        "gates": arrays.texts(gate.row.key for gate in paced),
+        "takes": arrays.numbers(gate.row.takes for gate in paced),
+        "levels": arrays.numbers(gate.level for gate in paced),
+        "rates": arrays.numbers(gate.numbers.rate for gate in paced),
+        "seen_at": grants[0].gate.at,
+        "past_lanes": arrays.texts(past),
+        "past_priorities": arrays.numbers(each.priority for each in past.values()),
+        "past_at": arrays.instants(each.due_at for each in past.values()),
+        "past_ids": arrays.uuids(each.job_id for each in past.values()),
+    }
+    sql = _start_sql(clock.instant_sql(now), clock.statement_sql(now), paced=bool(paced), past=bool(past))
+    rows, aware = sorted(plans.fetch("start", sql, values, using=using)), Aware()
+    return [(grants[row[0] - 1], row[2] and claimed_of(row[1:], aware)) for row in rows]
+
+
+@cache
+def _start_sql(instant: str, statement: str, *, paced: bool, past: bool) -> str:
+    heads = f"""SELECT j.id FROM {_WAITING} AND j.lane = turn.lane AND j.due_at <= {statement}
+                   AND j.attempt < {LAST_ATTEMPT} AND (j.expires_at <= {statement}) IS NOT TRUE
+                   AND j.name <> ALL(%(without)s::varchar[]) {{}}
+                 ORDER BY j.priority DESC, j.due_at, j.id LIMIT cardinality(turn.grants)
+                   FOR NO KEY UPDATE SKIP LOCKED"""
+    either = " UNION ALL ".join(
+        f"SELECT * FROM ({heads.format(each)}) j" for each in (_FROM_THE_HEAD, _BEYOND)
+    )
+    return f"""
+        WITH moment AS MATERIALIZED (SELECT {instant} AS at){_PACES if paced else ""}, won AS MATERIALIZED (
+            SELECT g.* FROM unnest(%(lanes)s::varchar[], %(places)s::varchar[], %(seen)s::bigint[],
+                   %(fences)s::bigint[], %(paces)s::varchar[])
+                   WITH ORDINALITY AS g(lane, place, seen, fence, pace, nth)
+             WHERE (g.pace IS NULL {"OR g.pace IN (SELECT key FROM pace)" if paced else ""})
+               AND (g.place IS NULL OR (SELECT true FROM {_PLACES} p WHERE p.id = g.place AND p.fence = g.seen
+                                           FOR NO KEY UPDATE SKIP LOCKED))
+        ), pick AS MATERIALIZED (
+            SELECT due.id, turn.grants[due.place] AS nth
+              FROM (SELECT lane, array_agg(nth) AS grants FROM won GROUP BY lane) turn {_PAST if past else ""}
+             CROSS JOIN LATERAL unnest(ARRAY({either if past else heads.format("")}))
+                   WITH ORDINALITY AS due(id, place)
+        ), claimed AS (
+            UPDATE {_JOBS} j
+               SET state = {RUNNING}, attempt = j.attempt + 1, worker = %(worker)s, started_at = NULL,
+                   progress = NULL, lease_expires_at = {_MOMENT} + make_interval(secs => {clock.LEASE})
+              FROM pick WHERE j.id = pick.id AND j.id = ANY(ARRAY(SELECT id FROM pick))
+            RETURNING pick.nth, {returned(_MOMENT)}
+        ), filled AS (
+            UPDATE {_PLACES} p SET job_id = claimed.id, attempt = claimed.attempt, fence = won.fence
+              FROM claimed JOIN won USING (nth) WHERE p.id = won.place AND p.id = ANY(%(places)s::varchar[])
+        ){_SPEND if paced else ""}
+        SELECT won.nth, claimed.* FROM won LEFT JOIN claimed USING (nth)"""
+
+
+_MOMENT = "(SELECT at FROM moment)"
+
+_PACES = f""", pace AS MATERIALIZED (
+            SELECT g.* FROM unnest(%(gates)s::varchar[], %(takes)s::bigint[], %(levels)s::float8[],
+                   %(rates)s::float8[]) AS g(key, takes, level, rate)
+             WHERE (SELECT true FROM {_LIMITS} l WHERE l.key = g.key AND l.takes = g.takes
+                       FOR NO KEY UPDATE SKIP LOCKED)
+        )"""
+
+_SPEND = f""", spent AS (
+            UPDATE {_LIMITS} l SET takes = l.takes + 1, spent_at = {_MOMENT}, spent = used.starts + GREATEST(
+                   0, pace.level - pace.rate * extract(epoch FROM {_MOMENT} - %(seen_at)s::timestamptz))
+              FROM pace JOIN (SELECT won.pace AS key, count(*) AS starts FROM claimed JOIN won USING (nth)
+                               GROUP BY 1) used USING (key)
+             WHERE l.key = pace.key AND l.key = ANY(%(gates)s::varchar[])
+        )"""
+
+_PAST = """LEFT JOIN unnest(%(past_lanes)s::varchar[], %(past_priorities)s::smallint[],
+           %(past_at)s::timestamptz[], %(past_ids)s::uuid[]) AS past(lane, priority, at, id) USING (lane)"""
+_FROM_THE_HEAD = "AND past.id IS NULL"
+_BEYOND = "AND j.priority = past.priority AND (j.due_at, j.id) > (past.at, past.id)"

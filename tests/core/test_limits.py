@@ -1,0 +1,81 @@
+"""The pace, the Retry-After header, and the driver's part in limits."""
+
+from datetime import UTC, datetime, timedelta
+from email.utils import format_datetime
+from itertools import accumulate
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from django_backwave.core.driver.dispatch import lanes_of
+from django_backwave.core.limits import Gate, LimitRow, Numbers
+from django_backwave.core.protocol import Claim
+from django_backwave.core.retry_after import LONGEST, read_retry_after
+from tests.core.bench import EPOCH, Bench, claimed, of_kind
+
+seeded = settings(derandomize=True, max_examples=200)
+
+
+@seeded
+@given(st.integers(1, 300), st.lists(st.integers(0, 150), min_size=30, max_size=80), st.integers(1, 50))
+def test_no_period_has_more_starts_than_allowed(starts, gaps, slots):
+    row, begun = LimitRow("crm", EPOCH), []
+    for millis in accumulate(gaps):
+        at = EPOCH + timedelta(milliseconds=millis)
+        gate = Gate(row, Numbers(None, starts, 1.0), [], at)
+        if count := gate.room(slots):
+            row = row._replace(spent=gate.level + count, spent_at=at)
+            begun += [millis] * count
+
+    assert begun
+    assert all(last - first >= 1000 for first, last in zip(begun, begun[starts:], strict=False))
+
+
+def test_one_job_tries_first_after_a_closing():
+    row = LimitRow("crm", EPOCH, closed_until=EPOCH + timedelta(seconds=9))
+    gates = [Gate(row, Numbers(None, 100, 60), [], EPOCH + timedelta(seconds=each)) for each in (8, 9, 99)]
+
+    assert [gate.room(50) for gate in gates] == [0, 1, 10]
+
+
+@seeded
+@given(st.text() | st.binary() | st.floats().map(str) | st.from_regex(r"\d+ Mar \d+ \d+:\d+ [+-]\d+"))
+def test_no_header_raises_or_closes_for_ever(header):
+    seconds, until = read_retry_after(header)
+
+    assert 0 < seconds <= LONGEST
+    assert until is None or isinstance(until - EPOCH, timedelta)
+
+
+@seeded
+@given(st.integers(0, 2**32).map(lambda seconds: datetime.fromtimestamp(seconds, UTC)))
+def test_each_spelling_of_a_date_is_read(at):
+    usual = format_datetime(at, usegmt=True)
+
+    assert {read_retry_after(each)[1] for each in (usual, usual.lower(), at.ctime(), f" {at} ")} == {at}
+
+
+@pytest.mark.parametrize(("strict", "queues"), [(False, {"low", "high"}), (True, {"high"})])
+def test_a_strict_worker_serves_queues_in_their_order(strict, queues):
+    bench = Bench(queues=("high", "low"), strict=strict, concurrency=1)
+    bench.tick()
+    commands, served = bench.scanned(low=-9.0, high=0.0), []
+    for number in range(3):
+        served += [each.queue for each in of_kind(commands, Claim)]
+        job = claimed(number, queue=served[-1])
+        bench.claimed([job])
+        bench.now += 0.3
+        commands = bench.finished(job) + bench.tick(0.1) + bench.settled()
+
+    assert set(served) == queues
+
+
+def test_the_worker_that_frees_a_place_fills_it():
+    bench, job = Bench(concurrency=2, poll=60), claimed(lane="crm/")
+    bench.tick()
+    bench.scanned(**{lanes_of("mail"): 0.0})
+    assert not of_kind(bench.claimed([job]), Claim)
+    commands = bench.finished(job) + bench.tick(0.1) + bench.settled()
+
+    assert [(each.queue, each.limit) for each in of_kind(commands, Claim)] == [(lanes_of("mail"), 2)]

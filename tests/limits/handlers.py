@@ -1,0 +1,42 @@
+"""Jobs under each kind of limit."""
+
+import time
+
+from django_backwave import Limit, SlowDown, job
+
+crm = Limit("crm", at_once=3)
+
+
+@job(name="push", limit=crm, turns="{tenant}", max_attempts=100)
+def push(tenant="a", seconds=0):
+    time.sleep(seconds)
+    return tenant
+
+
+@job(name="pull", limit=crm, turns="{tenant}", takes_context=True)
+def pull(context, tenant="a", header=None):
+    if context.attempt == 1:
+        raise SlowDown(header)
+
+
+@job(name="export", limit=Limit(at_once=1, each="tenant:{tenant}"), takes_context=True)
+def export(context, tenant="a"):
+    return context.fence
+
+
+@job(name="text", limit=Limit("sms", starts=20, per=1), takes_context=True)
+def text(context):
+    return context._claimed.claimed_at.timestamp()
+
+
+@job(name="resize", turns="{tenant}")
+def resize(tenant="a"):
+    return tenant
+
+
+@job(name="roomy", limit=Limit(at_once=200), turns="{tenant}")
+def roomy(tenant="a"): ...
+
+
+@job(name="free")
+def free(tenant="a"): ...

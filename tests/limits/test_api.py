@@ -1,0 +1,204 @@
+"""Limits as an application declares, changes and tests them."""
+
+import re
+import sqlite3
+from contextlib import closing
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from django_backwave import Limit, SlowDown, enqueue_many, job, models, operations
+from django_backwave.checks.handlers import check_handlers
+from django_backwave.client import registry
+from django_backwave.exceptions import InvalidJob, NotLimited
+from django_backwave.models import Action, Job
+from django_backwave.testing import run_jobs
+from tests.factories import NOW, after
+from tests.latches.support import end, one, states
+from tests.limits.handlers import export, pull, push, resize, text
+from tests.limits.support import Hand, many, start, tenants
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+
+
+def plain(tenant): ...
+
+
+@job(takes_context=True)
+def unlimited(context):
+    with pytest.raises(NotLimited, match="at_once=1"):
+        _ = context.fence
+    raise SlowDown(5)
+
+
+@job(limit=Limit("reports", at_once=1), turns="{tenant}", key="report", on_conflict="replace")
+def report(tenant): ...
+
+
+@pytest.mark.parametrize(
+    ("make", "words"),
+    [
+        (lambda: Limit("crm", at_once=0), "from 1 to 1,000, got 0. To stop jobs, pause"),
+        (lambda: Limit(at_once="5"), "whole number"),
+        (lambda: Limit(at_once=True), "got True"),
+        (lambda: Limit(at_once=1001), "got 1001"),
+        (lambda: Limit(starts=5), "both starts and per"),
+        (lambda: Limit(starts=5, per="1m"), "seconds or a timedelta"),
+        (lambda: Limit(starts=5, per=float("nan")), "got nan"),
+        (lambda: Limit(starts=5, per=timedelta(days=32)), "31 days"),
+        (lambda: Limit("a/b"), 'no "/"'),
+        (lambda: Limit("crm "), "outer spaces"),
+        (lambda: Limit(5), "at_once=5"),
+        (lambda: Limit(each="tenant"), "format of the arguments"),
+        (lambda: job(limit=5)(plain), "must be one Limit"),
+        (lambda: job(turns="{customer}")(plain), "names 'customer'"),
+        (lambda: job(turns=str)(plain), "turns of"),
+        (lambda: job(turns="{tenant}", limit=Limit(each="{tenant}"))(plain), "Leave out turns"),
+        (lambda: push.enqueue("x" * 101), "by its id"),
+        (lambda: push.enqueue(None), "string or a number"),
+        (lambda: many(push, ["a", "\0"]), "push"),
+        (lambda: operations.set_limit("crn", at_once=1), "no limit named 'crn'"),
+        (lambda: operations.set_limit("crm"), "needs at_once"),
+        (lambda: operations.set_limit("crm", each="a", at_once=1), "all tenants together"),
+    ],
+)
+def test_bad_input_is_refused_by_name(make, words):
+    with pytest.raises(InvalidJob, match=re.escape(words)):
+        make()
+
+    assert not Job.objects.exists()
+
+
+def test_two_limits_of_one_name_must_agree(monkeypatch):
+    other = mock.Mock(limit=replace(push.limit, at_once=4), module_path="shop.other")
+    monkeypatch.setattr(registry, "tasks", lambda: [push, other])
+    monkeypatch.setattr("django_backwave.checks.handlers._accepted_twice", list)
+    monkeypatch.setattr("django_backwave.checks.handlers._out_of_reach", lambda _: [])
+
+    assert [each.id for each in check_handlers() if "shop.other" in each.msg] == ["django_backwave.E008"]
+
+
+def test_strict_needs_an_order():
+    with pytest.raises(CommandError, match="--queue high --queue low"):
+        call_command("backwave_worker", "--strict")
+
+
+@pytest.mark.parametrize("name", ['a"b', "{x},y", "NULL", "a/b#0", "%s\\", "😀" * 93, "a "])
+def test_a_tenants_name_is_only_text(name):
+    many(export, [name, name, "a"])
+
+    assert sorted(each.lane for each in start()) == sorted([f"export/tenant:{name}", "export/tenant:a"])
+
+
+def test_run_jobs_takes_turns_and_runs_workflows():
+    results = many(resize, "aaab")
+    last = export.using(after=results).enqueue()
+
+    assert [each.result.output for each in run_jobs()][:4] == list("abaa")
+    assert last.wait(0) >= NOW.timestamp() * 10**6
+
+
+@pytest.mark.parametrize(("options", "count"), [({}, 50), ({"until": after(0.99)}, 20)])
+def test_run_jobs_keeps_the_pace_only_if_it_moves_the_clock(options, count):
+    enqueue_many(text, [((), {})] * 50)
+
+    assert len(run_jobs(**options)) == count
+
+
+@pytest.mark.parametrize(
+    ("header", "seconds"), [(" 30 ", 30), ("Sun, 01 Mar 2026 12:02:00 GMT", 120), (None, 60)]
+)
+def test_a_slow_down_is_no_failure_and_holds_the_others(header, seconds):
+    slowed, other = pull.enqueue(header=header), push.enqueue()
+    run_jobs(until=after(seconds - 10))
+    assert states(slowed, other) == "ready waiting"
+    run_jobs(until=after(seconds + 1))
+
+    assert states(slowed, other) == "succeeded succeeded"
+    assert Job.objects.get(pk=slowed.id).failures == 0
+
+
+def test_without_a_limit_it_only_snoozes(caplog):
+    unlimited.enqueue()
+    run_jobs()
+
+    assert (Job.objects.get().due_at, "action=no_limit" in caplog.text) == (after(5), True)
+
+
+def test_an_operators_numbers_outlast_a_deploy():
+    many(export, "ab" * 9)
+    assert operations.set_limit(" export ", at_once=0, actor="ana")
+    assert operations.set_limit("export", each="tenant:a", at_once=3)
+    assert not operations.set_limit("export", each="tenant:a", at_once=3)
+    models.Limit.objects.filter(pk="export").update(at_once=9)  # as other code has declared it
+    assert tenants(start()) == "aaa"
+    assert (operations.reset_limit("export"), operations.reset_limit("export")) == (True, False)
+
+    assert tenants(start()) == "b"
+    assert list(Action.objects.order_by("pk").values_list("verb", "name", "actor", "detail")) == [
+        ("set_limit", "export", "ana", "at_once=0"),
+        ("set_limit", "export/tenant:a", "", "at_once=3"),
+        ("reset_limit", "export", "", ""),
+    ]
+
+
+def test_each_tenant_has_its_own_pace(clock):
+    operations.set_limit("export", starts=1, per=timedelta(minutes=1))
+    many(export, "aab")
+    assert len([end(each) for each in start()]) == 2
+    assert start() == []
+    clock.advance(seconds=61)
+
+    assert tenants(start()) == "a"
+
+
+def test_a_replaced_job_moves_to_its_new_lane_unless_it_waits_for_others():
+    report.enqueue("a")
+    report.enqueue("b")
+    assert end(start()[0])
+    assert Job.objects.get().lane == "reports/b"
+    report.using(after=one(), queue_name="second", on_conflict="return").enqueue("a")
+    report.using(queue_name="second").enqueue("b")
+
+    assert start(queue="second") == []
+
+
+def test_a_job_that_is_put_off_leaves_its_lane_until_then():
+    result = push.enqueue()
+    operations.reschedule([result.id], after(60))
+    assert run_jobs() == []
+
+    assert len(run_jobs(until=after(61))) == 1
+
+
+def test_jobs_under_a_limit_that_the_code_has_dropped_still_start():
+    start()
+    many(push, "aaaa")
+
+    assert len(Hand(tasks=[]).start()) == 3
+
+
+def test_a_deleted_row_is_declared_again():
+    hand = Hand()
+    hand.start()
+    models.Limit.objects.all().delete()
+    push.enqueue()
+
+    assert len(hand.start() + hand.start()) == 1
+
+
+def test_the_resource_of_the_docs_refuses_lower_numbers():
+    page, names = (Path(__file__).parents[2] / "docs" / "limits.md").read_text(), {}
+    exec(re.search(r"```python\n(class Stale.*?)```", page, re.DOTALL)[1], names)  # noqa: S102
+    many(export, "aa")
+    first, second = (each.result.output for each in run_jobs())
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.execute("CREATE TABLE books AS SELECT 'May' AS month, 0 AS total, 0 AS fence")
+        for number in (first, second, second):
+            names["write_total"](database, "May", 7, number)
+        with pytest.raises(names["Stale"]):
+            names["write_total"](database, "May", 1, first)

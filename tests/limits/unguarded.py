@@ -1,0 +1,8 @@
+"""Importing this breaks a worker: it starts jobs without locking and checking their places."""
+
+from django_backwave.store.portable import lanes as portable
+from django_backwave.store.postgres import lanes as postgres
+
+guarded = postgres._start_sql
+postgres._start_sql = lambda *args, **kwargs: guarded(*args, **kwargs).replace("g.place IS NULL", "true")
+portable._still_valid = lambda grants, using: list(grants)

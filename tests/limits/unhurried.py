@@ -1,0 +1,5 @@
+"""Importing this keeps a worker from claiming ahead, as with limited jobs."""
+
+from django_backwave.core.driver.ahead import Ahead
+
+Ahead.room = property(lambda self: 0, lambda self, value: None)
