@@ -19,10 +19,11 @@ class Report(NamedTuple):
 
     ``jitter``: a random number in [0, 1) for the next delay. ``started_after``: seconds from the
     claim to the handler's start on the worker's monotonic clock, None if it never started.
-    ``sent_before``: an earlier write of this report was passed over, or got no answer and may have been
+    ``sent_before``: an earlier write of this report ended without an answer, so it may have been
     applied. ``settled``: the store has it already, written in the handler's own transaction.
     ``tags``: pairs of key and value to write with it. ``progress``: JSON text that no heartbeat has written.
     ``took``: seconds for which the attempt held its slot, None if it had none or nobody has measured it.
+    ``passed_over``: an earlier write skipped its row, which was locked or has got children since the claim.
     """
 
     job: Claimed
@@ -34,6 +35,7 @@ class Report(NamedTuple):
     tags: tuple[tuple[str, str], ...] = ()
     progress: str | None = None
     took: float | None = None
+    passed_over: bool = False
 
     def as_written(self, verdict: Verdict) -> Report:
         """Return what the store has written of it, by its verdict."""

@@ -57,7 +57,7 @@ def settle(
     verdicts = _with_unmatched(verdicts, entries, worker=worker, using=using, now=now)
     # A job that got its first child while it ran was passed over like a locked one.
     again = [
-        each.report._replace(sent_before=True) for each in entries if verdicts[each.key] is Verdict.LOCKED
+        each.report._replace(passed_over=True) for each in entries if verdicts[each.key] is Verdict.LOCKED
     ]
     if again and not _may_be_followed(entries):
         verdicts |= settle(again, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
@@ -109,7 +109,7 @@ def _close_gates(reports: Sequence[Report], using: str, now: datetime | None) ->
 def _may_be_followed(entries: Sequence[Entry]) -> bool:
     """Whether children or reactions may have to commit with these outcomes."""
     return any(
-        each.report.job.latching or each.report.sent_before or each.decision.state in GIVEN_UP
+        each.report.job.latching or each.report.passed_over or each.decision.state in GIVEN_UP
         for each in entries
     )
 

@@ -90,7 +90,7 @@ def test_a_child_that_came_after_the_claim_is_not_missed_by_the_busy_statement()
 
     settle_and_take([report(job)], order, **given)
     assert states(parent, child) in ("running waiting", "succeeded ready")
-    settle_and_take([report(job, sent_before=True)], order, **given)
+    settle_and_take([report(job, passed_over=True)], order, **given)
 
     assert states(parent, child) == "succeeded ready"
 

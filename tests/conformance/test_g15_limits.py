@@ -11,7 +11,7 @@ from django_backwave.models import Job, Limit, Place
 from django_backwave.store.expire import expire, expire_waiting
 from django_backwave.store.limits import gates
 from tests.factories import FAILED, LEASE, SUCCEEDED, after, ready, row, second_connection
-from tests.latches.support import FATAL, end, finish, now, one, states
+from tests.latches.support import FATAL, end, finish, now, one, states, sweep
 from tests.limits.handlers import export, free, pull, push, resize, text
 from tests.limits.support import Hand, many, meanwhile, start, tenants
 from tests.store.races import locked
@@ -198,6 +198,7 @@ def test_a_limited_child_never_passes_its_parent():
     operations.requeue([child.id])
     assert Hand().claim().jobs + start() == []
     finish(parent)
+    sweep()
 
     assert (Hand().claim().jobs, len(start())) == ([], 1)
 

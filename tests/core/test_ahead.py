@@ -606,8 +606,11 @@ def test_an_attempt_is_in_one_place_after_the_other():
     assert holding.sending([one]) == (told,)
     assert (holding.busy, holding.idle, list(holding.settling)) == (0, False, [key])
 
-    holding.unwritten(key, START + 2)
-    assert (one.report, one.write_at) == (told._replace(sent_before=True), START + 2)
+    holding.unwritten(key, START + 2, in_doubt=False)
+    assert (one.report, one.write_at) == (told._replace(passed_over=True), START + 2)
+    holding.sending([one])
+    holding.unwritten(key, START + 3, in_doubt=True)
+    assert one.report == told._replace(sent_before=True, passed_over=True)
     assert [each.job.key for each in holding] == holding.keys() == [key]
 
 

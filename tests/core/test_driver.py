@@ -378,7 +378,7 @@ def test_a_locked_row_is_tried_again_and_delays_no_other():
     assert bench.driver.beating() == [first.key]
 
     again = bench.until(Settle, within=LOCKED_RETRY)
-    assert [(report.job, report.sent_before) for report in again.reports] == [(first, True)]
+    assert [(report.job, report.sent_before) for report in again.reports] == [(first, False)]
     bench.settled()
     assert bench.driver.beating() == []
 

@@ -231,7 +231,6 @@ class World(RuleBasedStateMachine):
         for key, verdict in verdicts.items():
             if verdict is Verdict.LOCKED:
                 self.ended[key] = self.now + LOCKED_RETRY
-                self.doubtful.add(key)
             else:
                 del self.ended[key]
                 self.final.add(key)

@@ -178,7 +178,13 @@ def test_what_the_list_says_of_a_job(client: Client) -> None:
     assert "waits for a worker" in newest(client)
 
     now = timezone.now()
-    Job.objects.update(failures=2, attempt=3, due_at=now + timedelta(seconds=100), cause="OSError: <no> net")
+    Job.objects.update(
+        state=JobState.READY,
+        failures=2,
+        attempt=3,
+        due_at=now + timedelta(seconds=100),
+        cause="OSError: <no> net",
+    )
     page = newest(client)
     assert "attempt 3 · 2 of 5 failures · due in 1 min 3" in page
     assert "cause: OSError: &lt;no&gt; net" in page

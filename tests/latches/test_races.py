@@ -6,11 +6,12 @@ from threading import Barrier
 import pytest
 
 from django_backwave import JobState
+from django_backwave.core.protocol import Verdict
 from django_backwave.models import Job
 from django_backwave.store.database import failpoint
 from django_backwave.store.latches import rows
-from tests.factories import report
-from tests.latches.support import claim, end, many, one, states, sweep
+from tests.factories import FAILED, report, send
+from tests.latches.support import claim, end, many, one, start, states, sweep
 from tests.store.races import PATIENCE, race, send_until_answered, together
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres", "mysql")]
@@ -60,3 +61,10 @@ def test_an_enqueue_races_its_parents_claim_its_end_and_two_sweeps():
     sweep()
 
     assert Job.objects.filter(state=JobState.READY).count() == 2 * ROUNDS
+
+
+def test_a_report_that_was_passed_over_takes_no_credit_for_another_outcome():
+    job = start(one())
+    end(job)
+
+    assert send(report(job, FAILED, passed_over=True), now=None) == [Verdict.STALE]

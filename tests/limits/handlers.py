@@ -35,8 +35,10 @@ def resize(tenant="a"):
 
 
 @job(name="roomy", limit=Limit(at_once=200), turns="{tenant}")
-def roomy(tenant="a"): ...
+def roomy(tenant="a"):
+    return time.monotonic()
 
 
 @job(name="free")
-def free(tenant="a"): ...
+def free(tenant="a"):
+    return time.monotonic()

@@ -16,7 +16,7 @@ from django.db.models import Max, Min
 from django.db.models.functions import Now
 
 from django_backwave import JobState, enqueue_many, operations
-from django_backwave.models import Job, Lease, Worker
+from django_backwave.models import Job, Lease, Limit, Worker
 from django_backwave.store.limits import ring
 from django_backwave.store.postgres.plans import PLANNER_SETTINGS
 from tests.databases import chosen
@@ -31,6 +31,7 @@ from tests.worker.proxy import Proxy
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.process]
 
 HANDLERS = "tests.limits.handlers"
+UNHURRIED = {"BACKWAVE_TEST_MODULES": f"{HANDLERS} tests.limits.unhurried"}
 ROWS = int(os.environ.get("BACKWAVE_TEST_ROWS", "1000"))
 SECONDS = int(os.environ.get("BACKWAVE_TEST_SECONDS", "5"))
 worker = partial(support.worker, BACKWAVE_TEST_MODULES=HANDLERS)
@@ -53,20 +54,20 @@ def test_a_drain_runs_all_that_the_places_let_through():
 
 def test_a_strict_worker_empties_the_first_queue_first():
     for queue in ("low", "high"):
-        for task in (free, push):
+        for task in (free, roomy):
             many(task.using(queue_name=queue), "ab" * 3)
-    drain("--strict", "--queue", "high", "--queue", "low", "--concurrency", "1")
+    drain("--strict", "--queue", "high", "--queue", "low", "--concurrency", "1", **UNHURRIED)
 
-    assert [job.queue for job in done().order_by("started_at")] == ["high"] * 12 + ["low"] * 12
+    assert [job.queue for job in sorted(done(), key=lambda job: job.output)] == ["high"] * 12 + ["low"] * 12
 
 
 def test_a_worker_comes_back_when_a_closing_ends():
-    slowed, other = pull.enqueue(header="1"), push.enqueue()
+    pull.enqueue(header="1")
+    push.enqueue()
     with worker("--concurrency", "1"):
         wait_until(lambda: done().count() == 2)
 
-    first = Job.objects.get(pk=slowed.id).attempts.get(number=1)
-    assert (Job.objects.get(pk=other.id).started_at - first.started_at).total_seconds() > 0.9
+    assert min(job.finished_at for job in done()) >= Limit.objects.get(pk="crm").closed_until
 
 
 @servers
@@ -140,7 +141,7 @@ def test_a_flood_does_not_starve_another_tenant():
 def test_the_rate_under_a_limit_that_never_binds(workers, lanes, delay):
     rates, count = {free: [], roomy: []}, 25 * SECONDS
     with ExitStack() as stack:
-        environment = {"BACKWAVE_TEST_MODULES": f"{HANDLERS} tests.limits.unhurried"}
+        environment = dict(UNHURRIED)
         if delay:
             url = urlsplit(child_environment()[f"BACKWAVE_TEST_{chosen().upper()}_URL"])
             proxy = stack.enter_context(Proxy(url.port or 3306, delay=delay))

@@ -16,7 +16,7 @@ from tests.store.crashes import packed, transactions
 pytestmark = pytest.mark.django_db(transaction=True)
 
 #: On PostgreSQL these are one statement each.
-PORTABLE = ("claim:", "settle:")
+PORTABLE = ("claim:", "settle:", "lane:")
 
 
 class Crash(Exception):

@@ -335,7 +335,7 @@ class Driver:
         self._fill_places(held.job for held in self._held.settling.values())
         for key, verdict in verdicts.items():
             if verdict is Verdict.LOCKED:
-                self._held.unwritten(key, now + LOCKED_RETRY)
+                self._held.unwritten(key, now + LOCKED_RETRY, in_doubt=False)
             else:
                 report = self._held.settling.pop(key).report
                 if verdict is Verdict.APPLIED and report is not None and report.started_after is not None:
@@ -413,7 +413,7 @@ class Driver:
                 self._unwritten = True
                 self._most = max(1, len(reports) // 2)
                 for report in reports:
-                    self._held.unwritten(report.job.key, event.now)
+                    self._held.unwritten(report.job.key, event.now, in_doubt=True)
                 if len(reports) == 1 and self._doubt_row(reports[0].job.key, event.now):
                     return  # only this report waits: nothing says that the database is in trouble
             case Scan():

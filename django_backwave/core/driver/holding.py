@@ -109,12 +109,12 @@ class Holding:
             self.settling[held.key] = self.buffered.pop(held.key)
         return tuple(held.report for held in batch if held.report is not None)
 
-    def unwritten(self, key: AttemptKey, write_at: float) -> None:
-        """Put a report back that has not been written, or whose answer was lost."""
+    def unwritten(self, key: AttemptKey, write_at: float, *, in_doubt: bool) -> None:
+        """Put a report back that has not been written; ``in_doubt`` if it may have been."""
         held = self.settling.pop(key)
         held.write_at = write_at
-        if held.report is not None:
-            held.report = held.report._replace(sent_before=True)
+        if (report := held.report) is not None:
+            held.report = report._replace(sent_before=True) if in_doubt else report._replace(passed_over=True)
         self.buffered[key] = held
 
     # Leases.
