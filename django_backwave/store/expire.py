@@ -12,7 +12,7 @@ from uuid import UUID
 from django.db.models import Q
 
 from django_backwave.core.outcome import Abandoned, Decision, Numbers, Released, decide, under_cancel
-from django_backwave.core.states import GIVEN_UP, AttemptOutcome, JobState
+from django_backwave.core.states import GIVEN_UP, READY, WAITING, AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt, Job, Lease
 from django_backwave.models.lease import LeaseQuerySet
@@ -20,7 +20,7 @@ from django_backwave.models.readable import is_sound
 from django_backwave.store import ends
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
-from django_backwave.store.database.locking import unlocked, writing
+from django_backwave.store.database.locking import is_postgres, unlocked, writing
 from django_backwave.store.ends import Late, cancel_late
 from django_backwave.store.entries import attempt_row, trim_attempts
 from django_backwave.store.reactions import react
@@ -143,8 +143,9 @@ def expire_waiting(*, limit: int = SLICE, using: str, now: datetime | None = Non
     Claims cancel what they come across; this is for jobs that no claim reaches yet, or ever.
     """
     late: list[Late] = []
-    for state in (JobState.READY.value, JobState.WAITING.value):
-        rows = Job.objects.using(using).filter(state=state, expires_at__lte=clock.statement(using, now))
+    # Asked for WAITING alone, PostgreSQL may read all lanes. Elsewhere the index is ordered within one state.
+    for states in [(WAITING, READY)] if is_postgres(using) else [(READY,), (WAITING,)]:
+        rows = Job.objects.using(using).filter(state__in=states, expires_at__lte=clock.statement(using, now))
         # In order, because that needs the index; without, PostgreSQL may read the whole table to find none.
         ids = list(rows.order_by("expires_at").values_list("pk", flat=True)[: limit - len(late)])
         if not ids:  # most times: no transaction is opened for nothing
@@ -152,7 +153,7 @@ def expire_waiting(*, limit: int = SLICE, using: str, now: datetime | None = Non
         with writing(using):
             # By primary key alone: MySQL would lock all rows of the index range that it walks.
             free = unlocked(Job.objects.using(using).filter(pk__in=ids).order_by("pk"), using=using)
-            still = [job_id for job_id, now_in in free.values_list("pk", "state") if now_in == state]
+            still = [job_id for job_id, now_in in free.values_list("pk", "state") if now_in in states]
             late += cancel_late(still, at=clock.read(using, now), using=using)
     return late
 

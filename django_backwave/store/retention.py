@@ -8,8 +8,8 @@ from itertools import batched, repeat
 from uuid import UUID
 
 from django.db import IntegrityError, OperationalError, connections, models
-from django.db.models import Exists, ForeignObjectRel, OuterRef, Q, QuerySet
-from django.db.models.lookups import IsNull
+from django.db.models import Case, Exists, ForeignObjectRel, OuterRef, Q, QuerySet, When
+from django.db.models.lookups import Exact, IsNull
 
 from django_backwave.core.operation import REMEMBERED
 from django_backwave.core.states import REQUEUEABLE, TERMINAL, UNFINISHED, JobState
@@ -209,7 +209,8 @@ def _unprotected(at: datetime, using: str) -> Q:
         .alias(state=column_of("child_id"))
         .filter(state__in=UNFINISHED | REQUEUEABLE)
     )
-    free &= Q(IsNull(any_of(needed, "parent_id"), True))
+    # PostgreSQL takes a plain IS NULL for rare, and would then check and sort all old jobs.
+    free &= ~Q(Exact(Case(When(IsNull(any_of(needed, "parent_id"), True), then=0), default=1), 1))
     for relation in Job._meta.get_fields(include_hidden=True):
         if isinstance(relation, ForeignObjectRel) and relation.on_delete is models.PROTECT:
             rows = relation.related_model._base_manager.using(using)
