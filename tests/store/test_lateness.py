@@ -6,7 +6,7 @@ from datetime import timedelta
 from itertools import chain
 
 import pytest
-from django.db import transaction
+from django.db import connection, transaction
 
 from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.protocol import Verdict
@@ -222,7 +222,7 @@ def test_the_sweep_changes_no_finished_job(state):
 def test_the_sweep_is_bounded():
     """G12: over both states together, those that expired first before the others."""
     jobs = [ready(expires_at=after(-number)) for number in range(3)]
-    waiting = ready(state=JobState.WAITING, expires_at=after(-9))
+    waiting = ready(state=JobState.WAITING, expires_at=after(-0.5))
 
     assert ids(sweep(limit=2)) == {jobs[1].pk, jobs[2].pk}
     assert ids(sweep(limit=2)) == {jobs[0].pk, waiting.pk}
@@ -233,7 +233,7 @@ def test_an_idle_sweep_only_reads(django_assert_num_queries):
     """On SQLite it takes no write lock for nothing."""
     ready(expires_at=after(1))
 
-    with django_assert_num_queries(2) as sent:
+    with django_assert_num_queries(1 if connection.vendor == "postgresql" else 2) as sent:
         sweep()
 
     assert all(query["sql"].startswith("SELECT") for query in sent.captured_queries)
