@@ -214,7 +214,7 @@ def test_a_limited_parent_tells_its_child_after_a_retry(clock):
     assert states(child) == "ready"
 
 
-@pytest.mark.only_on("postgres", "mysql")
+@pytest.mark.needs("row_locks")
 def test_a_locked_job_is_passed():
     first, second = many(export, "aa")
     with locked(Job.objects.get(pk=first.id)):
@@ -223,7 +223,7 @@ def test_a_locked_job_is_passed():
     assert states(first, second) == "waiting running"
 
 
-@pytest.mark.only_on("postgres", "mysql")
+@pytest.mark.needs("row_locks")
 def test_nobody_waits_for_locked_limits_and_places():
     many(export, "aa")
     end(start()[0])
