@@ -13,6 +13,7 @@ from django_backwave.models.pause import Pause
 from django_backwave.models.place import Place
 from django_backwave.models.schedule import Schedule
 from django_backwave.models.tag import Tag
+from django_backwave.models.tally import Tally
 from django_backwave.models.worker import Worker
 
 __all__ = [
@@ -29,5 +30,6 @@ __all__ = [
     "Place",
     "Schedule",
     "Tag",
+    "Tally",
     "Worker",
 ]

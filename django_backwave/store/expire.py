@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from enum import Enum
 from typing import Any
@@ -13,6 +13,7 @@ from django.db.models import Q
 
 from django_backwave.core.outcome import Abandoned, Decision, Numbers, Released, decide, under_cancel
 from django_backwave.core.states import GIVEN_UP, READY, WAITING, AttemptOutcome, JobState
+from django_backwave.core.tally import Kind, error_in, minute_of
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt, Job, Lease
 from django_backwave.models.lease import LeaseQuerySet
@@ -39,6 +40,7 @@ class Expired:
     queue: str
     worker: str
     state: JobState
+    counted_as: Kind | None = field(default=None, compare=False)
 
 
 @past_unreadable
@@ -120,8 +122,9 @@ def _dispose(
         outcome = Released() if end is _End.STOPPED else Abandoned(lease.pk in before)
         decision = _decide(lease, outcome, jitter=jitter())
         if _write(lease, decision, end, at=at, using=using):
-            expired.append(_expired(lease, decision))
-            if decision.recorded or lease.started_at is not None:
+            recorded = decision.recorded or lease.started_at is not None
+            expired.append(_expired(lease, decision, at, counts=recorded or decision.state.is_terminal))
+            if recorded:
                 key = AttemptKey(lease.pk, lease.attempt)
                 history.append(attempt_row(key, lease.worker, lease.started_at, decision, at))
             if decision.hands_back:
@@ -181,11 +184,13 @@ def _write(lease: Lease, decision: Decision, end: _End, *, at: datetime, using: 
     return int(leases.held_by(lease.worker, lease.attempt).update(**values))
 
 
-def _expired(lease: Lease, decision: Decision) -> Expired:
+def _expired(lease: Lease, decision: Decision, at: datetime, *, counts: bool) -> Expired:
+    kind = Kind(minute_of(at), lease.name, lease.queue, decision.outcome.value, error_in(decision))
     return Expired(
         key=AttemptKey(lease.pk, lease.attempt),
         name=lease.name,
         queue=lease.queue,
         worker=lease.worker,
         state=decision.state,
+        counted_as=kind if counts else None,
     )

@@ -41,6 +41,7 @@ class Chores:
         worker = self._worker
         leases = expire.expire(jitter=clock.random, using=worker.using)
         worker.notifier.expired(leases)
+        worker.bookkeeper.expired(leases)
         if leases:  # their jobs are due now, and nothing else wakes an idle worker
             self._pump.put(Woken(clock.monotonic(), None))
         late = expire.expire_waiting(using=worker.using)

@@ -49,6 +49,7 @@ from django_backwave.store import reactions
 from django_backwave.store.database import clock as database_clock
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.worker import clock
+from django_backwave.worker.bookkeeper import Bookkeeper
 from django_backwave.worker.database import pools
 from django_backwave.worker.database.connections import cut, separate_at_forks
 from django_backwave.worker.database.courtesy import Turn
@@ -63,6 +64,7 @@ from django_backwave.worker.pump import Pump
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.slots import Slots
 from django_backwave.worker.timekeeper import Timekeeper
+from django_backwave.worker.untraced import own_thread
 
 if TYPE_CHECKING:
     from django_backwave.worker.processes.child import Line
@@ -154,6 +156,7 @@ class Worker:
         self.notifier = Notifier(before=self._restore_loggers)
         self.pump = Pump(self)
         self.heart = Heart(self)
+        self.bookkeeper = Bookkeeper(using, turn=self.turn, log=self.notifier.log)
         # In a second database every occurrence would get a second job.
         keeps_time = not options.drain and conf.jobs_database() in (using, self.handlers_using)
         self.timekeeper = Timekeeper(self) if keeps_time else None
@@ -296,6 +299,7 @@ class Worker:
             if verdict is Verdict.APPLIED and execution.started_at is not None:
                 self.pump.failover.recorded = execution.job.key, clock.monotonic()
                 break
+        self.bookkeeper.settled(ended, grace=self.grace)
         self.notifier.settled(ended, grace=self.grace)
 
     def _ended(self, report: Report) -> None:
@@ -365,10 +369,11 @@ class Worker:
                 self._line.started(self.name)
             self._log_start()
             self.notifier.start()
+            self.bookkeeper.thread.start()
             handlers = self._slots.start()
             for thread in threads:
                 thread.start()
-            self._started = [*threads, *handlers, self.notifier.thread]
+            self._started = [*threads, *handlers, self.notifier.thread, self.bookkeeper.thread]
             return self._end(threads, self._watch(self._started))
 
     def close(self) -> None:
@@ -380,18 +385,13 @@ class Worker:
             thread.join(max(0.0, end - clock.monotonic()))
 
     def _threads(self) -> list[threading.Thread]:
-        threads = [
-            threading.Thread(target=self.pump.run, name="backwave-pump", daemon=True),
-            threading.Thread(target=self.heart.run, name="backwave-heart", daemon=True),
-        ]
+        threads = [own_thread("pump", self.pump.run), own_thread("heart", self.heart.run)]
         if self.timekeeper is not None:
-            threads.append(
-                threading.Thread(target=self.timekeeper.run, name="backwave-timekeeper", daemon=True)
-            )
+            threads.append(own_thread("timekeeper", self.timekeeper.run))
         alias = None if self.options.drain else listening_alias(self.using)  # one that drains never idles
         if alias is not None:
             self._listener = Listener(self, alias)
-            threads.append(threading.Thread(target=self._listener.run, name="backwave-listener", daemon=True))
+            threads.append(own_thread("listener", self._listener.run))
         return threads
 
     def _log_start(self) -> None:
@@ -456,7 +456,9 @@ class Worker:
     def _cut_silent(self) -> None:
         """Cut connections over which a thread has waited for longer than any statement may take."""
         now, longest = clock.monotonic(), 2 * longest_statement(self.options.lease) + SILENCE
-        threads = [each for each in (self.pump, self.heart, self._listener, self.timekeeper) if each]
+        threads = [
+            each for each in (self.pump, self.heart, self._listener, self.timekeeper, self.bookkeeper) if each
+        ]
         if now - self._watched_at > SILENCE:  # the whole process was stopped for a while: nobody has waited
             self._silent_since = dict.fromkeys(threads, now)
         self._watched_at = now
@@ -540,6 +542,7 @@ class Worker:
             thread.join(timeout=1.0)
         with self._lock:
             leased = set(self._driver.beating())
+        self.bookkeeper.stop()
         for job in self._stuck:
             logger.error(
                 "action=handler_stuck job=%s name=%s attempt=%s: its code still runs, %s",

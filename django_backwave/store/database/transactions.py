@@ -260,3 +260,10 @@ def is_durable(using: str) -> bool:
 
 
 _SQLITE_FULL = 2
+
+
+def non_atomic[View: Callable[..., Any]](view: View) -> View:
+    """Keep ATOMIC_REQUESTS from opening a transaction around a view, on every database."""
+    for alias in connections:
+        view = transaction.non_atomic_requests(using=alias)(view)
+    return view

@@ -10,11 +10,9 @@ from django.db.models.lookups import Regex
 from django_backwave.core.bounds import NAME_LENGTH
 from django_backwave.core.outcome import short_class
 from django_backwave.core.states import AttemptOutcome
-from django_backwave.exceptions import AttemptAbandoned
+from django_backwave.core.tally import ABANDONED
 from django_backwave.models import Attempt, Job
 from django_backwave.models.fields import ExactTextField
-
-_ABANDONED = AttemptAbandoned.__name__
 
 
 def last_errors(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:
@@ -28,7 +26,7 @@ def last_errors(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:
 
 def error_of(attempt: Attempt) -> str:
     """Return an attempt's short error class; empty if it had no error."""
-    return _ABANDONED if attempt.outcome == AttemptOutcome.ABANDONED else short_class(attempt.error_class)
+    return ABANDONED if attempt.outcome == AttemptOutcome.ABANDONED else short_class(attempt.error_class)
 
 
 def is_class_name(text: object) -> bool:
@@ -40,11 +38,17 @@ def failed_with(error: str) -> Q:
     """Return the condition that a job's last attempt ended with this class. Raises ValueError."""
     if not is_class_name(error):
         raise ValueError(f"error must be a class name such as 'Order.DoesNotExist', got {error!r:.80}.")
+    return Q(Regex(last_error_path(), rf"(^|(^|\.)[^A-Z.][^.]*\.){re.escape(error)}$"))
+
+
+def last_error_path() -> Subquery:
+    """Return what selects the dotted error class of a job's last attempt."""
     path = Case(
-        When(outcome=AttemptOutcome.ABANDONED.value, then=Value(_ABANDONED)),
+        When(outcome=AttemptOutcome.ABANDONED.value, then=Value(ABANDONED)),
         default=F("error_class"),
         output_field=ExactTextField(),
     )
     # A scalar subquery: PostgreSQL may answer an EXISTS by reading all attempts.
-    last = Attempt.objects.filter(job_id=OuterRef("pk"), number=OuterRef("attempt")).values(path=path)
-    return Q(Regex(Subquery(last), rf"(^|(^|\.)[^A-Z.][^.]*\.){re.escape(error)}$"))
+    return Subquery(
+        Attempt.objects.filter(job_id=OuterRef("pk"), number=OuterRef("attempt")).values(path=path)
+    )

@@ -17,8 +17,10 @@ from django_backwave.store.database.errors import one_line
 from django_backwave.store.expire import SLICE, Expired, expire_dead
 from django_backwave.store.heartbeat import withdraw
 from django_backwave.store.release import holds_unknown
+from django_backwave.worker.bookkeeper import Bookkeeper
 from django_backwave.worker.database import trouble
 from django_backwave.worker.database.connections import cut, drop_connection
+from django_backwave.worker.database.courtesy import Turn
 from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.notifier import Notifier
 
@@ -57,6 +59,7 @@ class DeadWorkers:
         self._lease = lease
         self._jitter = jitter
         self._left: list[_Dead] = []
+        self._bookkeeper = Bookkeeper(using, turn=Turn(using), log=logger.log)
 
     def add(self, name: str, now: float, *, ordered: bool) -> None:
         """Take charge of what a worker of this name has left, for as long as one lease."""
@@ -86,6 +89,7 @@ class DeadWorkers:
                 for dead in workers:
                     self._settle_one(dead)
                     dead.settle_at, dead.wait = min(now + dead.wait, dead.until), dead.wait * 2
+                self._bookkeeper.write()  # what it can't write now goes with the next look
         except Exception as error:  # of the database; whatever it is, it is tried again
             for dead in workers:
                 dead.settle_at = max(dead.settle_at, now + WAIT_TROUBLE)
@@ -120,6 +124,7 @@ class DeadWorkers:
         more = True
         while more:
             ended = expire_dead(dead.name, ordered=dead.ordered, jitter=self._jitter, using=self._using)
+            self._bookkeeper.expired(ended)
             _tell(ended, ordered=dead.ordered)
             more = len(ended) == SLICE
         withdraw(dead.name, using=self._using)

@@ -1,0 +1,92 @@
+"""Writes the tally. One writer at a time holds the gate, and nobody waits for it."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from hashlib import blake2b
+from itertools import batched, chain
+from uuid import UUID
+
+from django.db import connections
+
+from django_backwave.core.tally import KEPT, Kind, Span, Sums, bounded, minute_of, summed
+from django_backwave.models import Tally
+from django_backwave.store.database import clock
+from django_backwave.store.database.locking import patience, unlocked, writing
+
+GATE = UUID(int=1)
+
+#: Seconds to wait for a row that a stranger has locked.
+PATIENCE = 0.5
+
+#: The most rows that one roll-up moves, or deletes of one span.
+SLICE = 5_000
+
+_NUMBERS = ("count", "seconds", "waited")
+
+
+class GateTaken(Exception):
+    """Another process is writing, so nothing was written."""
+
+
+def add(sums: Sums, *, using: str) -> None:
+    """Add to the fresh minutes, all or nothing. Raises GateTaken."""
+    with _gate(using):
+        rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, Span.EVER))
+        _add(Span.FRESH, bounded(sums, rows.values_list("name", "queue", "error").distinct()), using)
+
+
+def roll_up(*, using: str) -> None:
+    """Move finished minutes into the longer spans, and delete old rows. Raises GateTaken.
+
+    So a total changes once a minute and not with each write, which matters while a backup holds old versions.
+    """
+    rows, minute = Tally.objects.using(using), minute_of(clock.read(using))
+    finished = rows.filter(span=Span.FRESH).exclude(minute=minute)
+    if not finished.exists():
+        return
+    with _gate(using):
+        moved = list(finished.values_list("pk", *Kind._fields, *_NUMBERS)[:SLICE])
+        for span in (Span.MINUTE, Span.HOUR, Span.EVER):
+            _add(span, summed((Kind(*row[1:-3]).within(span), row[-3:]) for row in moved), using)
+        gone = [row[0] for row in moved]
+        for span, kept in KEPT.items():
+            ids = rows.filter(span=span).values_list("pk", flat=True)
+            gone += ids.filter(minute__lt=minute - kept)[:SLICE]
+            gone += ids.filter(minute__gt=minute + 1)[:SLICE]  # the clock has gone back
+        for batch in batched(gone, 500):
+            rows.filter(pk__in=batch)._raw_delete(using)
+
+
+@contextmanager
+def _gate(using: str) -> Iterator[None]:
+    gate = Tally.objects.using(using).filter(pk=GATE)
+    if not gate.exists():
+        gate.bulk_create([Tally(id=GATE, span=Span.GATE)], ignore_conflicts=True)
+    with writing(using), patience(PATIENCE, using):
+        if not unlocked(gate, using=using).values_list("pk"):
+            raise GateTaken
+        yield
+
+
+def _add(span: Span, sums: Sums, using: str) -> None:
+    """Insert rows or add to them. Django's upsert can only replace."""
+    connection = connections[using]
+    quote = connection.ops.quote_name
+    table, columns = quote(Tally._meta.db_table), ("id", "span", *Kind._fields, *_NUMBERS)
+    conflict, new = "ON CONFLICT (id) DO UPDATE SET", "excluded.{}"
+    if connection.vendor == "mysql":
+        conflict, new = "ON DUPLICATE KEY UPDATE", "VALUES({})"
+    adding = ", ".join(f"{name} = {table}.{name} + {new.format(name)}" for name in map(quote, _NUMBERS))
+    rows = ((_id(span, kind), span.value, *kind, *numbers) for kind, numbers in sums.items())
+    with connection.cursor() as cursor:
+        for batch in batched(rows, 90):  # SQLite may take only 999 parameters
+            values = ", ".join([f"({', '.join(['%s'] * len(columns))})"] * len(batch))
+            cursor.execute(
+                f"INSERT INTO {table} ({', '.join(map(quote, columns))}) VALUES {values} {conflict} {adding}",
+                list(chain.from_iterable(batch)),
+            )
+
+
+def _id(span: Span, kind: Kind) -> str:
+    digest = blake2b("\0".join(map(str, (span.value, *kind))).encode(), digest_size=16).digest()
+    return UUID(bytes=digest, version=4).hex  # MariaDB refuses some values without a version

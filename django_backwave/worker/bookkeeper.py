@@ -1,0 +1,166 @@
+"""The bookkeeper: counts ended attempts in memory, and writes the tally in a thread of its own.
+
+No lease and no settle waits for that write. Its connection is open only meanwhile.
+"""
+
+import logging
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+from django.db import connections
+
+from django_backwave.core.operation import Disposition
+from django_backwave.core.outcome import Succeeded
+from django_backwave.core.protocol import Report, Verdict
+from django_backwave.core.states import AttemptOutcome
+from django_backwave.core.tally import UNTIMED, Kind, Sums, error_in
+from django_backwave.store import tally
+from django_backwave.store.database.errors import one_line, refuses_data
+from django_backwave.store.entries import entry_of
+from django_backwave.store.expire import Expired
+from django_backwave.worker import clock
+from django_backwave.worker.database.connections import drop_connection
+from django_backwave.worker.database.courtesy import Turn
+from django_backwave.worker.database.sessions import own_connection
+from django_backwave.worker.running.execution import Execution
+from django_backwave.worker.untraced import own_thread
+
+#: Seconds between two writes, and the most that the last one may delay the worker's end.
+WRITE_EVERY, AT_THE_END = 10.0, 2.0
+
+#: The most kinds that are kept in memory while writes fail. The oldest minutes go first.
+MOST_KEPT = 20_000
+
+_SUCCESS, _CANCEL = (AttemptOutcome.SUCCEEDED.value, ""), (AttemptOutcome.CANCELLED.value, "")
+
+
+class Bookkeeper:
+    """Counts each attempt that got a row in the history or ended its job. Safe from any thread."""
+
+    def __init__(self, using: str, *, turn: Turn, log: Callable[..., None]) -> None:
+        self._using, self._turn, self._log = using, turn, log
+        self._lock = threading.Lock()
+        self._sums: defaultdict[tuple[Any, ...], list[float]] = defaultdict(lambda: [0, 0.0, 0.0])
+        self._stopped = threading.Event()
+        self.thread = own_thread("bookkeeper", self._run)
+        self.round_at = clock.monotonic()
+        self.connection: Any = None  # the main thread cuts it if it hangs
+
+    def settled(self, ends: Sequence[tuple[Execution, Verdict]], *, grace: float) -> None:
+        """Count a settle's verdicts, in the minute that the database's clock has now."""
+        if not ends:
+            return
+        last = ends[-1][0]
+        minute = int((last.job.claimed_at.timestamp() + clock.monotonic() - last.claimed_at) // 60)
+        with self._lock:
+            for execution, verdict in self._count_successes(ends, minute):
+                report, job, seconds = execution.overdue or execution.report, execution.job, execution.seconds
+                if end := report and _recorded(report, verdict, grace):
+                    bucket = UNTIMED if execution.started_at is None else int(seconds * 1000).bit_length()
+                    waited = (job.claimed_at - job.due_at).total_seconds()
+                    self._add((minute, job.name, job.queue, *end, bucket), 1, seconds, waited)
+
+    def _count_successes(
+        self, ends: Sequence[tuple[Any, Verdict]], minute: int
+    ) -> Iterator[tuple[Execution, Verdict]]:
+        """Count the plain successes, and yield the other ends.
+
+        Nearly every job passes here, so it reuses what it has worked out for the job before.
+        """
+        applied, succeeded = Verdict.APPLIED, AttemptOutcome.SUCCEEDED.value
+        name = queue = last_bucket = claimed = due = None
+        for execution, verdict in ends:
+            if verdict is not applied or execution.overdue or type(execution.report.outcome) is not Succeeded:
+                yield execution, verdict
+                continue
+            job, seconds = execution.job, execution.ended_at - execution.started_at
+            bucket = 0 if seconds < 0.001 else int(seconds * 1000).bit_length()
+            if job.name != name or job.queue != queue or bucket != last_bucket:
+                name, queue, last_bucket = job.name, job.queue, bucket
+                sums = self._sums[minute, name, queue, succeeded, "", bucket]
+            if job.due_at is not due or job.claimed_at is not claimed:
+                claimed, due = job.claimed_at, job.due_at
+                waited = (claimed - due).total_seconds()
+            sums[0] += 1
+            sums[1] += seconds
+            sums[2] += waited
+
+    def _add(self, kind: tuple[Any, ...], count: float, seconds: float, waited: float) -> None:
+        sums = self._sums[kind]
+        sums[0] += count
+        sums[1] += seconds
+        sums[2] += waited
+
+    def expired(self, leases: Iterable[Expired]) -> None:
+        """Count leases that a sweep or the supervisor has ended."""
+        self.keep((each.counted_as, (1, 0.0, 0.0)) for each in leases if each.counted_as)
+
+    def keep(self, parts: Iterable[tuple[Kind, Sequence[float]]]) -> None:
+        """Add numbers to those that wait for the next write."""
+        for kind, numbers in parts:
+            with self._lock:
+                self._add(kind, *numbers)
+
+    def write(self) -> bool:
+        """Write on this thread's connection. Return whether another process had the gate."""
+        with self._lock:
+            counted, self._sums = self._sums, defaultdict(self._sums.default_factory)
+        unwritten: Sums = {Kind(*key): numbers for key, numbers in counted.items()}
+        if not unwritten:
+            return False
+        try:
+            with self._turn.taken():
+                tally.add(unwritten, using=self._using)
+            unwritten = {}
+            with self._turn.taken():
+                tally.roll_up(using=self._using)
+        except tally.GateTaken:
+            return bool(unwritten)
+        except Exception as error:
+            # A commit without an answer is not repeated, so nothing counts twice.
+            if refuses_data(error) or getattr(error, "disposition", None) is Disposition.UNKNOWN:
+                unwritten = {}
+            self._log(
+                logging.WARNING, "action=tally_failed error=%s: %s", type(error).__name__, one_line(error)
+            )
+        finally:
+            self.keep(sorted(unwritten.items())[-MOST_KEPT:])
+        return False
+
+    def stop(self) -> None:
+        """Write what is left, and end the thread."""
+        self._stopped.set()
+        self.thread.join(AT_THE_END)
+
+    def _run(self) -> None:
+        own_connection(self._using, lease=WRITE_EVERY + AT_THE_END)
+        rest = WRITE_EVERY
+        while not self._stopped.wait(rest):
+            # By chance, or workers that started together would meet at the gate again.
+            rest = WRITE_EVERY * (0.1 + 0.3 * clock.random() if self._round() else 1)
+        end = clock.monotonic() + AT_THE_END
+        while self._round() and clock.monotonic() < end:
+            threading.Event().wait(0.1 * clock.random())
+
+    def _round(self) -> bool:
+        self.round_at, self.connection = clock.monotonic(), connections[self._using]
+        try:
+            return self.write()
+        finally:
+            drop_connection(self._using)
+
+
+def _recorded(report: Report, verdict: Verdict, grace: float) -> tuple[str, str] | None:
+    """Return the outcome and the error that the store has written, or None if they don't count."""
+    match verdict:
+        case Verdict.STALE:
+            return None
+        case Verdict.LANDED:
+            return _SUCCESS
+        case Verdict.CANCELLED:
+            return _CANCEL
+    entry = entry_of(report.as_written(verdict), unroutable_grace=grace)
+    counts = entry.recorded or entry.decision.state.is_terminal
+    return (entry.decision.outcome.value, error_in(entry.decision)) if counts else None

@@ -1,0 +1,29 @@
+"""Keeps the worker's own statements out of traces, or an idle worker would fill them."""
+
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+
+#: The Sentry trace that the worker's own threads continue. It is marked as not sampled.
+QUIET_TRACE = "bac" * 10 + "00"
+
+
+def own_thread(name: str, body: Callable[[], None]) -> threading.Thread:
+    """Return a thread in which the tracing libraries that are loaded record nothing by themselves."""
+
+    def run() -> None:
+        with ExitStack() as stack:
+            with suppress(Exception):  # no version of theirs may stop a worker
+                _hush(stack)
+            body()
+
+    return threading.Thread(target=run, name=f"backwave-{name}", daemon=True)
+
+
+def _hush(stack: ExitStack) -> None:
+    if otel := sys.modules.get("opentelemetry.context"):
+        otel.attach(otel.set_value(otel._SUPPRESS_INSTRUMENTATION_KEY, True))
+    if sentry := sys.modules.get("sentry_sdk"):
+        stack.enter_context(sentry.isolation_scope())
+        sentry.continue_trace({"sentry-trace": f"{QUIET_TRACE}-{QUIET_TRACE[:16]}-0"})
