@@ -32,6 +32,8 @@ WHERE = {
         "example/test_gateway.py",
         "example/test_shop.py",
         "fuzz/test_payload.py",
+        "monitoring/test_prometheus.py",
+        "monitoring/test_traces.py",
         "test_architecture.py",
         "test_benchmarks.py",
         "test_mutate.py",

@@ -98,7 +98,7 @@ def summary(reports: Mapping[tuple[str, str], Mapping[str, Any] | None]) -> Iter
         left |= Counter(report["left_out"])
     if {part for part, _ in reports} == {FIRST}:
         yield f"Left out: {left.total()} slow tests ({', '.join(sorted(left))}), and MariaDB."
-        yield "  `make test-rest` runs them. It needs Chromium and PgBouncer; see CONTRIBUTING.md."
+        yield "  `make test-rest` runs them. CONTRIBUTING.md lists the programs that it needs."
         yield "  `.ci/run` also checks style, types and docs, and runs the simulator and the mutants."
 
 

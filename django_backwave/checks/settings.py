@@ -16,6 +16,9 @@ from django_backwave.compat import InvalidTaskBackend, task_backends
 from django_backwave.core.policy import duration
 from django_backwave.store import reactions
 
+#: Keys whose values no message repeats.
+SECRET = {"METRICS_TOKEN"}
+
 
 @register()
 def check_settings(**_: Any) -> list[CheckMessage]:
@@ -77,8 +80,9 @@ def _unknown_keys(given: dict[str, Any]) -> Iterator[CheckMessage]:
 def _wrong_values(given: dict[str, Any]) -> Iterator[CheckMessage]:
     for key, (holds, rule) in RULES.items():
         if key in given and not holds(conf.value(key)):
+            got = "" if key in SECRET else f", got {given[key]!r}"
             yield Error(
-                f"BACKWAVE[{key!r}] must be {rule}, got {given[key]!r}.",
+                f"BACKWAVE[{key!r}] must be {rule}{got}.",
                 hint=f"The default is {conf.DEFAULTS[key]!r}.",
                 id="django_backwave.E002",
             )
@@ -158,4 +162,12 @@ RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "UNROUTABLE_GRACE": _DURATION,
     "KEEP_DONE": _DURATION_OR_NONE,
     "KEEP_DEAD": _DURATION_OR_NONE,
+    "METRICS_TOKEN": (
+        lambda value: value is None or conf.metrics_token() is not None,
+        f"a secret of at least {conf.SHORTEST_TOKEN} ASCII characters, or None",
+    ),
+    "OTHER_DATABASES": (
+        lambda value: is_names(value) and all(alias in connections.settings for alias in value),
+        "a list of aliases of DATABASES",
+    ),
 }

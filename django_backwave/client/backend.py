@@ -177,7 +177,7 @@ class BackWaveBackend(Marked, BaseTaskBackend):
         if not checked:
             return []
         latches.check_pairs(len(checked), len(own.after))
-        options["headers"] = hooks.headers_for(task)
+        options["headers"] = hooks.headers_for(task, len(checked))
         return [
             NewJob(id=id, **call, **options) for id, call in zip(new_ids(len(checked)), checked, strict=True)
         ]

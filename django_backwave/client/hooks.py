@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +20,9 @@ from django_backwave.exceptions import InvalidJob
 
 if TYPE_CHECKING:
     from django_backwave.client.context import JobContext
+
+#: For an ``ON_ENQUEUE`` hook: how many jobs get the headers that it returns.
+batch_size = ContextVar("batch_size", default=1)
 
 
 class Hook:
@@ -66,7 +70,7 @@ def _imported(key: str, path: str) -> Callable[..., Any]:
     return found  # type: ignore[no-any-return]
 
 
-def headers_for(task: AnyTask) -> str | None:
+def headers_for(task: AnyTask, count: int = 1) -> str | None:
     """Ask the ``ON_ENQUEUE`` hooks for the headers of jobs of a task, as JSON text; None: there are none.
 
     Where two hooks give the same name the later one wins. Raises InvalidJob, which names the hook.
@@ -74,6 +78,7 @@ def headers_for(task: AnyTask) -> str | None:
     hooks = _hooks("ON_ENQUEUE")
     if not hooks:
         return None
+    batch_size.set(count)
     headers: dict[str, Any] = {}
     for hook in hooks:
         headers |= _asked(hook, task)

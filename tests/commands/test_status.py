@@ -15,7 +15,7 @@ from django_backwave import operations
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.heartbeat import announce
-from django_backwave.store.reads.overview import overview
+from django_backwave.store.reads.status import overview
 from tests.factories import claimed, ready
 from tests.processes import run_command
 

@@ -13,11 +13,12 @@ from django_backwave.instants import to_utc
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.arguments import seconds, whole
 from django_backwave.management.database import usable_database
+from django_backwave.monitoring.health import exceeded, schedule_problems
 from django_backwave.reasons import reason, visible
 from django_backwave.store.reads.limits import LaneStatus
-from django_backwave.store.reads.overview import Overview, QueueStatus, WorkerStatus, overview
 from django_backwave.store.reads.queues import MOST
 from django_backwave.store.reads.schedules import MOST_STORED, Status, Survey
+from django_backwave.store.reads.status import Overview, QueueStatus, WorkerStatus, overview
 from django_backwave.store.reads.why import all_paused
 
 _COLUMNS = ("queue", "ready", "due", "oldest_due_age", "running", "waiting", "dead_lettered", "quarantined")
@@ -64,7 +65,7 @@ class Command(AnsweringCommand):
             using=using,
         )
         schedules = Survey(declared_rules(), using=using, now=found.at).most_urgent()
-        problems = [*_problems(found, options), *_schedule_problems(schedules, options)]
+        problems = [*_problems(found, options), *schedule_problems(schedules, options)]
         if options["json"]:
             content = {**asdict(found), "schedules": list(map(_schedule, schedules)), "problems": problems}
             self.stdout.write(json.dumps(content, default=str, indent=2))
@@ -107,22 +108,11 @@ def _unserved(found: Overview) -> Iterator[str]:
 def _problems(found: Overview, options: dict[str, Any]) -> Iterator[str]:
     for status in found.queues:
         age, dead = status.oldest_due_age or 0.0, (status.dead_lettered or 0) + (status.quarantined or 0)
-        if options["max_due_age"] is not None and age > options["max_due_age"]:
-            yield f"Queue {status.queue}: a job has been due for {age:.0f} s."
+        yield from exceeded(options, status.queue, age=age, dead=dead)
         if options["max_due"] is not None and status.due > options["max_due"]:
             yield f"Queue {status.queue}: jobs due: {status.due:,}{'+' * ('due' in status.at_least)}."
-        if options["max_dead"] is not None and dead > options["max_dead"]:
-            yield f"Queue {status.queue}: jobs dead-lettered or quarantined: {dead:,}."
     if options["require_served"]:
         yield from _unserved(found)
-
-
-def _schedule_problems(schedules: list[Status], options: dict[str, Any]) -> Iterator[str]:
-    for status in schedules:
-        if options["max_due_age"] is not None and status.late_by > options["max_due_age"]:
-            yield status.lateness().text
-        if options["require_served"] and status.is_active and not status.served:
-            yield status.unserved().text
 
 
 def _schedule(status: Status) -> dict[str, Any]:

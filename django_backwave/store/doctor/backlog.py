@@ -14,8 +14,8 @@ from django_backwave.store.doctor.rows import Row
 from django_backwave.store.operate.pause import pauses
 from django_backwave.store.reads import monitor, why
 from django_backwave.store.reads.monitor import SILENCE
-from django_backwave.store.reads.overview import unserved_queues
 from django_backwave.store.reads.schedules import Condition, Survey
+from django_backwave.store.reads.status import unserved_queues
 
 #: Silent workers that are looked at.
 MOST = 100

@@ -10,7 +10,7 @@ from django_backwave.store.doctor.results import Limits, Result, Severity, count
 from django_backwave.store.orders import waiting_jobs
 from django_backwave.store.reads import limits as reads
 from django_backwave.store.reads import monitor
-from django_backwave.store.reads.overview import unserved_queues
+from django_backwave.store.reads.status import unserved_queues
 
 LANE_CHECKS = ("stopped-lanes", "unserved-lanes", "full-lanes")
 

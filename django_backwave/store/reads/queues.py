@@ -32,6 +32,9 @@ class Number:
     value: int = 0
     more: bool = False
 
+    def __str__(self) -> str:
+        return f"{self.value:,}{'+' if self.more else ''}"
+
     def __add__(self, other: Number) -> Number:
         return Number(value=self.value + other.value, more=self.more or other.more)
 

@@ -1,0 +1,1 @@
+"""The overview on the app's own admin page. Start at ``page.py``."""

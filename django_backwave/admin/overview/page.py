@@ -1,0 +1,125 @@
+"""Puts the overview together, the most urgent part first: a time-out leaves out only what follows it."""
+
+from collections import Counter
+from collections.abc import Iterable
+from functools import partial
+from typing import Any, NamedTuple
+
+from django.http import HttpRequest
+from django.template.loader import render_to_string
+from django.utils.html import format_html, format_html_join
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from django_backwave.admin import display
+from django_backwave.admin.overview import tables, work
+from django_backwave.admin.overview.viewer import Viewer
+from django_backwave.core.tally import OTHER, Span
+from django_backwave.monitoring.attention import WORDS, Concern, concerns
+from django_backwave.store.reads import tally
+from django_backwave.store.reads.figures import TIME_LIMIT, Figures, watched
+
+#: The lines of "needs attention".
+MOST_LINES = 5
+
+
+class Line(NamedTuple):
+    """A concern as it is shown."""
+
+    word: str
+    badge: str
+    text: str
+    links: str
+
+
+def render(request: HttpRequest, *, nonce: Any = None) -> str:
+    """Return the overview's HTML, or nothing if the user may not see it."""
+    viewer = Viewer.of(request)
+    if viewer is None:
+        return ""
+    databases = [Figures(using) for using in watched()]
+    context = _attention(databases, viewer)
+    if not databases[0].failed:
+        databases[0].read(partial(_add_numbers, context, databases[0], viewer))
+    gaps = [_gap(figures) for figures in databases if figures.failed]
+    if gaps and not context["lines"]:
+        context |= {"verdict": _("Nothing found in what was looked at"), "tone": "warn"}
+    return render_to_string("admin/django_backwave/overview.html", context | {"gaps": gaps, "nonce": nonce})
+
+
+def _attention(databases: list[Figures], viewer: Viewer) -> dict[str, Any]:
+    found: list[tuple[Concern, Figures]] = []
+    for figures in databases:
+        figures.read(partial(found.extend, ((each, figures) for each in concerns(figures))))
+    lines = [_line(concern, figures, viewer) for concern, figures in _worst(found)]
+    text = ngettext("%(count)d thing needs attention", "%(count)d things need attention", len(found))
+    return {
+        "verdict": text % {"count": len(found)} if found else _("All is well"),
+        "tone": _tone(lines[0].word) if lines else "good",
+        "lines": lines,
+        "more": len(found) - len(lines),
+    }
+
+
+def _worst(found: Iterable[tuple[Concern, Figures]]) -> list[tuple[Concern, Figures]]:
+    """Give each word one line before any gets a second, or old dead letters would hide a stuck queue."""
+    seen: Counter[str] = Counter()
+    ranked = {}
+    for concern, figures in found:
+        seen[concern.word] += 1
+        ranked[seen[concern.word], list(WORDS).index(concern.word)] = concern, figures
+    return [ranked[rank] for rank in sorted(sorted(ranked)[:MOST_LINES], key=lambda rank: rank[1])]
+
+
+def _tone(word: str) -> str:
+    return "warn" if word in ("silent", "paused") else "bad"
+
+
+def _line(concern: Concern, figures: Figures, viewer: Viewer) -> Line:
+    job_id = None if figures.failed else figures.read(concern.example)
+    line = partial(Line, concern.word, display.badge(WORDS[concern.word], _tone(concern.word)))
+    if not figures.is_main:  # the admin's other pages read only the jobs' database
+        command = f"backwave_why {job_id}" if job_id else "backwave_status"
+        text = _("Database %(database)s: %(text)s") % {"database": figures.using, "text": concern.text}
+        return line(text, format_html("<code>manage.py {} --database {}</code>", command, figures.using))
+    lists = {
+        "job": _("Jobs"),
+        "worker": _("Workers"),
+        "lease": _("Leases"),
+        "pause": _("Pauses"),
+        "schedule": _("Schedule"),
+    }
+    links = [
+        (job_id and viewer.url("job", "change", job_id), _("Why?")),
+        (viewer.url(concern.model, "changelist", query=concern.query), lists[concern.model]),
+    ]
+    return line(
+        concern.text, format_html_join(" ", '<a href="{}">{}</a>', (each for each in links if each[0]))
+    )
+
+
+def _add_numbers(context: dict[str, Any], figures: Figures, viewer: Viewer) -> None:
+    context["at"] = display.instant(figures.at)
+    context["running"] = tables.running(figures, viewer)
+    context["workers"] = viewer.sees("worker") and tables.workers(figures, viewer)
+    done = tally.by_queue(figures.last(60, Span.MINUTE), using=figures.using)
+    queues = figures.queues(done.keys() - {OTHER})
+    backlogs = figures.backlogs(queues[: tables.MOST_ROWS])
+    context["queues"] = tables.queues(figures, viewer, backlogs, done)._replace(
+        more=len(queues) - len(backlogs)
+    )
+    context["failures"] = tables.failures(figures, viewer)
+    hour = tally.over_time(figures.last(60, Span.MINUTE), using=figures.using)
+    context["tiles"] = work.tiles(figures, hour, backlogs)
+    context["work"] = work.charts(figures, hour, viewer.request.GET.get("span", ""))
+
+
+def _gap(figures: Figures) -> str:
+    if figures.timed_out:
+        text = _(
+            "The database %(database)s did not answer within %(seconds)g seconds. "
+            "Shown is what came before that."
+        )
+    else:
+        text = _("A read of the database %(database)s failed. Run manage.py backwave_doctor for the cause.")
+    return text % {"database": figures.using, "seconds": TIME_LIMIT}

@@ -1,0 +1,65 @@
+"""Bar charts as SVG. Widths are percentages, so the text keeps its size in a narrow window."""
+
+from collections.abc import Mapping, Sequence
+from itertools import count
+
+from django.utils.html import format_html, format_html_join
+from django.utils.safestring import SafeString
+
+#: The pixels above the bars, and the height of the tallest.
+TOP, HEIGHT = 10, 100
+
+
+def chart(
+    values: Sequence[int], labels: Sequence[str], marks: Mapping[int, str], *, tone: str, aloud: str
+) -> SafeString:
+    """Draw a bar for each value, with its label as a tooltip. ``marks`` label some bars on the axis."""
+    most = _round_up(max(values))
+    grid = format_html_join(
+        "",
+        '<line x2="100%" y1="{0}" y2="{0}"/><text x="-6" y="{0}" dy="4" text-anchor="end">{1}</text>',
+        ((TOP + HEIGHT * (1 - part), _short(most * part)) for part in (0, 0.5, 1)),
+    )
+    axis = format_html_join(
+        "",
+        '<line x1="{0}" x2="{0}" y1="{1}" y2="{2}"/>'
+        '<text x="{0}" y="{2}" dy="12" text-anchor="middle">{3}</text>',
+        ((f"{step / len(values):.2%}", TOP, TOP + HEIGHT + 4, text) for step, text in marks.items()),
+    )
+    tips = [f"{label}: {value:,}" for label, value in zip(labels, values, strict=True)]
+    bars = _bars(values, tips, scale=HEIGHT / most, floor=TOP + HEIGHT)
+    return format_html(
+        '<svg class="bw-chart bw-{}" role="img" aria-label="{}">{}{}{}</svg>', tone, aloud, grid, axis, bars
+    )
+
+
+def spark(values: Sequence[int], *, aloud: str) -> SafeString:
+    """Draw a chart that fits into a table's cell."""
+    bars = _bars(values, [f"{value:,}" for value in values], scale=22 / max(1, *values), floor=23)
+    return format_html('<svg class="bw-spark bw-bad" role="img" aria-label="{}">{}</svg>', aloud, bars)
+
+
+def _bars(values: Sequence[int], tips: Sequence[str], *, scale: float, floor: int) -> SafeString:
+    width = f"{(0.8 if len(values) < 100 else 1.05) / len(values):.2%}"
+    heights = {step: max(2, round(value * scale)) for step, value in enumerate(values) if value}
+    bars = format_html_join(
+        "",
+        '<rect x="{}" y="{}" width="{}" height="{}"><title>{}</title></rect>',
+        (
+            (f"{step / len(values):.2%}", floor - height, width, height, tips[step])
+            for step, height in heights.items()
+        ),
+    )
+    return format_html('<g class="bw-bars">{}</g>', bars)
+
+
+def _round_up(value: int) -> int:
+    """Return the next number whose half is whole and round."""
+    numbers = (first * 10**power for power in count() for first in (2, 3, 4, 6, 8, 10, 12, 16))
+    return int(next(number for number in numbers if number >= value and number % 2 == 0))
+
+
+def _short(value: float) -> str:
+    return next(
+        (f"{value / size:g}{unit}" for size, unit in ((1e6, "M"), (1e3, "k")) if value >= size), f"{value:g}"
+    )

@@ -1,0 +1,53 @@
+"""What the user of a request may see of the overview, and where its links may lead."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Self
+
+from django.contrib import admin
+from django.contrib.admin.sites import all_sites
+from django.http import HttpRequest
+
+from django_backwave.admin.jobs import JobAdmin
+from django_backwave.admin.links import address
+from django_backwave.models import Job
+
+
+@dataclass(frozen=True, slots=True)
+class Viewer:
+    """A user who may see all jobs on one admin site."""
+
+    request: HttpRequest
+    jobs: JobAdmin
+
+    @classmethod
+    def of(cls, request: HttpRequest) -> Self | None:
+        """Return None unless the user sees every job: the numbers can't be limited to one tenant's."""
+        name = getattr(request, "current_app", None) or getattr(request.resolver_match, "namespace", None)
+        named = [site for site in all_sites if site.name == name] or [admin.site]
+        # Several sites may share a name, and then each must agree.
+        pages = [site.get_model_admin(Job) for site in named if site.is_registered(Job)]
+        open_pages = [
+            page
+            for page in pages
+            if isinstance(page, JobAdmin)
+            and page.admin_site.has_permission(request)
+            and page.has_view_permission(request)
+            and not page.visible(request)
+        ]
+        if not pages or open_pages != pages:
+            return None
+        viewer = cls(request, open_pages[0])
+        return viewer if viewer.url("job", "changelist") else None
+
+    def sees(self, what: str) -> bool:
+        """Whether the user has the permission to view a model, or "payload"."""
+        return what == "job" or self.request.user.has_perm(f"django_backwave.view_{what}")
+
+    def url(self, model: str, page: str, *keys: Any, query: Mapping[str, str] | None = None) -> str:
+        """Return a page's address; empty if the user may not see it."""
+        return (
+            address(f"{model}_{page}", *keys, site=self.jobs.admin_site.name, query=query)
+            if self.sees(model)
+            else ""
+        )

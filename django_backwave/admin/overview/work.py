@@ -1,0 +1,121 @@
+"""The overview's five numbers, and its pictures of the work done."""
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from django.utils import dateformat, timezone
+from django.utils.html import format_html_join
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy, ngettext
+
+from django_backwave.admin.overview import pictures
+from django_backwave.core.tally import Span, start_of
+from django_backwave.durations import NOTHING, duration
+from django_backwave.monitoring.attention import FAILURES, LATE, SHARE
+from django_backwave.store.reads import tally
+from django_backwave.store.reads.backlog import Backlog
+from django_backwave.store.reads.figures import Figures
+from django_backwave.store.reads.queues import Number
+
+#: The successes and the failures of each step.
+type Course = tuple[list[int], list[int]]
+
+
+class Period(NamedTuple):
+    """A picture's time axis. It has a mark every ``mark`` steps; the formats are those of ``date``."""
+
+    label: Any
+    steps: int
+    span: Span
+    mark: int
+    mark_format: str
+    step_format: str
+
+
+PERIODS = {
+    "hour": Period(gettext_lazy("Last hour"), 60, Span.MINUTE, 15, "H:i", "H:i"),
+    "day": Period(gettext_lazy("Last 24 hours"), 24, Span.HOUR, 6, "H:i", "D H:i"),
+    "week": Period(gettext_lazy("Last 7 days"), 7 * 24, Span.HOUR, 24, "D", "D j, H:i"),
+}
+
+
+class Tile(NamedTuple):
+    """One large number."""
+
+    name: str
+    value: str
+    below: str
+    bad: bool = False
+
+
+def tiles(figures: Figures, hour: Course, backlogs: Mapping[str, Backlog]) -> list[Tile]:
+    """Return the five numbers."""
+    done, failed = map(sum, hour)
+    share = failed / max(1, done + failed)
+    age, queue = max(((age, queue) for queue, age in figures.ages.items()), default=(0.0, ""))
+    (busy, slots), workers = figures.slots, len(figures.workers)
+    rest = Number(more=not figures.heads.keys() <= backlogs.keys())
+    return [
+        Tile(
+            _("Done a minute"),
+            rate(sum(hour[0][-5:]) / (4 + figures.at.second / 60)),
+            _("over the last 5 minutes"),
+        ),
+        Tile(
+            _("Failed tries, last hour"),
+            f"{failed:,}",
+            _("%(share)s of all tries") % {"share": percent(share)},
+            failed >= FAILURES and share >= SHARE,
+        ),
+        Tile(_("Oldest due job"), duration(age) if queue else NOTHING, queue, age > LATE),
+        Tile(
+            _("Slots in use"),
+            _("%(busy)d of %(slots)d") % {"busy": busy, "slots": slots},
+            ngettext("%(count)d live worker", "%(count)d live workers", workers) % {"count": workers},
+            not workers,
+        ),
+        Tile(
+            _("Due in the next hour"),
+            str(sum((each.soon for each in backlogs.values()), rest)),
+            _("due now: %(count)s") % {"count": sum((each.due for each in backlogs.values()), rest)},
+        ),
+    ]
+
+
+def rate(value: float) -> str:
+    """Return a number with decimals only if it is small."""
+    return f"{value:,.0f}" if value >= 10 else f"{value:.2g}"
+
+
+def percent(share: float) -> str:
+    """Return a share; one that is above 0 never reads as 0."""
+    return "< 0.1 %" if 0 < share < 0.001 else f"{rate(round(share * 100, 1))} %"
+
+
+def charts(figures: Figures, hour: Course, chosen: str) -> dict[str, Any]:
+    """Return two pictures, because a few failures would vanish beside many successes."""
+    period = PERIODS.get(chosen.strip().lower(), PERIODS["hour"])
+    steps, by_minute = figures.last(period.steps, period.span), period.span is Span.MINUTE
+    course = hour if by_minute else tally.over_time(steps, using=figures.using)
+    times = [timezone.localtime(start_of(step)) for step in steps]
+    labels = [dateformat.format(at, period.step_format) for at in times]
+    marks = {
+        number: dateformat.format(at, period.mark_format)
+        for number, at in enumerate(times)
+        if (at.minute if by_minute else at.hour) % period.mark == 0
+    }
+    titles = (
+        (_("Done a minute"), _("Failed tries a minute"))
+        if by_minute
+        else (_("Done an hour"), _("Failed tries an hour"))
+    )
+    drawn = []
+    for title, values, tone in zip(titles, course, ("done", "bad"), strict=True):
+        total = _("%(count)s in all") % {"count": f"{sum(values):,}"}
+        drawn.append(
+            (title, total, pictures.chart(values, labels, marks, tone=tone, aloud=f"{title}: {total}"))
+        )
+    rows = format_html_join(
+        "", '<tr><th scope="row">{}</th><td>{}</td><td>{}</td></tr>', zip(labels, *course, strict=True)
+    )
+    return {"periods": PERIODS, "period": period, "charts": drawn, "rows": rows}

@@ -1,0 +1,1 @@
+"""Prometheus, OpenTelemetry and Sentry. Each module needs the extra of its name."""

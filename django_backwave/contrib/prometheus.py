@@ -1,0 +1,128 @@
+"""Exports the database's numbers to Prometheus. Any process can answer for all workers."""
+
+import threading
+from collections import Counter
+from collections.abc import Iterator
+
+from django.db import connections
+from prometheus_client import Metric
+from prometheus_client.registry import Collector
+
+from django_backwave.client import discovery, registry
+from django_backwave.core.states import GIVEN_UP, AttemptOutcome
+from django_backwave.core.tally import MOST_QUEUES, UNTIMED, summed, upper_bound
+from django_backwave.monitoring.health import dead_jobs
+from django_backwave.store.reads import tally
+from django_backwave.store.reads.figures import Figures, watched
+
+#: The type, the labels besides "database", and the help text of each metric.
+METRICS = {
+    "up": ("gauge", (), "1 if the database answered in time."),
+    "queue_jobs": (
+        "gauge",
+        ("queue", "state"),
+        "Jobs. Counting ends at 100,000 due, or 10,000 later, limited or running.",
+    ),
+    "queue_oldest_due_age_seconds": (
+        "gauge",
+        ("queue",),
+        "The wait of the oldest due job, paused ones aside.",
+    ),
+    "queue_paused": ("gauge", ("queue",), "1 if the queue is paused."),
+    "queue_unserved": ("gauge", ("queue",), "1 if jobs wait that no live worker can run."),
+    "workers": ("gauge", ("state",), "Workers. A silent one holds leases and was not seen for 30 seconds."),
+    "worker_slots": ("gauge", ("state",), "The slots of live workers."),
+    "attempts": ("counter", ("queue", "job_name", "outcome"), "Attempts that have ended."),
+    "run_seconds": ("histogram", ("job_name", "le"), "The run time of handlers."),
+    "wait_seconds": ("summary", ("queue",), "The time from due to claimed."),
+}
+
+#: The tally's buckets that are exported: from 4 ms to 70 minutes.
+BUCKETS = range(2, 23, 2)
+
+#: A metric, the suffix of its name, and the values of its labels.
+type Series = tuple[str, ...]
+
+
+class BackWaveCollector(Collector):
+    """Register it in a registry of your own, or use the view in ``django_backwave.urls``."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._highest: dict[tuple[str, Series], float] = {}
+
+    def describe(self) -> list[Metric]:
+        """Return the metrics without samples, so that registering needs no database."""
+        return [Metric(f"backwave_{name}", text, kind) for name, (kind, _, text) in METRICS.items()]
+
+    def collect(self) -> list[Metric]:
+        """Read all metrics. A database that does not answer has only ``backwave_up``."""
+        metrics = dict(zip(METRICS, self.describe(), strict=True))
+        for using in watched():
+            for (name, suffix, *values), value in self._read(using).items():
+                labels = dict(zip(METRICS[name][1], values, strict=False), database=using)
+                metrics[name].add_sample(f"backwave_{name}{suffix}", labels, value)
+        return list(metrics.values())
+
+    def _read(self, using: str) -> dict[Series, float]:
+        figures, was_closed = Figures(using), connections[using].connection is None
+        found = figures.read(lambda: dict(_gauges(figures)) | self._never_falling(figures))
+        if was_closed:  # the library's own server has a thread for each scrape, and Django sees no request
+            connections[using].close()
+        return {} if figures.absent else (found or {}) | {("up", ""): found is not None}
+
+    def _never_falling(self, figures: Figures) -> dict[Series, float]:
+        """Hold totals that a failover has set back: Prometheus would take them for a restart from 0."""
+        totals = {}
+        for series, [value] in summed((series, [value]) for series, value in _totals(figures)).items():
+            with self._lock:
+                key = figures.using, series
+                totals[series] = self._highest[key] = max(value, self._highest.get(key, 0))
+        return totals
+
+
+def _declared(figures: Figures) -> set[tuple[str, str]]:
+    discovery.discover_if_possible()
+    return {(task.queue_name, task.job_name) for task in registry.tasks() if figures.is_main}
+
+
+def _gauges(figures: Figures) -> Iterator[tuple[Series, float]]:
+    dead, unserved = dead_jobs(figures.using), {queue for queue, _ in figures.unserved}
+    others = {queue for queue, _ in (*_declared(figures), *(dead or ()))}
+    for queue in figures.queues(others)[:MOST_QUEUES]:
+        backlog = figures.backlog(queue)
+        states = {name: getattr(backlog, name).value for name in ("due", "later", "limited")}
+        states["running"] = figures.running[queue]
+        states |= {state.name.lower(): dead[queue, state] for state in GIVEN_UP if dead is not None}
+        yield from ((("queue_jobs", "", queue, state), count) for state, count in states.items())
+        yield ("queue_oldest_due_age_seconds", "", queue), figures.ages.get(queue, 0)
+        yield ("queue_paused", "", queue), queue in figures.paused.queues
+        yield ("queue_unserved", "", queue), queue in unserved
+    busy, slots = figures.slots
+    yield ("workers", "", "alive"), len(figures.workers)
+    yield ("workers", "", "silent"), len(figures.silent)
+    yield ("worker_slots", "", "busy"), busy
+    yield ("worker_slots", "", "free"), slots - busy
+
+
+def _totals(figures: Figures) -> Iterator[tuple[Series, float]]:
+    """Yield the parts of each total."""
+    rows = tally.totals(using=figures.using)
+    # A series that starts above 0 shows no increase, and the first failures would raise no alert.
+    for pair in sorted(_declared(figures) | {row[:2] for row in rows}):
+        yield from ((("attempts", "_total", *pair, outcome.value), 0) for outcome in AttemptOutcome)
+    counts: Counter[tuple[str, int]] = Counter()
+    times: Counter[tuple[str, int]] = Counter()
+    for queue, name, outcome, bucket, count, seconds, waited in rows:
+        yield ("attempts", "_total", queue, name, outcome), count
+        if bucket != UNTIMED:
+            yield ("wait_seconds", "_count", queue), count
+            yield ("wait_seconds", "_sum", queue), waited
+            counts[name, bucket] += count
+            times[name, bucket] += seconds
+    for (name, bucket), count in counts.items():
+        for bound in BUCKETS:
+            yield ("run_seconds", "_bucket", name, str(upper_bound(bound))), count * (bucket <= bound)
+        yield ("run_seconds", "_bucket", name, "+Inf"), count
+        yield ("run_seconds", "_count", name), count
+        yield ("run_seconds", "_sum", name), times[name, bucket]

@@ -1,0 +1,53 @@
+"""The rules that the hooks for OpenTelemetry and Sentry share."""
+
+from asyncio import CancelledError
+from typing import Any
+
+from django_backwave.client.context import JobContext
+from django_backwave.client.hooks import batch_size
+from django_backwave.core.protocol import StopReason
+from django_backwave.exceptions import Snooze, Stopped
+
+#: Seconds after the enqueue for which a trace is taken to be open.
+OPEN_FOR = 600.0
+
+_BATCH = "trace-batch"
+
+
+def headers(name: str, parent: str | None) -> dict[str, Any]:
+    """Return a job's headers: only the parent's id, because visitors control baggage and trace state."""
+    if not parent:
+        return {}
+    return {name: parent, _BATCH: True} if batch_size.get() > 1 else {name: parent}
+
+
+def continues(context: JobContext) -> bool:
+    """Whether an attempt joins the trace of its enqueue. Others start their own, with a link."""
+    job = context._claimed
+    soon = (job.claimed_at - job.enqueued_at).total_seconds() < OPEN_FOR
+    return soon and not job.failures and _BATCH not in context.headers
+
+
+def attributes(operation: str, name: str, queue: str) -> dict[str, Any]:
+    """Return the attributes of an "enqueue" or a "run", by OpenTelemetry's conventions for messaging."""
+    return {
+        "messaging.system": "backwave",
+        "messaging.operation.name": operation,
+        "messaging.operation.type": "process" if operation == "run" else "send",
+        "messaging.destination.name": queue,
+        "backwave.job.name": name,
+    }
+
+
+def of_run(context: JobContext) -> tuple[str, dict[str, Any]]:
+    """Return the name and the attributes of an attempt's span."""
+    job = context._claimed
+    own = {"messaging.message.id": str(job.job_id), "backwave.attempt": job.attempt}
+    return f"run {job.name}", attributes("run", job.name, job.queue) | own
+
+
+def is_failure(error: BaseException, context: JobContext) -> bool:
+    """Whether an exception marks the span. A snooze, a cancel and a shutdown don't."""
+    if isinstance(error, Stopped | CancelledError):
+        return context._switch.reason in (None, StopReason.TIMEOUT)
+    return not isinstance(error, Snooze)

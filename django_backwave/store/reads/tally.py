@@ -1,0 +1,108 @@
+"""Reads the tally. Each sum includes the fresh rows in one statement, so a roll-up never shows."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+from django.db.models import Q, QuerySet, Sum
+
+from django_backwave.core.states import AttemptOutcome
+from django_backwave.core.tally import KEPT, UNTIMED, Span, hour_of
+from django_backwave.models import Tally
+
+#: A job's name and an error's short class.
+type Group = tuple[str, str]
+
+_DONE, _FAILED = Q(outcome=AttemptOutcome.SUCCEEDED.value), ~Q(error="")
+
+
+def steps(span: Span, count: int, minute: int) -> range:
+    """Return the starts of the last minutes or hours, up to the present one."""
+    return range(minute - minute % span - (count - 1) * span, minute + 1, span)
+
+
+def _rows(period: range, using: str) -> QuerySet[Tally]:
+    rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, period.step))
+    return rows.filter(minute__gte=period.start, minute__lt=period.stop)
+
+
+def over_time(period: range, *, using: str) -> tuple[list[int], list[int]]:
+    """Return the successes and the failures of each step."""
+    sums = {"done": Sum("count", filter=_DONE, default=0), "failed": Sum("count", filter=_FAILED, default=0)}
+    done, failed = [0] * len(period), [0] * len(period)
+    for minute, good, bad in _rows(period, using).values_list("minute").annotate(**sums):
+        step = (minute - period.start) // period.step
+        done[step] += good
+        failed[step] += bad
+    return done, failed
+
+
+@dataclass(slots=True)
+class Work:
+    """One queue's successes, and the run times of its attempts."""
+
+    done: int = 0
+    seconds: float = 0.0
+    buckets: Counter[int] = field(default_factory=Counter)
+
+
+def by_queue(period: range, *, using: str) -> defaultdict[str, Work]:
+    """Return the work of each queue in a period of minutes."""
+    found: defaultdict[str, Work] = defaultdict(Work)
+    rows = _rows(period, using).exclude(bucket=UNTIMED).values_list("queue", "bucket")
+    for queue, bucket, count, done, seconds in rows.annotate(
+        all=Sum("count"), done=Sum("count", filter=_DONE, default=0), time=Sum("seconds")
+    ):
+        found[queue].done += done
+        found[queue].seconds += seconds
+        found[queue].buckets[bucket] = count
+    return found
+
+
+def failures(period: range, *, using: str) -> dict[Group, tuple[int, int]]:
+    """Return each group's failures, and all tries of its job."""
+    rows = _rows(period, using).values_list("name", "error").annotate(Sum("count"))
+    tries: Counter[str] = Counter()
+    for name, _, count in rows:
+        tries[name] += count
+    return {(name, error): (count, tries[name]) for name, error, count in rows if error}
+
+
+def queues_of(group: Group, period: range, *, using: str) -> list[str]:
+    """Return the queues in which a group failed, the worst first."""
+    rows = _rows(period, using).filter(name=group[0], error=group[1]).values_list("queue")
+    return [queue for queue, _ in rows.annotate(all=Sum("count")).order_by("-all")]
+
+
+def course(group: Group, minute: int, *, using: str) -> tuple[list[int], int | None]:
+    """Return a group's failures in each of the last 24 hours, and the minute in which they began.
+
+    They began with the first failure after an hour without one.
+    """
+    rows = Tally.objects.using(using).filter(name=group[0], error=group[1], minute__lte=minute)
+    exact_from = hour_of(minute - KEPT[Span.MINUTE] + 60)
+    hours: Counter[int] = Counter()
+    spells = []
+    for span, start, count in rows.values_list("span", "minute").annotate(Sum("count")):
+        if span in (Span.FRESH, Span.HOUR):
+            hours[hour_of(start)] += count
+        if span in (Span.FRESH, Span.HOUR if start < exact_from else Span.MINUTE):
+            spells.append((start, start + max(1, span)))
+    return [hours[hour] for hour in steps(Span.HOUR, 24, minute)], _beginning(spells)
+
+
+def _beginning(spells: Iterable[tuple[int, int]]) -> int | None:
+    began, last_end = None, 0
+    for start, end in sorted(spells):
+        if start - last_end >= 60:
+            began = start
+        last_end = max(last_end, end)
+    return began
+
+
+def totals(*, using: str) -> list[Any]:
+    """Return queue, name, outcome and bucket with their count, run time and wait since ever."""
+    rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, Span.EVER))
+    kinds = rows.values_list("queue", "name", "outcome", "bucket")
+    return list(kinds.annotate(Sum("count"), Sum("seconds"), Sum("waited")))

@@ -1,0 +1,37 @@
+"""``{% backwave_overview %}`` for operators, and ``{% backwave_progress %}`` for the application's users."""
+
+from uuid import UUID
+
+from django import template
+from django.template.loader import render_to_string
+
+from django_backwave.client.payload import shown
+from django_backwave.views import progress
+
+register = template.Library()
+
+
+@register.simple_tag(takes_context=True)
+def backwave_overview(context: template.RequestContext) -> str:
+    """Render the overview, or nothing for a user who may not see all jobs."""
+    from django_backwave.admin.overview.page import render  # Django loads this module also without the admin
+
+    return render(context.request, nonce=context.get("csp_nonce"))
+
+
+@register.simple_tag(takes_context=True)
+def backwave_progress(context: template.Context, job: object, *, reload: bool = False) -> str:
+    """Render a bar that follows a result, a handle or an id. ``reload`` loads the page again at the end."""
+    if job is None or job == "":
+        return ""
+    try:
+        job_id = UUID(str(getattr(job, "id", job)).strip())
+    except ValueError:
+        raise ValueError(f"backwave_progress takes a job's id, result or handle, got {shown(job)}.") from None
+    values = {
+        "id": job_id,
+        "url": progress.address(job_id),
+        "reload": reload,
+        "nonce": context.get("csp_nonce"),
+    }
+    return render_to_string("django_backwave/progress.html", values | progress.standing(job_id))

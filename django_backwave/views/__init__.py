@@ -1,0 +1,1 @@
+"""The views outside the admin."""

@@ -1,0 +1,70 @@
+"""A job's progress for the application's own users. A signed address is the permission to see it."""
+
+from datetime import timedelta
+from typing import Any
+from uuid import UUID
+
+from django.core import signing
+from django.core.exceptions import ImproperlyConfigured
+from django.http import HttpRequest, HttpResponse, JsonResponse
+from django.urls import NoReverseMatch, reverse
+from django.utils import translation
+from django.utils.translation import gettext_lazy as _
+
+from django_backwave.client.notes import Progress
+from django_backwave.conf import jobs_database
+from django_backwave.core.states import GIVEN_UP, PENDING, JobState
+from django_backwave.models import Job
+from django_backwave.views.endpoints import endpoint
+
+#: How long an address works.
+VALID_FOR = timedelta(days=1)
+
+_SALT = "django_backwave.progress"
+
+_STATES: dict[int | None, tuple[str, Any]] = {
+    **dict.fromkeys(PENDING, ("waiting", _("Waiting"))),
+    JobState.RUNNING: ("running", _("Running")),
+    JobState.SUCCEEDED: ("succeeded", _("Done")),
+    JobState.CANCELLED: ("cancelled", _("Cancelled")),
+    **dict.fromkeys(GIVEN_UP, ("failed", _("Failed"))),
+}
+
+
+def address(job_id: UUID) -> str:
+    """Return the address at which anybody can follow a job, in the active language."""
+    try:
+        return reverse(
+            "backwave:progress", args=[signing.dumps([job_id.hex, translation.get_language()], salt=_SALT)]
+        )
+    except NoReverseMatch:
+        raise ImproperlyConfigured(
+            'To show progress, add path("backwave/", include("django_backwave.urls")) to your urlpatterns.'
+        ) from None
+
+
+def standing(job_id: UUID) -> dict[str, Any]:
+    """Return how a job stands, without its arguments, output or errors."""
+    jobs = Job.objects.using(jobs_database()).filter(pk=job_id).only("state", "progress").readable()
+    number, stored = jobs.values_list("state", "progress").first() or (None, None)
+    state, label = _STATES.get(number, ("gone", _("No longer known")))
+    told = Progress.read(stored) if state != "waiting" else None
+    share = 1.0 if state == "succeeded" else told.share if told else None
+    return {
+        "state": state,
+        "label": str(label),
+        "finished": state not in ("waiting", "running"),
+        "percent": None if share is None and state == "running" else int((share or 0) * 100),
+        "message": told.message if told and state == "running" else "",
+    }
+
+
+@endpoint
+def progress(request: HttpRequest, token: str) -> HttpResponse:
+    """Answer with ``standing`` as JSON."""
+    try:
+        job_id, language = signing.loads(token, salt=_SALT, max_age=VALID_FOR)
+    except signing.BadSignature:
+        return JsonResponse({"label": _("Reload the page to see the progress.")}, status=403)
+    with translation.override(language):
+        return JsonResponse(standing(UUID(job_id)))

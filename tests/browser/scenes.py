@@ -1,0 +1,62 @@
+"""Made-up trouble for the example shop. These run in its shell."""
+
+import math
+import random
+from datetime import timedelta
+
+from django.db import transaction
+from django.utils import timezone
+from shop import jobs
+
+from django_backwave import operations
+from django_backwave.core.outcome import ErrorInfo, Failed
+from django_backwave.core.tally import Kind, minute_of
+from django_backwave.store import tally
+from tests.factories import claimed, report, send
+from tests.why.support import serve
+
+
+@transaction.atomic
+def give_up(name, error, count, queue="retired"):
+    """Dead-letter jobs. The shop's worker sees nothing before the commit."""
+    failed = Failed(ErrorInfo(class_path=f"shop.{error}", message="", traceback=""), final=True)
+    send(*(report(claimed(name=name, queue=queue, now=None), failed) for _ in range(count)), now=None)
+
+
+def busy_week():
+    """A week of work, at whose end the gateway is in trouble."""
+    now = timezone.now()
+    sums = {
+        kind: [count, count * 2**kind.bucket * 0.0007, count * 0.01]
+        for kind, count in _week(minute_of(now))
+        if count
+    }
+    tally.add(sums, using="default")
+    for _ in range(len(sums) // tally.SLICE + 1):
+        tally.roll_up(using="default")
+    give_up(jobs.send_receipt.job_name, "GatewayTimeout", 18, "receipts")
+    with transaction.atomic():
+        for order, steps in enumerate((120, 200, 400)):
+            jobs.pack_parcel.enqueue(order, steps)
+        for order in range(240):
+            jobs.take_once.using(run_after=now + timedelta(minutes=5 + order)).enqueue(order)
+        serve("web2:977:5e1f03aa", queues=["labels"], concurrency=4, now=now - timedelta(seconds=40))
+        claimed(
+            name=jobs.print_label.job_name, queue="labels", worker="web2:977:5e1f03aa", lease=600, now=None
+        )
+    operations.pause(queue="reports")
+
+
+def _week(now):
+    chance = random.Random(1)
+    for ago in [*range(180), *range(180, 7 * 1440, 10)]:
+        load = (1 if ago < 180 else 10) * (1.2 + math.cos(ago / 1440 * math.tau)) * chance.uniform(0.85, 1.15)
+        for task, rate, bucket, error in (
+            (jobs.send_receipt, 40 if ago < 24 else 90, 9, ""),
+            (jobs.send_receipt, chance.randint(22, 38) * (ago < 24), 12, "GatewayTimeout"),
+            (jobs.take_once, 90, 4, ""),
+            (jobs.take_once, chance.random() < 0.2, 3, "Order.DoesNotExist"),
+            (jobs.tell_customer, 60, 7, ""),
+        ):
+            outcome = "failed" if error else "succeeded"
+            yield Kind(now - ago, task.job_name, task.queue_name, outcome, error, bucket), round(rate * load)

@@ -1,0 +1,1 @@
+"""The tally, the overview, metrics, health, traces and the progress tag."""

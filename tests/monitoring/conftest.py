@@ -1,0 +1,14 @@
+"""Each test starts without what a process keeps between requests."""
+
+import pytest
+
+from django_backwave.views import monitoring
+from tests.admin.conftest import superuser  # noqa: F401
+from tests.monitoring.support import TOKEN, forget
+
+
+@pytest.fixture(autouse=True)
+def fresh(settings):
+    settings.BACKWAVE = {"METRICS_TOKEN": TOKEN}
+    monitoring._collector.cache_clear()
+    forget()

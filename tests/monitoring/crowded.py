@@ -1,0 +1,18 @@
+"""Loaded by a worker: each of its writes has 3,000 kinds, of a minute that is over."""
+
+import time
+
+from django_backwave.core.tally import Kind
+from django_backwave.worker.bookkeeper import Bookkeeper
+
+MINUTE = int(time.time() // 3600 * 60) - 1
+KINDS = [Kind(MINUTE, f"job{n % 15}", f"tenant{n // 15}", "succeeded", "", 3) for n in range(3000)]
+
+
+def write(self, write=Bookkeeper.write):
+    if len(self._sums) < len(KINDS):
+        self.keep((kind, (1, 0.005, 0.0)) for kind in KINDS)
+    return write(self)
+
+
+Bookkeeper.write = write

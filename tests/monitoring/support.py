@@ -1,0 +1,74 @@
+"""Short ways to make numbers, and to read them."""
+
+import re
+from collections import Counter
+from contextlib import contextmanager
+from html import unescape
+
+from django.db import connection, connections
+from django.test import Client
+from prometheus_client.parser import text_string_to_metric_families
+
+from django_backwave.core.outcome import ErrorInfo, Failed
+from django_backwave.core.tally import Kind, Span, minute_of
+from django_backwave.models import Job, Tally
+from django_backwave.monitoring import health
+from django_backwave.store import tally
+from tests.factories import NOW, claimed, report, second_connection, send
+from tests.why.support import NAME
+
+TOKEN = "a token for the tests"
+BEARER = {"Authorization": f"Bearer {TOKEN}"}
+PAGE = "/admin/django_backwave/"
+
+
+def forget():
+    health.facts.found.clear()
+    health.dead_jobs.found.clear()
+
+
+def counted(count, error="", *, ago=0, name=NAME, queue="default", bucket=5, now=NOW):
+    kind = Kind(minute_of(now) - ago, name, queue, "failed" if error else "succeeded", error, bucket)
+    tally.add({kind: [count, count * 0.02, count * 0.5]}, using="default")
+
+
+def sums(span=Span.EVER):
+    """Return the attempts by outcome and error."""
+    found = Counter()
+    for row in Tally.objects.filter(span__in=(Span.FRESH, span)):
+        found[row.outcome, row.error] += row.count
+    return found
+
+
+def dead(error="ValueError", *, now=NOW, **changes):
+    job = claimed(now=now, **{"queue": "default", **changes})
+    send(
+        report(
+            job, Failed(ErrorInfo(class_path=f"shop.{error}", message="s3cret", traceback=""), final=True)
+        ),
+        now=now,
+    )
+    return job.job_id
+
+
+def text_of(html):
+    return " ".join(unescape(re.sub("<[^>]*>", " ", html.replace("<wbr>", ""))).split())
+
+
+def scrape():
+    """Return the samples by their names and the values of their labels."""
+    text = Client().get("/backwave/metrics", headers=BEARER).text
+    return {
+        " ".join([sample.name.removeprefix("backwave_"), *sample.labels.values()]): sample.value
+        for family in text_string_to_metric_families(text)
+        for sample in family.samples
+    }
+
+
+@contextmanager
+def table_locked(model=Job):
+    """Hold a table as a migration does."""
+    with second_connection() as other, connections[other].cursor() as cursor:
+        cursor.execute("BEGIN")
+        cursor.execute(f"LOCK TABLE {model._meta.db_table} {'WRITE' * (connection.vendor == 'mysql')}")
+        yield

@@ -1,0 +1,225 @@
+"""The overview's rules at their thresholds, its numbers, and who may see what."""
+
+import re
+from html import unescape
+
+import pytest
+from django.contrib import admin
+from django.db import connection
+
+from django_backwave import operations
+from django_backwave.admin import JobAdmin
+from django_backwave.core.states import JobState
+from django_backwave.models import Job, Pause, Tally
+from django_backwave.store import tally
+from django_backwave.store.reads import backlog, figures
+from tests.admin.conftest import staff, url
+from tests.factories import FAILED, NOW, after, claimed, ready, report, send
+from tests.monitoring import handlers
+from tests.monitoring.support import PAGE, counted, dead, scrape, table_locked, text_of
+from tests.schedules.support import declare, keeper
+from tests.why.support import NAME, serve
+
+pytestmark = pytest.mark.django_db
+
+
+@pytest.fixture(autouse=True)
+def served(db, clock):
+    serve()
+
+
+def lines(client):
+    """Return each line's word, and the first reason on the page to which its "Why?" leads."""
+    html, found = client.get(PAGE).text, []
+    assert "data-cut" not in html
+    for word, line in re.findall('<li data-word="(.*?)">(.*?)</li>', html):
+        pages = [client.get(unescape(link)) for link in re.findall('href="(.*?)"', line)]
+        assert {page.status_code for page in pages} <= {200}
+        found.append(" ".join([word, *re.findall('data-code="(.*?)"', pages[0].text if pages else "")[:1]]))
+    assert ("All is well" in html) == (not found)
+    return found
+
+
+def section(client, name, query=""):
+    return text_of(re.search(f'id="bw-{name}">(.*?)</section>', client.get(PAGE + query).text, re.S)[1])
+
+
+def pause(seconds, **what):
+    operations.pause(**what)
+    Pause.objects.update(at=after(-seconds))
+
+
+def failing(failed, done, ago=0):
+    send(report(claimed(queue="default"), FAILED))
+    counted(failed, "ValueError", ago=ago), counted(done)
+
+
+def silent(seconds):
+    serve("gone", now=after(-seconds))
+    claimed(worker="gone")
+
+
+CASES = {
+    "nothing": (lambda: None, []),
+    "no worker": (lambda: serve(now=after(-30)), ["unserved"]),
+    "given up today": (lambda: dead(now=after(-86399)), ["given-up given-up"]),
+    "given up yesterday": (lambda: dead(now=after(-86400)), []),
+    "quarantined": (lambda: ready(state=6, finished_at=NOW), ["given-up set-aside"]),
+    "a tenth fails": (lambda: failing(10, 90, ago=59), ["failing retry"]),
+    "less than a tenth": (lambda: failing(10, 91), []),
+    "nine failures": (lambda: failing(9, 1), []),
+    "failed an hour ago": (lambda: failing(10, 1, ago=60), []),
+    "late": (lambda: (ready(now=after(-61)), ready(priority=5)), ["late behind"]),
+    "due for a minute": (lambda: ready(now=after(-60)), []),
+    "late in a paused queue": (lambda: (ready(now=after(-99)), pause(3600, queue="default")), []),
+    "late with a paused name": (lambda: (ready(now=after(-99)), pause(1, name=NAME)), []),
+    "late behind a paused name": (
+        lambda: (ready(name="x", now=after(-99)), ready(now=after(-70)), pause(1, name="x")),
+        ["late not-known"],
+    ),
+    "long pause": (lambda: (ready(), pause(3601, queue="default")), ["paused queue-paused"]),
+    "long pause of a name": (lambda: (ready(), pause(3601, name=NAME)), ["paused name-paused"]),
+    "unserved": (lambda: (serve(queues=["x"]), ready(now=after(-99))), ["unserved queue-unserved"]),
+    "unserved, not due": (lambda: (serve(queues=["x"]), ready(now=after(1))), []),
+    "unserved lane": (lambda: (serve(queues=["x"]), ready(state=0, lane="a/")), ["unserved queue-unserved"]),
+    "unknown name": (lambda: ready(name="x"), ["unserved name-unknown"]),
+    "silent": (lambda: silent(30), ["silent worker-silent"]),
+    "not yet silent": (lambda: silent(29), []),
+    "gone without leases": (lambda: serve("gone", now=after(-99)), []),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_what_needs_attention_leads_to_its_reason(superuser, case):
+    make, expected = CASES[case]
+    make()
+    assert lines(superuser) == expected
+
+
+def test_a_late_schedule_needs_attention(superuser, clock):
+    declare(handlers.atomic, "* * * * *")
+    keeper()
+    clock.advance(seconds=900)
+    serve(now=after(900), names=[handlers.atomic.job_name])
+    assert lines(superuser) == ["late"]
+
+
+def test_neither_many_queues_nor_dead_letters_hide_a_stuck_queue(superuser):
+    for number in range(7):
+        dead(f"Error{number}")
+    for number in range(399):
+        ready(queue=f"q{number}")
+    ready(queue="zz", now=after(-2 * 86400))
+
+    assert lines(superuser) == ["given-up given-up"] * 4 + ["late not-known"]
+    assert re.search("Due later zz late 1 2 d .* and 350 more$", section(superuser, "queues"))
+
+
+def test_reads_that_reach_their_bounds_say_so(superuser, monkeypatch):
+    monkeypatch.setattr(figures, "MOST_READ", 2)
+    monkeypatch.setattr(figures, "MOST", 2)
+    monkeypatch.setattr(backlog, "SAMPLE", 2)
+    for _ in range(3):
+        dead(queue="dead"), ready(now=after(-99))
+    ready(queue="later", name="x")
+    pause(1, name=NAME)
+
+    assert lines(superuser) == ["given-up given-up", "unserved name-unknown", "paused name-paused"]
+    assert "default 2+" in section(superuser, "queues")
+    assert "2+ Requeue" in section(superuser, "failures")
+
+
+@pytest.mark.parametrize("use_tz", [True, False])
+def test_the_numbers(superuser, settings, use_tz):
+    settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Kolkata"
+    for count, ago in ((80, 1), (100, 600), (1000, 6000), (5, -5)):
+        counted(count, ago=ago)
+    counted(20, "Timeout", ago=30, bucket=9)
+    tally.roll_up(using="default")
+    claimed(queue="default")
+    for seconds in (-20, 0, 1, 3600, 3601):
+        ready(now=after(seconds), priority=seconds % 2)
+
+    for span, total in (("nonsense", "80"), (" Day", "185"), ("week", "1,185")):
+        assert re.findall(r"(\S+) in all", section(superuser, "work", f"?span={span}")) == [total, "20"]
+    assert "17:29: 80" in section(superuser, "work")
+    assert section(superuser, "queues").endswith("default 2 20 s 1 80 20 ms 95 % under 512 ms 3")
+    assert "Timeout 20 20 % of its tries 20 30 min 2026-03-01 17:00:00 0" in section(superuser, "failures")
+    assert "Slots in use 1 of 2 1 live worker Due in the next hour 2 due now: 2" in text_of(
+        superuser.get(PAGE).text
+    )
+
+
+@pytest.mark.parametrize("name", ["shop.charge", "<script>&\N{HEBREW LETTER ALEF}%s{}"])
+def test_requeue_all_takes_exactly_its_group(superuser, name):
+    group = {dead("Order.DoesNotExist", name=name, queue=name) for _ in range(2)}
+    dead("Customer.DoesNotExist", name=name), dead("Order.DoesNotExist", name=f"{name}_again")
+    counted(10, "Order.DoesNotExist", name=name, queue=name)
+    html = superuser.get(PAGE).text
+    assert "<script>&" not in html
+    button = unescape(re.search('class="button" href="(.*?)"', html)[1])
+    listed = superuser.get(button.replace("matching/requeue/", "")).context["cl"].result_list
+    assert {job.pk for job in listed} == group
+
+    superuser.post(button)
+
+    assert set(Job.objects.filter(state=JobState.READY).values_list("pk", flat=True)) == group
+
+
+SIGNS = {
+    "view_job": "bw-verdict",
+    "view_worker": "bw-workers",
+    "requeue_job": "Requeue all",
+    "view_payload": "page 7",
+}
+
+
+@pytest.mark.parametrize("lacking", SIGNS)
+def test_each_permission_opens_its_part(lacking):
+    dead()
+    progress = {"done": 1, "total": 2, "message": "page 7", "at": NOW.isoformat()}
+    Job.objects.filter(pk=claimed().job_id).update(started_at=NOW, progress=progress)
+    html = staff("ada", *SIGNS.keys() - {lacking}).get(PAGE).text
+    shown = {permission for permission, sign in SIGNS.items() if sign in html}
+    assert shown == (set() if lacking == "view_job" else SIGNS.keys() - {lacking})
+    assert "s3cret" not in html
+
+
+def test_a_site_that_limits_its_jobs_shows_the_list_of_links(superuser, monkeypatch):
+    class Tenant(JobAdmin):
+        def get_queryset(self, request):
+            return super().get_queryset(request).filter(queue="mine")
+
+    monkeypatch.setitem(admin.site._registry, Job, Tenant(Job, admin.site))
+    html = superuser.get(PAGE).text
+    assert "bw-verdict" not in html
+    assert url("job", "changelist") in html.partition('id="content-main"')[2]
+
+
+def test_a_refresh_leaves_messages_for_the_next_page(superuser):
+    superuser.post(url("job", "cancel", ready().pk))
+    assert "messagelist" not in superuser.get(PAGE, headers={"X-Backwave-Refresh": "1"}).text
+    assert "messagelist" in superuser.get(PAGE).text
+
+
+@pytest.mark.django_db(databases=["default", "other"])
+def test_another_database_is_watched_too(superuser, settings):
+    settings.BACKWAVE |= {"OTHER_DATABASES": ["other"]}
+    assert lines(superuser) == []
+    job = ready(using="other", queue="outbox")
+    assert f"backwave_why {job.pk} --database other" in superuser.get(PAGE).text
+    assert scrape()["queue_unserved other outbox"] == 1
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.only_on("postgres", "mysql")
+@pytest.mark.parametrize(
+    ("model", "verdict"), [(Job, "Nothing found in what"), (Tally, "1 thing needs attention")]
+)
+def test_a_locked_table_ends_the_reads_and_not_the_page(superuser, monkeypatch, model, verdict):
+    monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
+    dead()
+    with table_locked(model):
+        html = superuser.get(PAGE).text
+    assert verdict in html
+    assert "did not answer within 2 seconds" in html

@@ -1,0 +1,78 @@
+"""A real Prometheus scrapes the view twice over, and answers the dashboard's queries and the alerts."""
+
+import json
+import shutil
+import subprocess
+from contextlib import suppress
+from urllib.parse import urlencode
+from urllib.request import urlopen
+
+import pytest
+
+from tests.docs.blocks import DOCS
+from tests.example.running import free_port
+from tests.factories import after, claimed, ready
+from tests.monitoring.support import TOKEN, counted
+from tests.processes import wait_until
+from tests.why.support import serve
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.process]
+
+
+@pytest.fixture
+def ask(live_server, tmp_path, clock):
+    assert shutil.which("prometheus"), "This test needs Prometheus: apt-get install prometheus"
+    targets = [{"targets": [live_server.url.removeprefix("http://")], "labels": {"pod": pod}} for pod in "ab"]
+    scraping = {
+        "job_name": "shop",
+        "metrics_path": "/backwave/metrics",
+        "authorization": {"credentials": TOKEN},
+        "static_configs": targets,
+    }
+    config = {
+        "global": {"scrape_interval": "3s", "evaluation_interval": "1s"},
+        "rule_files": [str(DOCS / "monitoring" / "alerts.yml")],
+        "scrape_configs": [scraping],
+    }
+    (tmp_path / "prometheus.yml").write_text(json.dumps(config))
+    address = f"127.0.0.1:{free_port()}"
+
+    def ask(query):
+        with (
+            suppress(OSError),
+            urlopen(f"http://{address}/api/v1/query?{urlencode({'query': query})}") as answer,
+        ):
+            return [float(each["value"][1]) for each in json.load(answer)["data"]["result"]]
+        return []
+
+    with subprocess.Popen(
+        [
+            "prometheus",
+            "--config.file=prometheus.yml",
+            "--storage.tsdb.path=data",
+            f"--web.listen-address={address}",
+        ],
+        cwd=tmp_path,
+    ) as server:
+        yield ask
+        server.kill()
+
+
+def test_each_panel_has_data_and_each_alert_sees_its_trouble(ask):
+    serve(queues=["default"]), claimed(queue="default"), ready(queue="mail", now=after(-999))
+    serve("gone", now=after(-99)), claimed(worker="gone"), counted(1)
+    wait_until(lambda: ask("backwave_wait_seconds_count") == [1, 1])
+    counted(5), counted(5, "Timeout")
+    wait_until(lambda: ask("backwave_wait_seconds_count") == [11, 11])
+
+    def highest(panel):
+        query = panel["targets"][0]["expr"].replace("$queue", ".*").replace("$database", ".*")
+        return wait_until(lambda: max(ask(query), default=0) > 0 and max(ask(query)), what=query)
+
+    dashboard = json.loads((DOCS / "monitoring" / "grafana.json").read_text())
+    shown = {panel["title"]: highest(panel) for panel in dashboard["panels"]}
+    assert (len(shown), shown["Due jobs"], shown["Silent workers"], shown["Slots in use"]) == (10, 1, 1, 0.5)
+    wait_until(
+        lambda: len(ask('count by (alertname) (ALERTS{database="default"})')) == 4,
+        what=lambda: ask("count by (alertname) (ALERTS)"),
+    )

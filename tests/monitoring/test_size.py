@@ -1,0 +1,78 @@
+"""The overview of many jobs. BACKWAVE_TEST_FULL=1 gives the sizes and limits of docs/monitoring.md."""
+
+import statistics
+import timeit
+from datetime import UTC, datetime
+
+import pytest
+from django.db import connection
+
+from django_backwave.core.tally import KEPT, Kind, Span, minute_of, summed
+from django_backwave.models import Job
+from django_backwave.store import tally
+from tests.monitoring.support import PAGE
+from tests.monitoring.test_workers import FULL
+from tests.why.support import serve
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
+
+#: The numbers up to {0}, an id, and an instant of the last three hours.
+DIALECTS = {
+    "postgresql": (
+        "generate_series(1, {0}) n",
+        "lpad(to_hex(n), 32, '0')::uuid",
+        "now() - n % 9999 * interval '1 s'",
+    ),
+    "mysql": (
+        "(WITH RECURSIVE r(n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM r WHERE n < 999) "
+        "SELECT a.n * 1000 + b.n AS n FROM r a, r b WHERE a.n < {0} / 1000) numbers",
+        "lpad(hex(n), 32, '0')",
+        "UTC_TIMESTAMP() - INTERVAL n % 9999 SECOND",
+    ),
+    "sqlite": (
+        "(WITH RECURSIVE r(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM r WHERE n < {0}) SELECT n FROM r)",
+        "printf('%032x', n)",
+        "datetime('now', -(n % 9999) || ' seconds')",
+    ),
+}
+
+
+def fill(rows):
+    """A fifth of the jobs is due, in five queues, and 1 % is dead. The tally has 30 days of 160 kinds."""
+    numbers, job_id, at = DIALECTS[connection.vendor]
+    queue = " ".join(f"WHEN {number} THEN 'queue{number}'" for number in range(5))
+    now = minute_of(datetime.now(UTC))
+    kinds = [
+        Kind(0, f"job{n}", f"queue{n % 5}", *end)
+        for n in range(40)
+        for end in (*(("succeeded", "", bucket) for bucket in (4, 5, 6)), ("failed", "Timeout", 9))
+    ]
+    for span, kept in (KEPT | {Span.EVER: 1}).items():
+        agos = range(0, kept if FULL else min(kept, 60), span or 1)
+        rows_of_span = (
+            (kind._replace(minute=now - ago).within(span), (9, 1, 1)) for ago in agos for kind in kinds
+        )
+        tally._add(span, summed(rows_of_span), "default")
+    with connection.cursor() as cursor:
+        cursor.execute(f"""
+            INSERT INTO {Job._meta.db_table} (id, name, queue, priority, payload, enqueued_at, due_at,
+                max_attempts, backoff_base, backoff_cap, backoff_jitter, attempt, failures, cause, worker,
+                state, finished_at)
+            SELECT {job_id}, 'shop.send_receipt', CASE n % 5 {queue} END, n % 3, '{{}}', {at}, {at},
+                3, 2, 300, 0, 1, 0, '', '', CASE WHEN n % 100 < 20 THEN 1 WHEN n % 100 = 20 THEN 5 ELSE 3 END,
+                CASE WHEN n % 100 >= 20 THEN {at} END
+            FROM {numbers.format(rows)}""")  # noqa: S608
+        if connection.vendor == "postgresql":
+            cursor.execute("VACUUM ANALYZE django_backwave_job, django_backwave_tally")
+
+
+def test_the_overview_of_many_jobs(superuser, django_assert_max_num_queries):
+    rows, limit = (2_500_000, 0.3) if connection.vendor == "postgresql" else (100_000, 1.0)
+    fill(rows if FULL else 10_000)
+    serve(now=None)
+    with django_assert_max_num_queries(110):
+        assert "data-cut" not in superuser.get(PAGE).text
+    for address in (PAGE, f"{PAGE}?span=week", "/backwave/metrics") if FULL else ():
+        seconds = statistics.median(timeit.repeat(lambda at=address: superuser.get(at), number=1, repeat=9))
+        print(f"\n{rows:,} jobs, {address}: {seconds * 1000:.0f} ms")  # noqa: T201
+        assert seconds < limit

@@ -1,0 +1,152 @@
+"""The tally's rows, and what the bookkeeper counts and keeps."""
+
+from unittest.mock import Mock
+
+import pytest
+from django.db import OperationalError, connection, transaction
+
+from django_backwave import operations
+from django_backwave.core import tally as core
+from django_backwave.core.outcome import Released, Snoozed, Unroutable, timed_out
+from django_backwave.core.tally import OTHER, Kind, Span, minute_of
+from django_backwave.models import Tally
+from django_backwave.store import tally
+from django_backwave.store.reads.tally import course
+from django_backwave.worker import clock as worker_clock
+from django_backwave.worker.bookkeeper import Bookkeeper
+from django_backwave.worker.database.courtesy import Turn
+from tests.factories import FAILED, GRACE, NOW, SUCCEEDED, after, claimed, report, second_connection, send
+from tests.monitoring.support import counted, sums
+from tests.why.support import NAME
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+
+DONE, MINUTE = ("succeeded", ""), minute_of(NOW)
+ONE = Kind(MINUTE, NAME, "default", "succeeded", "", 5), (1, 0.0, 0.0)
+
+
+@pytest.fixture
+def keeper():
+    return Bookkeeper("default", turn=Turn("default"), log=Mock())
+
+
+def test_a_roll_up_changes_no_sum_even_if_a_minute_comes_late():
+    for total in (5, 10):
+        counted(2, ago=1), counted(3)
+        tally.roll_up(using="default")
+        assert sums(Span.MINUTE) == sums(Span.HOUR) == sums() == {DONE: total}
+    assert Tally.objects.get(span=Span.FRESH).count == 6
+    assert Tally.objects.get(span=Span.EVER).waited == 2
+
+
+def test_old_and_future_rows_go_and_the_totals_stay():
+    for count, ago in ((1, 180), (10, 181), (100, 31 * 1440), (1000, -120)):
+        counted(count, ago=ago)
+    tally.roll_up(using="default")
+    assert [sums(span)[DONE] for span in (Span.MINUTE, Span.HOUR, Span.EVER)] == [1, 11, 1111]
+
+
+@pytest.mark.parametrize("field", ["name", "queue", "error"])
+def test_beyond_a_bound_new_words_share_a_row_and_known_ones_keep_theirs(field, monkeypatch):
+    monkeypatch.setattr(core, f"MOST_{field.upper()}S", 2)
+    for word in "aAcda":
+        counted(1, ago=1, **{field: word})
+        tally.roll_up(using="default")
+    assert dict(Tally.objects.filter(span=Span.EVER).values_list(field, "count")) == {
+        "a": 2,
+        "A": 1,
+        OTHER: 2,
+    }
+
+
+@pytest.mark.parametrize(("agos", "began"), [((5, 65), 65), ((5, 66), 5), ((10, 70, 125, 200, 400), 240)])
+def test_failures_began_after_an_hour_without_one(agos, began):
+    for ago in agos:
+        counted(1, "Timeout", ago=ago)
+    tally.roll_up(using="default")
+    hours, minute = course((NAME, "Timeout"), MINUTE, using="default")
+    assert (sum(hours), MINUTE - minute) == (len(agos), began)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "started", "row", "expected"),
+    [
+        (SUCCEEDED, 1, {}, DONE),
+        (SUCCEEDED, 1, {"worker": "another"}, None),
+        (FAILED, 1, {}, ("failed", "ValueError")),
+        (FAILED, 1, {"name": "cancel"}, ("cancelled", "")),
+        (timed_out(1), 1, {}, ("timed_out", "TimedOut")),
+        (Snoozed(5), 1, {}, ("snoozed", "")),
+        (Released(), 1, {}, ("released", "")),
+        (Released(), None, {}, None),
+        (Unroutable(""), None, {}, ("unroutable", "")),
+        (Unroutable(""), None, {"unroutable_since": after(-5)}, None),
+        (Unroutable(""), None, {"unroutable_since": after(-GRACE)}, ("unroutable", "")),
+    ],
+)
+def test_it_counts_what_is_recorded_or_ends_a_job(keeper, outcome, started, row, expected):
+    job = claimed(due_at=after(-3), **row)
+    if job.name == "cancel":
+        operations.cancel([job.job_id])
+    ended = report(job, outcome, started_after=started)
+    execution = Mock(
+        job=job,
+        report=ended,
+        overdue=None,
+        seconds=0.1,
+        started_at=1,
+        ended_at=1.1,
+        claimed_at=worker_clock.monotonic(),
+    )
+    keeper.settled([(execution, *send(ended))], grace=GRACE)
+    keeper.write()
+    rows = Tally.objects.filter(span=Span.FRESH).values_list("outcome", "error", "minute", "bucket", "waited")
+    assert list(rows) == ([(*expected, MINUTE, 7, 3)] if expected else [])
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.only_on("postgres", "mysql")
+@pytest.mark.parametrize("span", [Span.GATE, Span.FRESH])
+def test_numbers_are_kept_while_a_row_is_locked(keeper, span):
+    counted(1)
+    keeper.keep([ONE])
+    with second_connection() as other, transaction.atomic(using=other):
+        Tally.objects.using(other).select_for_update().get(pk=Tally.objects.get(span=span).pk)
+        assert keeper.write() is (span is Span.GATE)
+    assert sums() == {DONE: 1}
+    keeper.write()
+    assert sums() == {DONE: 2}
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_write_whose_answer_was_lost_is_not_repeated(keeper, monkeypatch):
+    def lose(commit=connection.commit):
+        commit()
+        raise OperationalError("the connection is gone")
+
+    counted(1)
+    keeper.keep([ONE])
+    with monkeypatch.context() as patch:
+        patch.setattr(connection, "commit", lose)
+        keeper.write()
+    keeper.write()
+    assert sums() == {DONE: 2}
+
+
+def test_neighbours_in_a_batch_are_told_apart(keeper):
+    ends = []
+    for name, queue, wait in ("aq1", "aq2", "bq4", "ar8"):
+        job = claimed(name=name, queue=queue, due_at=after(-int(wait)))
+        times = {
+            "started_at": 0,
+            "ended_at": 0.0005,
+            "seconds": 0.0005,
+            "claimed_at": worker_clock.monotonic(),
+        }
+        ends.append((Mock(job=job, report=report(job), overdue=None, **times), *send(report(job))))
+    keeper.settled(ends, grace=GRACE)
+    keeper.write()
+    rows = Tally.objects.filter(span=Span.FRESH, bucket=0).values_list(
+        "name", "queue", "count", "seconds", "waited"
+    )
+    assert sorted(rows) == [("a", "q", 2, 0.001, 3), ("a", "r", 1, 0.0005, 8), ("b", "q", 1, 0.0005, 4)]

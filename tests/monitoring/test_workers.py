@@ -1,0 +1,125 @@
+"""Real workers count what the history has, and no lease waits for that.
+
+BACKWAVE_TEST_FULL=1 gives the sizes of docs/monitoring.md, and `-s` shows the figures.
+"""
+
+import os
+import signal
+import time
+from collections import Counter
+from contextlib import ExitStack
+from datetime import UTC, datetime
+
+import pytest
+from django.db import transaction
+
+from django_backwave.core.states import JobState
+from django_backwave.models import Attempt, Lease, Tally
+from django_backwave.store.enqueue import insert_many
+from django_backwave.store.reads.failures import error_of
+from tests.factories import lapsed, new_job, second_connection
+from tests.monitoring import handlers
+from tests.monitoring.support import sums
+from tests.processes import wait_until
+from tests.worker.support import (
+    Held,
+    enqueue,
+    enqueue_many,
+    outcomes,
+    run_worker,
+    wait_for_renewal,
+    wait_for_state,
+    worker,
+)
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.process]
+
+FULL = bool(os.environ.get("BACKWAVE_TEST_FULL"))
+MODULES = {"BACKWAVE_TEST_MODULES": "tests.monitoring.hurried tests.monitoring.handlers"}
+
+
+def history():
+    return Counter((each.outcome, error_of(each)) for each in Attempt.objects.all())
+
+
+@pytest.mark.sample
+def test_a_drain_counts_what_the_history_has(tmp_path):
+    enqueue_many("write", [[tmp_path / "journal", "x"]] * 200)
+    enqueue("fail", "no", max_attempts=1), enqueue("snooze", tmp_path / "journal"), enqueue("unknown")
+    handlers.atomic.enqueue(), handlers.slow.enqueue(), lapsed(max_attempts=1)
+
+    run_worker("--drain", **MODULES)
+
+    assert sums() == history()
+    assert {outcome for outcome, _ in sums()} >= {
+        "succeeded",
+        "failed",
+        "snoozed",
+        "unroutable",
+        "timed_out",
+        "abandoned",
+    }
+
+
+def test_the_supervisor_counts_a_job_that_kills_its_process(tmp_path):
+    enqueue("kill_yourself", tmp_path / "journal", max_attempts=1, lease_seconds=600)
+    with worker("--processes", "2") as process:
+        wait_until(lambda: sums() == {("abandoned", "AttemptAbandoned"): 1}, what=sums)
+        process.send(signal.SIGTERM)
+        process.wait()
+
+
+@pytest.mark.only_on("postgres", "mysql")
+def test_leases_are_renewed_while_somebody_holds_a_row(tmp_path):
+    workers, seconds = (50, 40) if FULL else (2, 0)
+    modules = "tests.monitoring.crowded" + " tests.monitoring.hurried" * (not FULL)
+    with ExitStack() as stack:
+        fleet = [
+            stack.enter_context(worker("--concurrency", "1", "--poll", "2", BACKWAVE_TEST_MODULES=modules))
+            for _ in range(workers)
+        ]
+        held = [Held(tmp_path / str(number)) for number in range(workers)]
+        for each in held:
+            each.wait_for("started 1")
+        # Rows of the present minute would be left behind by the clock, but each roll-up needs the totals.
+        total = wait_until(Tally.objects.filter(span=0).first)
+        with second_connection() as other, transaction.atomic(using=other):
+            Tally.objects.using(other).select_for_update().get(pk=total.pk)
+            wait_until(lambda: any(process.said("action=tally_failed") for process in fleet))
+            longest = longest_without_renewal(seconds)
+            wait_for_renewal(held[0].job)
+        for each in held:
+            each.go()
+        for each in held:
+            wait_for_state(each.job, JobState.SUCCEEDED)
+            assert outcomes(each.job) == [(1, "succeeded")]
+        assert not any(process.said("action=heartbeat_failed") for process in fleet)
+    print(f"\n{workers} workers that beat each second: at most {longest:.1f} s between two renewals")
+
+
+def longest_without_renewal(seconds):
+    ages, end = [], time.monotonic() + seconds
+
+    def look():
+        first = min(Lease.objects.values_list("lease_expires_at", flat=True))
+        ages.append(60 - (first - datetime.now(UTC)).total_seconds())
+        return time.monotonic() > end
+
+    wait_until(look)
+    return max(ages)
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize("log", ["", "logged"] if FULL else [""])
+@pytest.mark.parametrize("mixed", [False, True] if FULL else [False])
+def test_counting_costs_little(mixed, log):
+    """Mixed jobs alternate between two names, and each has a due time of its own."""
+    jobs = [
+        new_job(name=f"nothing{number % 2 * mixed}", run_after=datetime.now(UTC) if mixed else None)
+        for number in range(100_000 if FULL else 5_000)
+    ]
+    insert_many(jobs, using="default")
+    process = run_worker("--drain", BACKWAVE_TEST_MODULES="tests.monitoring.timed", BACKWAVE_TEST_LOG=log)
+    line = process.wait_for("share=")
+    print(f"\n{len(jobs)} jobs, {mixed=}, {log=}: {line}")
+    assert 0 < float(line.partition("share=")[2]) < 0.25  # loose, for a busy machine

@@ -1,0 +1,38 @@
+"""Loaded by a worker: at its end it says which share of its processor time went into the tally."""
+
+import atexit
+import logging
+import os
+import sys
+import time
+
+from django_backwave import job
+from django_backwave.worker.bookkeeper import Bookkeeper
+
+spent, began = [], time.process_time()
+if not os.environ["BACKWAVE_TEST_LOG"]:
+    logging.disable(logging.INFO)
+
+
+@job(name="nothing0", aliases=["nothing1"])
+def nothing():
+    pass
+
+
+def timed(method):
+    def call(*args, **options):
+        start = time.thread_time()
+        result = method(*args, **options)
+        spent.append(time.thread_time() - start)
+        return result
+
+    return call
+
+
+@atexit.register
+def tell():
+    whole = time.process_time() - began
+    sys.stderr.write(f"seconds={whole:.2f} share={sum(spent) / whole:.4f}\n")
+
+
+Bookkeeper.settled, Bookkeeper._round = timed(Bookkeeper.settled), timed(Bookkeeper._round)

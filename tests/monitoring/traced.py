@@ -1,0 +1,44 @@
+"""Loaded by a worker: both libraries trace every statement, and it writes a line for each span."""
+
+import sys
+import threading
+
+import sentry_sdk
+from django.db.backends.signals import connection_created
+from django.dispatch import receiver
+from opentelemetry import trace
+from opentelemetry.instrumentation import dbapi
+from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
+from sentry_sdk.integrations.django import DjangoIntegration
+
+
+def say(library, name):
+    sys.stderr.write(f"span {library} thread={threading.current_thread().name} {name!r}\n")
+
+
+class Processor(SpanProcessor):
+    def on_end(self, span):
+        say("otel", span.name)
+
+
+class Nowhere(sentry_sdk.Transport):
+    def capture_envelope(self, envelope):
+        for item in envelope.items:
+            if item.type == "event":
+                sys.stderr.write(f"event {item.payload.json.get('transaction')}\n")
+
+
+@receiver(connection_created)
+def instrument(connection, **_):
+    connection.connection = dbapi.instrument_connection(__name__, connection.connection, "sqlite")
+
+
+trace.set_tracer_provider(TracerProvider())
+trace.get_tracer_provider().add_span_processor(Processor())
+sentry_sdk.init(
+    transport=Nowhere(),
+    traces_sample_rate=1.0,
+    before_send_span=lambda span, _: say("sentry", span["name"]) or span,
+    integrations=[DjangoIntegration()],
+    auto_enabling_integrations=False,
+)
