@@ -74,5 +74,7 @@ LOGGING = {
     "loggers": {"django.server": {"level": "WARNING"}},
 }
 
+BACKWAVE = {"METRICS_TOKEN": os.environ.get("METRICS_TOKEN")}
+
 # Where the stand-in for a payment gateway writes down each call; see shop/gateway.py.
 GATEWAY_FILE = Path(os.environ.get("SHOP_GATEWAY_FILE") or FOLDER / "gateway.jsonl")

@@ -1,9 +1,10 @@
-"""The URLs of the project: the shop and the admin."""
+"""The URLs of the project: the shop, the admin, and progress, metrics and health."""
 
 from django.contrib import admin
 from django.urls import include, path
 
 urlpatterns = [
     path("admin/", admin.site.urls),
+    path("backwave/", include("django_backwave.urls")),
     path("", include("shop.urls")),
 ]

@@ -59,6 +59,13 @@ def newest_orders(request: HttpRequest) -> HttpResponse:
     return render(request, "shop/newest.html", _newest())
 
 
+@never_cache
+@require_safe
+def track(request: HttpRequest, order_id: int) -> HttpResponse:
+    """Show an order as its customer sees it. The template's tags follow the jobs."""
+    return render(request, "shop/track.html", {"order": get_object_or_404(Order, pk=order_id)})
+
+
 @require_POST
 def place_order(request: HttpRequest) -> HttpResponse:
     """Write an order and enqueue its jobs: all of it, or nothing.
