@@ -1,0 +1,37 @@
+groups:
+  - name: backwave
+    rules:
+      - alert: JobsLate
+        expr: max by (job, database, queue) (backwave_queue_oldest_due_age_seconds) > 300
+        for: 5m
+        annotations:
+          summary: "A job of the queue {{ $labels.queue }} has been due for {{ $value | humanizeDuration }}."
+
+      - alert: JobsFailing
+        # A tenth of a job's tries fail, or more jobs are given up than 30 minutes ago.
+        expr: >
+          sum by (job, database, queue, job_name) (max by (job, database, queue, job_name, outcome) (
+            rate(backwave_attempts_total{outcome=~"failed|timed_out|abandoned"}[15m])))
+          / sum by (job, database, queue, job_name) (max by (job, database, queue, job_name, outcome) (
+            rate(backwave_attempts_total[15m]))) > 0.1
+          or max by (job, database, queue) (
+            delta(backwave_queue_jobs{state=~"dead_lettered|quarantined"}[30m])) > 0
+        for: 5m
+        annotations:
+          summary: "Jobs fail in the queue {{ $labels.queue }}. {{ $labels.job_name }}"
+
+      - alert: JobsUnserved
+        expr: max by (job, database, queue) (backwave_queue_unserved) > 0
+        for: 5m
+        annotations:
+          summary: "The queue {{ $labels.queue }} has jobs that no live worker can run."
+
+      - alert: JobsSilent
+        # Without the last two lines, all alerts would end when the database goes away.
+        expr: >
+          max by (job, database) (max_over_time(backwave_workers{state="silent"}[5m])) > 0
+          or max by (job, database) (backwave_up) == 0
+          or absent(backwave_up)
+        for: 2m
+        annotations:
+          summary: "A worker fell silent while it held jobs, or the metrics can't be read."
