@@ -55,6 +55,30 @@ class InvalidSchedule(InvalidJob):
     code = "invalid_schedule"
 
 
+class InvalidMessage(InvalidJob):
+    """A message or its id was refused before any SQL; nothing was written."""
+
+    code = "invalid_message"
+
+
+class MessageReturned(BackWaveError):
+    """RabbitMQ has no broker queue for a message's exchange and routing key."""
+
+    code = "message_returned"
+
+
+class MessageRefused(BackWaveError):
+    """RabbitMQ closed the channel over a message, for example because its exchange does not exist."""
+
+    code = "message_refused"
+
+
+class BrokerUnavailable(BackWaveError):
+    """RabbitMQ is away, or takes no message for now. That is no failure of the message."""
+
+    code = "broker_unavailable"
+
+
 class ScheduleNotFound(BackWaveError, LookupError):
     """No schedule with this name is declared or stored."""
 
@@ -318,6 +342,10 @@ class GiveUp(Exception):
         """Keep the reason: it becomes the job's cause."""
         super().__init__(reason)
         self.reason = reason
+
+
+class MissingMessageId(GiveUp):
+    """A message has no id by which its copies could be recognised. It is dead-lettered unapplied."""
 
 
 class Stopped(BaseException):

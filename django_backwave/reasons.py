@@ -116,6 +116,13 @@ WORDINGS = {
     "no-row/dated": Wording(
         _("The database %(database)s has no job with this id, which was made %(time)s ago."), _GONE, act=True
     ),
+    "no-row/key": Wording(
+        _("The database %(database)s has no job with this id, because its key was taken."),
+        _("See the job %(job)s."),
+    ),
+    "on-its-way": Wording(
+        _("It is in the outbox of the database %(database)s. What follows is about its delivery from there.")
+    ),
     "operated": Wording(_("%(actor)s acted on it %(time)s ago: %(result)s.")),
     "unreadable": Wording(
         _("Its row holds a value that does not fit its column."),
@@ -327,6 +334,16 @@ WORDINGS = {
             "Its cause says what did not fit. Deploy code that accepts it before %(until)s, or it is "
             "quarantined."
         ),
+        act=True,
+    ),
+    "link-away": Wording(
+        _("No worker has reached RabbitMQ for %(time)s. Messages wait until it is back."),
+        _("Look for action=link_away in the workers' logs, and see to RabbitMQ or BACKWAVE['RABBITMQ']."),
+        act=True,
+    ),
+    "sequence-stuck": Wording(
+        _("The first message of the sequence %(sequence)s has waited for %(time)s: %(error)s."),
+        _("Fix the cause, or delete that message on the page Messages in sequences."),
         act=True,
     ),
     "spent": Wording(

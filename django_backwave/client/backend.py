@@ -76,6 +76,8 @@ class BackWaveBackend(Marked, BaseTaskBackend):
 
         with receipts.Enqueuing() as told:
             new = self._new(task, args, kwargs)
+            if outbox := _outbox_of(task):
+                return self._enqueue_in_outbox(task, [new], told, outbox)[0]
             using = self._send(told, [new])
             if new.intent is not None:
                 return self._enqueue_by_key(task, [new], told, using)[0]
@@ -97,6 +99,10 @@ class BackWaveBackend(Marked, BaseTaskBackend):
         """
         from django_backwave.store.database import clock, transactions
 
+        if _outbox_of(task):
+            raise InvalidJob(
+                f"{task.module_path} can't be prepared with an outbox. Call enqueue(), or leave outbox out."
+            )
         new, using = self._new(task, args, kwargs), jobs_database()
         with transactions.dropping_lost(using):
             until = clock.after(clock.read(using), adopt(task).deadline)
@@ -108,7 +114,7 @@ class BackWaveBackend(Marked, BaseTaskBackend):
         from django_backwave.store.keys import Refused
         from django_backwave.store.prepared import carry_out
 
-        job, using = prepared.job, jobs_database()
+        job, using = prepared.job, prepared.database or jobs_database()
         task = task_of(job.name)
         with receipts.Enqueuing() as told:
             told.sends(using, lambda: [prepared])
@@ -127,7 +133,7 @@ class BackWaveBackend(Marked, BaseTaskBackend):
         from django_backwave.store.database import transactions
         from django_backwave.store.prepared import resolve
 
-        using = jobs_database()
+        using = prepared.database or jobs_database()
         with transactions.dropping_lost(using):
             return resolve(prepared.command(), timeout=timeout, using=using)
 
@@ -157,6 +163,8 @@ class BackWaveBackend(Marked, BaseTaskBackend):
             new = self._new_ones(task, calls)
             if not new:
                 return []
+            if outbox := _outbox_of(task):
+                return self._enqueue_in_outbox(task, new, told, outbox)
             using = self._send(told, new)
             if new[0].intent is not None:
                 return self._enqueue_by_key(task, new, told, using)
@@ -253,6 +261,13 @@ class BackWaveBackend(Marked, BaseTaskBackend):
                 answers = task_enqueued.send_robust(type(self), task_result=result)
                 _refuse_broken(answers, jobs_database())
 
+    def _enqueue_in_outbox(
+        self, task: AnyTask, new: Sequence[NewJob], told: receipts.Enqueuing, using: str
+    ) -> Sequence[JobResult]:
+        from django_backwave.client import outbox
+
+        return outbox.enqueue(task, new, told, backend=self.alias, using=using)
+
     def _enqueue_by_key(
         self, task: AnyTask, new: Sequence[NewJob], told: receipts.Enqueuing, using: str
     ) -> list[JobResult]:
@@ -276,6 +291,12 @@ class BackWaveBackend(Marked, BaseTaskBackend):
             one for one, end in zip(found, landed, strict=True) if end.admission in key_results.WRITTEN
         )
         return found
+
+
+def _outbox_of(task: AnyTask) -> str | None:
+    """Return the database through which a task's jobs go, unless they are written directly."""
+    outbox: str | None = getattr(task, "outbox", None)
+    return outbox if outbox and outbox != jobs_database() else None
 
 
 def _refuse_broken(answers: Iterable[tuple[Any, Any]], using: str) -> None:

@@ -11,6 +11,7 @@ from uuid import UUID
 
 from django_backwave.client.notes import Notes, Progress
 from django_backwave.compat import AnyContext
+from django_backwave.conf import jobs_database
 from django_backwave.core.latches import Side
 from django_backwave.core.protocol import StopReason
 from django_backwave.core.work import Claimed
@@ -192,6 +193,11 @@ class JobContext(AnyContext):
     def failures(self) -> int:
         """How many attempts have failed before this one; ``max_attempts`` counts these."""
         return self._claimed.failures
+
+    @property
+    def database(self) -> str:
+        """The alias of the database that has this job."""
+        return self._using or jobs_database()
 
     @property
     def fence(self) -> int:

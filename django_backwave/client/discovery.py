@@ -25,6 +25,9 @@ logger = get_logger("results")  # whoever reads a result hears of it
 #: The modules of an app that may define handlers.
 APP_MODULES = ("jobs", "tasks")
 
+#: The modules with the package's own jobs.
+BUILTIN = ("django_backwave.client.outbox", "django_backwave.amqp.sending", "django_backwave.amqp.sequences")
+
 _lock = threading.RLock()
 _done_for: list[str] | None = None  # the modules that ``discover_once`` has been through
 
@@ -36,7 +39,7 @@ def discover() -> list[str]:
     one fails while it is imported, or if one of ``BACKWAVE["MODULES"]`` does not exist.
     """
     names = _modules()
-    for name in names:
+    for name in (*BUILTIN, *names):
         _load(name)
     return names
 

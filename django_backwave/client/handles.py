@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
@@ -13,6 +13,7 @@ from django_backwave.client.discovery import task_of
 from django_backwave.client.keys import expect_schema_of
 from django_backwave.client.lookup import backend_for
 from django_backwave.client.payload import shown
+from django_backwave.conf import jobs_database
 from django_backwave.core.pickling import pickled_as
 from django_backwave.exceptions import InvalidHandle, SchemaMismatch
 
@@ -80,6 +81,14 @@ class JobHandle:
             ) from None
         return cls(**_checked(values))
 
+    def _arrived(self) -> JobHandle:
+        """Return the handle of the job that a key has led to, if this one was made for an outbox."""
+        if self.key is None or self.generation is not None:
+            return self
+        from django_backwave.store.reads.outbox import led_to
+
+        return replace(self, id=str(led_to(UUID(self.id), using=jobs_database())))
+
     def get_result(self) -> JobResult:
         """Return the job's current result.
 
@@ -87,7 +96,7 @@ class JobHandle:
         ``on_conflict="replace"`` has given it another schema than the handle's, or if this process defines
         the job and does not accept its schema.
         """
-        result = backend_for(task_of(self.name), self.queue).get_result(self.id)
+        result = backend_for(task_of(self.name), self.queue).get_result(self._arrived().id)
         if result.schema != self.schema:
             raise SchemaMismatch(
                 f"Job {self} now has the schema {shown(result.schema)}, but this handle has "

@@ -99,7 +99,8 @@ class BackWaveTask(Options):
         ``expires``: a datetime, aware under USE_TZ; or seconds, or a timedelta, from the enqueue on, by the
         database's clock. ``tags``: labels, and pairs of key and value, ``["vip", ("customer", "7")]``.
         ``key``: the key itself, or a function of the arguments; a placeholder in it is refused.
-        ``after``: the jobs to wait for, as results, handles or ids.
+        ``after``: the jobs to wait for, as results, handles or ids. ``outbox``: the database of the caller's
+        transaction, if the jobs are in another one.
         """
         for option in options.keys() - PER_ENQUEUE:
             raise TypeError(
@@ -115,8 +116,8 @@ class BackWaveTask(Options):
             changed["key"] = keys.as_fixed_key(changed["key"], self.module_path)
         task = self.with_checked(**checked(changed, self.module_path))
         task.get_backend().validate_task(task)
-        if task.after:
-            _ours(task, "after")  # another backend would run it at once
+        if task.after or task.outbox:
+            _ours(task, "after" if task.after else "outbox")  # another backend would run it at once
         if "key" in changed and task.key is not None:
             task.key.check(task)
         return task
@@ -213,6 +214,7 @@ def job(
             ("deadline", "using(deadline=...)"),
             ("after", "using(after=...)"),
             ("if_failed", "using(after=..., if_failed=...)"),
+            ("outbox", "using(outbox=...)"),
             ("job_name", "name=..."),
         ):
             if option in options:

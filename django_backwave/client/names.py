@@ -2,6 +2,7 @@
 
 from django_backwave.client import discovery, registry
 from django_backwave.compat import task_backends
+from django_backwave.core import bridge
 from django_backwave.core.typed import Name
 from django_backwave.logs import get_logger
 from django_backwave.store.reads import monitor
@@ -18,6 +19,7 @@ def known_queues(using: str) -> set[str]:
     return {
         *(queue for queue, _ in monitor.ready_tracks(limit=MOST_TRACKS, using=using)),
         *(queue for worker in monitor.live_workers(using=using) for queue in worker.queues or ()),
+        *bridge.QUEUES,
         *(task.queue_name for task in registry.tasks()),
         *(queue for alias in task_backends.settings.values() for queue in alias.get("QUEUES") or ()),
     }
@@ -27,7 +29,7 @@ def known_names(using: str) -> set[str]:
     """Return the job names that this code or a live worker defines."""
     discovery.discover_if_possible()
     workers = monitor.live_workers(using=using)
-    return {*registry.names(), *(name for worker in workers for name in worker.names)}
+    return {*registry.served_names(), *(name for worker in workers for name in worker.names)}
 
 
 def warn_if_unknown(name: Name, kind: str) -> str:

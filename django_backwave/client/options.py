@@ -9,6 +9,8 @@ from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Literal, TypedDict
 from uuid import UUID
 
+from django.db import connections
+
 from django_backwave.client import keys, latches, limits, notes, payload, registry
 from django_backwave.client.keys import KeyMaker
 from django_backwave.client.limits import Limit
@@ -77,6 +79,7 @@ class Options(AnyTask):
     on_dead_letter: str | None = None  # the reaction, as a row stores it
     limit: Limit | None = None
     turns: str | None = None
+    outbox: str | None = None
 
     def shared_fields(self) -> dict[str, Any]:
         """Return what all jobs of this task have in common, as ``NewJob`` takes it."""
@@ -138,6 +141,7 @@ class EnqueueOptions(TypedDict, total=False):
     deadline: float | timedelta | None
     after: AnyJob | Iterable[AnyJob] | None
     if_failed: Literal["wait", "cancel", "run_anyway"] | None
+    outbox: str | None
 
 
 PER_ENQUEUE = tuple(EnqueueOptions.__annotations__)
@@ -322,6 +326,15 @@ def _reaction(value: Any, what: str) -> str | None:
     return value
 
 
+def database_alias(value: Any, what: str) -> str | None:
+    """Return an alias of DATABASES, or None. Raises InvalidJob."""
+    if value is None or (isinstance(value, str) and value in connections.settings):
+        return value
+    raise InvalidJob(
+        f"{what} must be an alias of DATABASES, got {shown(value)}. There are: {_listed(connections)}."
+    )
+
+
 def _listed(words: Any) -> str:
     return ", ".join(repr(str(word)) for word in words)
 
@@ -342,6 +355,7 @@ _CHECKS: dict[str, Callable[[Any, str], Any]] = {
     "max_attempts": _max_attempts,
     "on_conflict": _on_conflict,
     "on_dead_letter": _reaction,
+    "outbox": database_alias,
     "retry_on": _error_classes,
     "schema": _schema,
     "tags": _tags,

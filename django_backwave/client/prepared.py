@@ -44,13 +44,14 @@ class PreparedEnqueue:
 
     It can be pickled, and is text by ``dumps()``; that is not signed, so keep it where only your own code
     writes. ``until``: the deadline, in UTC. ``plain``: it stands for an enqueue that was not prepared, whose
-    outcome is unknown.
+    outcome is unknown. ``database``: where that enqueue wrote, if not in the jobs' database.
     """
 
     job: NewJob
     backend: str
     until: datetime
     plain: bool = False
+    database: str | None = None
 
     def __repr__(self) -> str:
         return f"<PreparedEnqueue {self.id} {self.job_name}>"
@@ -103,6 +104,7 @@ class PreparedEnqueue:
     def dumps(self) -> str:
         """Return it as JSON text."""
         rest = {"backend": self.backend, "deadline": self.until.isoformat(), "plain": self.plain}
+        rest |= {"database": self.database} if self.database else {}
         return encode_json(
             {"version": VERSION, "id": self.id, "digest": self.digest, **rest, "job": to_json(self.job)}
         )
@@ -118,6 +120,7 @@ class PreparedEnqueue:
                 backend=str(document["backend"]),
                 until=datetime.fromisoformat(document["deadline"]),
                 plain=bool(document["plain"]),
+                database=document.get("database"),
             )
             whole = (version, digest) == (VERSION, prepared.digest)
         except (AttributeError, LookupError, TypeError, RecursionError, ValueError) as error:
@@ -146,7 +149,7 @@ class PreparedEnqueue:
         return Command(self.job, self.digest, self.until, known_until, self.plain)
 
 
-def of_plain(job: NewJob, backend: str) -> PreparedEnqueue:
+def of_plain(job: NewJob, backend: str, database: str | None = None) -> PreparedEnqueue:
     """Return a plain enqueue, whose outcome is unknown, as if it had been prepared.
 
     A lost connection cannot be asked for the time: its deadline counts from when this host made the id. Until
@@ -154,7 +157,7 @@ def of_plain(job: NewJob, backend: str) -> PreparedEnqueue:
     """
     seconds = min(DEADLINE, DEADLINE if (kept := _kept()) is None else kept)
     until = made_at(job.id) + timedelta(seconds=seconds)
-    return PreparedEnqueue(job=job, backend=backend, until=until, plain=True)
+    return PreparedEnqueue(job=job, backend=backend, until=until, plain=True, database=database)
 
 
 def _kept() -> float | None:

@@ -23,6 +23,7 @@ class Registry:
         self._lock = threading.Lock()
         # Replaced as a whole, so that readers need no lock.
         self._tasks: dict[str, BackWaveTask] = {}
+        self._builtin: dict[str, BackWaveTask] = {}
 
     def register(self, task: BackWaveTask) -> None:
         """Take up a task under its job name and its aliases.
@@ -50,24 +51,35 @@ class Registry:
                     )
             self._tasks = tasks
 
+    def register_builtin(self, task: BackWaveTask) -> None:
+        """Take up one of the package's own jobs. It resolves, but ``names`` and ``tasks`` leave it out."""
+        with self._lock:
+            self._builtin = {**self._builtin, task.job_name: task}
+
     def resolve(self, name: str) -> BackWaveTask | None:
         """Return the task with this job name or alias, or None."""
-        return self._tasks.get(name)
+        return self._tasks.get(name) or self._builtin.get(name)
 
     def names(self) -> list[str]:
-        """Return every name that resolves, aliases included, in order."""
+        """Return the project's job names, aliases included, in order."""
         return sorted(self._tasks)
 
+    def served_names(self) -> list[str]:
+        """Return every name that resolves, in order."""
+        return sorted(self._tasks | self._builtin)
+
     def tasks(self) -> list[BackWaveTask]:
-        """Return every task once, in the order of their job names."""
+        """Return each task of the project once, in the order of their job names."""
         tasks = {task.job_name: task for task in self._tasks.values()}
         return [tasks[name] for name in sorted(tasks)]
 
 
 _registry = Registry()
 register = _registry.register
+register_builtin = _registry.register_builtin
 resolve = _registry.resolve
 names = _registry.names
+served_names = _registry.served_names
 tasks = _registry.tasks
 
 

@@ -136,7 +136,7 @@ class JobResult(AnyResult):  # type: ignore[misc] # frozen at run time, not in t
         Raises TaskResultDoesNotExist if it has been pruned, and SchemaMismatch where the task has a schema
         and does not take the job's.
         """
-        fresh = self._backend().get_result(self.id)
+        fresh = self._backend().get_result(self.handle._arrived().id)
         self._expect(fresh.schema)
         for field in fields(self):
             if field.name not in ("task", "backend", "created", "receipt"):

@@ -29,6 +29,7 @@ from django_backwave.logs import get_logger
 from django_backwave.store import waits
 from django_backwave.store.database import clock
 from django_backwave.store.database.notify import alias_to_listen, cannot_listen
+from django_backwave.store.reads import outbox
 
 if TYPE_CHECKING:
     from django_backwave.client.handles import JobHandle
@@ -127,10 +128,18 @@ class _Wait:
         Raises JobFailed, JobCancelled or JobPruned.
         """
         state = waits.stand(self._id, using=self._using)
-        if state is None:
+        self._state = self._through_outbox() if state is None else state
+        return self._ended() if self._state.is_terminal else None
+
+    def _through_outbox(self) -> JobState:
+        """Return the state of a job that was not found: it may be on its way, or have arrived just now."""
+        found = outbox.undelivered(self._id, to=self._using)
+        if found and not found[1].job_state.is_terminal:
+            return JobState.READY
+        self._id = UUID(self._handle._arrived().id)
+        if (state := waits.stand(self._id, using=self._using)) is None:
             raise self._pruned()
-        self._state = state
-        return self._ended() if state.is_terminal else None
+        return state
 
     def _ended(self) -> JobResult | None:
         try:

@@ -180,6 +180,7 @@ def refuse_foreign_transaction(using: str) -> None:
         raise ForeignTransaction(
             f"A transaction is open on {others[0]!r}, but jobs are stored on {using!r}: the job would "
             f"be committed even if your transaction rolls back. Open transaction.atomic(using={using!r}) "
-            'as well, store jobs in that database (BACKWAVE["DATABASE"] or a router), or set '
+            f"as well, write using(outbox={others[0]!r}) for a job or using={others[0]!r} for a message, "
+            'store jobs in that database (BACKWAVE["DATABASE"] or a router), or set '
             'BACKWAVE["ALLOW_SEPARATE_TRANSACTION"] to give up the guarantee.'
         )

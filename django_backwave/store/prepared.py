@@ -11,9 +11,6 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db import IntegrityError, OperationalError, connections, transaction
-from django.db.models import Model
-from django.db.models.constants import OnConflict as Collision
-from django.db.models.sql import InsertQuery
 
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.keys import Admission, OnConflict
@@ -29,6 +26,7 @@ from django_backwave.store.database.errors import lock_timed_out, took_too_long
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import is_postgres, patience, waiting, writing
 from django_backwave.store.database.transactions import committing, in_transaction
+from django_backwave.store.database.upsert import insert_new
 from django_backwave.store.enqueue import refuse_foreign_transaction, refuse_never_due, wake, work_of, write
 from django_backwave.store.keys import Landed
 
@@ -70,7 +68,7 @@ def carry_out(command: Command, *, using: str, now: datetime | None = None) -> C
             if at > command.deadline:
                 return _too_late(command, using)
             refuse_never_due([command.job], at)
-            if _insert_unless_there(_row(command, at), using):
+            if insert_new([_row(command, at)], using):
                 landed = _enqueue(command, at, using, now)
                 _record(command, landed, using)
                 passing("operation: recorded")
@@ -261,10 +259,10 @@ def _traces(command: Command, using: str) -> Resolution:
 
 
 def _settle(command: Command, at: datetime, using: str) -> Resolution:
-    if not _insert_unless_there(_row(command, at), using):
+    if not insert_new([_row(command, at)], using):
         return _resolution(_checked(command, _found(command, using)))
     passing("resolve: tombstone written")
-    if command.plain and not _insert_unless_there(_barrier(command.job, at), using):
+    if command.plain and not insert_new([_barrier(command.job, at)], using):
         _record(command, _of_job(Job.objects.using(using).get(pk=command.job.id)), using)
         return Resolution.APPLIED
     return Resolution.NOT_APPLIED
@@ -293,20 +291,6 @@ def _barrier(job: NewJob, at: datetime) -> Job:
 
 def _is_barrier(job: Job) -> bool:
     return job.attempt == LAST_ATTEMPT and job.cause == RESOLVED_CAUSE
-
-
-def _insert_unless_there(row: Model, using: str) -> bool:
-    """Insert a row unless it exists, and return whether it was inserted. Waits for a concurrent insert.
-
-    ``bulk_create(ignore_conflicts=True)`` does not say which of the two has happened.
-    """
-    model = type(row)
-    query = InsertQuery(model, on_conflict=Collision.IGNORE)
-    query.insert_values(model._meta.concrete_fields, [row])
-    [(sql, params)] = query.get_compiler(using).as_sql()
-    with transaction.mark_for_rollback_on_error(using=using), connections[using].cursor() as cursor:
-        cursor.execute(sql, params)
-        return bool(cursor.rowcount == 1)
 
 
 @contextmanager

@@ -87,6 +87,12 @@ def in_doubt(error: BaseException) -> bool:
     return isinstance(error, OperationalError | InterfaceError)
 
 
+def is_outage(error: BaseException) -> bool:
+    """Whether the database could not take a write now, and may take the same one later."""
+    unable = isinstance(error, OperationalError | InterfaceError) and not refuses_data(error)
+    return unable or (is_of_database(error) and is_read_only(error))
+
+
 def is_of_database(error: BaseException) -> bool:
     """Whether the error is the database's, or its driver's."""
     return isinstance(error, DatabaseError | InterfaceError)

@@ -43,6 +43,17 @@ POINTS = (
     "lane: jobs taken",
     "schedule: jobs written",
     "schedule: row changed",
+    "outgoing: row written",
+    "receive: row written",
+)
+
+#: Places between a commit or a confirm and what must follow it. A death there leaves work to repeat.
+BETWEEN = (
+    "deliver: enqueued",
+    "publish: written",
+    "publish: confirmed",
+    "receive: committed",
+    "hand over: committed",
 )
 
 _armed: dict[str, Callable[[], None]] = {}
@@ -56,7 +67,7 @@ def passing(point: str) -> None:
 
 def arm(point: str, action: Callable[[], None]) -> None:
     """Call ``action`` whenever the code passes this point."""
-    if point not in POINTS:
+    if point not in POINTS + BETWEEN:
         raise ValueError(f"there is no failpoint {point!r}")
     _armed[point] = action
 

@@ -137,6 +137,19 @@ def _is_sound(connection: BaseDatabaseWrapper) -> bool:
     return connection.in_atomic_block and not (connection.needs_rollback or connection.closed_in_transaction)
 
 
+def isolate_callbacks(using: str, failed: Callable[[BaseException], None]) -> None:
+    """Let each callback of the open transaction run even if an earlier one raises, and report errors."""
+
+    def run(callback: Callable[[], object]) -> None:
+        try:
+            callback()
+        except BaseException as error:
+            failed(error)
+
+    connection: Any = connections[using]
+    connection.run_on_commit = [(ids, partial(run, each), False) for ids, each, _ in connection.run_on_commit]
+
+
 class Note:
     """The jobs of one enqueue in an open transaction, and whether they are known to be committed."""
 

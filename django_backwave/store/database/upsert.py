@@ -1,9 +1,13 @@
 """Inserts or updates rows by their primary key, on every database."""
 
 from collections.abc import Sequence
+from typing import Any
+from uuid import UUID
 
-from django.db import connections
+from django.db import connections, transaction
 from django.db.models import Model
+from django.db.models.constants import OnConflict
+from django.db.models.sql import InsertQuery
 
 #: Rows per statement.
 BATCH = 400
@@ -22,3 +26,26 @@ def upsert[Row: Model](model: type[Row], rows: Sequence[Row], columns: Sequence[
         update_fields=columns,
         unique_fields=["pk"] if targets else None,
     )
+
+
+def insert_new(rows: Sequence[Model], using: str) -> set[UUID]:
+    """Insert the rows that don't exist, in the order given, and return their ids. Waits for open inserts.
+
+    ``bulk_create(ignore_conflicts=True)`` does not say which rows it has written.
+    """
+    if len(rows) > 1 and connections[using].features.can_return_rows_from_bulk_insert:
+        return {UUID(str(id)) for (id,) in _insert_ignoring(rows, using)}
+    return {row.pk for row in rows if _insert_ignoring([row], using) == 1}
+
+
+def _insert_ignoring(rows: Sequence[Model], using: str) -> Any:
+    """Return the ids of several rows, and the count for one."""
+    options = rows[0]._meta
+    query = InsertQuery(options.model, on_conflict=OnConflict.IGNORE)
+    query.insert_values(options.concrete_fields, list(rows))
+    compiler: Any = query.get_compiler(using)
+    compiler.returning_fields = [options.pk] if len(rows) > 1 else None
+    [(sql, params)] = compiler.as_sql()
+    with transaction.mark_for_rollback_on_error(using=using), connections[using].cursor() as cursor:
+        cursor.execute(sql, params)
+        return cursor.fetchall() if len(rows) > 1 else cursor.rowcount

@@ -1,0 +1,39 @@
+"""``first_time()``: recognises the copies of a webhook, or of another broker's message."""
+
+from uuid import UUID
+
+from django.db import connections
+
+from django_backwave.client.options import database_alias
+from django_backwave.client.payload import checked_word, shown
+from django_backwave.conf import jobs_database
+from django_backwave.core.bounds import NAME_LENGTH
+from django_backwave.core.bridge import received_id
+from django_backwave.exceptions import InvalidMessage, NotAtomic
+from django_backwave.store.database.transactions import in_transaction
+
+
+def first_time(source: str, message_id: str | int | UUID, *, using: str | None = None) -> bool:
+    """Remember a message in the open transaction, and return whether it is new (G17).
+
+    It waits while another transaction has the same message. Raises NotAtomic outside a transaction on
+    ``using``, which is the jobs' database unless given.
+    """
+    from django_backwave.store import inbox  # this module may load before the models
+
+    checked_word(source, "The source in first_time()", NAME_LENGTH, 'For example: "stripe".')
+    id = received_id(source, id_as_text(message_id, "The message id in first_time()"))
+    using = database_alias(using, "using of first_time()") or jobs_database()
+    if not in_transaction(connections[using]):
+        raise NotAtomic(
+            f"first_time() needs a transaction on {using!r}, or a failure after it would lose the message. "
+            f"Call it inside transaction.atomic(using={using!r}), together with the message's effect."
+        )
+    return bool(inbox.remember([id], using=using))
+
+
+def id_as_text(value: object, what: str) -> str:
+    """Return a message's id as text. An empty one is refused: it would make all messages copies."""
+    if isinstance(value, str | int | UUID) and not isinstance(value, bool) and str(value).strip():
+        return str(value)
+    raise InvalidMessage(f"{what} must be a text, a whole number or a UUID, got {shown(value)}.")

@@ -1,0 +1,62 @@
+"""The names and records of the bridge: the outbox, and messages to and from RabbitMQ."""
+
+from collections.abc import Mapping
+from hashlib import blake2b
+from typing import Any, NamedTuple
+from uuid import UUID
+
+#: The queues of the package's own jobs.
+OUTBOX, MESSAGES, INBOX = QUEUES = "outbox", "messages", "inbox"
+
+#: Their job names. Each broker queue has one of its own, which starts with ``RECEIVE``.
+DELIVER = "django_backwave.outbox.deliver"
+PUBLISH = "django_backwave.amqp.publish"
+FLUSH = "django_backwave.amqp.flush"
+RECEIVE = "django_backwave.amqp.receive:"
+
+#: The key of a sequence's flush is this and the sequence.
+SEQUENCE = "sequence:"
+
+#: Characters of a sequence, and of the name of a broker queue with a handler.
+SEQUENCE_LENGTH = BROKER_QUEUE_LENGTH = 200
+
+JSON = "application/json"
+
+
+class Outbound(NamedTuple):
+    """A message to send. ``body`` is the text that goes out."""
+
+    id: str
+    exchange: str
+    routing_key: str
+    body: str
+    type: str = ""
+    headers: Mapping[str, Any] | None = None
+    content_type: str = JSON
+
+    def stored(self) -> dict[str, Any]:
+        """Return the fields that differ from their defaults."""
+        defaults = self._field_defaults
+        return {name: value for name, value in self._asdict().items() if value != defaults.get(name, ...)}
+
+
+def is_json(content_type: str) -> bool:
+    """Whether a body of this type is JSON. One without a type is taken to be."""
+    media = content_type.partition(";")[0].strip().lower()
+    return media in ("", JSON, "text/json") or media.endswith("+json")
+
+
+def received_id(source: str, message_id: str) -> UUID:
+    """Return the id under which a message is remembered. A source has no NUL, so that can separate them."""
+    digest = blake2b(f"{source}\0{message_id}".encode(errors="surrogatepass"), digest_size=16).digest()
+    return UUID(bytes=digest, version=5)  # MariaDB refuses a UUID without a version
+
+
+def tried_id(received: UUID) -> UUID:
+    """Return the id of the row which says that a consumer has tried a redelivered message."""
+    return received_id("", received.hex)  # no real source is empty
+
+
+def snooze_after(attempt: int, *, longest: float, jitter: float) -> float:
+    """Return the seconds until the next try at something that is away: 2, 4, 8 and so on."""
+    return min(longest, 2.0 ** min(attempt, 20)) * (1 - jitter / 4)
