@@ -1,6 +1,6 @@
 """Background jobs in the application's own database. docs/architecture.md is the map of this package.
 
-Beside it there are ``operations``, ``schedules``, ``exceptions``, ``signals`` and ``testing``.
+Beside it there are ``operations``, ``schedules``, ``amqp``, ``exceptions``, ``signals`` and ``testing``.
 
 Names are loaded on first use, so that importing the package needs neither settings nor apps.
 """
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from django_backwave.client.context import JobContext
     from django_backwave.client.declarations import schedule
     from django_backwave.client.handles import JobHandle
+    from django_backwave.client.inbox import first_time
     from django_backwave.client.jobs import aenqueue_many, enqueue_many, job
     from django_backwave.client.limits import Limit
     from django_backwave.client.prepared import PreparedEnqueue
@@ -55,6 +56,7 @@ _HOMES = {
     "atomic": "django_backwave.client.receipts",
     "awhy": "django_backwave.client.why",
     "enqueue_many": "django_backwave.client.jobs",
+    "first_time": "django_backwave.client.inbox",
     "job": "django_backwave.client.jobs",
     "schedule": "django_backwave.client.declarations",
     "why": "django_backwave.client.why",
@@ -83,6 +85,7 @@ __all__ = [
     "atomic",
     "awhy",
     "enqueue_many",
+    "first_time",
     "job",
     "schedule",
     "why",

@@ -7,6 +7,7 @@ from django_backwave.admin.leases import LeaseAdmin
 from django_backwave.admin.limits import LimitAdmin
 from django_backwave.admin.queues import PauseAdmin
 from django_backwave.admin.schedules.views import ScheduleAdmin
+from django_backwave.admin.sequences import OutgoingAdmin
 from django_backwave.admin.workers import WorkerAdmin
 
 __all__ = [
@@ -15,6 +16,7 @@ __all__ = [
     "KeyAdmin",
     "LeaseAdmin",
     "LimitAdmin",
+    "OutgoingAdmin",
     "PauseAdmin",
     "ScheduleAdmin",
     "WorkerAdmin",

@@ -16,6 +16,8 @@ from django.contrib.admin.apps import AdminConfig
 from django.core.checks import CheckMessage, Error, Warning, register
 from django.urls import get_resolver
 
+from django_backwave.amqp import receivers
+from django_backwave.checks.rabbitmq import misfits
 from django_backwave.checks.settings import is_names
 from django_backwave.client import discovery, limits, registry
 from django_backwave.client.declarations import declaring_modules
@@ -40,7 +42,7 @@ def check_handlers(**_: Any) -> list[CheckMessage]:
     if getattr(settings, "ROOT_URLCONF", None):
         with suppress(Exception):  # Django's own check reports it
             get_resolver().url_patterns  # noqa: B018 - reading it imports it
-    return [*_out_of_reach(found), *_accepted_twice(), *_differing_limits()]
+    return [*_out_of_reach(found), *_accepted_twice(), *_differing_limits(), *misfits()]
 
 
 def _modules_can_be_read() -> bool:
@@ -65,12 +67,10 @@ def _out_of_reach(found: list[str]) -> Iterator[CheckMessage]:
     if any(isinstance(config, AdminConfig) for config in apps.get_app_configs()):
         setup += [f"{config.name}.admin" for config in apps.get_app_configs()]
     missed -= _imported_from([*found, *setup], packages={name.partition(".")[0] for name in missed})
-    for task in registry.tasks():
-        module = task.func.__module__
+    for what, module in _defined():
         if module in missed:
             yield Warning(
-                f"No worker finds the job {task.job_name!r}: discovery does not import the module "
-                f"{module!r}.",
+                f"No worker finds {what}: discovery does not import the module {module!r}.",
                 hint=f'Move it to a jobs module, or set BACKWAVE = {{"MODULES": [{module!r}]}}.',
                 id="django_backwave.W001",
             )
@@ -106,8 +106,15 @@ def _schema(name: str | None) -> str:
     return "None, jobs without a schema" if name is None else f"the schema {name!r}"
 
 
+def _defined() -> Iterator[tuple[str, str]]:
+    """Yield each job and each handler of messages in words, with its module."""
+    yield from ((f"the job {task.job_name!r}", task.func.__module__) for task in registry.tasks())
+    for queue, receiver in receivers.declared().items():
+        yield f"the handler of the broker queue {queue!r}", receiver.handler.__module__
+
+
 def _modules_with_jobs() -> set[str]:
-    return {task.func.__module__ for task in registry.tasks()} | set(declaring_modules().values())
+    return {module for _, module in _defined()} | set(declaring_modules().values())
 
 
 def _imported_from(modules: Iterable[str], *, packages: Collection[str]) -> set[str]:

@@ -89,11 +89,14 @@ def _wrong_values(given: dict[str, Any]) -> Iterator[CheckMessage]:
 
 
 def _short_histories(given: dict[str, Any]) -> Iterator[CheckMessage]:
-    for key in ("KEEP_DONE", "KEEP_DEAD"):
+    for key in ("KEEP_DONE", "KEEP_DEAD", "KEEP_RECEIVED"):
+        what = (
+            "forget messages that soon" if key == "KEEP_RECEIVED" else "delete jobs that soon after their end"
+        )
         seconds = duration(given.get(key))
         if seconds and seconds < 3600:
             yield Warning(
-                f"BACKWAVE[{key!r}] is {seconds:g} seconds: workers delete jobs that soon after their end.",
+                f"BACKWAVE[{key!r}] is {seconds:g} seconds: workers {what}.",
                 hint=f"A number means seconds. For days write timedelta(days={seconds:g}).",
                 id="django_backwave.W008",
             )
@@ -162,6 +165,7 @@ RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "UNROUTABLE_GRACE": _DURATION,
     "KEEP_DONE": _DURATION_OR_NONE,
     "KEEP_DEAD": _DURATION_OR_NONE,
+    "KEEP_RECEIVED": _DURATION_OR_NONE,
     "METRICS_TOKEN": (
         lambda value: value is None or conf.metrics_token() is not None,
         f"a secret of at least {conf.SHORTEST_TOKEN} ASCII characters, or None",

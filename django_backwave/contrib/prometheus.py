@@ -12,8 +12,9 @@ from django_backwave.client import discovery, registry
 from django_backwave.core.states import GIVEN_UP, AttemptOutcome
 from django_backwave.core.tally import MOST_QUEUES, UNTIMED, summed, upper_bound
 from django_backwave.monitoring.health import dead_jobs
+from django_backwave.store.database.aliases import watched
 from django_backwave.store.reads import tally
-from django_backwave.store.reads.figures import Figures, watched
+from django_backwave.store.reads.figures import Figures
 
 #: The type, the labels besides "database", and the help text of each metric.
 METRICS = {
@@ -30,6 +31,11 @@ METRICS = {
     ),
     "queue_paused": ("gauge", ("queue",), "1 if the queue is paused."),
     "queue_unserved": ("gauge", ("queue",), "1 if jobs wait that no live worker can run."),
+    "messages_oldest_age_seconds": (
+        "gauge",
+        (),
+        "The wait of the oldest message that RabbitMQ has not taken.",
+    ),
     "workers": ("gauge", ("state",), "Workers. A silent one holds leases and was not seen for 30 seconds."),
     "worker_slots": ("gauge", ("state",), "The slots of live workers."),
     "attempts": ("counter", ("queue", "job_name", "outcome"), "Attempts that have ended."),
@@ -98,6 +104,7 @@ def _gauges(figures: Figures) -> Iterator[tuple[Series, float]]:
         yield ("queue_oldest_due_age_seconds", "", queue), figures.ages.get(queue, 0)
         yield ("queue_paused", "", queue), queue in figures.paused.queues
         yield ("queue_unserved", "", queue), queue in unserved
+    yield ("messages_oldest_age_seconds", ""), figures.unsent.age if figures.unsent else 0
     busy, slots = figures.slots
     yield ("workers", "", "alive"), len(figures.workers)
     yield ("workers", "", "silent"), len(figures.silent)

@@ -9,8 +9,10 @@ from django_backwave.models.lease import Lease
 from django_backwave.models.limit import Limit
 from django_backwave.models.mark import Mark
 from django_backwave.models.operation import Operation
+from django_backwave.models.outgoing import Outgoing
 from django_backwave.models.pause import Pause
 from django_backwave.models.place import Place
+from django_backwave.models.received import Received
 from django_backwave.models.schedule import Schedule
 from django_backwave.models.tag import Tag
 from django_backwave.models.tally import Tally
@@ -26,8 +28,10 @@ __all__ = [
     "Limit",
     "Mark",
     "Operation",
+    "Outgoing",
     "Pause",
     "Place",
+    "Received",
     "Schedule",
     "Tag",
     "Tally",

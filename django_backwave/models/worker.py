@@ -31,6 +31,7 @@ class Worker(models.Model):
     schedules = JSONTextField(_("schedules"), null=True)
     # The names of the limits that its code declares; null for a release without limits.
     limits = JSONTextField(_("limits"), null=True)
+    link_away_since = InstantField(_("without RabbitMQ since"), null=True)
     concurrency = models.PositiveIntegerField(_("concurrency"))
     version = ExactCharField(_("version"), max_length=50)
 

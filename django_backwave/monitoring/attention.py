@@ -10,6 +10,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from django_backwave.client.declarations import declared_rules
+from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.states import JobState
 from django_backwave.core.tally import Span
 from django_backwave.durations import duration, seconds_between
@@ -50,7 +51,7 @@ class Concern(NamedTuple):
 
 def concerns(figures: Figures) -> Iterator[Concern]:
     """Yield all that needs attention."""
-    rules = (_given_up, _failing, _late, _unserved, _silent, _paused, _schedules)
+    rules = (_given_up, _failing, _late, _unsent, _unserved, _silent, _paused, _schedules)
     return chain.from_iterable(rule(figures) for rule in rules)
 
 
@@ -120,6 +121,13 @@ def _late(figures: Figures) -> Iterator[Concern]:
             yield Concern(
                 "late", text, "job", {"state": "ready", "queue": queue}, partial(_waiting_job, figures, queue)
             )
+
+
+def _unsent(figures: Figures) -> Iterator[Concern]:
+    """A message that RabbitMQ does not take is put off, so its queue is not late."""
+    if (unsent := figures.unsent) and unsent.age > LATE >= figures.ages.get(MESSAGES, 0):
+        text = _("A message to RabbitMQ has been unsent for %(time)s.") % {"time": duration(unsent.age)}
+        yield Concern("late", text, "job", {"state": "ready", "queue": MESSAGES}, lambda: unsent.job_id)
 
 
 def unserved_text(queue: str, name: str | None) -> str:

@@ -12,7 +12,8 @@ from django_backwave.core.states import GIVEN_UP, JobState
 from django_backwave.monitoring.attention import unserved_text
 from django_backwave.reasons import reason, visible
 from django_backwave.store.database import clock
-from django_backwave.store.reads.figures import TIME_LIMIT, Figures, watched
+from django_backwave.store.database.aliases import watched
+from django_backwave.store.reads.figures import TIME_LIMIT, Figures
 from django_backwave.store.reads.schedules import Status, Survey
 
 
@@ -45,6 +46,7 @@ class Facts(NamedTuple):
     ages: dict[str, float]
     unserved: list[tuple[str, str | None]]
     schedules: list[Status]
+    message_age: float | None = None
 
 
 def _read_facts(using: str) -> Facts | None:
@@ -55,7 +57,8 @@ def _read_facts(using: str) -> Facts | None:
 
 def _facts(figures: Figures) -> Facts:
     schedules = Survey(declared_rules(), using=figures.using).most_urgent() if figures.is_main else []
-    return Facts(figures.is_main and not figures.workers, figures.ages, figures.unserved, schedules)
+    age = figures.unsent.age if figures.unsent else None
+    return Facts(figures.is_main and not figures.workers, figures.ages, figures.unserved, schedules, age)
 
 
 def _read_dead(using: str) -> Counter[tuple[str, JobState]] | None:
@@ -91,6 +94,7 @@ def _problems(using: str, limits: Mapping[str, Any]) -> Iterator[str]:
         )
     if limits["require_served"]:
         yield from (unserved_text(*each) for each in found.unserved)
+    yield from message_problems(found.message_age, limits)
     yield from schedule_problems(found.schedules, limits)
 
 
@@ -100,6 +104,12 @@ def exceeded(limits: Mapping[str, Any], queue: str, *, age: float, dead: int) ->
         yield f"Queue {visible(queue)}: a job has been due for {age:.0f} s."
     if limits["max_dead"] is not None and dead > limits["max_dead"]:
         yield f"Queue {visible(queue)}: jobs dead-lettered or quarantined: {dead:,}."
+
+
+def message_problems(age: float | None, limits: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a sentence if the oldest message is beyond the threshold. Its job need not be due."""
+    if age is not None and limits["max_due_age"] is not None and age > limits["max_due_age"]:
+        yield f"A message has been unsent for {age:.0f} s."
 
 
 def schedule_problems(schedules: list[Status], limits: Mapping[str, Any]) -> Iterator[str]:

@@ -113,17 +113,24 @@ def completing(
     rolls back, too. Any exception that leaves while ``gate.written`` holds says nothing of whether COMMIT
     landed: only the history knows.
     """
-    with _busy_at_commit(gate), _own_turn(using, waits), _begun(using), _opened(gate):
+    with _busy_at_commit(gate), handlers_transaction(using, waits), _opened(gate):
         if not _may_begin(job, worker, using, now):
             raise LeaseGone
         connection: Any = connections[using]
         yield
-        _check_still_open(connection)
+        check_still_open(connection)
         final = report()
         _last_checks(using)
         if not _complete(final, job, worker=worker, using=using, now=now):
             raise LeaseGone
         gate.written = True
+
+
+@contextmanager
+def handlers_transaction(using: str, waits: Callable[[], object] = lambda: None) -> Iterator[None]:
+    """Open the outermost transaction, in READ COMMITTED. Raises DatabaseBusy if it cannot begin."""
+    with _own_turn(using, waits), _begun(using):
+        yield
 
 
 @contextmanager
@@ -208,7 +215,7 @@ def _may_begin(job: Claimed, worker: str, using: str, now: datetime | None) -> b
     return fence.held([job.job_id], job.attempt, worker, using=using, now=now).exists()
 
 
-def _check_still_open(connection: Any) -> None:
+def check_still_open(connection: Any) -> None:
     """Refuse to record a success that would not commit together with the block's writes."""
     alias = connection.alias
     same = connections[alias] is connection and not connection.closed_in_transaction

@@ -49,14 +49,17 @@ def announce(
     names: Sequence[str],
     schedules: Sequence[str] | None = None,
     limits: Sequence[str] = (),
+    link_away_for: float | None = None,
     concurrency: int,
     version: str,
     using: str,
     now: datetime | None = None,
 ) -> None:
     """Write the worker's own row, which says that it lives and what it serves."""
+    at = clock.read(using, now)
     values: dict[str, Any] = {
-        "seen_at": clock.read(using, now),
+        "seen_at": at,
+        "link_away_since": None if link_away_for is None else clock.after(at, -link_away_for),
         "queues": None if queues is None else list(queues),
         "excluded_queues": list(excluded) or None,
         "names": list(names),

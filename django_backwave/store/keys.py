@@ -168,10 +168,10 @@ def _lock(rows: Iterable[Key], using: str) -> None:
     A concurrent insert of the same key makes this wait, not fail. Only the primary key is unique: with any
     other unique index MySQL would lock a gap, and block other keys.
     """
-    upsert(Key, sorted(rows, key=lambda row: _rank(row.pk, using)), ["used_at"], using=using)
+    upsert(Key, sorted(rows, key=lambda row: rank(row.pk, using)), ["used_at"], using=using)
 
 
-def _rank(key_id: UUID, using: str) -> bytes:
+def rank(key_id: UUID, using: str) -> bytes:
     """Return what ids of keys are sorted by, so that all are locked in the order of the database's index."""
     raw, connection = key_id.bytes, connections[using]
     if connection.vendor == "mysql" and connection.features.has_native_uuid_field:
@@ -459,7 +459,7 @@ def lock_of_pending(job_ids: Iterable[UUID], *, using: str) -> None:
     """
     jobs = Job.objects.using(using).filter(pk__in=list(job_ids), state__in=PENDING, key__isnull=False)
     ids = {Key.id_of(queue, key or "") for queue, key in jobs.values_list("queue", "key")}
-    for batch in batched(sorted(ids, key=lambda key_id: _rank(key_id, using)), BATCH):
+    for batch in batched(sorted(ids, key=lambda key_id: rank(key_id, using)), BATCH):
         rows = Key.objects.using(using).filter(pk__in=batch).order_by("pk")
         list(waiting(rows, using=using).values_list("pk"))
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from django_backwave.testing.clock import Clock, virtual_clock
     from django_backwave.testing.enqueued import assert_enqueued, assert_not_enqueued, enqueued_jobs
+    from django_backwave.testing.messages import receive
     from django_backwave.testing.running import arun_jobs, run_jobs
     from django_backwave.testing.runs import Run, RunError
     from django_backwave.testing.schedules import run_schedules
@@ -24,6 +25,7 @@ _HOMES = {
     "assert_enqueued": "django_backwave.testing.enqueued",
     "assert_not_enqueued": "django_backwave.testing.enqueued",
     "enqueued_jobs": "django_backwave.testing.enqueued",
+    "receive": "django_backwave.testing.messages",
     "run_jobs": "django_backwave.testing.running",
     "run_schedules": "django_backwave.testing.schedules",
     "virtual_clock": "django_backwave.testing.clock",
@@ -37,6 +39,7 @@ __all__ = [
     "assert_enqueued",
     "assert_not_enqueued",
     "enqueued_jobs",
+    "receive",
     "run_jobs",
     "run_schedules",
     "virtual_clock",

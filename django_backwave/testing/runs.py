@@ -3,6 +3,7 @@
 from asyncio import CancelledError
 from dataclasses import dataclass
 
+from django_backwave.amqp.incoming import Message
 from django_backwave.client.results import JobResult
 from django_backwave.core.outcome import Failed, Outcome, TimedOut, Unroutable
 from django_backwave.exceptions import GiveUp, Retry, Stopped
@@ -22,13 +23,15 @@ class Run:
 
     ``result`` is the job as it stood afterwards. ``outcome`` is what the store has written of the attempt:
     "succeeded", "failed", "snoozed", "cancelled", "released", "timed_out" or "unroutable"; "stale" if the
-    fence has refused it. ``attempt`` is its number, ``error`` what the handler raised.
+    fence has refused it. ``attempt`` is its number, ``error`` what the handler raised. ``messages``
+    are those that it has sent.
     """
 
     result: JobResult
     outcome: str
     attempt: int
     error: BaseException | None = None
+    messages: tuple[Message, ...] = ()
 
     @property
     def name(self) -> str:

@@ -6,10 +6,11 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING
 
+from django_backwave.amqp import sequences
 from django_backwave.core.driver.chores import PRUNE, SWEEP
 from django_backwave.core.protocol import Chore, Woken
 from django_backwave.core.states import JobState
-from django_backwave.store import expire, retention
+from django_backwave.store import expire, inbox, retention
 from django_backwave.store.latches.sweep import Sweeper
 from django_backwave.store.limits import gates
 from django_backwave.worker import clock
@@ -26,6 +27,7 @@ class Chores:
         self._worker, self._pump = worker, pump
         self._latches = Sweeper()
         self._pruned: dict[JobState, datetime] = {}  # how far earlier prunes have come
+        self._sequence = ""  # and the search for sequences without a flush
 
     def do(self, chore: Chore) -> bool:
         """Do one slice of a chore, and return whether there may be more."""
@@ -65,4 +67,7 @@ class Chores:
             counts.append(part(using=worker.using))
             self._pump.round_at = clock.monotonic()
         retention.prune_workers(using=worker.using)
-        return max(counts) > retention.SLICE // 2  # not only a full slice: some rows may be locked
+        received = inbox.prune(keep=worker.keep_received, using=worker.using)
+        self._sequence = sequences.revive(after=self._sequence, using=worker.using)
+        # Not only after a full slice: some rows may be locked.
+        return max(counts) > retention.SLICE // 2 or received >= inbox.SLICE

@@ -7,6 +7,7 @@ writes at a time, and only for a moment.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import socket
 import threading
@@ -18,6 +19,7 @@ from django.db import DatabaseError, connections
 
 from django_backwave import __version__
 from django_backwave.client import registry
+from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.protocol import Paused, Renewed
 from django_backwave.logs import get_logger
 from django_backwave.store.database import clock as database_clock
@@ -51,6 +53,7 @@ class Heart:
         self._wake = threading.Event()
         self._started_at: datetime | None = None
         self._announced_at = -ANNOUNCE_EVERY
+        self._announced_away: float | None = None
         self._pauses = Pauses(frozenset(), frozenset())
         self._beat_at = clock.monotonic()
         self._news = False
@@ -62,6 +65,11 @@ class Heart:
         """Beat at this interval from now on, if it is shorter: a job with a short lease came in."""
         if interval < self.interval:
             self._wake.set()
+
+    def beat_now(self) -> None:
+        """Beat at once, because RabbitMQ has gone away or come back."""
+        self._beat_at = -math.inf
+        self._wake.set()
 
     def progress_told(self) -> None:
         """Beat soon, because a handler has told its progress. Never waits."""
@@ -144,12 +152,14 @@ class Heart:
                 logging.INFO, "action=pauses_changed queues=%s names=%s why=%s", queues, names, why
             )
         self._pauses = now
-        self._worker.feed(Paused(clock.monotonic(), now.queues, now.names))
+        # Without RabbitMQ each message would take a slot, only to be put off.
+        closed = {MESSAGES} if self._worker.link.away_since else set()
+        self._worker.feed(Paused(clock.monotonic(), now.queues | closed, now.names))
 
     def _announce(self) -> None:
-        now = clock.monotonic()
-        if now - self._announced_at >= ANNOUNCE_EVERY:
-            worker = self._worker
+        worker, now = self._worker, clock.monotonic()
+        away_since = worker.link.away_since
+        if now - self._announced_at >= ANNOUNCE_EVERY or away_since != self._announced_away:
             self._started_at = self._started_at or database_clock.read(worker.using)
             with self._turn():
                 announce(
@@ -159,11 +169,12 @@ class Heart:
                     started_at=self._started_at,
                     queues=worker.options.queues,
                     excluded=sorted(worker.options.excluded),
-                    names=registry.names(),
+                    names=registry.served_names(),
                     schedules=sorted(worker.timekeeper.declared) if worker.timekeeper else None,
                     limits=sorted(worker.pump.lanes.declared),
+                    link_away_for=now - away_since if away_since else None,
                     concurrency=worker.options.concurrency,
                     version=__version__,
                     using=worker.using,
                 )
-            self._announced_at = now
+            self._announced_at, self._announced_away = now, away_since

@@ -17,9 +17,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from django_backwave import conf
+from django_backwave.amqp import links
 from django_backwave.client import hooks, registry
 from django_backwave.client.context import StopSwitch
 from django_backwave.client.notes import Progress
+from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.driver.driver import Driver, Options
 from django_backwave.core.protocol import (
     Began,
@@ -92,6 +94,9 @@ CLOSE_WITHIN = 30.0
 #: Seconds beyond its longest statements after which a thread's connection counts as silent.
 SILENCE = 10.0
 
+#: Seconds for which a drain waits for RabbitMQ at its start. Without the link it sends no messages.
+LINK_WITHIN = 10.0
+
 #: Rounds that the pump and the heart may miss before the worker counts as hanging.
 MISSED_ROUNDS = 3
 
@@ -130,6 +135,7 @@ class Worker:
         self.grace = conf.seconds("UNROUTABLE_GRACE")
         self.keep_done = conf.seconds_or_none("KEEP_DONE")
         self.keep_dead = conf.seconds_or_none("KEEP_DEAD")
+        self.keep_received = conf.seconds_or_none("KEEP_RECEIVED")
         self._around = hooks.around()  # a wrong path stops the worker, and not each of its jobs
         reactions.for_all()  # the same
         self.exited = threading.Event()
@@ -156,6 +162,7 @@ class Worker:
         self.notifier = Notifier(before=self._restore_loggers)
         self.pump = Pump(self)
         self.heart = Heart(self)
+        self.link = links.from_settings(self.heart.beat_now)
         self.bookkeeper = Bookkeeper(using, turn=self.turn, log=self.notifier.log)
         # In a second database every occurrence would get a second job.
         keeps_time = not options.drain and conf.jobs_database() in (using, self.handlers_using)
@@ -364,10 +371,12 @@ class Worker:
         threads = self._threads()
         separate_at_forks()
         pools.prepare(self.options.concurrency)
-        with signals.caught(self._signals):
+        with signals.caught(self._signals), links.in_use(self.link):
             if self._line is not None:
                 self._line.started(self.name)
             self._log_start()
+            if self.options.serves(MESSAGES):
+                self.link.open(wait=LINK_WITHIN if self.options.drain else 0.0)
             self.notifier.start()
             self.bookkeeper.thread.start()
             handlers = self._slots.start()

@@ -16,8 +16,9 @@ from django_backwave.admin.overview import tables, work
 from django_backwave.admin.overview.viewer import Viewer
 from django_backwave.core.tally import OTHER, Span
 from django_backwave.monitoring.attention import WORDS, Concern, concerns
+from django_backwave.store.database.aliases import watched
 from django_backwave.store.reads import tally
-from django_backwave.store.reads.figures import TIME_LIMIT, Figures, watched
+from django_backwave.store.reads.figures import TIME_LIMIT, Figures
 
 #: The lines of "needs attention".
 MOST_LINES = 5

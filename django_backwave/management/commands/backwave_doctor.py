@@ -11,6 +11,7 @@ from django_backwave.client.declarations import declared_rules
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.arguments import number, seconds, whole
 from django_backwave.management.database import usable_database
+from django_backwave.monitoring.bridge import examine_bridge
 from django_backwave.store.doctor import Limits, Result, Severity, examine
 
 #: The exit codes of monitoring plugins, where 3 means unknown.
@@ -72,6 +73,7 @@ class Command(AnsweringCommand):
             transaction_age=options["max_transaction_age"],
         )
         results = examine(known=_known_names(), declared=declared_rules(), limits=limits, using=using)
+        results += examine_bridge(limits)
         code = max(EXIT_CODES.get(result.severity, 0) for result in results)
         if options["json"]:
             content = {"exit_code": code, "checks": [asdict(result) for result in results]}
@@ -96,7 +98,7 @@ def _known_names() -> list[str] | None:
         discovery.discover_once()
     except ImportError:
         return None
-    return registry.names()
+    return registry.served_names()
 
 
 def _summary(results: list[Result]) -> str:

@@ -13,9 +13,10 @@ from django_backwave.instants import to_utc
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.arguments import seconds, whole
 from django_backwave.management.database import usable_database
-from django_backwave.monitoring.health import exceeded, schedule_problems
+from django_backwave.monitoring.health import exceeded, message_problems, schedule_problems
 from django_backwave.reasons import reason, visible
 from django_backwave.store.reads.limits import LaneStatus
+from django_backwave.store.reads.messages import MessagesStatus, stuck_reason
 from django_backwave.store.reads.queues import MOST
 from django_backwave.store.reads.schedules import MOST_STORED, Status, Survey
 from django_backwave.store.reads.status import Overview, QueueStatus, WorkerStatus, overview
@@ -39,7 +40,7 @@ class Command(AnsweringCommand):
             "--max-due-age",
             type=seconds(0),
             metavar="S",
-            help="Exit with 1 if a job or a schedule has been due for longer.",
+            help="Exit with 1 if a job, a message or a schedule has waited for longer.",
         )
         add("--max-due", type=whole(0, 10**12), metavar="N", help="Exit with 1 if a queue has more jobs due.")
         add(
@@ -89,10 +90,8 @@ class Command(AnsweringCommand):
             for worker in found.workers
         ]
         self.stdout.write(_table(["worker", "queues", "concurrency", "seen"], rows, reason("no-worker").text))
-        if found.lanes:
-            self.stdout.write(f"\n{_lane_table(found.lanes)}")
-        if schedules:
-            self.stdout.write(f"\n{_schedule_table(schedules)}")
+        for part in filter(None, (_lane_table(found.lanes), _messages(found), _schedule_table(schedules))):
+            self.stdout.write(f"\n{part}")
         for text in (*(each.text for each in all_paused(using=using)), *_unserved(found)):
             if text not in problems:
                 self.stdout.write(self.style.WARNING(text))
@@ -105,12 +104,30 @@ def _unserved(found: Overview) -> Iterator[str]:
     yield from (reason("name-unknown", name=name).text for name in found.unserved_names)
 
 
+def _messages(found: Overview) -> str:
+    return "\n".join(_message_lines(found.messages))
+
+
+def _message_lines(found: MessagesStatus) -> Iterator[str]:
+    if found.oldest_age is not None:
+        yield f"The oldest unsent message has waited for {duration(found.oldest_age)}."
+    if found.in_sequences:
+        yield f"Messages in sequences: {found.in_sequences:,}{'+' * (found.in_sequences >= MOST)}."
+    if found.link_away_for is not None:
+        yield reason("link-away", seconds=found.link_away_for).text
+    yield from (stuck_reason(each).text for each in found.stuck)
+    for name, errors in found.dead_lettered.items():
+        counts = ", ".join(f"{count:,} {visible(error)}" for error, count in errors.items())
+        yield f"Dead-lettered of {visible(name)}: {counts}."
+
+
 def _problems(found: Overview, options: dict[str, Any]) -> Iterator[str]:
     for status in found.queues:
         age, dead = status.oldest_due_age or 0.0, (status.dead_lettered or 0) + (status.quarantined or 0)
         yield from exceeded(options, status.queue, age=age, dead=dead)
         if options["max_due"] is not None and status.due > options["max_due"]:
             yield f"Queue {status.queue}: jobs due: {status.due:,}{'+' * ('due' in status.at_least)}."
+    yield from message_problems(found.messages.oldest_age, options)
     if options["require_served"]:
         yield from _unserved(found)
 

@@ -15,10 +15,13 @@ from django_backwave.models import (
     Limit,
     Mark,
     Operation,
+    Outgoing,
     Pause,
     Place,
+    Received,
     Schedule,
     Tag,
+    Tally,
     Worker,
 )
 from django_backwave.store.doctor.results import Result, Severity, Unavailable, counted, listed
@@ -38,6 +41,9 @@ MODELS: tuple[type[Model], ...] = (
     Latch,
     Limit,
     Place,
+    Tally,
+    Received,
+    Outgoing,
 )
 
 # Finds indexes from a failed CREATE INDEX CONCURRENTLY, and constraints that were never validated.

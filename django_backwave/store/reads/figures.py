@@ -11,10 +11,11 @@ from itertools import chain
 from typing import Any
 from uuid import UUID
 
-from django.db import connections, router
+from django.db import connections
 from django.db.models import Count, QuerySet
 
 from django_backwave import conf
+from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.outcome import short_class
 from django_backwave.core.states import GIVEN_UP, JobState
 from django_backwave.core.tally import Span, minute_of
@@ -28,7 +29,7 @@ from django_backwave.store.database.errors import is_of_database, lock_timed_out
 from django_backwave.store.database.timeouts import time_limit
 from django_backwave.store.operate.pause import Pauses, pauses
 from django_backwave.store.orders import ready_jobs, waiting_jobs
-from django_backwave.store.reads import backlog, monitor, tally
+from django_backwave.store.reads import backlog, messages, monitor, tally
 from django_backwave.store.reads.failures import last_error_path
 from django_backwave.store.reads.queues import MOST, MOST_RUNNING, count
 
@@ -39,18 +40,6 @@ TIME_LIMIT = 2.0
 
 #: The most rows that are read of given-up jobs, and at the head of a queue.
 MOST_READ = 1_000
-
-
-def watched() -> list[str]:
-    """Return the jobs' database, and the others that may have jobs."""
-    found: dict[str, str] = {}
-    others = (each for each in conf.value("OTHER_DATABASES") if router.allow_migrate_model(each, Job))
-    for alias in (conf.jobs_database(), *others):
-        connection = connections[alias]
-        if connection.vendor in ("postgresql", "mysql", "sqlite"):
-            where = repr([connection.settings_dict[key] for key in ("HOST", "PORT", "NAME", "OPTIONS")])
-            found.setdefault(where, alias)
-    return list(found.values())
 
 
 class Figures:
@@ -244,6 +233,13 @@ class Figures:
         if queue in self._limited_queues:
             found = found._replace(limited=count(self.limited.filter(queue=queue), backlog.MOST_LATER))
         return found
+
+    @cached_property
+    def unsent(self) -> messages.Unsent | None:
+        """The oldest message that RabbitMQ has not taken, unless messages are paused."""
+        may_wait = MESSAGES in self.heads or conf.value("RABBITMQ") is not None
+        is_paused = MESSAGES in self.paused.queues
+        return messages.oldest(self.at, using=self.using) if may_wait and not is_paused else None
 
     # Failures.
 

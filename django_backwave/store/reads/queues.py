@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from django.db import connections
 from django.db.models import QuerySet
@@ -101,7 +101,7 @@ def backlogs(
     return found
 
 
-def count(jobs: QuerySet[Job], most: int) -> Number:
+def count(jobs: QuerySet[Any], most: int) -> Number:
     """Count jobs up to a bound."""
     number = jobs[: most + 1].count()
     return Number(value=min(number, most), more=number > most)

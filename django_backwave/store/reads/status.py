@@ -8,13 +8,14 @@ from typing import Any
 
 from django.db.models import Count, Min, Q, QuerySet
 
+from django_backwave.core import bridge
 from django_backwave.core.states import JobState
 from django_backwave.durations import seconds_between
 from django_backwave.models import Job, Worker
 from django_backwave.store.database import clock
 from django_backwave.store.operate.pause import pauses
 from django_backwave.store.orders import priorities, ready_queues
-from django_backwave.store.reads import limits, monitor
+from django_backwave.store.reads import limits, messages, monitor
 from django_backwave.store.reads.latches import held_by_failures
 from django_backwave.store.reads.queues import MOST, backlogs, count
 
@@ -66,6 +67,7 @@ class Overview:
     paused_names: list[str]
     dead_counted: bool
     lanes: list[limits.LaneStatus]
+    messages: messages.MessagesStatus
 
 
 def overview(
@@ -99,6 +101,8 @@ def overview(
     if lanes:
         limited = _jobs(JobState.WAITING, using).filter(lane__gt="")
         names |= set(_names(limited if all_names else limited[:most]))
+    dead = others["dead_lettered"]
+    any_dead = dead is None or any(dead[queue] for queue in bridge.QUEUES)
     return Overview(
         at=at,
         queues=queues,
@@ -111,6 +115,7 @@ def overview(
         paused_names=sorted(paused.names),
         dead_counted=None not in others.values(),
         lanes=limits.statuses(lanes[:MOST_LANES], at, using=using),
+        messages=messages.status(workers, at, any_dead=any_dead, using=using),
     )
 
 

@@ -15,6 +15,7 @@ from django.db import OperationalError
 
 from django_backwave import conf
 from django_backwave.core.bounds import LAST_ATTEMPT
+from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.policy import UNROUTABLE_CAP
 from django_backwave.core.states import FAILURES, PENDING, AttemptOutcome, JobState
 from django_backwave.durations import seconds_between
@@ -27,7 +28,7 @@ from django_backwave.reasons import Answer, Reason, reason
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
 from django_backwave.store.database.timeouts import time_limit
-from django_backwave.store.reads import generations, latches, limits, monitor, queues
+from django_backwave.store.reads import generations, latches, limits, messages, monitor, outbox, queues
 from django_backwave.store.reads.failures import error_of
 from django_backwave.store.reads.locks import lock_holder
 
@@ -93,6 +94,13 @@ def _age(since: datetime | None, at: datetime) -> float | None:
 
 
 def _missing(job_id: UUID, at: datetime, using: str) -> Iterator[Reason]:
+    if found := outbox.undelivered(job_id, to=using):
+        yield reason("on-its-way", database=found[0])
+        yield from explain(job_id, using=found[0]).reasons
+        return
+    if (other := outbox.led_to(job_id, using=using)) != job_id:
+        yield reason("no-row/key", database=using, job=str(other))
+        return
     seconds = None
     with suppress(OverflowError):
         if job_id.version == 7 and made_at(job_id) <= at:
@@ -253,6 +261,8 @@ class _Inquiry:
         elif not self._able:
             elsewhere = any(job.name in each.names for each in workers)
             yield reason("name-unknown/here" if elsewhere else "name-unknown", queue=job.queue, name=job.name)
+        if job.queue == MESSAGES:
+            yield from messages.why_unsent(job, self._able, self.at, using=self.using)
         if (seconds := self._since(job.unroutable_since)) is not None:
             until = clock.after(self.at, conf.seconds("UNROUTABLE_GRACE") - seconds)
             yield reason("no-route", until=until, seconds=seconds)

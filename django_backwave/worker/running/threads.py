@@ -99,7 +99,7 @@ class HandlerThreads:
     def _serve(self) -> None:
         process = os.getpid()
         hygiene = Hygiene()
-        base = _base_context()
+        base = base_context()
         following: Execution | None = None
         while (execution := self._work.get(after=following)) is not None:
             run = execution.run if hygiene.before() else execution.put_off
@@ -114,7 +114,7 @@ class HandlerThreads:
         connections.close_all()
 
 
-def _base_context() -> contextvars.Context:
+def base_context() -> contextvars.Context:
     """Return the context whose copies the jobs of one thread run in."""
 
     def touched() -> contextvars.Context:

@@ -1,0 +1,125 @@
+"""``publish()`` and ``publish_many()``. They only write rows, in the caller's transaction (G16)."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+from uuid import UUID
+
+from django_backwave import conf
+from django_backwave.amqp import outbound, sequences
+from django_backwave.amqp.sending import send
+from django_backwave.client import builtin, hooks
+from django_backwave.client.options import database_alias
+from django_backwave.client.payload import checked_word, shown
+from django_backwave.client.receipts import Enqueuing
+from django_backwave.core.bridge import JSON, SEQUENCE_LENGTH, Outbound
+from django_backwave.core.jsontext import encode_json
+from django_backwave.exceptions import InvalidMessage
+from django_backwave.ids import new_id
+from django_backwave.store import outgoing
+
+#: The most messages in one job. They are in flight together.
+PER_JOB = 1_000
+
+#: Bytes that a job's payload needs beside its messages, and that an id needs.
+_FRAME, _ID = 25, 41
+
+
+def publish(
+    exchange: str,
+    routing_key: str,
+    body: Any,
+    *,
+    type: str = "",
+    headers: Mapping[str, Any] | None = None,
+    content_type: str = JSON,
+    sequence: str | None = None,
+    using: str | None = None,
+) -> str:
+    """Send a message if and only if the caller's transaction commits, and return its id.
+
+    Messages of one ``sequence`` arrive in the order of their commits, and their transactions wait for each
+    other. ``using`` is the database of the transaction, if that is not the jobs'. Raises InvalidMessage or
+    ForeignTransaction before any SQL.
+    """
+    with Enqueuing() as told:
+        using, id = _database(using), new_id()
+        shared = outbound.properties(type, headers, content_type)
+        message = outbound.checked(str(id), exchange, routing_key, body, shared)
+        _size(message, conf.size("MAX_PAYLOAD"))
+        if sequence is None:
+            builtin.insert([builtin.new_job(send, [message.stored()], id=id)], told, using=using)
+            told.receipt(id)
+        else:
+            checked_word(sequence, "A message's sequence", SEQUENCE_LENGTH, 'For example: "order-17".')
+            outgoing.append(sequence, message.stored(), sequences.flush_of(sequence), using=using)
+    return message.id
+
+
+def publish_many(
+    messages: Iterable[tuple[str, str, Any]],
+    *,
+    type: str = "",
+    headers: Mapping[str, Any] | None = None,
+    content_type: str = JSON,
+    using: str | None = None,
+) -> list[str]:
+    """Publish each ``(exchange, routing_key, body)``, all or none, and return their ids in order.
+
+    They travel in few jobs, which is several times as fast. They may arrive in any order.
+    """
+    with Enqueuing() as told:
+        using, shared = _database(using), outbound.properties(type, headers, content_type)
+        parts = [_numbered(part, new_id()) for part in _parts(messages, shared)]
+        if parts:
+            of_jobs = hooks.headers_for(send, len(parts))
+            jobs = [builtin.new_job(send, part, id=id, headers=of_jobs) for id, part in parts]
+            builtin.insert(jobs, told, using=using)
+            told.receipt(jobs[0].id)
+    return [message["id"] for _, part in parts for message in part]
+
+
+def _database(using: str | None) -> str:
+    return database_alias(using, "using of a message") or conf.jobs_database()
+
+
+def _parts(messages: Iterable[Any], shared: dict[str, Any]) -> Iterator[list[Outbound]]:
+    """Check messages, and yield as many at a time as one job takes."""
+    part: list[Outbound] = []
+    most, size = conf.size("MAX_PAYLOAD"), _FRAME
+    for number, given in enumerate(messages):
+        try:
+            message = _checked(given, shared)
+            needed = _size(message, most)
+        except InvalidMessage as error:
+            error.add_note(f"It is number {number} of the messages, counted from 0.")
+            raise
+        if part and (len(part) == PER_JOB or size + needed > most):
+            yield part
+            part, size = [], _FRAME
+        part.append(message)
+        size += needed
+    if part:
+        yield part
+
+
+def _checked(given: Any, shared: dict[str, Any]) -> Outbound:
+    match given:
+        case (exchange, routing_key, body):
+            return outbound.checked("", exchange, routing_key, body, shared)
+    raise InvalidMessage(f"publish_many takes tuples of exchange, routing key and body, got {shown(given)}.")
+
+
+def _numbered(part: Sequence[Outbound], id: UUID) -> tuple[UUID, list[dict[str, Any]]]:
+    text = str(id)
+    return id, [message.stored() | {"id": f"{text}:{number}"} for number, message in enumerate(part)]
+
+
+def _size(message: Outbound, most: int) -> int:
+    """Return the bytes that a message takes in a job. Raises InvalidMessage for too many."""
+    size = len(encode_json(message.stored()).encode()) - len(message.id) + _ID
+    if size + _FRAME > most:
+        raise InvalidMessage(
+            f"The message for {shown(message.routing_key)} takes {size + _FRAME:,} bytes, more than "
+            f"{most:,}. Store the data elsewhere and send its key, or raise BACKWAVE['MAX_PAYLOAD']."
+        )
+    return size

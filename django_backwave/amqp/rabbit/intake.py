@@ -1,0 +1,151 @@
+"""Takes messages from broker queues. It sends nothing but acks, because RabbitMQ counts what is returned."""
+
+import threading
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from django_backwave.amqp.broker import Broker
+from django_backwave.amqp.incoming import Message, as_json
+from django_backwave.amqp.links import logger
+from django_backwave.amqp.rabbit.connection import Connection, words_of
+from django_backwave.exceptions import BrokerUnavailable
+from django_backwave.store.database import clock
+
+#: Seconds until a broker queue whose channel was closed is tried again.
+AGAIN_AFTER = 5.0
+
+
+class Delivery(NamedTuple):
+    """A message, and what is needed to ack it."""
+
+    message: Message
+    redelivered: bool
+    tag: int
+
+
+class Subscription:
+    """One broker queue on one channel. ``left`` describes the messages that stay unacked on it."""
+
+    def __init__(self, queue: str, connection: Any, prefetch: int, news: threading.Condition) -> None:
+        self.queue, self._prefetch, self._news = queue, prefetch, news
+        self.arrived: deque[Delivery] = deque()
+        self.left: list[str] = []
+        self.closed_at: float | None = None
+        self._consumer: str | None = None
+        self._wanted = True
+        self._channel = connection.channel(on_open_callback=self._opened)
+        self._channel.add_on_close_callback(self._closed)
+        # pika would reject a message whose headers it can't read, and RabbitMQ would drop that.
+        self._channel.basic_reject = lambda *_, **__: self.leave("one whose headers are nested too deeply")
+
+    def ack(self, tags: Sequence[int]) -> None:
+        """Ack each by itself: one ack for all would include those that were left."""
+        if self._channel.is_open:
+            for tag in tags:
+                self._channel.basic_ack(tag)
+
+    def leave(self, what: str) -> None:
+        """Record that a message stays unacked."""
+        self.left.append(what)
+        logger.error("action=message_left queue=%s: it stays unacked: %s", self.queue, what)
+
+    def cancel(self) -> None:
+        """Take no more messages."""
+        self._wanted = False
+        if self._consumer is not None and self._channel.is_open:
+            # With a callback, pika still hands over what is on its way.
+            self._channel.basic_cancel(self._consumer, lambda _: None)
+
+    def _opened(self, channel: Any) -> None:
+        channel.add_on_cancel_callback(self._consume)  # as when a queue's leader has moved
+        channel.basic_qos(prefetch_count=self._prefetch, callback=self._consume)
+
+    def _consume(self, _: object) -> None:
+        if self._wanted:
+            self._consumer = self._channel.basic_consume(
+                self.queue,
+                self._delivered,
+                callback=lambda _: logger.info("action=consuming queue=%s", self.queue),
+            )
+
+    def _delivered(self, _: object, method: Any, properties: Any, body: bytes) -> None:
+        message = Message(
+            id=as_json(properties.message_id or ""),
+            raw=body,
+            exchange=as_json(method.exchange),
+            routing_key=as_json(method.routing_key),
+            type=as_json(properties.type or ""),
+            content_type=as_json(properties.content_type or ""),
+            correlation_id=as_json(properties.correlation_id or ""),
+            headers=as_json(properties.headers or {}),
+        )
+        with self._news:
+            self.arrived.append(Delivery(message, method.redelivered, method.delivery_tag))
+            self._news.notify()
+
+    def _closed(self, _: object, reason: Exception) -> None:
+        with self._news:
+            self.arrived.clear()  # RabbitMQ delivers them again
+            self.closed_at = clock.monotonic()
+        if self._wanted and self._channel.connection.is_open:
+            logger.error("action=consume_failed queue=%s error=%s", self.queue, words_of(reason))
+
+
+class Intake(Connection):
+    """Gives one thread the messages of several broker queues, in turns."""
+
+    def __init__(self, broker: Broker, queues: Sequence[str], *, prefetch: int) -> None:
+        super().__init__(broker, "intake")
+        self._turns, self._prefetch = deque(queues), prefetch
+        self._news = threading.Condition()
+        self._subscriptions: dict[str, Subscription] = {}
+        self._cancelled = False
+
+    def take(self, most: Mapping[str, int], *, wait: float) -> tuple[Subscription, list[Delivery]] | None:
+        """Return what has arrived from the next broker queue, up to its number in ``most``."""
+        with self._news:
+            found = self._news.wait_for(self._next, wait)
+            if found is None:
+                return None
+            return found, [found.arrived.popleft() for _ in range(min(most[found.queue], len(found.arrived)))]
+
+    def acking(self, subscription: Subscription) -> Callable[[Sequence[Delivery]], None]:
+        """Return a function that acks. It does nothing once the subscription's channel is closed."""
+        return lambda deliveries: self.call(partial(subscription.ack, [each.tag for each in deliveries]))
+
+    def cancel(self) -> None:
+        """Take no more messages from RabbitMQ."""
+        self._cancelled = True
+        for subscription in self.subscriptions():
+            self.call(subscription.cancel)
+
+    def subscriptions(self) -> list[Subscription]:
+        """Return the latest subscription of each broker queue."""
+        with self._news:
+            return list(self._subscriptions.values())
+
+    def _next(self) -> Subscription | None:
+        for _ in range(len(self._turns)):
+            self._turns.rotate(-1)
+            found = self._subscriptions.get(self._turns[-1])
+            if found is not None and found.arrived:
+                return found
+        return None
+
+    def _opened(self) -> None:
+        self._tick()
+
+    def _tick(self) -> None:
+        with self._news:
+            for queue in () if self._cancelled else self._turns:
+                old = self._subscriptions.get(queue)
+                if old is None or (old.closed_at and clock.monotonic() - old.closed_at > AGAIN_AFTER):
+                    self._subscriptions[queue] = Subscription(queue, self._pika, self._prefetch, self._news)
+
+    def _lost(self, error: BrokerUnavailable) -> None:
+        with self._news:
+            self._subscriptions = {}
+        if not self._stopped.is_set():
+            logger.warning("action=broker_away error=%s: the consumer connects again", error)

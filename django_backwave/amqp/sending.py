@@ -1,0 +1,39 @@
+"""The job that sends messages. What RabbitMQ says against a message is a failure; that it is away is none."""
+
+from typing import Any
+
+from django_backwave.amqp import links
+from django_backwave.client.builtin import builtin, new_job
+from django_backwave.client.context import JobContext
+from django_backwave.core.bridge import MESSAGES, PUBLISH, Outbound, snooze_after
+from django_backwave.core.policy import Backoff
+from django_backwave.exceptions import BrokerUnavailable, Snooze
+from django_backwave.store import enqueue
+from django_backwave.store.database import clock
+from django_backwave.store.database.failpoint import passing
+
+#: Seconds to wait for confirms, and the most between two tries while RabbitMQ takes nothing.
+CONFIRM_WITHIN, LONGEST_SNOOZE = 30.0, 300.0
+
+
+@builtin(PUBLISH, MESSAGES, max_attempts=20, backoff=Backoff(cap=600))
+def send(context: JobContext, messages: list[dict[str, Any]]) -> None:
+    """Send messages together. If only some get through, new jobs take the others under the same ids."""
+    answers = links.current().send(
+        [Outbound(**each) for each in messages], within=CONFIRM_WITHIN, waits=context.raise_if_stopped
+    )
+    passing("publish: confirmed")
+    failed = [(message, error) for message, error in zip(messages, answers, strict=True) if error]
+    later = [message for message, error in failed if isinstance(error, BrokerUnavailable)]
+    if not failed:
+        return
+    if len(later) == len(messages):
+        links.logger.warning("action=message_put_off job=%s error=%s", context.job_id, failed[0][1])
+        raise Snooze(snooze_after(context.attempt, longest=LONGEST_SNOOZE, jitter=clock.chance()))
+    if len(messages) == 1:
+        raise failed[0][1]
+    refused = [[message] for message, error in failed if not isinstance(error, BrokerUnavailable)]
+    jobs = [new_job(send, part, headers=context._claimed.headers) for part in (*refused, later) if part]
+    with context.atomic() as done:
+        enqueue.insert_many(jobs, using=context.database)
+        done.output = {"confirmed": len(messages) - len(failed), "left_to_new_jobs": len(failed)}

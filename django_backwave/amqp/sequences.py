@@ -1,0 +1,81 @@
+"""The flush: the job that sends a sequence, each message after the confirm of the one before.
+
+It never snoozes and never fails. If it can't go on, it leaves one successor and ends. A snoozed flush would
+count as started, and each further publish would enqueue another.
+"""
+
+from datetime import datetime
+from functools import partial
+from typing import Any
+
+from django_backwave.amqp import links
+from django_backwave.client.builtin import builtin, new_job
+from django_backwave.client.context import JobContext
+from django_backwave.core.bounds import MOST_FAILURES
+from django_backwave.core.bridge import FLUSH, MESSAGES, SEQUENCE, Outbound
+from django_backwave.core.keys import Intent, OnConflict, Window
+from django_backwave.core.work import NewJob
+from django_backwave.durations import seconds_between
+from django_backwave.models import Outgoing
+from django_backwave.store import outgoing
+from django_backwave.store.database import clock
+from django_backwave.store.database.failpoint import passing
+from django_backwave.store.outgoing import Step
+from django_backwave.store.reads import messages
+
+#: Seconds to wait for a confirm. A transaction is open meanwhile.
+CONFIRM_WITHIN = 5.0
+
+#: The least and the most seconds until a successor is due.
+SOON, LATEST = 2.0, 300.0
+
+#: The messages that one flush sends before other sequences get a turn.
+TURN = 1_000
+
+#: Seconds after which a message whose flush was cancelled gets a new one.
+REVIVE_AFTER = 600.0
+
+
+def flush_of(sequence: str, **fields: Any) -> NewJob:
+    """Return a flush. Its key admits one that has not started."""
+    intent = Intent(SEQUENCE + sequence, OnConflict.RETURN, Window.PENDING, frozenset([FLUSH]))
+    return new_job(flush, sequence, intent=intent, **fields)
+
+
+@builtin(FLUSH, MESSAGES, max_attempts=MOST_FAILURES)
+def flush(context: JobContext, sequence: str) -> None:
+    """Send the messages of a sequence in order."""
+    using, due = context.database, None
+    for _ in range(TURN):
+        context.raise_if_stopped()
+        if (row := outgoing.first(sequence, using=using)) is None:
+            return
+        step = outgoing.send(row, partial(_refusal, row, context), using=using)
+        if step is not Step.GONE:
+            due = _next_try(row, step, clock.read(using))
+            break
+    outgoing.ensure([flush_of(sequence, run_after=due, headers=context._claimed.headers)], using=using)
+
+
+def _refusal(row: Outgoing, context: JobContext) -> str | None:
+    link = links.current()
+    [error] = link.send([Outbound(**row.message)], within=CONFIRM_WITHIN, waits=context.raise_if_stopped)
+    passing("publish: confirmed")
+    if error is None:
+        return None
+    line = "action=sequence_stuck sequence=%s error=%s: %s"
+    links.logger.warning(line, row.sequence, type(error).__name__, error)
+    return f"{type(error).__name__}: {error}"
+
+
+def _next_try(row: Outgoing, step: Step, now: datetime) -> datetime:
+    """A lock is another flush at work, or one whose host has died. That is worth a look soon."""
+    seconds = SOON if step is Step.LOCKED else seconds_between(row.created_at, now) / 2
+    return clock.after(now, min(max(seconds, SOON), LATEST))
+
+
+def revive(*, after: str, using: str) -> str:
+    """Enqueue a flush for old sequences that have none, and return where the next search begins."""
+    found, after = messages.without_flush(REVIVE_AFTER, after=after, using=using)
+    outgoing.revive([flush_of(each) for each in found], using=using)
+    return after

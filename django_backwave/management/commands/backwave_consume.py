@@ -1,0 +1,120 @@
+"""``manage.py backwave_consume``: applies messages from RabbitMQ until told to stop."""
+
+from pathlib import Path
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.db import connections
+
+from django_backwave.amqp.broker import Broker, configured
+from django_backwave.amqp.receivers import Receiver, declared
+from django_backwave.client.discovery import discover
+from django_backwave.client.payload import shown
+from django_backwave.exceptions import BrokerUnavailable
+from django_backwave.management.arguments import seconds, whole
+from django_backwave.management.database import usable_database
+from django_backwave.management.serving import log_to_console, try_heartbeat_file
+from django_backwave.worker.processes import signals
+from django_backwave.worker.worker import end_process
+
+
+class Command(BaseCommand):
+    """Runs the handlers of ``@on_message`` until SIGTERM or SIGINT."""
+
+    help = "Apply messages from RabbitMQ. SIGTERM or SIGINT shuts the consumer down cleanly."
+    _ends_process = False
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        """Declare the options."""
+        add = parser.add_argument
+        add(
+            "--queue",
+            action="append",
+            dest="queues",
+            metavar="NAME",
+            help="Consume these broker queues: repeat the option, or separate names by commas. Default: all.",
+        )
+        add("--declare", action="store_true", help="Make missing broker queues: durable, quorum, unbound.")
+        add(
+            "--prefetch",
+            type=whole(1, 65_535),
+            default=200,
+            metavar="N",
+            help="Unacked messages of each broker queue that this process may hold. Default: 200.",
+        )
+        add(
+            "--batch",
+            type=whole(1, 400),
+            default=100,
+            metavar="N",
+            help="The most messages in one transaction. Default: 100.",
+        )
+        add(
+            "--shutdown-timeout",
+            type=seconds(0),
+            default=25.0,
+            metavar="S",
+            help="Seconds at a shutdown to apply the messages that have arrived. Default: 25.",
+        )
+        add(
+            "--heartbeat-file",
+            type=Path,
+            metavar="PATH",
+            help="Touched as long as no handler hangs; for liveness probes.",
+        )
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        """Remember that this process is ours to end."""
+        self._ends_process = True
+        signals.exit_on_sigterm_as_pid_1()
+        super().run_from_argv(argv)
+
+    def handle(self, **options: Any) -> None:
+        """Check the handlers, the databases and the broker queues, and then consume."""
+        log_to_console(options["verbosity"])
+        discover()
+        receivers, broker = _chosen(options["queues"]), configured()
+        if broker is None:
+            raise CommandError('BACKWAVE[\'RABBITMQ\'] is not set. For example: {"HOST": "localhost"}.')
+        for using in {each.database for each in receivers.values()}:
+            connections[usable_database(using)].close()
+        try_heartbeat_file(options["heartbeat_file"])
+        _require_queues(broker, list(receivers), declare=options["declare"])
+        from django_backwave.worker.consuming.consumer import Consumer  # it needs pika
+
+        given = {name: options[name] for name in ("prefetch", "batch", "shutdown_timeout", "heartbeat_file")}
+        problem = Consumer(broker, receivers, **given).run()
+        if problem and not self._ends_process:
+            raise CommandError(problem)
+        if problem:
+            self.stderr.write(problem)
+        if self._ends_process:
+            end_process(int(bool(problem)))
+
+
+def _chosen(typed: list[str] | None) -> dict[str, Receiver]:
+    receivers = declared()
+    if not receivers:
+        raise CommandError(
+            'No broker queue has a handler. Write @on_message("payments") in an app\'s jobs.py.'
+        )
+    names = [
+        name.strip() for text in typed or () for name in ([text] if text in receivers else text.split(","))
+    ]
+    for name in (name for name in names if name not in receivers):
+        raise CommandError(f"--queue {shown(name)} has no @on_message. There are: {', '.join(receivers)}.")
+    return {name: receivers[name] for name in names} or receivers
+
+
+def _require_queues(broker: Broker, queues: list[str], *, declare: bool) -> None:
+    from django_backwave.amqp.rabbit.survey import survey
+
+    try:
+        missing = [queue for queue, depth in survey(broker, queues, declare=declare).items() if depth is None]
+    except BrokerUnavailable as error:
+        raise CommandError(f"RabbitMQ cannot be used: {error}. Check BACKWAVE['RABBITMQ'].") from error
+    if missing:
+        raise CommandError(
+            f"The virtual host {broker.vhost!r} has no broker queue {', '.join(map(repr, missing))}. "
+            "Make it in RabbitMQ, or add --declare."
+        )

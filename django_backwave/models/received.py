@@ -1,0 +1,25 @@
+"""The memory of messages that have come in."""
+
+from django.db import models
+from django.utils.translation import gettext_lazy as _
+
+from django_backwave.models.fields import InstantField
+
+
+class Received(models.Model):
+    """One message that was applied, written in the transaction of its effect (G17).
+
+    The id is a digest of the source and the message's id; see ``core/bridge.py``.
+    """
+
+    id = models.UUIDField(_("id"), primary_key=True)
+    received_at = InstantField(_("received at"))
+
+    class Meta:
+        verbose_name = _("received message")
+        verbose_name_plural = _("received messages")
+        default_permissions = ()
+        indexes = (models.Index(name="backwave_received_at", fields=["received_at"]),)
+
+    def __str__(self) -> str:
+        return str(self.id)

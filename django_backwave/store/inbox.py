@@ -1,0 +1,141 @@
+"""Remembers messages in the transaction of their effect, so that a copy has none (G17)."""
+
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, nullcontext
+from datetime import datetime
+from uuid import UUID
+
+from django.db import OperationalError, connections, transaction
+from django.db.models import Q
+
+from django_backwave.core.bridge import INBOX, tried_id
+from django_backwave.core.states import GIVEN_UP
+from django_backwave.core.work import NewJob
+from django_backwave.exceptions import NotAtomic
+from django_backwave.models import Job, Key, Received
+from django_backwave.models.fields import by_instant
+from django_backwave.store import keys
+from django_backwave.store.atomic import DatabaseBusy, check_still_open, handlers_transaction
+from django_backwave.store.database import clock
+from django_backwave.store.database.errors import in_doubt, is_outage, lock_timed_out, one_line
+from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.locking import has_row_locks, patience, writing
+from django_backwave.store.database.upsert import insert_new
+from django_backwave.store.enqueue import insert_one
+from django_backwave.store.retention import LONGEST_KEEP, PATIENCE
+
+#: The rows that one prune deletes.
+SLICE = 10_000
+
+
+def remember(ids: Collection[UUID], *, using: str) -> set[UUID]:
+    """Insert rows in the open transaction, and return the new ids. It waits for an open insert of one."""
+    at = clock.read(using)
+    # Sorted, or two transactions with the same ids could deadlock.
+    rows = [Received(id=id, received_at=at) for id in sorted(ids, key=lambda id: keys.rank(id, using))]
+    return insert_new(rows, using)
+
+
+@contextmanager
+def receiving(ids: Collection[UUID], *, using: str) -> Iterator[set[UUID]]:
+    """Open the transaction for the effects of messages, and give the ids of those that are no copies.
+
+    Raises DatabaseBusy if the block could not begin, and NotAtomic if it has broken the transaction.
+    """
+    with handlers_transaction(using):
+        with _busy_in_outage():
+            new = remember({*ids} - _handed_over(ids, using), using=using)
+        passing("receive: row written")
+        connection = connections[using]
+        yield new
+        check_still_open(connection)
+        # After a caught error, PostgreSQL's COMMIT would roll back, and MySQL may have done so already.
+        if new and not Received.objects.using(using).filter(pk=min(new)).exists():
+            raise NotAtomic(f"The transaction on {using!r} was rolled back under the handler.")
+
+
+def apply_apart(
+    id: UUID, new: set[UUID], handle: Callable[[], object], *, using: str
+) -> BaseException | None:
+    """Call a handler in a savepoint of ``receiving``. After an error, forget the message and return that."""
+    connection = connections[using]
+    try:
+        with transaction.atomic(using=using):
+            handle()
+            check_still_open(connection)
+    except BaseException as error:
+        if connection.needs_rollback or connection.closed_in_transaction:  # the whole transaction is lost
+            raise
+        new.discard(id)
+        Received.objects.using(using).filter(pk=id).delete()
+        return error
+    return None
+
+
+def known(ids: Collection[UUID], *, using: str) -> set[UUID]:
+    """Return the messages that were applied or handed over. Raises DatabaseBusy."""
+    with _busy_in_outage():
+        applied = Received.objects.using(using).filter(pk__in=ids).values_list("pk", flat=True)
+        return {*applied, *_handed_over(ids, using)}
+
+
+def note_try(id: UUID, *, using: str) -> bool:
+    """Commit that a message is about to be tried; return whether for the first time. Raises DatabaseBusy."""
+    with _busy_in_outage(), handlers_transaction(using):
+        return bool(remember([tried_id(id)], using=using))
+
+
+def hand_over(job: NewJob, *, using: str) -> None:
+    """Commit the job of a message, unless an unfinished one has its key.
+
+    Raises DatabaseBusy, but not for a lost connection: MySQL hangs up on a job that is too large.
+    """
+    try:
+        with handlers_transaction(using):
+            if Job.objects.using(using).filter(pk=job.id).exists():
+                return  # the answer to an earlier commit was lost
+            if job.intent is None:
+                insert_one(job, using=using)
+            else:
+                keys.enqueue([job], skip_refused=True, using=using)
+    except Exception as error:
+        if is_outage(error) and not in_doubt(error):
+            raise DatabaseBusy(one_line(error)) from error
+        raise
+
+
+def _handed_over(ids: Collection[UUID], using: str) -> set[UUID]:
+    """Return the messages that have a job, even a cancelled one. A pruned dead letter does not count."""
+    by_key = {Key.id_of(INBOX, id.hex): id for id in ids}
+    rows = Key.objects.using(using).filter(~Q(settled_as__in=GIVEN_UP), pk__in=by_key)
+    return {by_key[pk] for pk in rows.values_list("pk", flat=True)}
+
+
+@contextmanager
+def _busy_in_outage() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        if is_outage(error):
+            raise DatabaseBusy(one_line(error)) from error
+        raise
+
+
+def prune(*, keep: float | None, using: str, now: datetime | None = None) -> int:
+    """Delete about ``SLICE`` rows that are older than ``keep`` seconds, and return how many."""
+    if keep is None:
+        return 0
+    end = clock.after(clock.read(using, now), -min(keep, LONGEST_KEEP))
+    old = Received.objects.using(using).filter(received_at__lt=end)
+    times = old.order_by(by_instant("received_at")).values_list("received_at", flat=True)
+    if not times[:1]:
+        return 0
+    for last in times[SLICE - 1 : SLICE]:
+        old = old.filter(received_at__lte=last or end)
+    try:
+        with writing(using), patience(PATIENCE, using) if has_row_locks(using) else nullcontext():
+            return int(old._raw_delete(using))
+    except OperationalError as error:
+        if not lock_timed_out(error):
+            raise
+        return 0  # another worker is deleting them

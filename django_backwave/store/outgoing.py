@@ -1,0 +1,90 @@
+"""Sequences: messages that go out in the order of their commits (G16).
+
+A publish locks the key of the sequence's flush until it commits, and takes its number under that lock.
+"""
+
+from collections.abc import Callable, Collection, Iterable
+from contextlib import nullcontext
+from enum import Enum, auto
+from typing import Any
+
+from django_backwave.core.keys import Admission, OnConflict
+from django_backwave.core.work import NewJob
+from django_backwave.models import Outgoing
+from django_backwave.store import keys
+from django_backwave.store.database import clock
+from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.locking import has_row_locks, unlocked, writing
+from django_backwave.store.enqueue import refuse_foreign_transaction
+
+
+class Step(Enum):
+    """What became of the first message of a sequence."""
+
+    GONE = auto()  # it was sent, here or by another flush
+    LOCKED = auto()
+    REFUSED = auto()
+
+
+def append(sequence: str, message: dict[str, Any], flush: NewJob, *, using: str) -> None:
+    """Add a message to a sequence in the caller's transaction, and make sure that a flush follows."""
+    refuse_foreign_transaction(using)
+    with writing(using):
+        [landed] = keys.enqueue([flush], using=using)
+        if landed.admission is Admission.RETURN and first(sequence, using=using) is None:
+            hurry([flush], using=using)  # it may be due much later, for a message that is gone
+        Outgoing.objects.using(using).create(sequence=sequence, message=message, created_at=clock.read(using))
+        passing("outgoing: row written")
+
+
+def ensure(flushes: Iterable[NewJob], *, using: str) -> None:
+    """Enqueue flushes, but none for a sequence that has one which has not started."""
+    for flush in flushes:
+        keys.enqueue([flush], skip_refused=True, using=using)
+
+
+def revive(flushes: Collection[NewJob], *, using: str) -> None:
+    """Do what ``ensure`` does without waiting. Whoever holds a sequence's key enqueues a flush anyway."""
+    for flush in flushes:
+        with writing(using):
+            if not keys.held_by_others([flush], using=using):
+                ensure([flush], using=using)
+
+
+def hurry(flushes: Iterable[NewJob], *, using: str) -> None:
+    """Do what ``ensure`` does, and make those that are there due now."""
+    for flush in flushes:
+        intent = flush.intent and flush.intent._replace(on_conflict=OnConflict.REPLACE)
+        ensure([flush._replace(intent=intent)], using=using)
+
+
+def first(sequence: str, *, using: str) -> Outgoing | None:
+    """Return the next message of a sequence."""
+    # A range: for an equality PostgreSQL may walk the primary key, past all rows of other sequences.
+    rows = Outgoing.objects.using(using).filter(sequence__gte=sequence).order_by("sequence", "pk")
+    row = rows.first()
+    return row if row is not None and row.sequence == sequence else None
+
+
+def send(row: Outgoing, confirmed: Callable[[], str | None], *, using: str) -> Step:
+    """Delete a message once ``confirmed`` has returned no refusal, or else store that.
+
+    The lock only saves copies. SQLite goes without it, because there it would block all writers.
+    """
+    rows = Outgoing.objects.using(using).filter(pk=row.pk)
+    with writing(using) if has_row_locks(using) else nullcontext():
+        if not unlocked(rows, using=using).values_list("pk"):
+            return Step.LOCKED if rows.exists() else Step.GONE
+        if refusal := confirmed():
+            rows.update(refusal=refusal)
+            return Step.REFUSED
+        rows._raw_delete(using)
+    return Step.GONE
+
+
+def discard(numbers: Collection[int], flush_of: Callable[[str], NewJob], *, using: str) -> None:
+    """Delete messages unsent, and let their sequences go on at once."""
+    rows = Outgoing.objects.using(using).filter(pk__in=numbers)
+    with writing(using):
+        hurry(map(flush_of, sorted(set(rows.values_list("sequence", flat=True)))), using=using)
+        rows._raw_delete(using)

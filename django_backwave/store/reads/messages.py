@@ -1,0 +1,147 @@
+"""Reads how messages to RabbitMQ stand. Every read is bounded."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from uuid import UUID
+
+from django_backwave.core.bridge import DELIVER, FLUSH, MESSAGES, PUBLISH, RECEIVE, SEQUENCE
+from django_backwave.core.outcome import short_class
+from django_backwave.core.states import UNFINISHED, JobState
+from django_backwave.durations import seconds_between
+from django_backwave.models import Job, Outgoing, Worker
+from django_backwave.models.fields import by_instant
+from django_backwave.reasons import Reason, reason
+from django_backwave.store import outgoing
+from django_backwave.store.database import clock
+from django_backwave.store.orders import ready_jobs
+from django_backwave.store.reads import generations
+from django_backwave.store.reads.failures import last_error_path
+from django_backwave.store.reads.queues import MOST, count
+
+#: The rows of one look, and the looks of one search for sequences without a flush.
+MOST_READ, LOOKS = 1_000, 10
+
+#: The stuck sequences that are listed.
+MOST_STUCK = 20
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Unsent:
+    """The message that has waited longest, and the job that is to send it."""
+
+    age: float
+    job_id: UUID | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stuck:
+    """A sequence whose first message failed at its last try."""
+
+    sequence: str
+    age: float
+    error: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MessagesStatus:
+    """The numbers of ``backwave_status``. ``dead_lettered`` is by job name, and then by error class."""
+
+    in_sequences: int
+    oldest_age: float | None
+    link_away_for: float | None
+    stuck: list[Stuck]
+    dead_lettered: dict[str, dict[str, int]]
+
+
+def status(workers: Sequence[Worker], at: datetime, *, any_dead: bool, using: str) -> MessagesStatus:
+    """Return how messages stand. Dead letters are looked for only if ``any_dead``."""
+    unsent = oldest(at, using=using)
+    rows = Outgoing.objects.using(using).order_by("pk")
+    stuck = [_stuck(row, at) for row in _first_rows(using) if row.refusal] if unsent else []
+    return MessagesStatus(
+        in_sequences=count(rows, MOST).value if unsent else 0,
+        oldest_age=unsent.age if unsent else None,
+        link_away_for=away_for(workers, at),
+        stuck=stuck[:MOST_STUCK],
+        dead_lettered=_dead_lettered(using) if any_dead else {},
+    )
+
+
+def oldest(at: datetime, *, using: str) -> Unsent | None:
+    """Return the oldest unsent message. Those that RabbitMQ did not take are at the end of their queue."""
+    found = []
+    ready = ready_jobs(using).filter(queue=MESSAGES, priority=0)
+    for descending in (False, True):
+        jobs = ready.order_by(by_instant("due_at", descending=descending))
+        rows = jobs.values_list("pk", "name", "enqueued_at")[:MOST_READ]
+        found += [(_age(since, at), pk) for pk, name, since in rows if name == PUBLISH]
+        if len(rows) < MOST_READ:
+            break
+    age, job_id = max(found, default=(-1.0, None))
+    for row in _first_rows(using, 1):
+        if _age(row.created_at, at) > age:
+            flush = generations.unfinished(MESSAGES, SEQUENCE + row.sequence, using=using)
+            return Unsent(age=_age(row.created_at, at), job_id=flush.pk if flush else None)
+    return Unsent(age=age, job_id=job_id) if found else None
+
+
+def away_for(workers: Sequence[Worker], at: datetime) -> float | None:
+    """Return for how many seconds no worker of the queue ``messages`` has reached RabbitMQ, if so."""
+    since = [each.link_away_since for each in workers if each.serves(MESSAGES) and PUBLISH in each.names]
+    return min(_age(each, at) for each in since) if since and all(since) else None
+
+
+def why_unsent(job: Job, able: Sequence[Worker], at: datetime, *, using: str) -> Iterator[Reason]:
+    """Yield what keeps a job of the queue ``messages`` from sending."""
+    if (seconds := away_for(able, at)) is not None:
+        yield reason("link-away", seconds=seconds)
+    if job.name == FLUSH:
+        row = outgoing.first((job.key or "").removeprefix(SEQUENCE), using=using)
+        if row is not None and row.refusal:
+            yield stuck_reason(_stuck(row, at))
+
+
+def _stuck(row: Outgoing, at: datetime) -> Stuck:
+    return Stuck(sequence=row.sequence, age=_age(row.created_at, at), error=row.error)
+
+
+def stuck_reason(stuck: Stuck) -> Reason:
+    """Return the sentences for a stuck sequence."""
+    return reason("sequence-stuck", sequence=stuck.sequence, error=stuck.error, seconds=stuck.age)
+
+
+def without_flush(older_than: float, *, after: str, using: str) -> tuple[list[str], str]:
+    """Return old sequences that no unfinished job will send, and the ``after`` of the next search."""
+    found: list[str] = []
+    for _ in range(LOOKS):
+        rows = Outgoing.objects.using(using).filter(sequence__gt=after).order_by("sequence", "pk")
+        seen = list(rows.values_list("sequence", "created_at")[:MOST_READ])
+        if seen:
+            at = clock.read(using)
+            keys = {SEQUENCE + sequence for sequence, since in seen if _age(since, at) > older_than}
+            jobs = Job.objects.using(using).filter(queue=MESSAGES, key__in=keys, state__in=UNFINISHED)
+            found += (key.removeprefix(SEQUENCE) for key in keys - set(jobs.values_list("key", flat=True)))
+        if len(seen) < MOST_READ:
+            return found, ""
+        after = seen[-1][0]
+    return found, after
+
+
+def _first_rows(using: str, most: int = MOST_READ) -> Sequence[Outgoing]:
+    return list(Outgoing.objects.using(using).order_by("pk").defer("message").readable()[:most])
+
+
+def _dead_lettered(using: str) -> dict[str, dict[str, int]]:
+    """Count the package's own jobs among the newest dead letters."""
+    dead = Job.objects.using(using).filter(state=JobState.DEAD_LETTERED.value).order_by("-finished_at")
+    found: dict[str, Counter[str]] = {}
+    for name, path in dead.values_list("name", last_error_path())[:MOST_READ]:
+        if name.startswith((PUBLISH, RECEIVE, DELIVER)):
+            found.setdefault(name, Counter())[short_class(path or "")] += 1
+    return {name: dict(errors.most_common()) for name, errors in sorted(found.items())}
+
+
+def _age(since: datetime | None, at: datetime) -> float:
+    return 0.0 if since is None else max(0.0, seconds_between(since, at))

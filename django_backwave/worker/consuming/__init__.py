@@ -1,0 +1,1 @@
+"""The process of ``backwave_consume``. Start at ``applier.py``."""
