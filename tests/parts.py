@@ -44,6 +44,8 @@ WHERE = {
         "testing/test_plugin.py",
         "typing",
     ),
+    # These are about RabbitMQ, and the other tests with a broker run on PostgreSQL too.
+    ("postgres",): ("bridge/test_link.py",),
     # These are about a worker's threads and processes. MySQL takes the same paths there as SQLite.
     ("sqlite", "postgres"): (
         "worker/test_annotations.py",

@@ -24,7 +24,7 @@ from typing import Any
 import pytest
 
 from tests.parts import COMPUTING, FIRST, PROCESSES, TESTS, WAITING
-from tests.report import path, read, refused, second_tries
+from tests.report import path, read, refused, second_tries, without_rabbitmq
 
 DATABASES = ("sqlite", "postgres", "mysql")
 
@@ -95,6 +95,7 @@ def summary(reports: Mapping[tuple[str, str], Mapping[str, Any] | None]) -> Iter
         yield f"{part} on {database}: {verdict}, {report['passed']} passed"
         yield from (f"  failed: {name}" for name in report["failures"])
         yield from second_tries(report)
+        yield from (f"  {line}" for line in without_rabbitmq(report))
         left |= Counter(report["left_out"])
     if {part for part, _ in reports} == {FIRST}:
         yield f"Left out: {left.total()} slow tests ({', '.join(sorted(left))}), and MariaDB."

@@ -41,7 +41,7 @@ def test_defaults_pass():
 
 def test_the_defaults_obey_the_rules():
     """Every setting has a rule."""
-    assert RULES.keys() == conf.DEFAULTS.keys()
+    assert RULES.keys() == conf.DEFAULTS.keys() - {"RABBITMQ"}  # which has E009
     assert all(holds(conf.DEFAULTS[key]) for key, (holds, _) in RULES.items())
 
 

@@ -320,7 +320,17 @@ def test_the_listed_options_are_those_that_exist():
     """`JobOptions` is for type checkers and for the message; the class is what counts."""
     fields = set(BackWaveTask.__dataclass_fields__)
 
-    elsewhere = {"func", "job_name", "run_after", "expires", "tags", "deadline", "after", "if_failed"}
+    elsewhere = {
+        "func",
+        "job_name",
+        "run_after",
+        "expires",
+        "tags",
+        "deadline",
+        "after",
+        "if_failed",
+        "outbox",
+    }
     assert set(JobOptions.__annotations__) - {"name"} == fields - elsewhere
 
 

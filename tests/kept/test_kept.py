@@ -25,7 +25,7 @@ IMPORT = re.compile(r"^ *from (django_backwave[\w.]*) import (\([^)]*\)|.*)", re
 
 def test_the_public_names_are_these() -> None:
     assert sorted(django_backwave.__all__) == sorted(
-        [*KNOWN["paths"]["django_backwave"], "Limit", "SlowDown", "awhy", "schedule", "why"]
+        [*KNOWN["paths"]["django_backwave"], "Limit", "SlowDown", "awhy", "first_time", "schedule", "why"]
     )
 
 

@@ -13,6 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from django_backwave.amqp import publish
+from django_backwave.core.bridge import received_id
 from django_backwave.core.jsontext import encode_json
 from django_backwave.core.latches import Parent
 from django_backwave.core.outcome import Succeeded
@@ -20,7 +22,7 @@ from django_backwave.core.schedules import Row
 from django_backwave.core.work import to_json
 from django_backwave.models import Attempt, Job, Pause
 from django_backwave.rules import rule_of
-from django_backwave.store import keys, marks, prepared, retention, schedules
+from django_backwave.store import inbox, keys, marks, prepared, retention, schedules
 from django_backwave.store.atomic import Gate, completing
 from django_backwave.store.database import failpoint
 from django_backwave.store.enqueue import insert_children, insert_one
@@ -84,6 +86,11 @@ def in_a_lane() -> None:
     push.enqueue()
     start()
     push.enqueue()
+
+
+def receive(id) -> None:
+    with inbox.receiving([id], using="default"):
+        Entry.objects.create(key=id.hex, value="")
 
 
 def transactions() -> dict[str, Transaction]:
@@ -221,6 +228,10 @@ def transactions() -> dict[str, Transaction]:
             lambda: report(claimed(max_attempts=1, reaction=encode_json(to_json(new_job()))), FAILED), send
         ),
         "lane: jobs taken": Transaction(in_a_lane, lambda _: start()),
+        "outgoing: row written": Transaction(
+            lambda: None, lambda _: publish("orders", "paid", 1, sequence="a")
+        ),
+        "receive: row written": Transaction(lambda: received_id("payments", "m1"), receive),
         "schedule: jobs written": Transaction(
             one_occurrence, lambda move: schedules.apply([move], using="default")
         ),

@@ -597,6 +597,7 @@ def test_workers_forget_by_themselves(monkeypatch):
         using="default",
         keep_done=1.0,
         keep_dead=1.0,
+        keep_received=None,
         name="w",
         grace=1.0,
         options=SimpleNamespace(lease=60.0, drain=False),

@@ -1,0 +1,1 @@
+"""The outbox, and messages to and from RabbitMQ. `BACKWAVE_TEST_FULL=1` gives the sizes of the docs."""

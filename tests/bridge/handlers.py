@@ -1,0 +1,36 @@
+"""Loaded by consumers and workers. Each effect is a new row, so that a second one shows."""
+
+import os
+import signal
+from pathlib import Path
+from uuid import uuid4
+
+from django_backwave import job
+from django_backwave.amqp import links, on_message
+from tests.app.models import Entry
+from tests.processes import wait_until
+
+
+@on_message("payments", using="default", max_attempts=2)
+def book(message):
+    Entry.objects.create(key=uuid4().hex, value=message.body["number"])
+    match message.body:
+        case {"then": "fail"}:
+            raise ValueError("no such account")
+        case {"then": "kill"}:
+            os.kill(os.getpid(), signal.SIGKILL)
+        case {"hold": folder}:
+            Path(folder, "started").touch()
+            wait_until(Path(folder, "go").exists)
+
+
+@job(name="bridge.link_in_a_fork")
+def link_in_a_fork():
+    """Return whether the worker has a real link, and whether a child of it has."""
+
+    def is_real():
+        return type(links.current()) is not links.Link
+
+    if (child := os.fork()) == 0:
+        os._exit(is_real())
+    return [is_real(), bool(os.waitpid(child, 0)[1])]

@@ -1,0 +1,177 @@
+"""The link in this process, against the real broker."""
+
+import ssl
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from io import StringIO
+
+import pytest
+from django.core.management import call_command
+
+from django_backwave.amqp import links
+from django_backwave.amqp.broker import configured
+from django_backwave.amqp.rabbit import link as rabbit_link
+from django_backwave.amqp.rabbit.survey import survey
+from django_backwave.core.bridge import Outbound
+from django_backwave.exceptions import BrokerUnavailable
+from tests.bridge.support import WITH_BROKER
+from tests.processes import PATIENCE, wait_until
+from tests.why.support import serve
+from tests.worker.proxy import Proxy
+
+pytestmark = WITH_BROKER
+
+
+@pytest.fixture
+def opened(rabbit, settings, monkeypatch):
+    """Open a link, with changes to the setting."""
+    monkeypatch.setattr(rabbit_link, "SILENCE", PATIENCE)
+    rabbit.declare("good")
+
+    @contextmanager
+    def open(**changes):
+        settings.BACKWAVE = {"RABBITMQ": rabbit.setting | changes}
+        with links.in_use(link := links.from_settings(bool)):
+            link.open(wait=PATIENCE)
+            yield link
+        assert not link.thread.is_alive()
+
+    return open
+
+
+def to(routing_key="good", exchange="", id="id", **fields):
+    return Outbound(id, exchange, routing_key, "{}", **fields)
+
+
+def send(link, *messages):
+    return link.send(messages, within=PATIENCE, waits=bool)
+
+
+def kinds(link, *messages):
+    return [error and type(error).__name__ for error in send(link, *messages)]
+
+
+def test_a_message_is_persistent_and_has_its_properties(opened, rabbit):
+    headers = {"n": 2**40, "more": [1.5, None, {"é": True}]}
+    with opened() as link:
+        assert send(link, to(type="paid", headers=headers)) == [None]
+
+    [(got, body)] = rabbit.taken("good")
+    assert (got.message_id, got.delivery_mode, got.type, got.headers, body) == (
+        "id",
+        2,
+        "paid",
+        headers,
+        b"{}",
+    )
+
+
+def test_exactly_the_wrong_messages_are_reported(opened, rabbit):
+    rabbit.declare("full", **{"x-max-length": 0, "x-overflow": "reject-publish"})
+    wrong = {
+        1: ({"routing_key": "unbound"}, "MessageReturned"),
+        2: ({"exchange": "missing"}, "MessageRefused"),
+        3: ({"routing_key": "k" * 300}, "MessageRefused"),
+        4: ({"routing_key": "full"}, "BrokerUnavailable"),
+    }
+    cases = [wrong.get(number % 10, ({}, None)) for number in range(300)]
+    messages = [to(id=str(number), **fields) for number, (fields, _) in enumerate(cases)]
+    with opened() as link, ThreadPoolExecutor(20) as threads:
+        assert kinds(link, *messages) == [kind for _, kind in cases]
+        assert [kind for [kind] in threads.map(lambda each: kinds(link, each), messages)] == [
+            kind for _, kind in cases
+        ]
+        assert kinds(link, *[to("unbound")] * 20) == ["MessageReturned"] * 20, "copies of one id"
+        assert "404 NOT_FOUND - no exchange 'missing'" in str(send(link, to(exchange="missing"))[0])
+
+    assert len(rabbit.taken("good")) == 2 * 180
+
+
+def test_channels_do_not_pile_up(opened, monkeypatch):
+    monkeypatch.setattr(rabbit_link, "MANY_CHANNELS", 2)
+    with opened() as link:
+        for exchange in ("amq.direct", "amq.topic", "amq.fanout", "amq.match") * 2:
+            assert kinds(link, to(exchange=exchange)) == ["MessageReturned"]
+        assert len(link._channels) == 2
+
+
+@pytest.mark.parametrize("trouble", ["cut", "swallowed confirm", "error in the thread"])
+def test_a_lost_connection_answers_everybody_and_comes_back(opened, rabbit, monkeypatch, trouble):
+    with Proxy(rabbit.port) as proxy, opened(PORT=proxy.port) as link, ThreadPoolExecutor(1) as thread:
+        proxy.swallow(b"fateful", after=b"", forward=True)
+        waiting = thread.submit(kinds, link, to(id="fateful"))
+        assert proxy.swallowed.wait(PATIENCE)
+        with monkeypatch.context() as patch:
+            {
+                "cut": proxy.cut,
+                "swallowed confirm": lambda: patch.setattr(rabbit_link, "SILENCE", 0.1),
+                "error in the thread": lambda: link.call(lambda: 1 / 0),
+            }[trouble]()
+            assert waiting.result(PATIENCE / 2) == ["BrokerUnavailable"]
+            wait_until(lambda: link.away_since)
+        assert kinds(link, to()) == ["BrokerUnavailable"]
+
+        proxy.restore()
+        wait_until(lambda: link.away_since is None)
+        assert send(link, to()) == [None]
+
+
+def test_an_exchange_that_fell_silent_holds_one_slot_until_it_confirms(opened, rabbit, monkeypatch):
+    with Proxy(rabbit.port) as proxy, opened(PORT=proxy.port) as link, ThreadPoolExecutor(1) as thread:
+        first = link._pika
+        with monkeypatch.context() as patch:
+            patch.setattr(rabbit_link, "SILENCE", 0.1), proxy.freeze()
+            assert kinds(link, to()) == ["BrokerUnavailable"]
+        wait_until(lambda: link._pika is not first and link.away_since is None)
+        proxy.swallow(b"probe", after=b"", forward=True)
+        probe = thread.submit(send, link, to(id="probe"))
+        assert proxy.swallowed.wait(PATIENCE)
+
+        assert "confirms nothing" in str(send(link, to())[0])
+        proxy.restore()
+        assert (probe.result(), send(link, to(), to())) == ([None], [None, None])
+
+
+def test_an_alarm_makes_the_link_away_until_it_ends(opened, rabbit):
+    with opened() as link:
+        rabbit.control("set_vm_memory_high_watermark", "0.000001")
+        try:
+            error = wait_until(lambda: send(link, to())[0])
+            assert (type(error), "alarm" in str(error), bool(link.away_since)) == (BrokerUnavailable, 1, 1)
+        finally:
+            rabbit.control("set_vm_memory_high_watermark", "0.4")
+        wait_until(lambda: link.away_since is None)
+        assert send(link, to()) == [None]
+
+
+def test_tls_checks_the_certificate_and_the_host_name(opened, rabbit):
+    trusting = ssl.create_default_context(cafile=rabbit.folder / "cert.pem")
+    trusting.verify_flags = ssl.VERIFY_DEFAULT
+    for host, tls, words in [
+        ("localhost", trusting, "None"),
+        ("localhost", True, "CERTIFICATE_VERIFY_FAILED"),
+        ("127.0.0.1", trusting, "mismatch"),
+    ]:
+        with opened(HOST=host, PORT=rabbit.tls_port, TLS=tls) as link:
+            assert words in str(send(link, to())[0])
+
+
+def doctor():
+    output = StringIO()
+    with pytest.raises(SystemExit):
+        call_command("backwave_doctor", verbosity=2, stdout=output)
+    return output.getvalue()
+
+
+def test_the_doctor_asks_the_broker(rabbit, payments, settings):
+    settings.BACKWAVE = {"RABBITMQ": rabbit.setting}
+    assert "warning: broker-queues: payments: missing." in doctor()
+    assert "no live worker serves --database default --queue inbox,messages." in doctor()
+
+    survey(configured(), ["payments"], declare=True), serve(now=None)
+    assert "payments: 0 messages, 0 consumers." in doctor()
+    assert "ok: bridge-workers" in doctor()
+
+    settings.BACKWAVE = {"RABBITMQ": rabbit.setting | {"PASSWORD": "s3cret"}}
+    told = doctor()
+    assert ("ACCESS_REFUSED" in told, "s3cret" in told) == (True, False)
