@@ -74,7 +74,14 @@ LOGGING = {
     "loggers": {"django.server": {"level": "WARNING"}},
 }
 
+# With SHOP_RABBITMQ_HOST the shop tells a warehouse of its orders, and takes transfers; see shop/messages.py.
+RABBITMQ = {
+    key: os.environ.get(f"SHOP_RABBITMQ_{key}") for key in ("HOST", "PORT", "USER", "PASSWORD", "VHOST")
+}
+
 BACKWAVE = {"METRICS_TOKEN": os.environ.get("METRICS_TOKEN")}
+if RABBITMQ["HOST"]:
+    BACKWAVE |= {"RABBITMQ": RABBITMQ, "MODULES": ["shop.messages"]}
 
 # Where the stand-in for a payment gateway writes down each call; see shop/gateway.py.
 GATEWAY_FILE = Path(os.environ.get("SHOP_GATEWAY_FILE") or FOLDER / "gateway.jsonl")

@@ -17,6 +17,14 @@ class Order(models.Model):
     # The number that the payment gateway gave to the charge; empty until it is charged.
     receipt = models.CharField(max_length=50, blank=True, default="")
 
+    # Written by the handlers in shop/messages.py.
+    reserved = models.PositiveIntegerField(
+        "pieces that the warehouse has reserved", default=0, editable=False
+    )
+    transferred = models.PositiveIntegerField(
+        "cents that the bank has transferred", default=0, editable=False
+    )
+
     # The ids of this order's jobs. No foreign keys: finished jobs are pruned, orders stay.
     receipt_job = models.UUIDField(null=True, editable=False)
     parcel_job = models.UUIDField(null=True, editable=False)

@@ -14,6 +14,7 @@ urlpatterns = [
     path("orders/", views.place_order, name="place_order"),
     path("orders/newest/", views.newest_orders, name="newest_orders"),
     path("orders/<int:order_id>/", views.track, name="track"),
+    path("orders/<int:order_id>/transfer/", views.transfer, name="transfer"),
     path("orders/<int:order_id>/pack/", views.pack, name="pack"),
     path("orders/<int:order_id>/cancel-packing/", views.cancel_packing, name="cancel_packing"),
     # The admin's pages name no icon, so that browsers ask here.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from django import forms
+from django.conf import settings
 from django.contrib import messages
 from django.db import transaction
 from django.http import HttpRequest, HttpResponse
@@ -15,6 +16,7 @@ from django.utils import timezone
 from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_POST, require_safe
 
+from django_backwave.amqp import publish
 from django_backwave.models import Job
 from shop.jobs import pack_parcel, send_receipt, tell_customer
 from shop.lines import JobLine, OrderCard
@@ -88,6 +90,8 @@ def place_order(request: HttpRequest) -> HttpResponse:
                 tell_customer.using(after=[paid, packed]).enqueue(order.pk)
                 order.parcel_job = packed.id
             order.save(update_fields=["receipt_job", "parcel_job"])
+            if _has_broker():
+                publish("", "shop.warehouse", {"order": order.pk, "quantity": order.quantity})
             if "fail" in request.POST:
                 raise OutOfStock(f"The last {order.item} has just been sold.")
     except OutOfStock as error:
@@ -125,6 +129,20 @@ def cancel_packing(request: HttpRequest, order_id: int) -> HttpResponse:
     return _to(order)
 
 
+@require_POST
+def transfer(request: HttpRequest, order_id: int) -> HttpResponse:
+    """Stand in for a bank that reports the same transfer twice."""
+    order = get_object_or_404(Order, pk=order_id)
+    for _ in range(2):
+        publish("", "shop.payments", {"transfer": f"T-{order.pk}", "order": order.pk, "cents": order.amount})
+    messages.success(request, f"The bank has reported the transfer for order {order.pk} twice.")
+    return _to(order)
+
+
+def _has_broker() -> bool:
+    return "RABBITMQ" in settings.BACKWAVE
+
+
 def _to(order: Order) -> HttpResponse:
     return redirect(f"{reverse('shop:orders')}#order-{order.pk}")
 
@@ -154,7 +172,8 @@ def _newest() -> dict[str, Any]:
         )
         for order in newest
     ]
-    return {"cards": cards, "most": NEWEST, "unfinished": any(card.unfinished for card in cards)}
+    unfinished = any(card.unfinished for card in cards)
+    return {"cards": cards, "most": NEWEST, "unfinished": unfinished, "has_broker": _has_broker()}
 
 
 def _what_is_left(order: Order, error: OutOfStock) -> dict[str, Any]:

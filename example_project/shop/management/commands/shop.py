@@ -57,6 +57,8 @@ class Command(BaseCommand):
     def _run(self, together: Together, port: int, password: str) -> None:
         server = together.start("web server", "runserver", "--noreload", f"{HOST}:{port}", quiet=True)
         worker = together.start("worker", "backwave_worker", "--shutdown-timeout", SHUTDOWN)
+        if "RABBITMQ" in settings.BACKWAVE:
+            together.start("consumer", "backwave_consume", "--declare", "--shutdown-timeout", SHUTDOWN)
         if together.wait_for(lambda: _answers(port), within=PATIENCE):
             self._say(_welcome(port, password, server.pid, worker.pid))
             together.wait()
