@@ -2,7 +2,10 @@ groups:
   - name: backwave
     rules:
       - alert: JobsLate
-        expr: max by (job, database, queue) (backwave_queue_oldest_due_age_seconds) > 300
+        expr: >
+          max by (job, database, queue) (backwave_queue_oldest_due_age_seconds) > 300
+          or label_replace(
+            max by (job, database) (backwave_messages_oldest_age_seconds), "queue", "messages", "", "") > 300
         for: 5m
         annotations:
           summary: "A job of the queue {{ $labels.queue }} has been due for {{ $value | humanizeDuration }}."
