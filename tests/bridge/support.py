@@ -158,8 +158,8 @@ def payment(number, **body):
 
 def end_leases(using="default"):
     """Let the leases of a killed worker lapse now."""
-    for job in Job.objects.using(using).filter(state=JobState.RUNNING):
-        end_lease(job)
+    for row in Job.objects.using(using).filter(state=JobState.RUNNING):
+        end_lease(row)
 
 
 def wait_until_done(using="default", **options):
@@ -167,8 +167,8 @@ def wait_until_done(using="default", **options):
 
     def is_done():
         jobs = Job.objects.using(using).filter(state__in=UNFINISHED)
-        for job in jobs.filter(state=JobState.READY, attempt__gt=0):
-            jobs.filter(pk=job.pk, state=JobState.READY).update(due_at=job.enqueued_at)
+        for row in jobs.filter(state=JobState.READY, attempt__gt=0):
+            jobs.filter(pk=row.pk, state=JobState.READY).update(due_at=row.enqueued_at)
         return not jobs.exists()
 
     wait_until(

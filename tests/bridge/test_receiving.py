@@ -241,7 +241,8 @@ def test_batches_grow_until_they_take_fifty_milliseconds(payments, monkeypatch):
 @pytest.mark.django_db
 def test_rows_are_found_where_an_insert_returns_none(monkeypatch):
     """B-13."""
-    monkeypatch.setattr(connection.features, "can_return_rows_from_bulk_insert", False, raising=False)
+    never = property(lambda _: False)  # unlike a plain value, it also hides one that is cached
+    monkeypatch.setattr(type(connection.features), "can_return_rows_from_bulk_insert", never)
     a, b, c = (received_id("source", name) for name in "abc")
 
     assert [inbox.remember(ids, using="default") for ids in ([a, b], [b, c])] == [{a, b}, {c}]

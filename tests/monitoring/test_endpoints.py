@@ -209,6 +209,6 @@ def test_the_tag_says_what_is_wrong(settings):
     assert "No longer known" in tag(uuid4())
     with pytest.raises(ValueError, match="got 7"):
         tag(7)
-    settings.ROOT_URLCONF = "tests.testing.urls"
+    settings.ROOT_URLCONF = ()  # Django takes patterns in place of a module
     with pytest.raises(ImproperlyConfigured, match="to your urlpatterns"):
         tag(uuid4())
