@@ -55,8 +55,20 @@ def raw_rollback():
         cursor.execute("BEGIN")
 
 
+class NoProblems(Exception):
+    def __len__(self):
+        return 0
+
+
+class Unspeakable(Exception):
+    def __str__(self):
+        return self.missing
+
+
 WAYS_TO_FAIL = {
     "raises": lambda: 1 / 0,
+    "raises what counts as false": lambda: mock.Mock(side_effect=NoProblems)(),
+    "raises what has no text": lambda: mock.Mock(side_effect=Unspeakable)(),
     "exits": sys.exit,
     "breaks a constraint": lambda: [Entry.objects.create(key="twice") for _ in range(2)],
     "catches that": swallow(lambda: [Entry.objects.create(key="twice") for _ in range(2)]),

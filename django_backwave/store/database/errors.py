@@ -98,9 +98,17 @@ def is_of_database(error: BaseException) -> bool:
     return isinstance(error, DatabaseError | InterfaceError)
 
 
+def message_of(error: BaseException) -> str:
+    """Return an error's message, even if its class can't."""
+    try:
+        return str(error)
+    except BaseException as broken:  # SystemExit would end the thread
+        return f"<its __str__ raised {type(broken).__name__}>"
+
+
 def one_line(error: BaseException) -> str:
     """Return an error's message for a log line: a driver's may have several lines for each host."""
-    return " ".join(str(error).split())
+    return " ".join(message_of(error).split())
 
 
 def sqlstate(error: BaseException) -> str | None:

@@ -136,7 +136,8 @@ class Applier[Delivery: Delivered]:
         failed = {}
         with inbox.receiving([each.row for each in run], using=self._using) as new:
             for each in _first_copies(run, new):
-                if error := inbox.apply_apart(each.row, new, partial(self._handle, each), using=self._using):
+                error = inbox.apply_apart(each.row, new, partial(self._handle, each), using=self._using)
+                if error is not None:
                     failed[each.row] = error
             isolate_callbacks(self._using, self._callback_failed)
         return failed

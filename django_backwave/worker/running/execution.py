@@ -42,6 +42,7 @@ from django_backwave.logs import get_logger
 from django_backwave.models import Attempt
 from django_backwave.store.atomic import DatabaseBusy, Gate, LeaseGone, completing
 from django_backwave.store.database import clock as database_clock
+from django_backwave.store.database.errors import message_of
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.reads.monitor import attempts_before
 from django_backwave.worker import clock
@@ -524,10 +525,7 @@ def _beyond_us(frames: TracebackType | None) -> TracebackType | None:
 def describe(error: BaseException) -> ErrorInfo:
     """Return an exception as text that every database takes."""
     kind = type(error)
-    try:
-        message = str(error)
-    except BaseException as broken:  # SystemExit would end the thread
-        message = f"<its __str__ raised {type(broken).__name__}>"
+    message = message_of(error)
     try:
         told = "".join(traceback.format_exception(error))
     except BaseException as broken:
