@@ -84,7 +84,6 @@ def test_poison_and_killers_hold_up_no_other(rabbit):
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize("timeout", ["0", "80"])
 def test_a_deploy_keeps_the_order(rabbit, tmp_path, timeout):
-    """B-6."""
     rabbit.declare("payments", **QUORUM)
     rabbit.put("payments", [payment(0, hold=str(tmp_path)), *map(payment, range(1, 60))])
     with consumer("--prefetch", "30", "--shutdown-timeout", timeout) as process:
@@ -142,7 +141,6 @@ def test_it_waits_for_the_database_and_returns_nothing(rabbit):
 
 @pytest.mark.only_on("mysql")
 def test_it_ends_when_messages_that_cannot_be_stored_fill_its_prefetch(rabbit):
-    """B-19."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT @@max_allowed_packet")
         too_large = b"\xff" * (cursor.fetchone()[0] * 4 // 5)  # as base64

@@ -65,7 +65,6 @@ def test_a_wrong_setting_is_named_without_its_value(settings, given, words):
 
 
 def test_error_reports_hide_the_password(settings):
-    """B-8."""
     settings.BACKWAVE = {"RABBITMQ": {"PASSWORD": "s3cret", "TLS": ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)}}
 
     assert "s3cret" not in f"{SafeExceptionReporterFilter().get_safe_settings()} {configured()!r}"

@@ -62,7 +62,6 @@ def test_a_wait_lasts_through_the_delivery():
 
 
 def test_a_key_that_is_taken_leads_to_its_job():
-    """B-16."""
     first, second = echo.using(key="k").enqueue(1), via.using(key="k").enqueue(2)
     child, handle = via.using(after=second).enqueue(3), second.handle
     deliver()

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.django_db
 
 
 def test_a_message_has_what_it_was_given(settings):
-    """B-7: whatever the setting says, `run_jobs()` reaches no broker."""
+    """Whatever the setting says, `run_jobs()` reaches no broker."""
     settings.BACKWAVE = {"RABBITMQ": {"HOST": "rabbit.invalid"}}
     settings.TASKS = {"default": {"BACKEND": "django_backwave.BackWaveBackend", "QUEUES": ["default"]}}
     body, headers = {"on": date(2026, 1, 2), "sum": Decimal("1.50"), "to": "Zoë"}, {"try": [1, {"a": None}]}
@@ -65,7 +65,6 @@ def nested(depth):
     ],
 )
 def test_what_amqp_cannot_hold_is_refused_before_any_sql(changes, words, django_assert_num_queries):
-    """B-4."""
     with django_assert_num_queries(0), pytest.raises(InvalidJob, match=words):
         publish(**{"exchange": "orders", "routing_key": "paid", "body": {}} | changes)
 

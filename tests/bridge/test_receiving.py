@@ -101,7 +101,6 @@ def test_a_caught_error_of_raw_sql_is_no_silent_rollback(payments):
 
 @committing
 def test_one_bad_message_costs_one_more_pass(payments):
-    """B-11."""
     payments.fail(50)
     with mock.patch.object(connection, "commit", wraps=connection.commit) as commit:
         payments.apply(*map(delivery, range(100)))
@@ -138,7 +137,6 @@ def test_no_handler_sees_what_an_earlier_call_has_changed(payments):
 
 @committing
 def test_redelivered_messages_keep_their_place(payments):
-    """B-6."""
     payments.apply(*(delivery(n, redelivered=True) for n in (1, 2, 1, 3)), delivery(4), delivery(5))
 
     assert (effects(), handed_over(), len(payments.acked)) == ([1, 2, 3, 4, 5], [], 6)
@@ -154,7 +152,6 @@ def test_a_message_that_was_tried_before_is_handed_over_untried(payments):
 
 @committing
 def test_a_copy_of_a_cancelled_message_is_left_out(payments):
-    """B-14, B-15."""
     payments.fail(1)
     payments.apply(delivery(1)), payments.apply(delivery(1))
     operations.cancel([Job.objects.get().pk])
@@ -227,7 +224,6 @@ def test_a_message_that_cannot_be_stored_stays_unacked(payments, monkeypatch):
 
 @pytest.mark.django_db(transaction=True, databases="__all__")
 def test_all_of_a_message_is_in_the_database_of_its_handler(payments, settings):
-    """B-5."""
     settings.BACKWAVE = {"DATABASE": "other"}
     payments.declare(using="default"), payments.fail(2)
     payments.then[3] = lambda: Entry.objects.using("other").create(key="stray")
@@ -252,7 +248,6 @@ def test_batches_grow_until_they_take_fifty_milliseconds(payments, monkeypatch):
 
 @pytest.mark.django_db
 def test_rows_are_found_where_an_insert_returns_none(monkeypatch):
-    """B-13."""
     never = property(lambda _: False)  # unlike a plain value, it also hides one that is cached
     monkeypatch.setattr(type(connection.features), "can_return_rows_from_bulk_insert", never)
     a, b, c = (received_id("source", name) for name in "abc")
@@ -262,7 +257,6 @@ def test_rows_are_found_where_an_insert_returns_none(monkeypatch):
 
 @pytest.mark.django_db
 def test_old_rows_go_in_slices(clock, monkeypatch, settings):
-    """B-17."""
     monkeypatch.setattr(inbox, "SLICE", 2)
     for name in "abcdef":
         inbox.remember([received_id("source", name)], using="default")

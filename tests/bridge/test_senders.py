@@ -109,7 +109,6 @@ def test_an_unbound_key_and_a_missing_exchange_are_reported_and_no_others(rabbit
 
 @pytest.mark.only_on("postgres")
 def test_while_the_broker_is_stopped_requests_and_other_jobs_go_on(rabbit, tmp_path):
-    """B-1."""
     rabbit.declare("orders", **{"x-queue-type": "quorum"})
     ids = []
 
@@ -151,7 +150,6 @@ def test_while_the_broker_is_stopped_requests_and_other_jobs_go_on(rabbit, tmp_p
 
 @pytest.mark.only_on("postgres")
 def test_a_fork_forgets_the_link(rabbit):
-    """B-18."""
     job = ready(now=None, name="bridge.link_in_a_fork")
     run("backwave_worker", "--drain")
 
@@ -159,7 +157,7 @@ def test_a_fork_forgets_the_link(rabbit):
 
 
 def test_a_worker_without_the_setting_lets_messages_wait(tmp_path):
-    """B-20. Until a message comes, a project's own queue "messages" is served as ever."""
+    """Until a message comes, a project's own queue "messages" is served as ever."""
     with worker() as process:
         wait_for_state(enqueue("write", tmp_path / "journal", "x", queue="messages"), JobState.SUCCEEDED)
         id = publish("", "orders", 1)

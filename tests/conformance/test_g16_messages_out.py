@@ -80,7 +80,7 @@ def test_a_stuck_message_holds_its_sequence_and_no_other(answers, clock, error):
     for number in range(1, 6):
         publish("orders", "paid", number, sequence="a")
         assert bodies(until=timedelta(minutes=10)) == []
-        assert Job.objects.filter(state__in=UNFINISHED).count() == 1, "B-2: flushes must not pile up"
+        assert Job.objects.filter(state__in=UNFINISHED).count() == 1, "flushes must not pile up"
     assert Outgoing.objects.earliest("pk").refusal == f"{type(error).__name__}: {error}"
     assert set(Job.objects.values_list("failures", flat=True)) == {0}
 

@@ -370,7 +370,7 @@ def test_the_second_settle_waits_for_the_first():
 
 
 def test_a_locked_row_is_tried_again_and_delays_no_other():
-    """§9.1: skipped is unknown, not lost."""
+    """Of a skipped row nothing is known: its lease is not lost."""
     bench = Bench(concurrency=4)
     first, second = bench.running(2)
     bench.finished(first, second)
@@ -384,7 +384,7 @@ def test_a_locked_row_is_tried_again_and_delays_no_other():
 
 
 def test_a_failed_settle_keeps_its_reports_and_marks_them_as_sent():
-    """§9.2: the COMMIT whose reply was lost may have been applied."""
+    """The COMMIT whose reply was lost may have been applied."""
     bench = Bench(concurrency=4)
     jobs = bench.running(2)
     bench.finished(*jobs)
@@ -427,7 +427,7 @@ def test_waits_after_failures_grow_to_a_bound():
 
 
 def test_after_a_failed_claim_what_it_may_have_taken_is_handed_back():
-    """§9.3: now, and again at each heartbeat for one lease length: it may commit yet."""
+    """At once, and again at each heartbeat for one lease length: the claim may commit yet."""
     bench = Bench(concurrency=4, lease=30.0, queues=("mail",))
     [job] = bench.running(1)
     bench.woken("mail")
@@ -512,7 +512,7 @@ def test_what_a_handler_reports_after_the_loss_is_sent_all_the_same():
 
 
 def test_a_lease_that_its_own_settle_may_have_ended_is_not_lost():
-    """§9.9."""
+    """A renewal finds no row once the settle has committed, and may answer before the settle does."""
     bench = Bench()
     [job] = bench.running()
     bench.finished(job)
@@ -710,7 +710,7 @@ def test_handlers_are_told_when_the_time_to_finish_is_up():
 
 
 def test_who_has_not_stopped_after_three_seconds_more_is_left_behind():
-    """§9.21: the worker ends; their leases lapse."""
+    """The worker ends without them, and their leases run out."""
     bench = Bench(shutdown_timeout=10.0)
     stopped, stuck = bench.running(2)
     bench.stop()

@@ -293,7 +293,7 @@ def test_a_deadlock_that_ends_the_completion_is_no_failure():
 
 
 def test_rows_of_others_that_are_locked_delay_nothing(monkeypatch):
-    """§9.1: also where MySQL would walk an index over all that is running."""
+    """Also on MySQL, which might walk an index over all running jobs and lock them."""
     others = [claimed() for _ in range(3)]
     job = claimed()
     monkeypatch.setattr(atomic, "LOCK_WAIT", 200)
@@ -309,7 +309,7 @@ def test_rows_of_others_that_are_locked_delay_nothing(monkeypatch):
 
 @pytest.mark.only_on("sqlite")
 def test_a_busy_database_is_waited_for_and_then_no_failure(monkeypatch):
-    """§9.7."""
+    """SQLite has one write lock, and it is not the handler's fault that somebody else holds it."""
     job = claimed()
     connection.close()
     monkeypatch.setitem(connection.settings_dict["OPTIONS"], "timeout", 0.2)
@@ -339,7 +339,7 @@ def test_the_write_lock_is_taken_at_the_begin_whatever_the_settings_say(monkeypa
 
 @pytest.mark.only_on("sqlite")
 def test_a_lease_that_ran_out_within_is_still_ours():
-    """§9.7: nobody else could have written, its own heartbeat neither."""
+    """On SQLite nobody else could write meanwhile, not even the job's own heartbeat."""
     job = claimed(now=None, lease=1.0)
 
     complete(job, lambda: time.sleep(1.1), now=None)
@@ -370,7 +370,7 @@ def test_between_two_atomic_jobs_the_database_is_free_for_a_while(monkeypatch, t
 @pytest.mark.only_on("postgres", "mysql")
 @pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
 def test_a_stricter_level_of_the_connection_is_not_used(level):
-    """§9.4: otherwise the job's own heartbeat would make its completion fail."""
+    """Otherwise the job's own heartbeat would make its completion fail."""
     job = claimed()
     strict = {
         "postgresql": f"SET default_transaction_isolation = '{level.lower()}'",
@@ -527,7 +527,7 @@ def test_an_error_after_the_commit_changes_nothing():
     assert Entry.objects.count() == 1
 
 
-# A COMMIT whose reply was lost (§9.2).
+# A COMMIT whose reply was lost.
 
 
 def test_a_doubt_about_a_commit_that_did_not_land_is_the_failure():

@@ -114,7 +114,7 @@ def test_a_slice_is_bounded():
 
 @committing
 def test_a_locked_row_is_passed_over():
-    """§9.1: the next look finds it, and the others do not wait."""
+    """The next sweep finds it, and the other rows do not wait."""
     free, stuck = claimed(), claimed()
 
     with locked(stuck):

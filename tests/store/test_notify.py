@@ -265,7 +265,7 @@ class Time:
 
 
 def test_the_throttle_lets_a_burst_through_and_then_one_in_a_while():
-    """§8: one for each queue and 25 ms, but for a burst: some of it may roll back."""
+    """NOTIFY makes commits take turns, so it is rationed. A burst passes: some of it may roll back."""
     time = Time()
     throttle = Throttle(time)
 
@@ -292,7 +292,7 @@ def test_the_throttle_counts_each_queue_and_database_for_itself():
 
 
 def test_the_throttle_sends_no_more_than_its_rate():
-    """§8: over ten seconds of enqueues every millisecond there is one every 25 ms."""
+    """Ten seconds with an enqueue every millisecond send one notification every 25 ms."""
     time = Time()
     throttle = Throttle(time)
 

@@ -126,7 +126,7 @@ def test_the_heart_and_the_pump_write_in_their_turns(worker, monkeypatch):
 
 @pytest.mark.django_db
 def test_the_heart_waits_for_the_pump_only_as_long_as_the_leases_allow(worker, monkeypatch):
-    """§9.9; and a lease counts from when its renewal was sent, not from when the wait began."""
+    """A lease counts from when its renewal was sent, not from when the wait began."""
     now, renewed = [100.0], []
     monkeypatch.setattr(heart.clock, "monotonic", lambda: now[0])
 

@@ -330,7 +330,7 @@ def test_who_is_to_stop_before_the_start_never_starts(attempt, told, lease, outc
 
 
 def test_an_unknown_name_is_no_failure(attempt, monkeypatch):
-    """§9.10."""
+    """In a rolling deploy an old worker meets new names."""
     monkeypatch.setattr(registry, "resolve", {}.get)
     job = claimed(name="shop.gone")
     switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
@@ -356,7 +356,7 @@ def test_an_unknown_name_is_no_failure(attempt, monkeypatch):
     ],
 )
 def test_arguments_that_do_not_fit_are_no_failure(attempt, payload, reason):
-    """§9.10: an older or a newer version may have enqueued them."""
+    """An older or a newer version may have enqueued them."""
 
     def handler(a, b):
         raise AssertionError("it has started")

@@ -143,7 +143,7 @@ def test_language_time_zone_and_context_variables_are_those_of_a_fresh_thread(th
 
 
 def test_jobs_of_a_thread_share_its_cache_client(thread):
-    """§9.15: an empty context would open a new one for each job."""
+    """A job in an empty context would open a new client."""
     seen = []
     for _ in range(2):
         thread.run(remember(seen, lambda: id(cache._connections[cache._alias])))
@@ -152,7 +152,7 @@ def test_jobs_of_a_thread_share_its_cache_client(thread):
 
 
 def test_a_connection_is_kept_also_when_requests_would_not_keep_it(thread):
-    """§9.15: CONN_MAX_AGE is 0 here."""
+    """CONN_MAX_AGE is 0 here, and a new connection would cost more than most jobs."""
     assert connection.settings_dict["CONN_MAX_AGE"] == 0
     seen = []
     for _ in range(2):

@@ -15,7 +15,7 @@ from tests.worker.support import idle_worker
 
 @pytest.mark.django_db
 def test_answers_that_order_errands_without_end_do_not_keep_it_from_its_rounds(monkeypatch):
-    """§9.22: as when each report waits for longer than it may, because the database is slow."""
+    """This happens when the database is so slow that each report is overdue when the last is written."""
     heard = []
     with idle_worker() as worker:
         pump = worker.pump
