@@ -34,7 +34,6 @@ from django_backwave.compat import (
 from django_backwave.conf import jobs_database
 from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.operation import Resolution
-from django_backwave.core.pickling import pickled_as
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidArguments, InvalidJob
 from django_backwave.ids import new_id, new_ids
@@ -43,7 +42,6 @@ if TYPE_CHECKING:
     from django_backwave.client.results import JobResult
 
 
-@pickled_as("backend")
 class BackWaveBackend(Marked, BaseTaskBackend):
     """Stores tasks as jobs, in the caller's transaction (G1). Workers run them."""
 

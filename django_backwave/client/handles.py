@@ -14,7 +14,6 @@ from django_backwave.client.keys import expect_schema_of
 from django_backwave.client.lookup import backend_for
 from django_backwave.client.payload import shown
 from django_backwave.conf import jobs_database
-from django_backwave.core.pickling import pickled_as
 from django_backwave.exceptions import InvalidHandle, SchemaMismatch
 
 if TYPE_CHECKING:
@@ -35,7 +34,6 @@ _READ: dict[str, Any] = {
 }
 
 
-@pickled_as("handles")
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class JobHandle:
     """One generation of a job: its id decides, and so a newer generation of the same key is another one.

@@ -25,7 +25,6 @@ from django_backwave.client.options import (
 from django_backwave.client.payload import shown
 from django_backwave.client.receipts import in_thread
 from django_backwave.compat import AnyTask, BaseTaskBackend, Task, task_backends
-from django_backwave.core.pickling import pickled_as
 from django_backwave.exceptions import GiveUp, InvalidJob, InvalidOutput, Retry
 
 if TYPE_CHECKING:
@@ -39,7 +38,6 @@ if TYPE_CHECKING:
 _SHELLS = (None, "__console__", "django.core.management.commands.shell")
 
 
-@pickled_as("jobs")
 @dataclass(frozen=True, slots=True, kw_only=True, init=False)
 class BackWaveTask(Options):
     """A Django task with the options of a job. Defining one registers its function for workers."""
@@ -285,7 +283,6 @@ def _of_wrapped(func: Any) -> dict[str, Any]:
     return {} if base is None else {option: getattr(base, option) for option in own}
 
 
-@pickled_as("jobs")
 def _from_pickle(path: str, changed: dict[str, Any]) -> BackWaveTask:
     try:
         owner, _, name = path.rpartition(".")

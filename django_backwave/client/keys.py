@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 from django_backwave.client import registry
 from django_backwave.client.payload import check_key, shown
 from django_backwave.core.keys import Intent, OnConflict, Window
-from django_backwave.core.pickling import pickled_as
 from django_backwave.exceptions import InvalidArguments, InvalidJob, SchemaMismatch
 
 if TYPE_CHECKING:
@@ -28,7 +27,6 @@ _PLACEHOLDER = re.compile(r"\{\s*[^\W\d]\w*\s*(?:[.\[(!:=][^{}]*)?\}")
 _JSON_STRING = re.compile(r'"(?:[^"\\]|\\.)*"')
 
 
-@pickled_as("identity")
 @dataclass(frozen=True, slots=True)
 class KeyFormat:
     """A key as a format of the arguments: ``"receipt:{order_id}"``. Names only, no attributes, no items."""
@@ -97,7 +95,6 @@ def _as_stored(value: str | float) -> str | float:
     return int.__int__(value) if isinstance(value, int) else float.__float__(value)
 
 
-@pickled_as("identity")
 @dataclass(frozen=True, slots=True)
 class KeyFunction:
     """A key as a function of the arguments."""
@@ -125,7 +122,6 @@ class KeyFunction:
             ) from error
 
 
-@pickled_as("identity")
 @dataclass(frozen=True, slots=True)
 class FixedKey:
     """A key as ``using(key=...)`` gives it: this very text."""

@@ -13,7 +13,6 @@ from django_backwave.core.bounds import (
     TAG_KEY_LENGTH,
     TAG_VALUE_LENGTH,
 )
-from django_backwave.core.pickling import pickled_as
 from django_backwave.instants import to_rim
 
 #: A label, or a key and its value: as users write tags, and read them.
@@ -22,7 +21,6 @@ type Tag = str | tuple[str, str]
 _FORMS = 'A tag is a label, "vip", or a pair of key and value, ("customer", "7").'
 
 
-@pickled_as("notes")
 class Word(NamedTuple):
     """A tag as it is stored; a label has an empty key."""
 
@@ -97,7 +95,6 @@ def _plain(value: str, what: str) -> str:
     return value
 
 
-@pickled_as("notes")
 class Progress(NamedTuple):
     """How far a handler has come: ``done`` of ``total`` (None: unknown), and what it does now.
 

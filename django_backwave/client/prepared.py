@@ -16,7 +16,6 @@ from django_backwave.client.payload import shown
 from django_backwave.client.receipts import in_thread
 from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.operation import DEADLINE, REMEMBERED, Resolution
-from django_backwave.core.pickling import pickled_as
 from django_backwave.core.policy import duration
 from django_backwave.core.work import NewJob, from_json, to_json
 from django_backwave.exceptions import InvalidJob
@@ -37,7 +36,6 @@ PATIENCE = 10.0
 LONGEST_PATIENCE = 3600.0
 
 
-@pickled_as("prepared")
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class PreparedEnqueue:
     """An enqueue that makes one job, however often and wherever it is repeated.

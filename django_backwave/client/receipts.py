@@ -16,7 +16,6 @@ from django.db.transaction import TransactionManagementError
 
 from django_backwave.conf import jobs_database
 from django_backwave.core.operation import Confirmed, Disposition
-from django_backwave.core.pickling import pickled_as
 from django_backwave.store.database.errors import in_doubt, is_of_database
 from django_backwave.store.database.transactions import (
     Note,
@@ -32,7 +31,6 @@ from django_backwave.store.database.transactions import (
 )
 
 
-@pickled_as("outcome")
 class Receipt:
     """Says whether an enqueue is known to be committed."""
 
@@ -83,7 +81,6 @@ class Receipt:
         return await sync_to_async(lambda: self.confirmed)()
 
 
-@pickled_as("outcome")
 def _copy(using: str, confirmed: Confirmed | None) -> Receipt:
     receipt = Receipt(using, None)
     receipt._confirmed = confirmed

@@ -24,7 +24,6 @@ from django_backwave.core.jsontext import decode_json
 from django_backwave.core.keys import Admission
 from django_backwave.core.latches import Side
 from django_backwave.core.outcome import CANCEL_CAUSE, ErrorInfo
-from django_backwave.core.pickling import pickled_as
 from django_backwave.core.states import FAILURES, AttemptOutcome, JobState
 from django_backwave.core.work import OPTIONS, Claimed, NewJob
 from django_backwave.exceptions import AttemptAbandoned
@@ -50,7 +49,6 @@ STATUSES: dict[JobState, TaskResultStatus] = {
 
 
 # Equality stays Django's: two readings of one job compare by what Django's result has.
-@pickled_as("results")
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class JobResult(AnyResult):  # type: ignore[misc] # frozen at run time, not in the stubs
     """A job as its row stood when it was read; ``refresh()`` reads it again.
@@ -181,7 +179,6 @@ class JobResult(AnyResult):  # type: ignore[misc] # frozen at run time, not in t
         return cast("BackWaveBackend", self.task.get_backend())
 
 
-@pickled_as("results")
 class Enqueued(Sequence[JobResult]):
     """The results of jobs that were enqueued just now, each built when it is first looked at."""
 

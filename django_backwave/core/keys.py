@@ -6,10 +6,7 @@ A queue and a key name logical work. Each run of it is a generation, 1, 2, 3 …
 from enum import Enum, StrEnum
 from typing import NamedTuple
 
-from django_backwave.core.pickling import pickled_as
 
-
-@pickled_as("core.identity")
 class OnConflict(StrEnum):
     """How to treat a generation whose window is not over."""
 
@@ -19,7 +16,6 @@ class OnConflict(StrEnum):
     REPLACE = "replace"  # that generation with the new work, as long as it has never started
 
 
-@pickled_as("core.identity")
 class Window(StrEnum):
     """Until when a key leads to the generation that exists, if not for a number of seconds."""
 
@@ -36,7 +32,6 @@ class Standing(Enum):
     SETTLED = "settled"  # it is finished, or its row is gone
 
 
-@pickled_as("core.identity")
 class Intent(NamedTuple):
     """An enqueue's key and its options. ``names``: the task's job name and aliases."""
 

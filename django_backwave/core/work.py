@@ -13,12 +13,10 @@ from uuid import UUID
 
 from django_backwave.core.keys import Intent, OnConflict, Window
 from django_backwave.core.latches import IfFailed, Parent
-from django_backwave.core.pickling import pickled_as
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import READY
 
 
-@pickled_as("store.enqueue")
 class NewJob(NamedTuple):
     """A job to be. Everything in it was checked; ``payload`` and ``headers`` are JSON text.
 

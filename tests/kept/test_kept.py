@@ -16,7 +16,7 @@ import pytest
 import django_backwave
 from django_backwave import JobHandle, PreparedEnqueue
 from tests.api.handlers import echo
-from tests.kept.values import KEPT, VALUES, handle, plain, prepared
+from tests.kept.values import KEPT, VALUES, handle, named_by, plain, prepared
 
 KNOWN = json.loads(KEPT.read_text())
 ROOT = Path(__file__).parents[2]
@@ -73,19 +73,14 @@ def test_texts_are_written_as_before() -> None:
     assert {"handle": handle().dumps(), "prepared": prepared().dumps()} == KNOWN["texts"]
 
 
-@pytest.mark.parametrize("name", KNOWN["pickles"])
-def test_a_new_pickle_names_only_modules_that_the_earlier_release_has(name: str) -> None:
-    earlier, new = base64.b64decode(KNOWN["pickles"][name]), pickle.dumps(VALUES[name]())
-
-    assert set(re.findall(rb"django_backwave[\w.]*", new)) <= set(
-        re.findall(rb"django_backwave[\w.]*", earlier)
-    )
+@pytest.mark.parametrize("name", VALUES)
+def test_a_new_pickle_names_only_what_the_release_before_has(name: str) -> None:
+    assert named_by(pickle.dumps(VALUES[name]())) <= set(KNOWN["loadable"])
 
 
 @pytest.mark.django_db
-def test_the_results_of_a_batch_with_tags_are_pickled_by_earlier_names() -> None:
+def test_the_results_of_a_real_batch_name_only_what_the_release_before_has() -> None:
     pickled = pickle.dumps(django_backwave.enqueue_many(echo.using(tags=["vip"]), [((7,), {})]))
 
-    named = {name.decode() for name in re.findall(rb"django_backwave\.([\w.]*)", pickled)}
-    assert named == {"results", "jobs", "store.enqueue", "core.policy", "notes", "outcome"}
+    assert named_by(pickled) <= set(KNOWN["loadable"])
     assert pickle.loads(pickled)[0].tags == ("vip",)  # noqa: S301
