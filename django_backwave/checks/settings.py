@@ -163,6 +163,7 @@ RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
         "True, False, or an alias of DATABASES",
     ),
     "UNROUTABLE_GRACE": _DURATION,
+    "MIGRATE_TIMEOUT": _DURATION,
     "KEEP_DONE": _DURATION_OR_NONE,
     "KEEP_DEAD": _DURATION_OR_NONE,
     "KEEP_RECEIVED": _DURATION_OR_NONE,
