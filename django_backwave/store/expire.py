@@ -122,11 +122,10 @@ def _dispose(
         outcome = Released() if end is _End.STOPPED else Abandoned(lease.pk in before)
         decision = _decide(lease, outcome, jitter=jitter())
         if _write(lease, decision, end, at=at, using=using):
-            recorded = decision.recorded or lease.started_at is not None
-            expired.append(_expired(lease, decision, at, counts=recorded or decision.state.is_terminal))
-            if recorded:
-                key = AttemptKey(lease.pk, lease.attempt)
-                history.append(attempt_row(key, lease.worker, lease.started_at, decision, at))
+            expired.append(_expired(lease, decision, at))
+            # Also without a known start: the handler may have started after the last heartbeat.
+            key = AttemptKey(lease.pk, lease.attempt)
+            history.append(attempt_row(key, lease.worker, lease.started_at, decision, at))
             if decision.hands_back:
                 back.add(lease.queue)
     passing("expire: rows written")
@@ -184,7 +183,7 @@ def _write(lease: Lease, decision: Decision, end: _End, *, at: datetime, using: 
     return int(leases.held_by(lease.worker, lease.attempt).update(**values))
 
 
-def _expired(lease: Lease, decision: Decision, at: datetime, *, counts: bool) -> Expired:
+def _expired(lease: Lease, decision: Decision, at: datetime) -> Expired:
     kind = Kind(minute_of(at), lease.name, lease.queue, decision.outcome.value, error_in(decision))
     return Expired(
         key=AttemptKey(lease.pk, lease.attempt),
@@ -192,5 +191,5 @@ def _expired(lease: Lease, decision: Decision, at: datetime, *, counts: bool) ->
         queue=lease.queue,
         worker=lease.worker,
         state=decision.state,
-        counted_as=kind if counts else None,
+        counted_as=kind,
     )

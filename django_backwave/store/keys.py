@@ -205,8 +205,8 @@ def _generations(rows: Iterable[Key], at: datetime, using: str) -> dict[UUID, li
 
     One whose job has been pruned is left out.
     """
-    # An abandoned attempt may have started without a heartbeat recording that.
-    begun = Q(started_at__isnull=False) | Q(outcome=AttemptOutcome.ABANDONED)
+    # An attempt that outlived its worker may have started without a heartbeat recording that.
+    begun = Q(started_at__isnull=False) | Q(outcome__in=(AttemptOutcome.ABANDONED, AttemptOutcome.RELEASED))
     begun_before = Exists(Attempt.objects.using(using).filter(begun, job_id=OuterRef("pk")))
     found: defaultdict[UUID, dict[UUID, _Generation]] = defaultdict(dict)
     for batch in batched(rows, BATCH):

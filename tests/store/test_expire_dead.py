@@ -81,19 +81,19 @@ def test_cancel_requested(ordered):
 
 
 def test_after_an_ordered_end_nothing_counts():
-    """G11: what had begun is told in the history; what had not leaves no trace."""
-    begun, not_begun = claimed(failures=2, max_attempts=3), claimed()
+    """G11: each attempt has its row, because a handler may start after the last heartbeat."""
+    begun, unknown = claimed(failures=2, max_attempts=3), claimed()
     Job.objects.filter(pk=begun.job_id).update(started_at=after(-9))
 
     settled = expire_dead(ordered=True)
 
-    assert {lease.key for lease in settled} == {begun.key, not_begun.key}
+    assert {lease.key for lease in settled} == {begun.key, unknown.key}
     assert {lease.state for lease in settled} == {JobState.READY}
-    assert (row(begun).failures, row(not_begun).failures) == (2, 0)
+    assert (row(begun).failures, row(unknown).failures) == (2, 0)
     assert (row(begun).worker, row(begun).lease_expires_at) == ("", None)
     assert outcomes(begun) == [(1, "released")]
     assert attempts(begun)[0].started_at == after(-9)
-    assert attempts(not_begun) == []
+    assert [(each.outcome, each.started_at) for each in attempts(unknown)] == [("released", None)]
 
 
 def test_a_report_that_comes_after_it_is_refused():

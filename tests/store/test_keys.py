@@ -20,7 +20,7 @@ from django_backwave.exceptions import ForeignTransaction
 from django_backwave.models import Job, Key, Tag
 from django_backwave.store import keys, retention
 from django_backwave.store.database import clock
-from django_backwave.store.expire import expire
+from django_backwave.store.expire import expire, expire_dead
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.operate.adjust import change
 from django_backwave.store.retention import prune
@@ -215,6 +215,10 @@ def _lapsed(_):
     expire(jitter=float, using="default", now=after(LEASE))
 
 
+def _cut_off(_):
+    expire_dead(WORKER, ordered=True, jitter=float, using="default", now=after(1))
+
+
 @pytest.mark.parametrize(
     ("happens", "started"),
     [
@@ -224,6 +228,7 @@ def _lapsed(_):
         (_snoozed, True),
         (_failed, True),
         (_lapsed, True),
+        (_cut_off, True),
     ],
 )
 def test_never_started_means_no_attempt_that_may_have_begun(happens, started):

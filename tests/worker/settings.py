@@ -7,6 +7,7 @@ BACKWAVE_TEST_DEBUG     `yes` for a project in development
 BACKWAVE_TEST_USE_TZ    `no` for a project without time zones, five hours from UTC
 BACKWAVE_TEST_DIRECT    `yes` for an alias "direct" that leads to the jobs' database as well
 BACKWAVE_TEST_OPTIONS   more OPTIONS of the jobs' database, as JSON
+BACKWAVE_TEST_BEAT_EVERY   the most seconds between two heartbeats
 """
 
 import json
@@ -35,6 +36,6 @@ if os.environ.get("BACKWAVE_TEST_USE_TZ") == "no":
 
 # Nobody should have to wait for these in a test.
 chores.CHORES[chores.SWEEP] = chores.CHORES[chores.SWEEP]._replace(every=0.5)
-driver.BEAT_EVERY = 1.0
+driver.BEAT_EVERY = float(os.environ.get("BACKWAVE_TEST_BEAT_EVERY", "1"))
 holding.TIMEOUT_GRACE = 0.7
 policy.UNROUTABLE_FIRST = 0.2
