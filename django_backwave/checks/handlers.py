@@ -3,7 +3,7 @@
 import ast
 import inspect
 import sys
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from importlib.util import resolve_name
@@ -61,12 +61,17 @@ def _import_failure(error: ImportError) -> CheckMessage:
 
 def _out_of_reach(found: list[str]) -> Iterator[CheckMessage]:
     missed = _modules_with_jobs() - set(found)
+    configs = list(apps.get_app_configs())
     # A worker also imports everything that Django's setup imports.
-    setup = [type(config).__module__ for config in apps.get_app_configs()]
-    setup += [config.models_module.__name__ for config in apps.get_app_configs() if config.models_module]
-    if any(isinstance(config, AdminConfig) for config in apps.get_app_configs()):
-        setup += [f"{config.name}.admin" for config in apps.get_app_configs()]
-    missed -= _imported_from([*found, *setup], packages={name.partition(".")[0] for name in missed})
+    first = [*found, *(type(config).__module__ for config in configs)]
+    first += [config.models_module.__name__ for config in configs if config.models_module]
+    if any(isinstance(config, AdminConfig) for config in configs):
+        first += [f"{config.name}.admin" for config in configs]
+    # Within a job's own package every import counts, for ``ready()`` may call any function there.
+    missed = _not_imported(missed, first, packages=_packages(missed), in_functions=True)
+    # Another app may import that package. The sources of mere libraries would take seconds to read.
+    packages = _packages([*missed, *first, *(config.name for config in configs)]) - {"django"}
+    missed = _not_imported(missed, first, packages=packages, in_functions=False)
     for what, module in _defined():
         if module in missed:
             yield Warning(
@@ -117,31 +122,51 @@ def _modules_with_jobs() -> set[str]:
     return {module for _, module in _defined()} | set(declaring_modules().values())
 
 
-def _imported_from(modules: Iterable[str], *, packages: Collection[str]) -> set[str]:
-    """Return what importing these modules leads to within some packages, by their sources.
+def _packages(modules: Iterable[str]) -> set[str]:
+    return {name.partition(".")[0] for name in modules}
 
-    ``sys.modules`` can't answer this: other code may have imported a module.
+
+def _not_imported(
+    wanted: set[str], first: Iterable[str], *, packages: Collection[str], in_functions: bool
+) -> set[str]:
+    """Return the wanted modules that importing the first ones does not lead to within some packages.
+
+    It reads their sources. ``sys.modules`` can't answer this: other code may have imported a module.
     """
     led_to: set[str] = set()
-    todo = list(modules)
-    while todo:
-        name = todo.pop()
+    todo = deque(first)
+    while todo and not wanted <= led_to:
+        name = todo.popleft()
         if name not in led_to and name in sys.modules and name.partition(".")[0] in packages:
             led_to.add(name)
-            todo += _imports(sys.modules[name])
-    return led_to
+            todo += _imports(sys.modules[name], in_functions=in_functions)
+    return wanted - led_to
 
 
-def _imports(module: ModuleType) -> Iterator[str]:
+def _imports(module: ModuleType, *, in_functions: bool) -> Iterator[str]:
     yield module.__name__.rpartition(".")[0]
     try:
         tree = ast.parse(inspect.getsource(module))
     except (OSError, TypeError, SyntaxError):
         return
-    for node in ast.walk(tree):
+    for node in ast.walk(tree) if in_functions else _run_at_start(tree):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
-            base = resolve_name("." * node.level + (node.module or ""), module.__package__)
-            yield base
-            yield from (f"{base}.{alias.name}" for alias in node.names)
+            with suppress(ImportError):  # a relative import that leads nowhere, in a branch that never runs
+                base = resolve_name("." * node.level + (node.module or ""), module.__package__)
+                yield base
+                yield from (f"{base}.{alias.name}" for alias in node.names)
+
+
+def _run_at_start(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield the statements outside functions and ``if TYPE_CHECKING``, and those of an app's ``ready()``."""
+    yield node
+    inner = ast.iter_child_nodes(node)
+    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name != "ready":
+        return
+    if isinstance(node, ast.If) and ast.unparse(node.test).rpartition(".")[2] == "TYPE_CHECKING":
+        inner = iter(node.orelse)
+    for child in inner:
+        if not isinstance(child, ast.expr):
+            yield from _run_at_start(child)

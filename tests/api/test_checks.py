@@ -180,6 +180,26 @@ def test_what_a_module_of_jobs_imports_is_reached(settings, module, line, early)
     assert check_handlers() == []
 
 
+@pytest.mark.parametrize(
+    ("source", "reached"),
+    [
+        ("from search_x.tasks import *", True),  # as wagtail.search.tasks does
+        ("import search_x.signals", True),
+        ("class Config:\n    def ready(self):\n        import search_x.signals", True),
+        ("", False),
+        ("def later():\n    import search_x.signals", False),
+        ("import typing\nif typing.TYPE_CHECKING:\n    import search_x.signals", False),
+    ],
+)
+def test_a_job_of_another_package_is_reached_by_what_runs_at_the_start(settings, module, source, reached):
+    settings.BACKWAVE = {"MODULES": ["cms_x.tasks"]}
+    module("search_x.tasks").with_name("signals.py").write_text("from .tasks import pay")
+    module("cms_x.tasks", source)
+    __import__("search_x.signals")
+
+    assert [message.id for message in check_handlers()] == ([] if reached else ["django_backwave.W001"])
+
+
 def test_a_module_beside_is_not_reached(settings, module):
     """An empty `__init__` of a package of jobs imports nothing."""
     settings.BACKWAVE = {"MODULES": ["shop_x"]}
