@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import inspect
 import json
 import pickle
 import re
@@ -11,22 +12,29 @@ import sys
 from importlib import import_module
 from pathlib import Path
 
+import django
 import pytest
 
 import django_backwave
-from django_backwave import JobHandle, PreparedEnqueue
 from tests.api.handlers import echo
-from tests.kept.values import KEPT, VALUES, handle, named_by, plain, prepared
+from tests.kept.values import VALUES, named_by, plain, texts
 
-KNOWN = json.loads(KEPT.read_text())
+HERE = Path(__file__).parent
+KNOWN = json.loads((HERE / "kept.json").read_text())
+STORED = {file.parent.name: json.loads(file.read_text()) for file in sorted(HERE.glob("*/values.json"))}
+# They were made on Django 6, and a result holds classes of `django.tasks`, which 5.2 lacks.
+PICKLES = [
+    (release, name)
+    for release, stored in STORED.items()
+    for name, text in stored["pickles"].items()
+    if django.VERSION >= (6, 0) or b"django.tasks" not in base64.b64decode(text)
+]
 ROOT = Path(__file__).parents[2]
 IMPORT = re.compile(r"^ *from (django_backwave[\w.]*) import (\([^)]*\)|.*)", re.MULTILINE)
 
 
 def test_the_public_names_are_these() -> None:
-    assert sorted(django_backwave.__all__) == sorted(
-        [*KNOWN["paths"]["django_backwave"], "Limit", "SlowDown", "awhy", "first_time", "schedule", "why"]
-    )
+    assert sorted(django_backwave.__all__) == KNOWN["paths"]["django_backwave"]
 
 
 @pytest.mark.parametrize("module", KNOWN["paths"])
@@ -43,9 +51,17 @@ def test_documents_import_no_other_path() -> None:
     assert shown <= KNOWN["paths"].keys()
 
 
-@pytest.mark.parametrize("name", KNOWN["pickles"])
-def test_an_earlier_pickle_loads(name: str) -> None:
-    loaded = pickle.loads(base64.b64decode(KNOWN["pickles"][name]))  # noqa: S301 - our own
+def test_the_source_of_each_public_class_is_found() -> None:
+    """Debuggers, editors and Sphinx look for it by `__module__`."""
+    public = [getattr(import_module(path), name) for path, names in KNOWN["paths"].items() for name in names]
+
+    for each in filter(inspect.isclass, public):
+        assert f"class {each.__name__}" in inspect.getsource(each)
+
+
+@pytest.mark.parametrize(("release", "name"), PICKLES)
+def test_an_earlier_pickle_loads(release: str, name: str) -> None:
+    loaded = pickle.loads(base64.b64decode(STORED[release]["pickles"][name]))  # noqa: S301 - our own
 
     assert plain(loaded) == plain(VALUES[name]())
 
@@ -54,23 +70,27 @@ def test_an_earlier_pickle_loads(name: str) -> None:
 def test_an_earlier_pickle_loads_first_of_all() -> None:
     """No other import has made its modules ready, as in a process that only reads a cache."""
     code = (
-        "import base64, json, os, pickle, sys, django\n"
+        "import base64, os, pickle, sys, django\n"
         "os.environ['DJANGO_SETTINGS_MODULE'] = 'tests.settings'\n"
         "django.setup()\n"
-        "pickle.loads(base64.b64decode(json.load(open(sys.argv[1]))['pickles'][sys.argv[2]]))"
+        "for text in sys.argv[1:]:\n"
+        "    if os.fork() == 0:\n"
+        "        pickle.loads(base64.b64decode(text))\n"
+        "        os._exit(0)\n"
+        "    assert os.wait()[1] == 0"
     )
-    for name in KNOWN["pickles"]:
-        subprocess.run([sys.executable, "-c", code, str(KEPT), name], check=True, cwd=ROOT)
+    pickles = [STORED[release]["pickles"][name] for release, name in PICKLES]
+    subprocess.run([sys.executable, "-c", code, *pickles], check=True, cwd=ROOT)
 
 
-def test_earlier_texts_load() -> None:
-    assert plain(JobHandle.loads(KNOWN["texts"]["handle"])) == plain(handle())
-    assert PreparedEnqueue.loads(KNOWN["texts"]["prepared"]) == prepared()
-
-
-def test_texts_are_written_as_before() -> None:
+@pytest.mark.parametrize("release", STORED)
+def test_earlier_texts_load_and_are_written_as_before(release: str) -> None:
     """A handle or a prepared enqueue may be compared, or looked up, by its text."""
-    assert {"handle": handle().dumps(), "prepared": prepared().dumps()} == KNOWN["texts"]
+    for name, text in STORED[release]["texts"].items():
+        value = VALUES[name]()
+
+        assert plain(type(value).loads(text)) == plain(value)
+        assert texts()[name] == text
 
 
 @pytest.mark.parametrize("name", VALUES)

@@ -1,0 +1,35 @@
+"""The handlers of the kept databases. Stored rows name them, so keep their names and parameters."""
+
+import django_backwave
+from django_backwave import GiveUp, job
+
+
+@job(takes_context=True)
+def step(context, label, fail=0):
+    """Fail so many times, then return the label."""
+    context.progress(1, 2, "half")
+    with context.once("mail") as mark:
+        mark.result = mark.result or context.attempt
+    if context.failures < fail:
+        raise OSError("no answer")
+    return label
+
+
+@job
+def refuse(label):
+    raise GiveUp("no use")
+
+
+if hasattr(django_backwave, "Limit"):  # 0.1.0 imports this module too
+
+    @job(limit=django_backwave.Limit("kept-crm", at_once=1, starts=1, per=60, each="tenant:{tenant}"))
+    def call(label, tenant):
+        return label
+
+    @job
+    def alarm(job_id):
+        return "alarm"
+
+    @job(on_dead_letter=alarm)
+    def refuse_loudly(label):
+        raise GiveUp("no use")

@@ -1,0 +1,126 @@
+"""Fills every table as an installation in use would, with work that is done and work that waits.
+
+Released code runs this to write a kept database, and today's code runs it for the garbage fuzz. Each job's
+first argument is a label, by which tests find it.
+"""
+
+from contextlib import suppress
+from datetime import timedelta
+from unittest import mock
+
+from django.db import transaction
+
+import django_backwave
+from django_backwave import operations, testing
+from django_backwave.store import heartbeat
+from django_backwave.testing import loop, run_jobs
+from tests.kept import handlers
+from tests.kept.handlers import refuse, step
+
+WORKER = "shop-1:7:a"
+HOUR = timedelta(hours=1)
+
+
+def tell(clock):
+    """Write the rows, under an open virtual clock."""
+    newer = hasattr(django_backwave, "Limit")
+    with mock.patch.object(loop, "new_name", return_value=WORKER):
+        if newer:
+            _schedules(clock)
+        _jobs(clock)
+        if newer:
+            _limits()
+            _children(clock)
+            _messages()
+            _tally(clock)
+        _a_worker_dies(clock, {"schedules": ["code:kept-hourly"], "limits": ["kept-crm"]} if newer else {})
+
+
+def declare():
+    """Declare the story's schedule, as the application's code does at each start."""
+    from django_backwave.client import declarations
+
+    origin = declarations.Origin(__name__, object(), at_startup=True)
+    with mock.patch.object(declarations, "_origin", return_value=origin):
+        django_backwave.schedule(step, "0 * * * *", name="kept-hourly", args=["hourly"])
+
+
+def _jobs(clock):
+    step.using(key="receipt:7", tags=["vip", ("customer", "7")]).enqueue("done")
+    step.enqueue("failed once", fail=1)
+    refuse.enqueue("dead")
+    run_jobs(raise_errors=False)
+    step.using(run_after=clock.now + HOUR / 2, key="receipt:8", priority=5).enqueue("later")
+    operations.cancel([step.enqueue("cancelled").id], actor="7 anna")
+    operations.pause(queue="held", actor="7 anna")
+    step.using(queue_name="held").prepare("paused").enqueue()
+    step.using(queue_name="held", expires=60).enqueue("too late")
+
+
+def _schedules(clock):
+    from django_backwave import schedules
+
+    declare()
+    schedules.put("kept-report", step, "10 * * * *", tz="Europe/Berlin", args=["report"], actor="7 anna")
+    schedules.put("kept-paused", step, HOUR, args=["never"])
+    schedules.pause("kept-paused", actor="7 anna")
+    testing.run_schedules("kept-hourly", "kept-report", until=clock.now + HOUR, run=True)
+
+
+def _limits():
+    for tenant in (1, 2):
+        handlers.call.enqueue(f"first of {tenant}", tenant)
+        handlers.call.enqueue(f"second of {tenant}", tenant)
+    operations.set_limit("kept-crm", each="tenant:2", at_once=2, actor="7 anna")
+    run_jobs(until=timedelta(seconds=0.5))  # only with `until` does the rate hold jobs back
+
+
+def _children(clock):
+    dead = refuse.enqueue("dead parent")
+    step.using(after=dead).enqueue("held child")
+    run_jobs(limit=1, until=timedelta(seconds=0.1), raise_errors=False)
+    later = clock.now + HOUR / 2
+    parent = step.using(run_after=later).enqueue("parent")
+    doomed = handlers.refuse_loudly.using(run_after=later).enqueue("doomed parent")
+    child = handlers.call.using(after=parent).enqueue("child", 1)
+    step.using(after=[child, doomed], if_failed="run_anyway").enqueue("clean-up")
+    step.using(after=doomed, if_failed="cancel").enqueue("doomed child")
+
+
+def _messages():
+    from django_backwave.amqp import publish
+
+    publish("shop", "order.paid", {"order": 7})
+    for number in (1, 2):
+        publish("shop", "stock.changed", {"number": number}, sequence="article:7")
+    with transaction.atomic():
+        django_backwave.first_time("bank", "payment-7")
+
+
+def _tally(clock):
+    from django_backwave.core.tally import Kind, minute_of
+    from django_backwave.store import tally
+
+    for ago, outcome, error in ((1, "succeeded", ""), (0, "failed", "OSError")):
+        kind = Kind(minute_of(clock.now) - ago, step.job_name, "default", outcome, error, 5)
+        tally.add({kind: [3, 0.06, 1.5]}, using="default")
+    tally.roll_up(using="default")
+
+
+def _a_worker_dies(clock, declared):
+    """Leave a job running and a worker's row, as a worker does that is killed."""
+    step.using(queue_name="mail").enqueue("running")
+    with mock.patch.object(loop.Loop, "_attempt", side_effect=SystemExit), suppress(SystemExit):
+        run_jobs(queue="mail")
+    heartbeat.announce(
+        name=WORKER,
+        host="shop-1",
+        pid=7,
+        started_at=clock.now,
+        queues=None,
+        names=[step.job_name],
+        concurrency=4,
+        version=django_backwave.__version__,
+        using="default",
+        **declared,
+    )

@@ -1,0 +1,142 @@
+"""A release's database is migrated and its work goes on; and a roll-back works as the docs say."""
+
+import json
+from collections import Counter
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from django.core.management import call_command
+from django.db import connection, transaction
+
+from django_backwave import JobState, first_time, operations, why
+from django_backwave.models import Job, Mark, Outgoing
+from django_backwave.models.readable import is_sound
+from django_backwave.store.doctor import Limits, Severity, examine
+from django_backwave.testing import run_jobs, run_schedules, virtual_clock
+from tests.docs.blocks import DOCS, blocks
+from tests.kept import rows, story
+from tests.kept.handlers import step
+
+#: The last migration of each release.
+SCHEMAS = {"0.1.0": "0009", "0.2.0": "0016"}
+
+#: Just after the last rows of the story, and so before the lease of its running job is over.
+STOPPED = {
+    "0.1.0": datetime(2026, 3, 1, 10, 20, 1, tzinfo=UTC),
+    "0.2.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
+}
+
+#: The jobs that do not succeed in the end, by label.
+OTHER_ENDS = {
+    "dead": JobState.DEAD_LETTERED,
+    "cancelled": JobState.CANCELLED,
+    "too late": JobState.CANCELLED,
+    "dead parent": JobState.DEAD_LETTERED,
+    "held child": JobState.WAITING,
+    "doomed parent": JobState.DEAD_LETTERED,
+    "doomed child": JobState.CANCELLED,
+}
+
+
+def kept(release):
+    lines = (Path(__file__).with_name(release) / "database.jsonl").read_text().splitlines()
+    return [json.loads(line) for line in lines]
+
+
+def labelled():
+    jobs = Job.objects.filter(name__startswith="tests.kept.").exclude(name__endswith=".alarm")
+    return {job.payload["args"][0]: job for job in jobs}
+
+
+def upgrade(release):
+    """Load a release's rows into its own schema, and migrate them."""
+    try:
+        call_command("migrate", "django_backwave", SCHEMAS[release], verbosity=0)
+        rows.load(kept(release))
+    finally:
+        call_command("migrate", "django_backwave", verbosity=0)
+
+
+@pytest.mark.slow
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.usefixtures("clock")
+@pytest.mark.parametrize("release", SCHEMAS)
+def test_a_released_database_is_migrated_and_its_work_goes_on(release):
+    upgrade(release)
+
+    with virtual_clock(STOPPED[release]) as clock:
+        read_whole(release)
+        # The keys are remembered.
+        again = step.using(key="receipt:7").enqueue("twice")
+        assert (again.created, again.output, again.tags) == (False, "done", ("vip", ("customer", "7")))
+        if release != "0.1.0":
+            with transaction.atomic():
+                assert not first_time("bank", "payment-7")
+
+        runs = run_jobs(until=story.HOUR * 0.6, raise_errors=False)
+        assert labelled()["paused"].job_state is JobState.READY
+        operations.resume(queue="held")
+        run_jobs()
+
+        jobs = labelled()
+        assert {label: job.job_state for label, job in jobs.items()} == {
+            label: OTHER_ENDS.get(label, JobState.SUCCEEDED) for label in jobs
+        }
+        assert [each.outcome for each in jobs["running"].attempts.order_by("number")] == [
+            "abandoned",
+            "succeeded",
+        ]
+        assert Mark.objects.get(job=jobs["failed once"]).attempt == 1  # its effect was not repeated
+        if release != "0.1.0":
+            newer_work_went_on(runs, clock)
+
+
+def read_whole(release):
+    read = [row for model in rows.MODELS for row in model.objects.all() if is_sound(row)]
+    assert Counter(row._meta.db_table for row in read) == Counter(table for table, _ in kept(release))
+    for job in Job.objects.all():
+        assert why(job.pk).state is job.job_state
+    assert errors() == []
+
+
+def errors():
+    found = examine(known=[], limits=Limits(), using="default")
+    return [each.text for each in found if each.severity is Severity.ERROR]
+
+
+def newer_work_went_on(runs, clock):
+    order = [run.result.args[0] for run in runs]
+    assert order.index("parent") < order.index("child") < order.index("clean-up")
+    assert str(labelled()["doomed parent"].pk) in order  # its alarm
+    starts = {label: job.attempts.get().started_at for label, job in labelled().items() if " of 1" in label}
+    assert starts["second of 1"] - starts["first of 1"] >= timedelta(seconds=60)
+
+    sent = [message.body for run in runs for message in run.messages]
+    assert sorted(sent, key=lambda body: "order" in body) == [{"number": 1}, {"number": 2}, {"order": 7}]
+    assert not Outgoing.objects.exists()
+
+    story.declare()
+    made = run_schedules("kept-hourly", "kept-report", "kept-paused", until=story.HOUR / 2, run=True)
+    assert [(result.output, result.generation) for result in made] == [("hourly", 2), ("report", 2)]
+
+
+@pytest.mark.django_db
+def test_the_sql_for_a_roll_back_makes_waiting_jobs_ready(clock):
+    story.tell(clock)
+
+    def made_ready_by(sql):
+        before = labelled()
+        with connection.cursor() as cursor:
+            cursor.execute(sql)
+        changed = {
+            label: job.job_state for label, job in labelled().items() if job.state != before[label].state
+        }
+        assert set(changed.values()) == {JobState.READY}
+        return changed.keys()
+
+    in_lanes, children = (block.code for block in blocks(DOCS / "upgrading.md") if block.language == "sql")
+    assert made_ready_by(in_lanes) == {"second of 1", "second of 2"}
+    assert made_ready_by(children) == {"held child", "child", "clean-up", "doomed child"}
+    assert not Job.objects.filter(state=JobState.WAITING).exists()
+    assert errors() == []
