@@ -5,6 +5,7 @@ import sys
 from unittest.mock import Mock
 from uuid import uuid4
 
+import django
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.db import OperationalError, connection
@@ -19,6 +20,7 @@ from django_backwave.store import tally
 from django_backwave.store.reads import figures
 from django_backwave.views import progress
 from tests.admin.conftest import secretive, staff
+from tests.docs.blocks import DOCS, blocks
 from tests.factories import NOW, after, claimed, ready
 from tests.monitoring import handlers
 from tests.monitoring.support import BEARER, TOKEN, counted, dead, forget, scrape, table_locked
@@ -149,12 +151,20 @@ def test_a_stranger_learns_one_word_and_cannot_load_the_database(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_database_that_is_away_is_trouble(superuser, monkeypatch):
+def test_a_database_that_is_away_is_trouble(superuser, client, monkeypatch, settings):
+    client.get(HEALTH), forget()  # a client keeps the middleware of its first request: Django's own
+    if django.VERSION < (6, 0):
+        [code] = [block.code for block in blocks(DOCS / "monitoring.md") if "LoginMiddleware" in block.code]
+        exec(code, globals())  # noqa: S102 - our own page
+        settings.MIDDLEWARE = [*settings.MIDDLEWARE[:-1], f"{__name__}.LoginMiddleware"]
     with monkeypatch.context() as patch:
         patch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
         patch.setattr(connection, "ensure_connection", Mock(side_effect=OperationalError("refused")))
-        assert superuser.get(HEALTH).status_code == 503
+        assert client.get(HEALTH).status_code == 503
+        assert client.get(METRICS, headers=BEARER).status_code == 200
         assert scrape() == {"up default": 0}
+        assert superuser.get(HEALTH).status_code == 503
+        assert superuser.get(METRICS).status_code == 401  # nobody can tell whose session it is
 
 
 @pytest.mark.django_db(transaction=True)
