@@ -15,6 +15,12 @@ def get_logger(part: str) -> logging.Logger:
     return logger
 
 
+@lru_cache(maxsize=256)
+def warn_once(logger: logging.Logger, template: str, *args: str) -> None:
+    """Log a warning that would otherwise be repeated for each job, once in this process."""
+    logger.warning(template, *args)
+
+
 def quoted(value: object) -> object:
     """Return a value as a JSON string if it has spaces, quotes or control characters; else as it is."""
     text = str(value)

@@ -15,6 +15,7 @@ from django.utils.translation import gettext_lazy as _
 from django_backwave.admin import display
 from django_backwave.admin.base import ReadOnlyAdmin
 from django_backwave.admin.links import address, linked
+from django_backwave.admin.numbers import FractionField, WholeField
 from django_backwave.admin.operations import OPERATE, actor_of
 from django_backwave.client.limits import checked_numbers
 from django_backwave.conf import jobs_database
@@ -39,9 +40,9 @@ _GATE = (_("Running"), _("Pace"), _("Closed until"), _("Waiting"))
 class NumbersForm(forms.Form):
     """An operator's numbers. An empty field goes back to the code's."""
 
-    at_once = forms.IntegerField(label=_("At once"), required=False)
-    starts = forms.IntegerField(label=_("Starts"), required=False)
-    per = forms.FloatField(label=_("Per seconds"), required=False)
+    at_once = WholeField(label=_("At once"), required=False)
+    starts = WholeField(label=_("Starts"), required=False)
+    per = FractionField(label=_("Per seconds"), required=False)
 
     def clean(self) -> None:
         """Check them as ``operations.set_limit`` does."""

@@ -13,6 +13,7 @@ from django_backwave.admin import display
 from django_backwave.admin.base import ReadOnlyAdmin
 from django_backwave.admin.links import address, linked
 from django_backwave.admin.paging import Walk
+from django_backwave.core.typed import without_lists
 from django_backwave.durations import seconds_between
 from django_backwave.models import Worker
 from django_backwave.store.reads.monitor import SILENCE
@@ -109,5 +110,6 @@ class WorkerAdmin(ReadOnlyAdmin):
 
 def _queues(worker: Worker, *, most: int) -> SafeString | str:
     if worker.excluded_queues:
-        return format_html(_("all except {queues}"), queues=display.listed(worker.excluded_queues, most=most))
-    return _("all") if worker.queues is None else display.listed(worker.queues, most=most)
+        excluded = display.listed(without_lists(worker.excluded_queues), most=most)
+        return format_html(_("all except {queues}"), queues=excluded)
+    return _("all") if worker.queues is None else display.listed(without_lists(worker.queues), most=most)

@@ -14,6 +14,7 @@ from django_backwave.client.backend import BackWaveBackend
 from django_backwave.client.options import alias_defaults
 from django_backwave.compat import InvalidTaskBackend, task_backends
 from django_backwave.core.policy import duration
+from django_backwave.core.typed import misread_warning
 from django_backwave.store import reactions
 
 #: Keys whose values no message repeats.
@@ -22,7 +23,7 @@ SECRET = {"METRICS_TOKEN"}
 
 @register()
 def check_settings(**_: Any) -> list[CheckMessage]:
-    """Report unknown keys of ``BACKWAVE`` (E001), unusable values (E002) and doubtful ones (W008)."""
+    """Report unknown keys of ``BACKWAVE`` (E001), unusable values (E002) and doubtful ones (W008, W013)."""
     given = getattr(settings, "BACKWAVE", {})
     if not isinstance(given, dict):
         return [
@@ -32,7 +33,7 @@ def check_settings(**_: Any) -> list[CheckMessage]:
                 id="django_backwave.E002",
             )
         ]
-    return [*_unknown_keys(given), *_wrong_values(given), *_short_histories(given)]
+    return [*_unknown_keys(given), *_wrong_values(given), *_short_histories(given), *_misread_numbers(given)]
 
 
 @register()
@@ -100,6 +101,13 @@ def _short_histories(given: dict[str, Any]) -> Iterator[CheckMessage]:
                 hint=f"A number means seconds. For days write timedelta(days={seconds:g}).",
                 id="django_backwave.W008",
             )
+
+
+def _misread_numbers(given: dict[str, Any]) -> Iterator[CheckMessage]:
+    for key, text in given.items():
+        is_read = isinstance(text, str) and isinstance(conf.DEFAULTS.get(key), float)
+        if is_read and (warning := misread_warning(text, "seconds")):
+            yield Warning(f"BACKWAVE[{key!r}]: {warning}", id="django_backwave.W013")
 
 
 def is_names(value: Any) -> bool:

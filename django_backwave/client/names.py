@@ -3,7 +3,7 @@
 from django_backwave.client import discovery, registry
 from django_backwave.compat import task_backends
 from django_backwave.core import bridge
-from django_backwave.core.typed import Name
+from django_backwave.core.typed import Name, without_lists
 from django_backwave.logs import get_logger
 from django_backwave.store.reads import monitor
 
@@ -16,9 +16,10 @@ MOST_TRACKS = 900
 def known_queues(using: str) -> set[str]:
     """Return the queues that have ready jobs, and those that workers, code or settings name."""
     discovery.discover_if_possible()
+    workers = monitor.live_workers(using=using)
     return {
         *(queue for queue, _ in monitor.ready_tracks(limit=MOST_TRACKS, using=using)),
-        *(queue for worker in monitor.live_workers(using=using) for queue in worker.queues or ()),
+        *(queue for worker in workers for queue in without_lists(worker.queues or ())),
         *bridge.QUEUES,
         *(task.queue_name for task in registry.tasks()),
         *(queue for alias in task_backends.settings.values() for queue in alias.get("QUEUES") or ()),

@@ -27,8 +27,12 @@ from django_backwave.core.bounds import (
 )
 from django_backwave.core.jsontext import encode_json
 from django_backwave.core.schedules import CODE, STORED
+from django_backwave.core.typed import is_plain_queue
 from django_backwave.exceptions import InvalidArguments, InvalidJob, InvalidOutput
 from django_backwave.instants import to_utc
+from django_backwave.logs import get_logger, warn_once
+
+logger = get_logger("jobs")
 
 #: Levels of lists and dicts inside one argument.
 DEEPEST = 100
@@ -119,13 +123,20 @@ def plain_json(value: Any, depth: int = 0, *, convert: bool = False) -> Any:
 
 
 def _plain_container(value: Mapping[Any, Any] | Sequence[Any], depth: int, *, convert: bool) -> Any:
-    if isinstance(value, MultiValueDict | bytearray | memoryview):
-        why = (
-            "only the last value of each key would be kept: use dict(value.lists()), or value.dict()"
-            if isinstance(value, MultiValueDict)
-            else "it would become a list of numbers: decode it, or use base64"
+    if isinstance(value, MultiValueDict) and any(len(values) > 1 for _, values in value.lists()):
+        raise TypeError(
+            f"Unsupported type {type(value).__qualname__} ({shown(value)}; only the last value of a repeated "
+            "key would be kept: use dict(value.lists()), or value.dict())"
         )
-        raise TypeError(f"Unsupported type {type(value).__qualname__} ({shown(value)}; {why})")
+    if isinstance(value, MultiValueDict | bytearray | memoryview):
+        warn_once(
+            logger,
+            "action=value_converted type=%s: %s",
+            type(value).__qualname__,
+            "it is stored as a dict, but refused if a key repeats. Use dict(value.lists()), or value.dict()"
+            if isinstance(value, MultiValueDict)
+            else "it is stored as a list with an item for each byte. Decode it, or use base64",
+        )
     if depth == DEEPEST:
         raise ValueError(f"Lists or dicts nested deeper than {DEEPEST} levels")
     if not isinstance(value, Mapping):
@@ -186,12 +197,15 @@ def check_queue(name: Any, where: str) -> str:
 
 
 def check_new_queue(name: Any, where: str) -> str:
-    """Return a queue name that a job can be put in: one that ``--queue`` can name. Raises InvalidJob."""
+    """Do what ``check_queue`` does, and warn of a name that people and ``--queue`` take for another."""
     queue = check_queue(name, where)
-    if queue != queue.strip() or "," in queue or len(queue.splitlines()) > 1:
-        raise InvalidJob(
-            f"The queue name of {where} must have no commas, line breaks or outer spaces, got "
-            f"{shown(name)}. Remove them: --queue could not name this queue."
+    if not is_plain_queue(queue):
+        warn_once(
+            logger,
+            "action=awkward_queue queue=%s: the name has a comma, a line break or outer spaces. It works, "
+            "but --queue also splits it at commas and trims it, and so may serve other queues. Choose a name "
+            "without them",
+            queue,
         )
     return queue
 

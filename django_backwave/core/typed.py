@@ -1,11 +1,13 @@
-"""Reads names and job ids as people type and paste them."""
+"""Reads names, numbers and job ids as people type and paste them."""
 
 import re
 import unicodedata
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from difflib import get_close_matches
 from typing import NamedTuple
 from uuid import UUID
+
+from django_backwave.core.bounds import QUEUE_LENGTH
 
 #: The number of characters at the end of an id that lists show.
 SHORT_ID = 8
@@ -19,6 +21,8 @@ _ID = re.compile(r"(?<![0-9a-f])[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}(?!
 
 #: Not after a colon: a worker's name in a log line ends like a short id.
 _SHORT_ID = re.compile(rf"(?<![\w:-])[0-9a-f]{{{SHORT_ID}}}(?![\w:-])")
+
+_THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}\.\d{3}")
 
 
 class Name(NamedTuple):
@@ -50,6 +54,46 @@ def _nearest(text: str, known: Collection[str]) -> str | None:
     spellings = {each.rpartition(".")[2].casefold(): each for each in sorted(known)}
     spellings |= {each.casefold(): each for each in sorted(known)}
     return next((spellings[each] for each in get_close_matches(text.casefold(), spellings, n=1)), None)
+
+
+def queues_in(text: str) -> list[str]:
+    """Return the queues that commas separate in a text, without those that no queue can be named."""
+    return [part.strip() for part in text.split(",") if can_name_queue(cleaned(part))]
+
+
+def can_name_queue(text: str) -> bool:
+    """Whether the column of queues can hold a text."""
+    return 0 < len(text) <= QUEUE_LENGTH and "\0" not in text
+
+
+def is_plain_queue(name: str) -> bool:
+    """Whether a queue's name has no commas, line breaks or outer spaces."""
+    return name == name.strip() and "," not in name and len(name.splitlines()) <= 1
+
+
+def without_lists(queues: Iterable[str]) -> list[str]:
+    """Return a worker's queues for people: ``--queue a,b`` also serves "a,b", which only repeats a and b."""
+    names = list(queues)
+    parts = {name: set(map(cleaned, queues_in(name))) for name in names}
+    return [name for name in names if not (parts[name] and parts[name] <= set(names) - {name})]
+
+
+def like_thousands(text: str) -> str | None:
+    """Return the two plain ways to write a number such as ``3.600``, as advice; None for any other text.
+
+    In many languages that point separates thousands, and we read it as a decimal point.
+    """
+    number = text.strip()
+    if not _THOUSANDS.fullmatch(number):
+        return None
+    fraction = f"{number}0" if number[-1] != "0" else f"{float(number):g}"
+    return f"Write {number.replace('.', '')} if the point separates thousands, or else {fraction}."
+
+
+def misread_warning(text: str, unit: str) -> str | None:
+    """Return a warning that says how a number such as ``3.600`` was read; None for any other text."""
+    advice = like_thousands(text)
+    return advice and f"{text!r} is read with a decimal point, as {float(text):g} {unit}. {advice}"
 
 
 def ids_in(pasted: str) -> tuple[set[UUID], set[str]]:

@@ -2,15 +2,18 @@
 
 import argparse
 import math
-import re
+import sys
 from collections.abc import Callable, Iterable, Sequence
 
 from django.core.management.base import CommandError
 
 from django_backwave.client.names import known_queues, warn_if_unknown
-from django_backwave.client.payload import shown
+from django_backwave.client.payload import check_new_queue, shown
 from django_backwave.core.bounds import QUEUE_LENGTH
-from django_backwave.core.typed import cleaned, read_name
+from django_backwave.core.typed import can_name_queue, misread_warning, queues_in, read_name
+from django_backwave.logs import get_logger
+
+logger = get_logger("names")
 
 LONGEST = 10**7  # seconds
 MOST_DAYS = 100_000
@@ -35,13 +38,7 @@ def seconds(least: float) -> Callable[[str], float]:
 
 
 def days(text: str) -> float:
-    """Parse an age in days. A misread one deletes too much, so a point before three digits is refused."""
-    if re.fullmatch(r"\+?[1-9]\d{0,2}\.\d{3}", text.strip()):
-        thousands, fraction = text.strip().replace(".", ""), f"{text.strip()}0"
-        raise argparse.ArgumentTypeError(
-            f"{text!r} can be read in two ways. Write {thousands} for that many days, or {fraction} if the "
-            "point is a decimal point."
-        )
+    """Parse an age in days."""
     return number(0, MOST_DAYS, "days")(text)
 
 
@@ -57,26 +54,47 @@ def number(least: float, most: float, unit: str) -> Callable[[str], float]:
             raise argparse.ArgumentTypeError(
                 f"must be a number of {unit} between {least:,g} and {most:,}, got {text!r}."
             )
+        if warning := misread_warning(text, unit):
+            sys.stderr.write(f"Warning: {warning}\n")  # where argparse writes: the log may be elsewhere
         return value
 
     return parse
 
 
 def queues(given: Iterable[str] | None, option: str) -> list[str]:
-    """Return the queues of a repeated option; commas separate them, too. Raises CommandError."""
-    names = []
-    for text in given or ():
-        for name in text.split(","):
-            if not 0 < len(cleaned(name)) <= QUEUE_LENGTH or "\0" in name:
-                raise CommandError(
-                    f"{option} needs queue names of 1 to {QUEUE_LENGTH} characters, got {shown(text)}. "
-                    f"Is a variable not set? For example: {option} mail,default"
-                )
-            names.append(name.strip())
-    return names
+    """Return the values of a repeated option. Raises CommandError if none of them names a queue."""
+    texts = list(given or ())
+    if texts and not any(can_name_queue(text) or queues_in(text) for text in texts):
+        raise CommandError(
+            f"{option} needs queue names of 1 to {QUEUE_LENGTH} characters, got {shown(texts[0])}. "
+            f"Is a variable not set? For example: {option} mail,default"
+        )
+    return texts
 
 
 def looked_up(typed: Sequence[str], using: str) -> tuple[str, ...]:
-    """Return queues cleaned, each once, and warn about the unknown ones."""
+    """Return the queues that these values name, each once, and warn about doubtful ones.
+
+    A value names the queues between its commas, cleaned, and the queue of exactly that name. That one counts
+    even if it is unknown, because its first job may come later.
+    """
     known = known_queues(using) if typed else ()
-    return tuple(dict.fromkeys(warn_if_unknown(read_name(each, known), "queue") for each in typed))
+    found: list[str] = []
+    for text in typed:
+        parts = [read_name(part, known) for part in queues_in(text)]
+        if text in known:
+            check_new_queue(text, "the command")
+        else:
+            for part in parts:
+                warn_if_unknown(part, "queue")
+            if len(parts) <= text.count(","):
+                logger.warning(
+                    "action=unusable_queue value=%s: it has a name that is empty or longer than %s "
+                    "characters. Is a variable not set?",
+                    shown(text),
+                    QUEUE_LENGTH,
+                )
+        found += [part.text for part in parts]
+        if can_name_queue(text):
+            found.append(text)
+    return tuple(dict.fromkeys(found))

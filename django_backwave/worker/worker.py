@@ -45,6 +45,7 @@ from django_backwave.core.protocol import (
     Withdraw,
     Withdrawn,
 )
+from django_backwave.core.typed import without_lists
 from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.logs import get_logger
 from django_backwave.store import reactions
@@ -404,7 +405,7 @@ class Worker:
         return threads
 
     def _log_start(self) -> None:
-        queues = "all" if self.options.queues is None else ",".join(self.options.queues)
+        queues = "all" if self.options.queues is None else ",".join(without_lists(self.options.queues))
         logger.info(
             "action=worker_started worker=%s database=%s queues=%s concurrency=%s names=%s excluded=%s",
             self.name,
@@ -412,7 +413,7 @@ class Worker:
             queues,
             self.options.concurrency,
             ",".join(registry.names()) or "none",
-            ",".join(sorted(self.options.excluded)) or "none",
+            ",".join(without_lists(sorted(self.options.excluded))) or "none",
         )
 
     @property

@@ -78,6 +78,14 @@ def test_a_job_that_waits_is_moved(operator, state):
     ]
 
 
+def test_a_job_is_moved_to_a_queue_with_a_comma(operator):
+    job = ready()
+
+    press(operator, "move", job, queue="eu,us")
+
+    assert row(job).queue == "eu,us"
+
+
 @every_form
 def test_a_job_that_runs_or_has_ended_is_not(operator, verb):
     running, ended = claimed(), ready(state=JobState.SUCCEEDED)
@@ -98,6 +106,7 @@ def test_a_job_that_runs_or_has_ended_is_not(operator, verb):
         ("reschedule", {"due_at": "9999-12-31T23:59"}),  # not any more in UTC
         ("move", {"priority": "101"}),
         ("move", {"priority": "1.5"}),
+        ("move", {"priority": "1.000"}),
         ("move", {"queue": ""}),
         ("move", {"queue": "q" * 101}),
         ("move", {"queue": "a\0b"}),

@@ -6,8 +6,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django_backwave import conf, enqueue_many, operations
 from django_backwave.checks import check_settings
 from django_backwave.exceptions import InvalidJob
-from django_backwave.logs import get_logger
-from django_backwave.models import Job, Pause
+from django_backwave.logs import get_logger, warn_once
+from django_backwave.models import Pause
 from django_backwave.testing import run_jobs
 from tests.api.handlers import echo
 from tests.factories import ready
@@ -16,16 +16,17 @@ pytestmark = pytest.mark.django_db
 
 
 @pytest.mark.parametrize("queue", [" mail", "mail\n", "ma\nil", "mail,default"])
-def test_a_queue_that_no_worker_can_name_is_refused_but_its_old_jobs_run(queue):
-    old, task = echo.enqueue(7), echo.using(queue_name=queue)
-    for call in (task.enqueue, task.prepare, lambda n: enqueue_many(task, [((n,), {})])):
-        with pytest.raises(InvalidJob, match="no commas, line breaks or outer spaces"):
-            call(1)
-    with pytest.raises(InvalidJob, match="no commas"):
-        operations.change([old.id], queue=queue)
-    Job.objects.update(queue=queue)
+def test_an_awkward_queue_is_taken_with_one_warning(queue, caplog):
+    warn_once.cache_clear()
+    task = echo.using(queue_name=queue)
 
-    assert [(run.result.id, run.outcome) for run in run_jobs()] == [(old.id, "succeeded")]
+    task.enqueue(1)
+    task.prepare(2).enqueue()
+    enqueue_many(task, [((3,), {})])
+    operations.change([echo.enqueue(4).id], queue=queue)
+
+    assert caplog.text.count("action=awkward_queue") == 1
+    assert [run.outcome for run in run_jobs(queue=queue)] == ["succeeded"] * 4
 
 
 def test_a_pause_cleans_its_name_and_warns_of_an_unknown_one(caplog):
@@ -57,6 +58,19 @@ def test_settings_may_be_text_from_the_environment(settings):
     echo.enqueue("x")
     with pytest.raises(InvalidJob, match="more than 100"):
         echo.enqueue("x" * 100)
+
+
+@pytest.mark.parametrize("key", ["LEASE", "POLL", "UNROUTABLE_GRACE"])
+def test_a_setting_that_reads_like_thousands_is_taken_with_a_warning(settings, key):
+    settings.BACKWAVE = {key: "3.600"}
+
+    [warning] = check_settings()
+
+    assert (warning.id, conf.seconds(key)) == ("django_backwave.W013", 3.6)
+    assert warning.msg == (
+        f"BACKWAVE[{key!r}]: '3.600' is read with a decimal point, as 3.6 seconds. "
+        "Write 3600 if the point separates thousands, or else 3.6."
+    )
 
 
 def test_text_that_is_no_number_is_refused_by_name(settings):

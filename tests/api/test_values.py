@@ -15,6 +15,7 @@ from django.utils.translation import gettext_lazy
 
 from django_backwave import JobState
 from django_backwave.exceptions import InvalidArguments, InvalidJob, InvalidOutput
+from django_backwave.logs import warn_once
 from django_backwave.models import Job, Mark
 from django_backwave.testing import run_jobs
 from tests.api import returning
@@ -100,16 +101,23 @@ def test_an_argument_is_never_converted(kind):
         returning.plain.enqueue(CONVERTED[kind][0])
 
 
-@pytest.mark.parametrize(
-    ("value", "remedy"),
-    [(QueryDict("size=S&size=M"), "lists"), (bytearray(b"ab"), "base64"), (memoryview(b"ab"), "base64")],
-    ids=["QueryDict", "bytearray", "memoryview"],
-)
-def test_an_argument_that_would_be_changed_is_refused(value, remedy):
-    with pytest.raises(InvalidArguments, match=f"Unsupported type {type(value).__name__} .*{remedy}"):
-        returning.plain.enqueue({"form": value})
+def test_an_argument_that_would_lose_values_is_refused():
+    with pytest.raises(InvalidArguments, match=r"Unsupported type QueryDict .*repeated key.*lists"):
+        returning.plain.enqueue({"form": QueryDict("size=S&size=M")})
 
     assert not Job.objects.exists()
+
+
+@pytest.mark.parametrize(
+    ("value", "stored"),
+    [(QueryDict("size=S"), {"size": "S"}), (bytearray(b"ab"), [97, 98]), (memoryview(b"ab"), [97, 98])],
+    ids=["QueryDict", "bytearray", "memoryview"],
+)
+def test_an_argument_that_only_changes_its_type_gets_a_warning(value, stored, caplog):
+    warn_once.cache_clear()
+
+    assert returning.plain.enqueue(value).args == [stored]
+    assert f"action=value_converted type={type(value).__name__}" in caplog.text
 
 
 def test_a_lazy_container_is_copied():

@@ -48,7 +48,7 @@ def test_ages_may_be_given():
     ended(JobState.SUCCEEDED, days=2)
     ended(JobState.QUARANTINED, days=2)
 
-    assert prune("--done-days", "1", "--dead-days", "1.5") == "Deleted 2 jobs."
+    assert prune("--done-days", "1.125", "--dead-days", "1.5") == "Deleted 2 jobs."
 
 
 def test_a_dry_run_deletes_nothing():
@@ -80,8 +80,12 @@ def test_a_wrong_age_is_refused():
 
 
 @pytest.mark.parametrize("option", ["--done-days", "--dead-days", "--keys-idle-for"])
-def test_a_point_that_may_separate_thousands_is_refused(option):
-    with pytest.raises(CommandError, match="Write 1000 for that many days"):
-        call_command("backwave_prune", option, "1.000")
+def test_a_point_that_may_separate_thousands_is_a_decimal_point_with_a_warning(option, capsys):
+    prune(option, "1.125")
 
-    assert [days(text) for text in ("1000", "1.0000", "0.125", "1.5")] == [1000, 1, 0.125, 1.5]
+    assert capsys.readouterr().err == (
+        "Warning: '1.125' is read with a decimal point, as 1.125 days. "
+        "Write 1125 if the point separates thousands, or else 1.1250.\n"
+    )
+    assert [days(text) for text in ("1000", "1.1250", "0.125", "1.5")] == [1000, 1.125, 0.125, 1.5]
+    assert capsys.readouterr().err == ""

@@ -9,6 +9,8 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from django_backwave import JobState
+from django_backwave.logs import warn_once
+from django_backwave.management import arguments
 from django_backwave.management.commands import backwave_status
 from django_backwave.models import Job, Key, Worker
 from tests.api.handlers import echo
@@ -27,7 +29,7 @@ def printed(*arguments):
     return out.getvalue()
 
 
-@pytest.mark.parametrize("typed", ["", " ", '""', "mail,", "x" * 101])
+@pytest.mark.parametrize("typed", ["", "x" * 101])
 @pytest.mark.parametrize("line", ["worker --queue", "worker --exclude-queue", "prune --queue"])
 def test_an_empty_queue_is_refused(line, typed, monkeypatch):
     monkeypatch.setattr("django_backwave.management.commands.backwave_worker.log_to_console", id)
@@ -35,15 +37,36 @@ def test_an_empty_queue_is_refused(line, typed, monkeypatch):
         call_command(*f"backwave_{line}".split(), typed)
 
 
+@pytest.mark.parametrize(
+    ("typed", "meant", "warnings"),
+    [
+        (["mail,default"], ("mail", "default", "mail,default"), []),
+        (["eu,us"], ("eu", "us", "eu,us"), ["awkward_queue"]),
+        ([" mail"], ("mail", " mail"), []),
+        (["", "mail"], ("mail",), ["unusable_queue"]),
+        (["mail,"], ("mail", "mail,"), ["unusable_queue"]),
+        ([","], (",",), ["unusable_queue"]),
+    ],
+)
+def test_a_value_also_names_the_queue_of_exactly_that_name(typed, meant, warnings, caplog):
+    warn_once.cache_clear()
+    for queue in ("mail", "default", "eu,us"):
+        ready(queue=queue)
+
+    assert arguments.looked_up(arguments.queues(typed, "--queue"), "default") == meant
+    assert [line.split()[0].removeprefix("action=") for line in caplog.messages] == warnings
+
+
 @pytest.mark.sample
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
 def test_a_worker_reads_queues_as_they_are_typed():
-    jobs = [enqueue("collector", queue=queue) for queue in ("mail", "default", "parcels")]
+    jobs = [enqueue("collector", queue=queue) for queue in ("mail", "default", "eu,us", "parcels")]
 
-    process = run_worker("--drain", "--queue", "“mail”, default", "--queue", "Parcels")
+    process = run_worker("--drain", "--queue", "“mail”, default", "--queue", "eu,us", "--queue", "Parcels")
 
-    assert [read(job).state for job in jobs] == [JobState.SUCCEEDED, JobState.SUCCEEDED, JobState.READY]
+    assert [read(job).state for job in jobs] == [JobState.SUCCEEDED] * 3 + [JobState.READY]
+    assert process.said("action=worker_started", " queues=mail,default,eu,us,Parcels ")
     [warning] = process.said("action=unknown_name")
     assert "value=Parcels: did you mean 'parcels'?" in warning
 
@@ -66,15 +89,15 @@ def test_an_excluded_queue_is_left_alone_and_counts_as_unserved():
 
 
 def test_prune_keeps_to_its_queues():
-    for queue in ("a", "b", "c"):
+    for queue in ("a", "b", "a, b", "c"):
         echo.using(queue_name=queue, key="k").enqueue(1).cancel()
     Job.objects.update(finished_at=LONG_AGO)
 
-    assert printed("backwave_prune", "--queue=a, b", "--dry-run") == "Would delete 2 jobs.\n"
-    assert printed("backwave_prune", "--queue=a, b") == "Deleted 2 jobs.\n"
+    assert printed("backwave_prune", "--queue=a, b", "--dry-run") == "Would delete 3 jobs.\n"
+    assert printed("backwave_prune", "--queue=a, b") == "Deleted 3 jobs.\n"
     printed("backwave_prune", "--queue=a", "--keys-idle-for=0")
     assert Job.objects.get().queue == "c"
-    assert {key.queue for key in Key.objects.all()} == {"b", "c"}
+    assert {key.queue for key in Key.objects.all()} == {"b", "a, b", "c"}
 
 
 def test_a_bound_of_the_status_hides_no_alarm(monkeypatch):

@@ -13,6 +13,7 @@ from django_backwave.admin.overview.viewer import Viewer
 from django_backwave.admin.overview.work import percent
 from django_backwave.client.notes import Progress
 from django_backwave.core.tally import KEPT, OTHER, Span, minute_of, percentile, start_of
+from django_backwave.core.typed import without_lists
 from django_backwave.durations import NOTHING, duration, seconds_between
 from django_backwave.models import Worker
 from django_backwave.monitoring.attention import LATE, WORDS, error_label, group_query
@@ -196,9 +197,10 @@ def workers(figures: Figures, viewer: Viewer) -> Table:
 
 
 def _worker(worker: Worker, figures: Figures, viewer: Viewer) -> list[Any]:
-    served = _("all queues") if worker.queues is None else display.listed(worker.queues)
+    served = _("all queues") if worker.queues is None else display.listed(without_lists(worker.queues))
     if worker.excluded_queues:
-        served = format_html(_("all queues except {queues}"), queues=display.listed(worker.excluded_queues))
+        excluded = display.listed(without_lists(worker.excluded_queues))
+        served = format_html(_("all queues except {queues}"), queues=excluded)
     seen = _("%(duration)s ago") % {"duration": duration(max(1, seconds_between(worker.seen_at, figures.at)))}
     return [
         display.two_lines(linked(viewer.url("worker", "change", worker.name), worker.name), served),

@@ -13,6 +13,7 @@ from django.utils.text import format_lazy
 from django.utils.translation import gettext_lazy as _
 
 from django_backwave.admin import display
+from django_backwave.admin.numbers import WholeField
 from django_backwave.client import registry
 from django_backwave.client.payload import check_schedule_name
 from django_backwave.client.schedules import Schedule, call_of, checked, storable, storable_names
@@ -128,7 +129,7 @@ class StoredForm(TimeForm):
         initial=True,
         help_text=_("Make no job while the last one is unfinished. If the job has a key, that key decides."),
     )
-    catch_up = forms.IntegerField(
+    catch_up = WholeField(
         label=_("Catch up"),
         initial=1,
         min_value=1,

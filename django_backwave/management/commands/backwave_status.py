@@ -8,6 +8,7 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from django_backwave.client.declarations import declared_rules
+from django_backwave.core.typed import without_lists
 from django_backwave.durations import duration
 from django_backwave.instants import to_utc
 from django_backwave.management.answering import AnsweringCommand
@@ -181,8 +182,8 @@ def _lane_table(lanes: list[LaneStatus]) -> str:
 
 def _served(worker: WorkerStatus) -> str:
     if worker.excluded_queues:
-        return f"all except {', '.join(worker.excluded_queues)}"
-    return "all" if worker.queues is None else ", ".join(worker.queues)
+        return f"all except {', '.join(without_lists(worker.excluded_queues))}"
+    return "all" if worker.queues is None else ", ".join(without_lists(worker.queues))
 
 
 def _cell(status: QueueStatus, column: str) -> str:
