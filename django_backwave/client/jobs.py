@@ -26,6 +26,7 @@ from django_backwave.client.payload import shown
 from django_backwave.client.receipts import in_thread
 from django_backwave.compat import AnyTask, BaseTaskBackend, Task, task_backends
 from django_backwave.exceptions import GiveUp, InvalidJob, InvalidOutput, Retry
+from django_backwave.logs import get_logger
 
 if TYPE_CHECKING:
     from django_backwave.client.backend import BackWaveBackend
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from django_backwave.client.prepared import PreparedEnqueue
     from django_backwave.client.results import JobResult
 
+logger = get_logger("jobs")
 
 #: The ``__module__`` of a function that was typed into a shell.
 _SHELLS = (None, "__console__", "django.core.management.commands.shell")
@@ -96,7 +98,7 @@ class BackWaveTask(Options):
 
         ``expires``: a datetime, aware under USE_TZ; or seconds, or a timedelta, from the enqueue on, by the
         database's clock. ``tags``: labels, and pairs of key and value, ``["vip", ("customer", "7")]``.
-        ``key``: the key itself, or a function of the arguments; a placeholder in it is refused.
+        ``key``: the key itself, or a function of the arguments; a placeholder of a parameter is refused.
         ``after``: the jobs to wait for, as results, handles or ids. ``outbox``: the database of the caller's
         transaction, if the jobs are in another one.
         """
@@ -111,7 +113,7 @@ class BackWaveTask(Options):
                 "from the job's definition. Write @job(backoff=...)."
             )
         if "key" in changed:
-            changed["key"] = keys.as_fixed_key(changed["key"], self.module_path)
+            changed["key"] = keys.as_fixed_key(changed["key"], self)
         task = self.with_checked(**checked(changed, self.module_path))
         task.get_backend().validate_task(task)
         if task.after or task.outbox:
@@ -217,7 +219,7 @@ def job(
         ):
             if option in options:
                 raise TypeError(f"@job of {_path_of(function)} takes no option {option!r}. Write {instead}.")
-        _refuse_unreachable(function, named="name" in options)
+        _warn_if_unreachable(function, named="name" in options)
         return BackWaveTask(func=function, **{"backend": OURS, **options})
 
     return define if function is None else define(function)
@@ -300,23 +302,27 @@ def _path_of(func: Any) -> str:
     return f"{func.__module__}.{func.__qualname__}"
 
 
-def _refuse_unreachable(func: Callable[..., Any], *, named: bool) -> None:
-    """Raise InvalidJob for what no worker can call. With a name, a shell's function stands for a worker's."""
+def _warn_if_unreachable(func: Callable[..., Any], *, named: bool) -> None:
+    """Warn of what a worker can hardly call. With a name, a shell's function stands for a worker's."""
     where = _path_of(func)
     if not isfunction(func):
         return  # Django refuses it
     code = getattr(unwrap(func), "__code__", func.__code__)
     if "." in func.__qualname__ and code.co_argcount and code.co_varnames[0] in ("self", "cls"):
-        raise InvalidJob(
-            f"{where} is a method, and a job cannot store its {code.co_varnames[0]}. Write a module-level "
-            "function that takes a primary key."
+        logger.warning(
+            "action=doubtful_handler function=%s: it looks like a method, but a job cannot store an "
+            "instance or a class, so each enqueue must pass %s as JSON. Write a module-level function that "
+            "takes a primary key",
+            where,
+            code.co_varnames[0],
         )
     module = func.__module__
     in_shell = module in _SHELLS or (module == "__main__" and not hasattr(sys.modules[module], "__file__"))
     if in_shell and not named:
-        raise InvalidJob(
-            f"{func.__qualname__} is defined in a shell, so no worker can run it. Define it in an app's "
-            "jobs.py, and import it here."
+        logger.warning(
+            "action=doubtful_handler function=%s: it is defined in a shell, so no worker in another process "
+            "can run it. Define it in an app's jobs.py, and import it here",
+            where,
         )
 
 

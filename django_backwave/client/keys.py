@@ -23,7 +23,7 @@ _FORMS = (
 )
 
 #: A placeholder of an f-string: a name, perhaps with attributes, items, a call or a format.
-_PLACEHOLDER = re.compile(r"\{\s*[^\W\d]\w*\s*(?:[.\[(!:=][^{}]*)?\}")
+_PLACEHOLDER = re.compile(r"\{\s*([^\W\d]\w*)\s*(?:[.\[(!:=][^{}]*)?\}")
 _JSON_STRING = re.compile(r'"(?:[^"\\]|\\.)*"')
 
 
@@ -214,18 +214,21 @@ def as_key(value: Any, what: str) -> KeyMaker | None:
     raise InvalidJob(f"{what} must be a string or a function, got {shown(value)}. {_FORMS}")
 
 
-def as_fixed_key(value: Any, where: str) -> Any:
+def as_fixed_key(value: Any, task: BackWaveTask) -> Any:
     """Return the ``key`` of ``using()``, where a string is the key itself.
 
-    Raises InvalidJob for one with a placeholder: all enqueues with it would be one job.
+    Raises InvalidJob for a placeholder that names a parameter: all enqueues with it would be one job. Other
+    braces stay, because keys are often made from data.
     """
     if not isinstance(value, str):
         return value
-    check_key(value, f"key of {where}")
+    check_key(value, f"key of {task.module_path}")
     has_json = '{"' in value or '["' in value
-    if found := _PLACEHOLDER.search(_JSON_STRING.sub('""', value) if has_json else value):
-        raise InvalidJob(
-            f"key of {where} has the placeholder {found[0]}, in {shown(value)}. Is the f of an f-string "
-            "missing? using() takes a key as it stands. If the braces are meant, let a function make the key."
-        )
+    for found in _PLACEHOLDER.finditer(_JSON_STRING.sub('""', value) if has_json else value):
+        if found[1] in registry.parameters(task):
+            raise InvalidJob(
+                f"key of {task.module_path} has the placeholder {found[0]}, which names its parameter "
+                f"{found[1]!r}, in {shown(value)}. Is the f of an f-string missing? using() takes a key as "
+                "it stands. If the braces are meant, let a function make the key."
+            )
     return FixedKey(value)

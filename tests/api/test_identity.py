@@ -603,7 +603,7 @@ def test_what_is_said_of_a_key_that_there_is_not_is_refused(said):
 
 @pytest.mark.parametrize(
     "placeholder",
-    ["{order.pk}", "{pk}", "{ pk }", "{pk:06d}", "{pk!r}", '{row["id"]}', "{date.today()}", "{größe}"],
+    ["{order_id}", "{ copy }", "{order_id:06d}", "{copy!r}", '{copy["id"]}', "{copy.hex()}", "{id}/{copy}"],
 )
 def test_an_f_string_without_its_f_is_refused(placeholder):
     with pytest.raises(InvalidJob, match="Is the f of an f-string missing"):
@@ -612,7 +612,15 @@ def test_an_f_string_without_its_f_is_refused(placeholder):
 
 @pytest.mark.parametrize(
     "key",
-    ['r:{"order": 7}', 'r:{"text": "Dear {name}"}', '["{a}"]', "r:{}", "r:{'a': 1}", "{a1b2c3d4-0000-7000}"],
+    [
+        'r:{"order": 7}',
+        'r:{"text": "Dear {copy}"}',
+        '["{a}"]',
+        "r:{}",
+        "r:{'a': 1}",
+        "GET /orders/{id}",
+        "{order}",
+    ],
 )
 def test_json_and_other_braces_in_a_key_stay(key):
     assert key_of(keyed.receipt.using(key=key), 7) == key

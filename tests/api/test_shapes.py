@@ -1,4 +1,4 @@
-"""Decorated functions and static methods work as jobs; methods and a shell's functions are refused."""
+"""Decorated functions and static methods work as jobs; methods and a shell's functions get a warning."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ import pytest
 from django.core.management import call_command
 
 from django_backwave import job
-from django_backwave.exceptions import InvalidArguments, InvalidJob
+from django_backwave.client import registry
+from django_backwave.exceptions import InvalidArguments
 from django_backwave.testing import run_jobs
 from tests.api.shapes import Mailer, charge, pack, refund
 
@@ -37,11 +38,21 @@ def test_a_static_methods_task_can_be_pickled():
     assert pickle.loads(pickle.dumps(Mailer.send)) == Mailer.send  # noqa: S301 - our own
 
 
-def test_a_method_is_refused():
-    with pytest.raises(InvalidJob, match="is a method, and a job cannot store its self"):
-        job(Mailer.method)
+@pytest.mark.django_db
+def test_a_method_runs_with_a_warning(caplog, monkeypatch):
+    monkeypatch.setattr(registry._registry, "_tasks", {})
+
+    job(Mailer.method).enqueue(None)
+
+    assert "function=tests.api.shapes.Mailer.method: it looks like a method" in caplog.text
+    assert [run.outcome for run in run_jobs()] == ["succeeded"]
 
 
-def test_a_function_of_a_shell_is_refused():
-    with pytest.raises(InvalidJob, match="hello is defined in a shell"):
-        call_command("shell", command="from django_backwave import job\n@job\ndef hello(): ...")
+@pytest.mark.django_db
+def test_a_function_of_a_shell_runs_there_with_a_warning(caplog, monkeypatch):
+    monkeypatch.setattr(registry._registry, "_tasks", {})
+
+    call_command("shell", command="from django_backwave import job\n@job\ndef hello(): ...\nhello.enqueue()")
+
+    assert "hello: it is defined in a shell" in caplog.text
+    assert [run.outcome for run in run_jobs()] == ["succeeded"]
