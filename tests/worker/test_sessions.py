@@ -71,11 +71,12 @@ def test_a_worker_whose_own_connections_lack_the_tables_does_not_start(tenant, m
 @pytest.mark.process
 @pytest.mark.sample
 @pytest.mark.only_on("sqlite")
-def test_a_database_in_memory_is_refused():
-    code = "from django.core.management import call_command as run; run('migrate'); run('backwave_worker')"
+def test_a_database_in_memory_gets_a_warning():
+    code = "from django.core.management import call_command as run\n"
+    code += "run('migrate')\nrun('backwave_worker', '--drain')"
     name = "file:memorydb_default?mode=memory&cache=shared"  # that of Django's tests
 
     process = run_command("shell", "--no-imports", "--command", code, BACKWAVE_TEST_DATABASE_NAME=name)
 
-    assert process.code == 1
-    assert process.said("is in memory", "run_jobs()", '["TEST"]["NAME"]')
+    assert process.code == 0
+    assert process.said("action=database_in_memory", "run_jobs()", '["TEST"]["NAME"]')
