@@ -1,6 +1,9 @@
 """The app's entry in INSTALLED_APPS."""
 
+from typing import Any
+
 from django.apps import AppConfig
+from django.db.models.signals import pre_migrate
 from django.utils.translation import gettext_lazy as _
 
 
@@ -12,5 +15,19 @@ class BackWaveConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        """Register the system checks."""
+        """Register the system checks, and keep our migrations from blocking workers."""
         from django_backwave import checks  # noqa: F401 - importing registers them
+
+        pre_migrate.connect(_before_migrate, sender=self)
+
+
+def _before_migrate(*, using: str, verbosity: int, plan: Any = (), stdout: Any = None, **_: Any) -> None:
+    from django_backwave.store.migrate.plan import adapt
+
+    def report(line: str) -> None:
+        if verbosity and stdout:
+            # Django has begun the line "Applying …", and ends it with "OK".
+            stdout.write(f"\n    {line}", ending="")
+            stdout.flush()
+
+    adapt(plan, using=using, report=report)

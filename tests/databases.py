@@ -96,6 +96,20 @@ def child_environment(**changes: str) -> dict[str, str]:
     }
 
 
+def described(using: str) -> dict[str, Any]:
+    """Return columns, constraints and indexes of each of our tables, as the database tells them."""
+    from django.apps import apps
+    from django.db import connections
+
+    tables = [model._meta.db_table for model in apps.get_app_config("django_backwave").get_models()]
+    told = connections[using].introspection
+    with connections[using].cursor() as cursor:
+        return {
+            table: (told.get_table_description(cursor, table), told.get_constraints(cursor, table))
+            for table in tables
+        }
+
+
 def _set_up_mysql(database: dict[str, Any]) -> None:
     """Choose driver and character set. PyMySQL is the default, because mysqlclient needs a compiler."""
     driver = os.environ.get("BACKWAVE_TEST_MYSQL_DRIVER", "pymysql")

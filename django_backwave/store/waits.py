@@ -15,7 +15,7 @@ from django_backwave.core.states import UNFINISHED, JobState
 from django_backwave.models import Job, Key
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.locking import unlocked, writing
-from django_backwave.store.database.transactions import in_transaction
+from django_backwave.store.database.transactions import in_transaction, is_pooled
 
 #: Connections that the waits of one process listen on at most; the others look from time to time.
 MOST_LISTENERS = 8
@@ -105,7 +105,8 @@ class EndListener:
             return None
         connection = _own_connection(alias)
         try:
-            _refuse_pooler(connection)
+            if is_pooled(connection):  # a LISTEN would stay on a session that others get
+                raise OperationalError(f"Database {connection.alias!r} is behind a pooler.")
             return cls(connection, notify.Subscription(alias, channel=notify.ENDED, connection=connection))
         except BaseException:
             connection.close()
@@ -141,14 +142,6 @@ class EndListener:
             with contextlib.suppress(Exception):
                 self._raw.close()
             _free_listeners.release()
-
-
-def _refuse_pooler(connection: BaseDatabaseWrapper) -> None:
-    """Raise where a LISTEN would stay on a session that others get. A pooler makes up its process ids."""
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT pg_backend_pid()")
-        if cursor.fetchone()[0] != connection.connection.info.backend_pid:
-            raise OperationalError(f"Database {connection.alias!r} is behind a pooler.")
 
 
 def _own_connection(alias: str) -> BaseDatabaseWrapper:

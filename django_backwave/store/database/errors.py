@@ -28,6 +28,9 @@ _SQLITE_DISK_ERROR = 10
 
 _POSTGRES_READ_ONLY, _MYSQL_READ_ONLY = "25006", (1290, 1792, 1836)
 
+#: A table or an index, a column, a constraint of that name is there.
+_POSTGRES_EXISTS, _MYSQL_EXISTS = ("42P07", "42701", "42710"), (1050, 1061, 1060, 1826, 3822)
+
 #: Any of PostgreSQL's fixed limits was exceeded.
 _POSTGRES_LIMIT = "54000"
 
@@ -60,6 +63,11 @@ def lost_deadlock(error: BaseException) -> bool:
 def is_read_only(error: BaseException) -> bool:
     """Whether the server takes no writes, as an old primary after a failover."""
     return sqlstate(error) == _POSTGRES_READ_ONLY or (bool(error.args) and error.args[0] in _MYSQL_READ_ONLY)
+
+
+def exists_already(error: BaseException) -> bool:
+    """Whether the table, column, index or constraint that a statement was to add is there."""
+    return sqlstate(error) in _POSTGRES_EXISTS or (bool(error.args) and error.args[0] in _MYSQL_EXISTS)
 
 
 def notify_queue_full(error: BaseException) -> bool:

@@ -54,6 +54,13 @@ def is_pending(connection: BaseDatabaseWrapper) -> bool:
     return connection.in_atomic_block or not connection.autocommit
 
 
+def is_pooled(connection: BaseDatabaseWrapper) -> bool:
+    """Whether PostgreSQL is behind a pooler, which may give each transaction another session."""
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_backend_pid()")
+        return bool(cursor.fetchone()[0] != connection.connection.info.backend_pid)  # it makes up its ids
+
+
 def dispose(error: BaseException, disposition: Disposition) -> None:
     """Set an error's disposition."""
     with suppress(AttributeError, TypeError):  # it takes no attributes

@@ -1,0 +1,94 @@
+"""Names the session that a migration waits for."""
+
+from contextlib import suppress
+from typing import NamedTuple
+
+from django.db import DatabaseError, connections
+
+from django_backwave.durations import duration
+from django_backwave.store.database.locking import is_postgres
+
+
+class Session(NamedTuple):
+    """A session of the database server. What the server hides from our user is None."""
+
+    id: int
+    user: str | None
+    program: str | None
+    host: str | None
+    seconds: float | None  # the age of its transaction
+    certain: bool  # False where the server doesn't say who holds the lock
+
+
+# Transactions younger than a second are left out: those are workers and requests at their usual work.
+# Another user's transaction may hide its age. It then ranks above those that only waited behind our own try.
+# An index is not held up by a reader's lock, but by every old snapshot in the database.
+_POSTGRES = """
+    SELECT a.pid, a.usename::text,
+           COALESCE(NULLIF(a.application_name, ''), NULLIF(a.backend_type, 'client backend')),
+           host(a.client_addr), extract(epoch FROM clock_timestamp() - a.xact_start)::float8, true
+      FROM pg_stat_activity a
+     WHERE a.datname = current_database() AND a.pid <> pg_backend_pid()
+       AND (a.xact_start < clock_timestamp() - interval '1 second') IS NOT FALSE
+       AND (%(index)s AND a.backend_xmin IS NOT NULL AND a.usename IS NOT NULL OR EXISTS (
+            SELECT FROM pg_locks l
+             WHERE l.pid = a.pid AND l.granted AND l.relation = to_regclass(quote_ident(%(table)s))
+               AND NOT (%(index)s AND l.mode IN ('AccessShareLock', 'RowShareLock'))))
+     ORDER BY COALESCE(a.xact_start, clock_timestamp() - interval '2 seconds') LIMIT 1
+"""
+
+_AGE = "TIMESTAMPDIFF(SECOND, x.trx_started, CONVERT_TZ(NOW(), @@SESSION.time_zone, 'SYSTEM'))"
+
+# MySQL records who holds a table's lock; MariaDB does so only if its performance schema is switched on.
+_MYSQL_HOLDER = f"""
+    SELECT t.processlist_id, t.processlist_user, NULL, t.processlist_host, {_AGE} AS age, true
+      FROM performance_schema.metadata_locks l
+      JOIN performance_schema.threads t ON t.thread_id = l.owner_thread_id
+      LEFT JOIN information_schema.innodb_trx x ON x.trx_mysql_thread_id = t.processlist_id
+     WHERE l.object_schema = DATABASE() AND l.object_name = %(table)s AND l.lock_status = 'GRANTED'
+       AND t.processlist_id <> CONNECTION_ID() AND COALESCE({_AGE}, t.processlist_time) >= 1
+     ORDER BY COALESCE(age, t.processlist_time) DESC LIMIT 1
+"""
+
+_MYSQL_OLDEST = f"""
+    SELECT p.id, p.user, NULL, p.host, {_AGE}, false
+      FROM information_schema.innodb_trx x
+      JOIN information_schema.processlist p ON p.id = x.trx_mysql_thread_id
+     WHERE p.id <> CONNECTION_ID() AND {_AGE} >= 1
+     ORDER BY p.db <=> DATABASE() DESC, x.trx_started LIMIT 1
+"""
+
+
+def blocker(table: str, *, index: bool, using: str) -> Session | None:
+    """Return the oldest session that holds up a change of a table, or the build of an ``index`` on it."""
+    for sql in [_POSTGRES] if is_postgres(using) else [_MYSQL_HOLDER, _MYSQL_OLDEST]:
+        # Our user may lack the right to look.
+        with suppress(DatabaseError), connections[using].cursor() as cursor:
+            cursor.execute(sql, {"table": table, "index": index})
+            if row := cursor.fetchone():
+                return Session(*row)
+    return None
+
+
+def describe(session: Session | None) -> str:
+    """Return a session as the end of a sentence."""
+    if session is None:
+        return "a session that the server does not name"
+    facts = [
+        session.user and f"user {session.user}",
+        session.program,
+        session.host and f"from {session.host}",
+        session.seconds is not None and f"in a transaction for {duration(session.seconds)}",
+    ]
+    named = f"session {session.id} ({', '.join(fact for fact in facts if fact) or 'of the server'})"
+    return named if session.certain else f"another session, probably {named}"
+
+
+def remedy(session: Session | None, using: str) -> str:
+    """Return a sentence on how to find or end the blocking session."""
+    postgres = is_postgres(using)
+    if session is None:
+        where = "pg_stat_activity and pg_prepared_xacts" if postgres else "information_schema.innodb_trx"
+        return f"An administrator finds the open transactions in {where}."
+    end = f"SELECT pg_terminate_backend({session.id})" if postgres else f"KILL {session.id}"
+    return f"Let that transaction finish, or check what it does and end it with {end}."

@@ -1,0 +1,44 @@
+"""Makes ``migrate`` send the statements of our migrations through ``Sender``.
+
+The files of released migrations never change, so this works on the objects that ``migrate`` is about to run.
+"""
+
+from collections.abc import Callable, Iterable
+from functools import partial
+
+from django.db import connections
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.migrations import Migration
+from django.db.migrations.state import ProjectState
+
+from django_backwave import conf
+from django_backwave.store.database.locking import has_row_locks
+from django_backwave.store.database.transactions import is_pending
+from django_backwave.store.migrate.statements import Sender
+
+
+def adapt(plan: Iterable[tuple[Migration, bool]], *, using: str, report: Callable[[str], None]) -> None:
+    """Prepare the migrations of this app that a plan applies. ``report`` gets a line for each delay.
+
+    Django's own way stays for a new installation, whose tables nobody uses yet; on SQLite, where readers
+    block nobody; and inside a transaction, which would keep each lock while it waits for the next.
+    """
+    ours = [one for one, backwards in plan if one.app_label == "django_backwave" and not backwards]
+    if any(one.initial for one in ours) or not has_row_locks(using) or is_pending(connections[using]):
+        return
+    for migration in ours:
+        sender = Sender(str(migration), using=using, timeout=conf.seconds("MIGRATE_TIMEOUT"), report=report)
+        # Each statement commits by itself, so that no table stays locked while the next one is awaited.
+        migration.atomic = False
+        migration.apply = partial(_apply, migration, sender)  # type: ignore[assignment,method-assign]
+
+
+def _apply(
+    migration: Migration, sender: Sender, state: ProjectState, editor: BaseDatabaseSchemaEditor
+) -> ProjectState:
+    with editor.connection.execute_wrapper(sender):
+        state = type(migration).apply(migration, state, editor)
+        # The editor would send these later, past the wrapper.
+        while editor.deferred_sql:
+            editor.execute(editor.deferred_sql.pop(0), None)
+    return state

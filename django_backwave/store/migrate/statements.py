@@ -1,0 +1,168 @@
+"""Sends the statements of a migration so that nobody waits long behind them.
+
+While an ``ALTER TABLE`` waits for its lock, every later statement on that table waits behind it. So it waits
+only briefly, and is sent again after a pause. A migration that gives up is left half done, and the next run
+skips what exists already.
+"""
+
+import re
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
+from typing import Any
+
+from django.core.management import CommandError
+from django.db import DatabaseError, InterfaceError, connections, transaction
+
+from django_backwave.durations import duration
+from django_backwave.store.database.errors import exists_already, lock_timed_out, lost_deadlock
+from django_backwave.store.database.locking import is_postgres
+from django_backwave.store.database.transactions import is_pending, is_pooled
+from django_backwave.store.migrate.blockers import blocker, describe, remedy
+
+#: Seconds for which a statement waits for its lock. PostgreSQL ends an autovacuum that is in the way only
+#: after one second; MySQL takes whole seconds.
+POSTGRES_WAIT, MYSQL_WAIT = 1.2, 1
+
+#: Seconds between two tries. They double, so that a long backup costs the others little.
+FIRST_PAUSE, LONGEST_PAUSE = 1.0, 10.0
+
+#: PostgreSQL takes no longer time-out than this many milliseconds.
+_MOST_MILLIS = 2**31 - 1
+
+_CHANGE = re.compile(r"(?P<verb>CREATE TABLE|ALTER TABLE|ALTER INDEX|CREATE .*? ON) [\"`](?P<table>\w+)")
+_INDEX = re.compile(r'(?P<create>CREATE (?:UNIQUE )?INDEX )(?:CONCURRENTLY )?(?=.*?"(?P<name>\w+)" ON )')
+
+_INVALID_INDEX = """
+    SELECT i.indexrelid::regclass::text FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid
+     WHERE i.indrelid = to_regclass(%s) AND c.relname = %s AND NOT i.indisvalid
+"""
+
+
+class Sender:
+    """An execute wrapper for one migration. ``timeout``: the seconds after which a statement gives up."""
+
+    def __init__(self, migration: str, *, using: str, timeout: float, report: Callable[[str], None]) -> None:
+        self._migration = migration
+        self._using = using
+        self._timeout = timeout
+        self._report = report
+        self._new_tables: set[str] = set()
+
+    def __call__(
+        self, execute: Callable[..., Any], sql: str, params: Any, many: bool, context: Mapping[str, Any]
+    ) -> Any:
+        """Send a statement; one that changes no table is sent as it is."""
+        change = _CHANGE.match(sql)
+        if not change or is_pending(connections[self._using]):
+            return execute(sql, params, many, context)
+        table = change["table"]
+        if change["verb"] == "CREATE TABLE":
+            self._new_tables.add(table)
+
+        def send(text: str) -> None:
+            execute(text, params, many, context)
+
+        index = _INDEX.match(sql)
+        try:
+            if index and (table not in self._new_tables or "CONCURRENTLY" in index[0]):
+                concurrent = f"{index['create']}CONCURRENTLY {sql[index.end() :]}"
+                self._build_index(send, concurrent, index["name"], table)
+            else:
+                self._keep_trying(send, sql, table)
+        except DatabaseError as error:
+            if not exists_already(error):
+                raise
+            self._report(f"Done by an earlier run: {sql[:90]}")
+        return None
+
+    def _keep_trying(self, send: Callable[[str], None], sql: str, table: str) -> None:
+        """Send a statement until it gets its lock. Only waits count, not the time in which it works."""
+        postgres = is_postgres(self._using)
+        wait = POSTGRES_WAIT if postgres else MYSQL_WAIT
+        left, pause = self._timeout, FIRST_PAUSE
+        named: set[int | None] = set()
+        while True:
+            try:
+                with (_postgres_briefly if postgres else _mysql_briefly)(self._using):
+                    return send(sql)
+            except DatabaseError as error:
+                if not _was_blocked(error):
+                    raise
+                left -= wait
+                if left <= 0:
+                    raise self._gave_up(table, index=False) from error
+            session = blocker(table, index=False, using=self._using)
+            if (its_id := session and session.id) not in named:
+                named.add(its_id)
+                self._report(f"Table {table} is in use by {describe(session)}. Trying again.")
+            time.sleep(min(pause, left))
+            left, pause = left - pause, min(2 * pause, LONGEST_PAUSE)
+
+    def _build_index(self, send: Callable[[str], None], sql: str, name: str, table: str) -> None:
+        """Build an index of PostgreSQL's. Nobody waits behind this, so it has one long try."""
+        if session := blocker(table, index=True, using=self._using):
+            self._report(f"Index {name} waits for {describe(session)}. That blocks nobody.")
+        connection = connections[self._using]
+        limits = {"lock_timeout": min(_MOST_MILLIS, round(self._timeout * 1000) or 1), "statement_timeout": 0}
+        try:
+            # A pooler would hand the session, with these settings, to its other clients.
+            with nullcontext() if is_pooled(connection) else _session(limits, self._using):
+                with connection.cursor() as cursor:
+                    cursor.execute(_INVALID_INDEX, [connection.ops.quote_name(table), name])
+                    for (invalid,) in cursor.fetchall():  # left by a build that was interrupted
+                        cursor.execute(f"DROP INDEX CONCURRENTLY {invalid}")
+                send(sql)
+        except DatabaseError as error:
+            if _was_blocked(error):
+                raise self._gave_up(table, index=True) from error
+            raise
+
+    def _gave_up(self, table: str, *, index: bool) -> CommandError:
+        session = blocker(table, index=index, using=self._using)
+        what = f"an index of {table} waits for" if index else f"table {table} is in use by"
+        return CommandError(
+            f"{self._migration} gave up after {duration(self._timeout)}: {what} {describe(session)}. "
+            "Nothing is lost, and migrate goes on from here when you run it again. "
+            f"{remedy(session, self._using)} To wait longer, raise BACKWAVE['MIGRATE_TIMEOUT']."
+        )
+
+
+def _was_blocked(error: DatabaseError) -> bool:
+    return lock_timed_out(error) or lost_deadlock(error)
+
+
+@contextmanager
+def _postgres_briefly(using: str) -> Iterator[None]:
+    # Local to a transaction: the session may belong to a pooler.
+    with transaction.atomic(using=using), connections[using].cursor() as cursor:
+        cursor.execute(f"SET LOCAL lock_timeout = {round(POSTGRES_WAIT * 1000):d}")
+        cursor.execute("SET LOCAL statement_timeout = 0")
+        yield
+
+
+@contextmanager
+def _mysql_briefly(using: str) -> Iterator[None]:
+    connection: Any = connections[using]
+    unlimited = {"max_statement_time": 0} if connection.mysql_is_mariadb else {}
+    with _session({"lock_wait_timeout": MYSQL_WAIT, **unlimited}, using):
+        yield
+
+
+@contextmanager
+def _session(settings: Mapping[str, int], using: str) -> Iterator[None]:
+    """Change settings of the session, and restore them for the migrations of other apps."""
+    ask = "SHOW {}" if is_postgres(using) else "SELECT @@SESSION.{}"
+    before = {}
+    with connections[using].cursor() as cursor:
+        for name, value in settings.items():
+            cursor.execute(ask.format(name))
+            before[name] = cursor.fetchone()[0]
+            cursor.execute(f"SET SESSION {name} = {value:d}")
+    try:
+        yield
+    finally:
+        # If the connection is lost, the error that says so is on its way already.
+        with suppress(DatabaseError, InterfaceError), connections[using].cursor() as cursor:
+            for name, value in before.items():
+                cursor.execute(f"SET SESSION {name} = {value!r}")

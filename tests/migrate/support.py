@@ -1,0 +1,66 @@
+"""A database of a test's own at some migration, and sessions that get in the way there."""
+
+from __future__ import annotations
+
+import io
+import pkgutil
+from contextlib import contextmanager
+
+from django.core.management import call_command
+from django.db import connection, connections
+
+from django_backwave import migrations
+
+NAMES = sorted(module.name for module in pkgutil.iter_modules(migrations.__path__))
+OLD = "old"
+
+
+@contextmanager
+def alias(name, like, **changes):
+    """Give one more connection, with the settings of another one."""
+    connections[name] = connections[like].copy(name)
+    connections[name].settings_dict |= changes
+    try:
+        yield name
+    finally:
+        connections[name].close()
+        del connections[name]
+
+
+@contextmanager
+def database_at(migration):
+    """Give the alias `OLD` for a new database that has been migrated that far."""
+    name = f"{connection.settings_dict['NAME']}_old"
+    ask("default", f"DROP DATABASE IF EXISTS {name}")
+    ask("default", f"CREATE DATABASE {name} {'CHARACTER SET utf8mb4' * (connection.vendor == 'mysql')}")
+    try:
+        with alias(OLD, "default", NAME=name):
+            migrate(migration)
+            yield name
+    finally:
+        ask("default", f"DROP DATABASE {name} {'(FORCE)' * (connection.vendor == 'postgresql')}")
+
+
+def migrate(*target, using=OLD, **options):
+    """Run `migrate` for this app, and return what it printed."""
+    printed = io.StringIO()
+    options = {"stdout": printed, "skip_checks": True, **options}
+    call_command("migrate", "django_backwave", *target, database=using, **options)
+    return printed.getvalue()
+
+
+def ask(using, sql):
+    """Run a statement, and return its first value."""
+    with connections[using].cursor() as cursor:
+        cursor.execute(sql)
+        return cursor.fetchone()[0] if cursor.description else None
+
+
+@contextmanager
+def reader(table="django_backwave_job"):
+    """Read a table as a backup does, and keep the transaction open. Give the id of the session."""
+    postgres = connection.vendor == "postgresql"
+    with alias("reader", OLD):
+        ask("reader", "BEGIN ISOLATION LEVEL REPEATABLE READ" if postgres else "BEGIN")
+        ask("reader", f"SELECT COUNT(*) FROM {table}")  # noqa: S608
+        yield ask("reader", "SELECT pg_backend_pid()" if postgres else "SELECT CONNECTION_ID()")
