@@ -10,8 +10,12 @@ from django.utils.crypto import constant_time_compare
 
 from django_backwave import conf
 from django_backwave.client.payload import shown
+from django_backwave.core.typed import misread_warning
+from django_backwave.logs import get_logger, warn_once
 from django_backwave.monitoring.health import problems
 from django_backwave.views.endpoints import endpoint
+
+logger = get_logger("monitoring")
 
 
 class _Flag(forms.CharField):
@@ -64,6 +68,9 @@ def health(request: HttpRequest) -> HttpResponse:
             400,
             *(f"{name} can't be {shown(given[name])}. {errors[0]}" for name, errors in form.errors.items()),
         )
+    for name, unit in (("max_due_age", "seconds"), ("max_dead", "jobs")):
+        if warning := misread_warning(given.get(name, ""), unit):
+            warn_once(logger, "action=doubtful_number parameter=%s: %s", name, warning)
     if found := problems(form.cleaned_data):
         return _plain(503, "trouble", *(found if trusted else ()))
     return _plain(200, "ok")

@@ -150,6 +150,15 @@ def test_a_stranger_learns_one_word_and_cannot_load_the_database(
     assert client.get(HEALTH).text == "ok\n"
 
 
+def test_a_threshold_that_looks_like_thousands_is_logged_once(client, caplog):
+    serve()
+
+    answers = [client.get(f"{HEALTH}?max_due_age=7.200", headers=BEARER).status_code for _ in range(2)]
+
+    assert answers == [200, 200]
+    assert caplog.text.count("max_due_age: '7.200' is read with a decimal point, as 7.2 seconds") == 1
+
+
 @pytest.mark.django_db(transaction=True)
 def test_a_database_that_is_away_is_trouble(superuser, client, monkeypatch, settings):
     client.get(HEALTH), forget()  # a client keeps the middleware of its first request: Django's own
