@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 from pathlib import Path
+
+from hatchling.builders.sdist import SdistBuilder
 
 import django_backwave
 
@@ -11,14 +14,23 @@ ROOT = Path(__file__).resolve().parent.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 
-def test_package_and_distribution_have_one_version() -> None:
-    assert django_backwave.__version__ == PROJECT["version"]
+def test_the_changelog_begins_with_this_version() -> None:
+    version = django_backwave.__version__
+    unreleased, newest, *_ = (ROOT / "CHANGELOG.md").read_text().split("\n## [")
+
+    assert f"`{version}`" in unreleased if ".dev" in version else newest.startswith(f"{version}]")
 
 
-def test_changelog_has_a_section_for_the_version() -> None:
-    changelog = (ROOT / "CHANGELOG.md").read_text()
+def test_the_sdist_has_all_that_make_needs_and_nothing_that_it_made() -> None:
+    builder = SdistBuilder(str(ROOT))
+    files = {file.relative_path for file in builder.recurse_included_files()}
+    named = set(re.findall(r"(?:example_project|tests)/[\w/]+\.py", (ROOT / "Makefile").read_text()))
 
-    assert f"\n## [{PROJECT['version']}]" in changelog
+    assert builder.metadata.version == django_backwave.__version__
+    assert "example_project/manage.py" in named
+    assert files >= named | {"Makefile", ".ci/run", "docs/conf.py", "example_project/var/.gitignore"}
+    assert [file for file in files if file.startswith((".venv", "build/")) or file.endswith(".pyc")] == []
+    assert not builder.config.include_path("example_project/var/shop.log")
 
 
 def test_package_says_that_it_is_typed() -> None:
