@@ -112,7 +112,7 @@ class LimitAdmin(ReadOnlyAdmin):
 
     def _contents(self, request: HttpRequest, gate: Gate) -> dict[str, Any]:
         key, using = gate.row.key, jobs_database()
-        rows = Limit.objects.using(using).in_bulk([key, limit_of(key)])
+        rows = Limit.objects.using(using).readable().in_bulk([key, limit_of(key)])
         rule = rows[limit_of(key)]
         lanes = [each for each in limits.waiting(using=using) if key in (each[0], limit_of(each[0]))]
         places = limits.held(using=using).filter(

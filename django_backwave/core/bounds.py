@@ -22,6 +22,10 @@ LOWEST, HIGHEST = -100, 100
 #: The last attempt number: a job that has had it is not claimed any more, as there is none to rise to.
 LAST_ATTEMPT = 2**31 - 1
 
+#: The most that a place's ``fence`` and a limit's ``takes`` hold. Only an edit by hand leads there, and they
+#: then begin again.
+LAST_COUNT = 2**63 - 1
+
 #: The largest number that the column of failures holds.
 MOST_FAILURES = 2**31 - 1
 

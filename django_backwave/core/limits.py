@@ -11,6 +11,8 @@ from datetime import datetime
 from itertools import islice
 from typing import NamedTuple
 
+from django_backwave.core.bounds import LAST_COUNT
+
 
 def lane_of(limit: str, who: str = "") -> str:
     """Return the lane of a tenant, or the only lane of a limit."""
@@ -161,7 +163,9 @@ class Grant(NamedTuple):
     @property
     def fence(self) -> int | None:
         """The next holder's fencing number."""
-        return None if self.place is None else max(self.place.fence + 1, fence_at(self.gate.at))
+        if self.place is None:
+            return None
+        return max(self.place.fence + 1 if self.place.fence < LAST_COUNT else 0, fence_at(self.gate.at))
 
 
 def fence_at(at: datetime) -> int:

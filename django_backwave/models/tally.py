@@ -5,6 +5,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.core.bounds import NAME_LENGTH, QUEUE_LENGTH
 from django_backwave.models.fields import ExactCharField
+from django_backwave.models.readable import Readable
 
 
 class Tally(models.Model):
@@ -21,6 +22,8 @@ class Tally(models.Model):
     count = models.BigIntegerField(_("attempts"), default=0)
     seconds = models.FloatField(_("run time (s)"), default=0)
     waited = models.FloatField(_("wait (s)"), default=0)
+
+    objects = Readable.as_manager()
 
     class Meta:
         verbose_name = _("tally")

@@ -144,7 +144,10 @@ def _locked_rows(jobs: Sequence[NewJob], at: datetime, using: str) -> list[Key]:
         row = _first(job, at)
         made.setdefault(row.pk, row)
     _lock(made.values(), using)
-    return [row for batch in batched(made, BATCH) for row in Key.objects.using(using).filter(pk__in=batch)]
+    rows = [row for batch in batched(made, BATCH) for row in Key.objects.using(using).filter(pk__in=batch)]
+    for row in rows:  # the id decides, whatever somebody has written into the texts
+        row.queue, row.key = made[row.pk].queue, made[row.pk].key
+    return rows
 
 
 def _first(job: NewJob, at: datetime) -> Key:
@@ -286,7 +289,7 @@ class _Known:
         """Return what a key's row and its generations say."""
         unfinished = [each for each in generations if each.standing is not Standing.SETTLED]
         ends = {each.job_id: each.state for each in generations if each.standing is Standing.SETTLED}
-        pruned = None if row.settled_as is None else JobState(row.settled_as)
+        pruned = JobState(row.settled_as) if row.settled_as in TERMINAL else None
         return cls(row, unfinished, ends.get(row.job_id, pruned), fresh)
 
     def current(self, at: datetime) -> Current | None:
@@ -469,16 +472,19 @@ def remember_outcomes(job_ids: Collection[UUID], *, using: str) -> set[UUID]:
 
     It waits for nobody: a key that an enqueue holds keeps its job until the next time.
     """
-    keyed = _keyed(job_ids, using)
-    free, held = _lock_free({job.key_id for job in keyed}, using)
+    jobs = Job.objects.using(using).filter(pk__in=list(job_ids), key__isnull=False)
+    keyed = {
+        job: Key.id_of(job.queue, job.key or "") for job in jobs.only("state", "queue", "key").readable()
+    }
+    free, held = _lock_free(set(keyed.values()), using)
     leaving = []
-    for job in keyed:
-        row = free.get(job.key_id)
+    for job, key_id in keyed.items():
+        row = free.get(key_id)
         if row is not None and row.job_id == job.pk:
             row.settled_as = job.state
             leaving.append(row)
     Key.objects.using(using).bulk_update(leaving, ["settled_as"], batch_size=BATCH)
-    return {job.pk for job in keyed if job.key_id in held}
+    return {job.pk for job, key_id in keyed.items() if key_id in held}
 
 
 def held_by_others(jobs: Iterable[NewJob], *, using: str) -> set[UUID]:
@@ -493,7 +499,7 @@ def _lock_free(key_ids: set[UUID], using: str) -> tuple[dict[UUID, Key], set[UUI
     free: dict[UUID, Key] = {}
     held: set[UUID] = set()
     for batch in batched(sorted(key_ids), BATCH):
-        rows = Key.objects.using(using).filter(pk__in=batch)
+        rows = Key.objects.using(using).filter(pk__in=batch).only("job_id").readable()
         free |= {row.pk: row for row in unlocked(rows.order_by("pk"), using=using)}
         held |= set(rows.values_list("pk", flat=True)) - free.keys()
     return free, held

@@ -99,7 +99,7 @@ def in_lane(queue: str, lane: str, using: str) -> QuerySet[Job]:
     return waiting_jobs(using).filter(queue=queue, lane=lane).order_by("-priority", "due_at", "pk")
 
 
-def ready_jobs(using: str) -> QuerySet[Job]:
+def ready_jobs(using: str) -> Readable[Job]:
     """Return the rows of the claim's index."""
     return Job.objects.using(using).filter(state=READY)
 

@@ -8,9 +8,12 @@ from contextlib import nullcontext
 from enum import Enum, auto
 from typing import Any
 
+from django.db import connections
+
 from django_backwave.core.keys import Admission, OnConflict
 from django_backwave.core.work import NewJob
 from django_backwave.models import Outgoing
+from django_backwave.models.readable import is_unreadable
 from django_backwave.store import keys
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import passing
@@ -46,9 +49,13 @@ def ensure(flushes: Iterable[NewJob], *, using: str) -> None:
 def revive(flushes: Collection[NewJob], *, using: str) -> None:
     """Do what ``ensure`` does without waiting. Whoever holds a sequence's key enqueues a flush anyway."""
     for flush in flushes:
-        with writing(using):
-            if not keys.held_by_others([flush], using=using):
-                ensure([flush], using=using)
+        try:
+            with writing(using):
+                if not keys.held_by_others([flush], using=using):
+                    ensure([flush], using=using)
+        except Exception as error:
+            if not is_unreadable(error):  # one unreadable key must not stop the other sequences
+                raise
 
 
 def hurry(flushes: Iterable[NewJob], *, using: str) -> None:
@@ -62,6 +69,8 @@ def first(sequence: str, *, using: str) -> Outgoing | None:
     """Return the next message of a sequence."""
     # A range: for an equality PostgreSQL may walk the primary key, past all rows of other sequences.
     rows = Outgoing.objects.using(using).filter(sequence__gte=sequence).order_by("sequence", "pk")
+    if connections[using].vendor == "sqlite":  # where the next sequence's row may be unreadable
+        rows = rows.filter(sequence=sequence)
     row = rows.first()
     return row if row is not None and row.sequence == sequence else None
 

@@ -16,6 +16,7 @@ from django_backwave.core.states import REQUEUEABLE, TERMINAL, UNFINISHED, JobSt
 from django_backwave.instants import to_utc
 from django_backwave.models import Job, Key, Latch, Operation, Worker
 from django_backwave.models.fields import by_instant
+from django_backwave.models.readable import Readable
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out
 from django_backwave.store.database.failpoint import passing
@@ -284,7 +285,7 @@ def prune_workers(*, using: str, now: datetime | None = None) -> int:
 def prune_operations(*, limit: int = SLICE, using: str, now: datetime | None = None) -> int:
     """Delete up to ``limit`` operations whose deadline was over a day ago; return how many."""
     end = clock.after(clock.read(using, now), -REMEMBERED)
-    old = Operation.objects.using(using).filter(deadline__lte=end)
+    old = Operation.objects.using(using).filter(deadline__lte=end).only("pk").readable()
     with writing(using):
         ids = list(unlocked(old.order_by("deadline")[:limit], using=using).values_list("pk", flat=True))
         count = Operation.objects.using(using).filter(pk__in=ids).delete()[0] if ids else 0
@@ -343,7 +344,7 @@ def _idle(idle_for: float, at: datetime) -> Q:
 def _forget(old: Q, order: str, limit: int, using: str) -> list[UUID]:
     """Delete the first keys that are old, pass over those that somebody holds; return their ids."""
     with writing(using):
-        keys = _without_jobs(old, using).order_by(order)[:limit]
+        keys = _without_jobs(old, using).only("pk").readable().order_by(order)[:limit]
         ids = list(unlocked(keys, using=using).values_list("pk", flat=True))
         if ids:
             _delete_keys(ids, using)
@@ -358,6 +359,6 @@ def _delete_keys(ids: list[UUID], using: str) -> None:
         Key.objects.using(using).filter(pk__in=batch).delete()
 
 
-def _without_jobs(old: Q, using: str) -> QuerySet[Key]:
+def _without_jobs(old: Q, using: str) -> Readable[Key]:
     jobs = Job.objects.using(using).filter(key=OuterRef("key"), queue=OuterRef("queue"))
     return Key.objects.using(using).filter(old, ~Exists(jobs))

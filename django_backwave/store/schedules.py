@@ -46,10 +46,12 @@ class Dealt(NamedTuple):
 
 def rows_of(schedules: QuerySet[Schedule]) -> list[Row]:
     """Read rows with their instants in UTC: local times would compare wrongly in autumn."""
-    return [
+    rows = (
         Row._make(to_utc(value) if isinstance(value, datetime) else value for value in values)
         for values in schedules.values_list(*Row._fields)
-    ]
+    )
+    # MySQL takes any small number for a boolean, and Django would refuse to write that back.
+    return [row._replace(overlap=bool(row.overlap)) for row in rows]
 
 
 def by_ids(ids: Iterable[str], *, using: str) -> QuerySet[Schedule]:
@@ -81,8 +83,12 @@ def due_ids(schedules: QuerySet[Schedule], at: datetime, *, most: int) -> list[s
 
 def insert(rows: Iterable[Row], *, using: str) -> None:
     """Insert rows, except those that somebody else has just inserted."""
+    new = {row.id: row for row in sorted(rows)}
+    # The caller has not seen a row that is unreadable, and the upsert would read columns of it back.
+    for id in Schedule.objects.using(using).filter(pk__in=new).values_list("pk", flat=True):
+        del new[id]
     # An upsert that changes nothing of weight: after INSERT IGNORE, MySQL's shared locks would deadlock.
-    upsert(Schedule, [Schedule(**row._asdict()) for row in sorted(rows)], ["error"], using=using)
+    upsert(Schedule, [Schedule(**row._asdict()) for row in new.values()], ["error"], using=using)
 
 
 def overwrite(rows: Iterable[Row], *, using: str) -> None:

@@ -21,6 +21,9 @@ PATIENCE = 0.5
 #: The most rows that one roll-up moves, or deletes of one span.
 SLICE = 5_000
 
+#: Only an edit by hand leads to a higher count. It is cut, or a sum could overflow and stop every roll-up.
+MOST = 2**53
+
 _NUMBERS = ("count", "seconds", "waited")
 
 
@@ -31,7 +34,7 @@ class GateTaken(Exception):
 def add(sums: Sums, *, using: str) -> None:
     """Add to the fresh minutes, all or nothing. Raises GateTaken."""
     with _gate(using):
-        rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, Span.EVER))
+        rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, Span.EVER)).readable()
         _add(Span.FRESH, bounded(sums, rows.values_list("name", "queue", "error").distinct()), using)
 
 
@@ -41,7 +44,7 @@ def roll_up(*, using: str) -> None:
     So a total changes once a minute and not with each write, which matters while a backup holds old versions.
     """
     rows, minute = Tally.objects.using(using), minute_of(clock.read(using))
-    finished = rows.filter(span=Span.FRESH).exclude(minute=minute)
+    finished = rows.filter(span=Span.FRESH).exclude(minute=minute).readable()
     if not finished.exists():
         return
     with _gate(using):
@@ -50,7 +53,7 @@ def roll_up(*, using: str) -> None:
             _add(span, summed((Kind(*row[1:-3]).within(span), row[-3:]) for row in moved), using)
         gone = [row[0] for row in moved]
         for span, kept in KEPT.items():
-            ids = rows.filter(span=span).values_list("pk", flat=True)
+            ids = rows.filter(span=span).only("pk").readable().values_list("pk", flat=True)
             gone += ids.filter(minute__lt=minute - kept)[:SLICE]
             gone += ids.filter(minute__gt=minute + 1)[:SLICE]  # the clock has gone back
         for batch in batched(gone, 500):
@@ -76,8 +79,13 @@ def _add(span: Span, sums: Sums, using: str) -> None:
     conflict, new = "ON CONFLICT (id) DO UPDATE SET", "excluded.{}"
     if connection.vendor == "mysql":
         conflict, new = "ON DUPLICATE KEY UPDATE", "VALUES({})"
-    adding = ", ".join(f"{name} = {table}.{name} + {new.format(name)}" for name in map(quote, _NUMBERS))
-    rows = ((_id(span, kind), span.value, *kind, *numbers) for kind, numbers in sums.items())
+    old = {name: f"{table}.{quote(name)}" for name in _NUMBERS}
+    old["count"] = f"CASE WHEN {old['count']} > {MOST} THEN {MOST} ELSE {old['count']} END"
+    adding = ", ".join(f"{quote(name)} = {old[name]} + {new.format(quote(name))}" for name in _NUMBERS)
+    rows = (
+        (_id(span, kind), span.value, *kind, min(count, MOST), *times)
+        for kind, (count, *times) in sums.items()
+    )
     with connection.cursor() as cursor:
         for batch in batched(rows, 90):  # SQLite may take only 999 parameters
             values = ", ".join([f"({', '.join(['%s'] * len(columns))})"] * len(batch))

@@ -13,6 +13,7 @@ from django_backwave.client import registry
 from django_backwave.client.schedules import Schedule
 from django_backwave.core.schedules import CLOCK_ERROR, LAST_RETRY, NEVER, Declared, Row, Rule, advance
 from django_backwave.exceptions import InvalidSchedule
+from django_backwave.models.readable import is_unreadable
 from django_backwave.rules import stored_rule
 from django_backwave.store import schedules as store
 from django_backwave.store.database import clock, errors
@@ -155,7 +156,8 @@ class Timetable:
     def _recover(self, moves: list[Move], error: Exception, look: Look) -> None:
         """Narrow a failed transaction down to the schedule that causes it."""
         locked = errors.lock_timed_out(error) or errors.lost_deadlock(error)
-        if errors.in_doubt(error) or errors.is_read_only(error) or errors.notify_queue_full(error):
+        in_doubt = errors.in_doubt(error) and not is_unreadable(error)  # such as the row of one key
+        if in_doubt or errors.is_read_only(error) or errors.notify_queue_full(error):
             raise error
         self._suspects |= {move.before.id: self._at for move in moves}
         if len(moves) > 1:

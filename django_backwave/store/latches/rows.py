@@ -9,6 +9,7 @@ from django.db.models import OuterRef, Q, QuerySet, Subquery
 
 from django_backwave.core.states import WAITING
 from django_backwave.models import Job, Latch
+from django_backwave.models.readable import Readable
 from django_backwave.store.database.locking import unlocked
 
 #: A job that waits for other jobs. With a lane it would wait for a limit.
@@ -18,7 +19,7 @@ AFTER_OTHERS = Q(state=WAITING, lane=None)
 BATCH = 1000
 
 
-def shut(using: str) -> QuerySet[Latch]:
+def shut(using: str) -> Readable[Latch]:
     """Return the latches that hold their children."""
     return Latch.objects.using(using).filter(ended_as=None)
 

@@ -55,6 +55,7 @@ class Sweeper:
         jobs, told = Job.objects.using(using), tell.Told()
         if self._owed.past is None:
             fresh = Latch.objects.using(using).filter(fresh__in=[True])  # a bare boolean finds no index
+            fresh = fresh.only("parent_id").readable()
             told = announce(self._fresh.next(fresh, "parent_id"), using=using, now=now)
             self._again |= bool(told.latches)
             if self._fresh.past is not None:

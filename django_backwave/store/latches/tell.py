@@ -10,12 +10,13 @@ from datetime import datetime
 from typing import NamedTuple
 from uuid import UUID
 
-from django.db.models import F, Q, QuerySet
+from django.db.models import F, Q
 from django.db.models.expressions import Case, When
 
 from django_backwave.core.latches import ARMED, OWED, concerned, opens
 from django_backwave.core.states import READY, JobState
 from django_backwave.models import Latch
+from django_backwave.models.readable import Readable
 from django_backwave.store import ends
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
@@ -67,7 +68,7 @@ def flags(states: Mapping[UUID, int], using: str) -> dict[UUID, int | None]:
 
 
 def open_latches(
-    due: QuerySet[Latch], states: Mapping[UUID, int], *, using: str, now: datetime | None
+    due: Readable[Latch], states: Mapping[UUID, int], *, using: str, now: datetime | None
 ) -> Told:
     """Open a slice of latches whose parents have these states, and free or cancel the children."""
     latches = _with_locked_children(due, using)
@@ -96,12 +97,13 @@ class _Due(NamedTuple):
     if_failed: str
 
 
-def _with_locked_children(due: QuerySet[Latch], using: str) -> list[_Due]:
+def _with_locked_children(due: Readable[Latch], using: str) -> list[_Due]:
     """Lock a slice of the latches' children, and return their latches.
 
     Children that no longer wait count too: their latches must open, or they would hide the others.
     """
     mine: set[_Due] = set()
+    due = due.only(*_Due._fields[1:]).readable()
     for start in range(0, LOOKS * SLICE, SLICE):
         page = list(map(_Due._make, due.values_list(*_Due._fields)[start : start + SLICE]))
         children = {each.child_id for each in page}

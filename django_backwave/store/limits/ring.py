@@ -58,7 +58,7 @@ class Ring:
         self.is_unknown = self._limit not in sight.rows
         if self.is_unknown:
             return Taken([], [])
-        if sight.rows[self._limit].each != self._each:
+        if bool(sight.rows[self._limit].each) != self._each:  # MySQL takes any small number
             self._each = not self._each
             return self.take(order, worker=worker, using=using, now=now)
         found, whole = sight.gates(window, paced=self._paced), len(window) == len(self._lanes)

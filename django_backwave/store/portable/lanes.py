@@ -8,7 +8,7 @@ from uuid import UUID
 from django.db.models import Q
 
 from django_backwave.core import protocol
-from django_backwave.core.bounds import LAST_ATTEMPT
+from django_backwave.core.bounds import LAST_ATTEMPT, LAST_COUNT
 from django_backwave.core.limits import Grant, LimitRow, PlaceRow, Sight
 from django_backwave.core.states import RUNNING
 from django_backwave.core.work import Claimed
@@ -114,4 +114,4 @@ def _spend(started: Sequence[tuple[Grant, Claimed]], at: datetime, using: str) -
     for gate, count in Counter(grant.gate for grant, _ in started if grant.gate.numbers.rate).items():
         level = max(0.0, gate.level - (at - gate.at).total_seconds() * gate.numbers.rate)
         rows = Limit.objects.using(using).filter(pk=gate.row.key)
-        rows.update(spent=level + count, spent_at=at, takes=gate.row.takes + 1)
+        rows.update(spent=level + count, spent_at=at, takes=gate.row.takes % LAST_COUNT + 1)

@@ -148,7 +148,7 @@ def returned(moment: str) -> str:
                ({fields.readable("j.due_at")}) AT TIME ZONE 'UTC',
                ({fields.readable("j.enqueued_at")}) AT TIME ZONE 'UTC',
                {moment} AT TIME ZONE 'UTC',
-               extract(epoch FROM {moment} - j.unroutable_since)::float8,
+               extract(epoch FROM {moment} - {fields.readable("j.unroutable_since")})::float8,
                {_MAY_WAIT}"""
 
 

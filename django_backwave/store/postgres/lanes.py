@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 from functools import cache
 
 from django_backwave.core import protocol
-from django_backwave.core.bounds import LAST_ATTEMPT
+from django_backwave.core.bounds import LAST_ATTEMPT, LAST_COUNT
 from django_backwave.core.limits import Grant, LimitRow, PlaceRow, Sight
 from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.models import Job, Limit, Place
@@ -150,7 +150,8 @@ _PACES = f""", pace AS MATERIALIZED (
         )"""
 
 _SPEND = f""", spent AS (
-            UPDATE {_LIMITS} l SET takes = l.takes + 1, spent_at = {_MOMENT}, spent = used.starts + GREATEST(
+            UPDATE {_LIMITS} l SET takes = mod(l.takes, {LAST_COUNT}) + 1, spent_at = {_MOMENT},
+                spent = used.starts + GREATEST(
                    0, pace.level - pace.rate * extract(epoch FROM {_MOMENT} - %(seen_at)s::timestamptz))
               FROM pace JOIN (SELECT won.pace AS key, count(*) AS starts FROM claimed JOIN won USING (nth)
                                GROUP BY 1) used USING (key)

@@ -8,6 +8,7 @@ from django.db import connections
 
 from django_backwave.core.states import READY
 from django_backwave.models import Job
+from django_backwave.models.fields import readable
 from django_backwave.store.database import clock
 from django_backwave.store.postgres import arrays, plans
 
@@ -42,9 +43,10 @@ def _scan_sql(table: str, instant: str, *, every: bool) -> str:
                 SELECT j.priority FROM {table} j
                  WHERE j.state = {READY} AND j.queue = level.queue AND j.priority > level.priority
                  ORDER BY j.priority LIMIT 1) next"""
+    # Before version 17, PostgreSQL refuses to subtract an infinite instant.
     return f"""
         WITH RECURSIVE level(queue, priority) AS ({level})
-        SELECT level.queue, extract(epoch FROM min(first.due_at) - {instant})::float8
+        SELECT level.queue, extract(epoch FROM {readable("min(first.due_at)")} - {instant})::float8
           FROM level CROSS JOIN LATERAL (
             SELECT j.due_at FROM {table} j
              WHERE j.state = {READY} AND j.queue = level.queue AND j.priority = level.priority

@@ -72,7 +72,7 @@ def status(workers: Sequence[Worker], at: datetime, *, any_dead: bool, using: st
 def oldest(at: datetime, *, using: str) -> Unsent | None:
     """Return the oldest unsent message. Those that RabbitMQ did not take are at the end of their queue."""
     found = []
-    ready = ready_jobs(using).filter(queue=MESSAGES, priority=0)
+    ready = ready_jobs(using).filter(queue=MESSAGES, priority=0).only("name").readable()
     for descending in (False, True):
         jobs = ready.order_by(by_instant("due_at", descending=descending))
         rows = jobs.values_list("pk", "name", "enqueued_at")[:MOST_READ]
@@ -117,7 +117,7 @@ def without_flush(older_than: float, *, after: str, using: str) -> tuple[list[st
     found: list[str] = []
     for _ in range(LOOKS):
         rows = Outgoing.objects.using(using).filter(sequence__gt=after).order_by("sequence", "pk")
-        seen = list(rows.values_list("sequence", "created_at")[:MOST_READ])
+        seen = list(rows.only("sequence").readable().values_list("sequence", "created_at")[:MOST_READ])
         if seen:
             at = clock.read(using)
             keys = {SEQUENCE + sequence for sequence, since in seen if _age(since, at) > older_than}
@@ -137,7 +137,7 @@ def _dead_lettered(using: str) -> dict[str, dict[str, int]]:
     """Count the package's own jobs among the newest dead letters."""
     dead = Job.objects.using(using).filter(state=JobState.DEAD_LETTERED.value).order_by("-finished_at")
     found: dict[str, Counter[str]] = {}
-    for name, path in dead.values_list("name", last_error_path())[:MOST_READ]:
+    for name, path in dead.only("name").readable().values_list("name", last_error_path())[:MOST_READ]:
         if name.startswith((PUBLISH, RECEIVE, DELIVER)):
             found.setdefault(name, Counter())[short_class(path or "")] += 1
     return {name: dict(errors.most_common()) for name, errors in sorted(found.items())}

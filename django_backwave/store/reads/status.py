@@ -120,7 +120,7 @@ def overview(
 
 
 def _jobs(state: JobState, using: str) -> QuerySet[Job]:
-    return Job.objects.using(using).filter(state=state.value)
+    return Job.objects.using(using).filter(state=state.value).only("queue", "name").readable()
 
 
 def _names(jobs: QuerySet[Job]) -> Iterable[str]:

@@ -23,7 +23,7 @@ def steps(span: Span, count: int, minute: int) -> range:
 
 
 def _rows(period: range, using: str) -> QuerySet[Tally]:
-    rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, period.step))
+    rows = Tally.objects.using(using).readable().filter(span__in=(Span.FRESH, period.step))
     return rows.filter(minute__gte=period.start, minute__lt=period.stop)
 
 
@@ -80,7 +80,7 @@ def course(group: Group, minute: int, *, using: str) -> tuple[list[int], int | N
 
     They began with the first failure after an hour without one.
     """
-    rows = Tally.objects.using(using).filter(name=group[0], error=group[1], minute__lte=minute)
+    rows = Tally.objects.using(using).readable().filter(name=group[0], error=group[1], minute__lte=minute)
     exact_from = hour_of(minute - KEPT[Span.MINUTE] + 60)
     hours: Counter[int] = Counter()
     spells = []
@@ -103,6 +103,6 @@ def _beginning(spells: Iterable[tuple[int, int]]) -> int | None:
 
 def totals(*, using: str) -> list[Any]:
     """Return queue, name, outcome and bucket with their count, run time and wait since ever."""
-    rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, Span.EVER))
+    rows = Tally.objects.using(using).readable().filter(span__in=(Span.FRESH, Span.EVER))
     kinds = rows.values_list("queue", "name", "outcome", "bucket")
     return list(kinds.annotate(Sum("count"), Sum("seconds"), Sum("waited")))
