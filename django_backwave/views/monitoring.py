@@ -69,7 +69,7 @@ def health(request: HttpRequest) -> HttpResponse:
             *(f"{name} can't be {shown(given[name])}. {errors[0]}" for name, errors in form.errors.items()),
         )
     for name, unit in (("max_due_age", "seconds"), ("max_dead", "jobs")):
-        if warning := misread_warning(given.get(name, ""), unit):
+        if warning := misread_warning(str(given.get(name)), unit):
             warn_once(logger, "action=doubtful_number parameter=%s: %s", name, warning)
     if found := problems(form.cleaned_data):
         return _plain(503, "trouble", *(found if trusted else ()))

@@ -29,8 +29,8 @@ def adapt(plan: Iterable[tuple[Migration, bool]], *, using: str, report: Callabl
     for migration in ours:
         sender = Sender(str(migration), using=using, timeout=conf.seconds("MIGRATE_TIMEOUT"), report=report)
         # Each statement commits by itself, so that no table stays locked while the next one is awaited.
-        migration.atomic = False
-        migration.apply = partial(_apply, migration, sender)  # type: ignore[assignment,method-assign]
+        migration.atomic = False  # type: ignore[misc]
+        migration.apply = partial(_apply, migration, sender)  # type: ignore[method-assign]
 
 
 def _apply(
