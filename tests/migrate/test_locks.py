@@ -5,11 +5,12 @@ from __future__ import annotations
 import contextlib
 import io
 import time
+from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 
 import pytest
 from django.core.management import CommandError
-from django.db import connection, connections, transaction
+from django.db import OperationalError, connection, connections, transaction
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
@@ -157,6 +158,30 @@ class TestAnIndex:
 
         assert f"Index backwave_latching waits for session {session} " in printed.getvalue()
 
+    def test_that_the_server_still_builds_for_a_killed_run_is_waited_for(self):
+        def waiting(verb):
+            sql = "SELECT COUNT(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = "
+            return ask("default", f"{sql} '{name}' AND query LIKE '{verb} INDEX%'")
+
+        def run():
+            with alias(OLD, "default", NAME=name):
+                migrate()
+
+        def killed_run():
+            with alias(OLD, "default", NAME=name), contextlib.suppress(OperationalError):  # a deadlock
+                columns = "(latching, id) WHERE latching IS NOT NULL"
+                ask(OLD, f"CREATE INDEX CONCURRENTLY backwave_latching ON django_backwave_job {columns}")
+
+        with database_at("0012") as name, ThreadPoolExecutor(2) as pool:
+            with reader():
+                first = pool.submit(killed_run)
+                wait_until(lambda: waiting("CREATE"))
+                second = pool.submit(run)
+                wait_until(lambda: waiting("DROP"))
+            first.result(), second.result()
+
+            assert_complete()
+
     def test_of_a_new_table_waits_for_no_snapshot(self, settings):
         settings.BACKWAVE = {"MIGRATE_TIMEOUT": 1}
         with database_at("0013"), reader("django_migrations"):
@@ -198,9 +223,17 @@ class TestAnIndex:
                 alias("stranger", "pooled"),
                 connections["pooled"].execute_wrapper(look),
             ):
+                migrate("0012", using="pooled")
+                with transaction.atomic(using="direct"):
+                    ask("direct", "DELETE FROM django_backwave_job")
+                    ask("stranger", "SET statement_timeout = 500")  # as the role's own would be
+                    with pytest.raises(CommandError) as raised:
+                        migrate(using="pooled")
+                    ask("stranger", "RESET statement_timeout")
                 migrate(using="pooled")
 
-            assert seen == {"0"}
+            assert "run migrate again with settings that lead past the pooler" in str(raised.value)
+            assert seen == {"0", "500ms"}
             assert [*check_migrations(using="direct"), *check_schema(using="direct")] == []
 
     def test_inside_a_transaction_is_built_as_django_does(self):

@@ -9,13 +9,20 @@ import re
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
+from textwrap import shorten
 from typing import Any
 
 from django.core.management import CommandError
-from django.db import DatabaseError, InterfaceError, connections, transaction
+from django.db import DatabaseError, InterfaceError, InternalError, connections, transaction
 
 from django_backwave.durations import duration
-from django_backwave.store.database.errors import exists_already, lock_timed_out, lost_deadlock
+from django_backwave.store.database.errors import (
+    exists_already,
+    lock_timed_out,
+    lost_deadlock,
+    one_line,
+    took_too_long,
+)
 from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.database.transactions import is_pending, is_pooled
 from django_backwave.store.migrate.blockers import blocker, describe, remedy
@@ -73,7 +80,7 @@ class Sender:
         except DatabaseError as error:
             if not exists_already(error):
                 raise
-            self._report(f"Done by an earlier run: {sql[:90]}")
+            self._report(f"Done by an earlier run: {shorten(sql, 90, placeholder=' ...')}")
         return None
 
     def _keep_trying(self, send: Callable[[str], None], sql: str, table: str) -> None:
@@ -103,29 +110,50 @@ class Sender:
         """Build an index of PostgreSQL's. Nobody waits behind this, so it has one long try."""
         if session := blocker(table, index=True, using=self._using):
             self._report(f"Index {name} waits for {describe(session)}. That blocks nobody.")
-        connection = connections[self._using]
         limits = {"lock_timeout": min(_MOST_MILLIS, round(self._timeout * 1000) or 1), "statement_timeout": 0}
+        # A pooler would hand the session, with these settings, to its other clients.
+        pooled = is_pooled(connections[self._using])
         try:
-            # A pooler would hand the session, with these settings, to its other clients.
-            with nullcontext() if is_pooled(connection) else _session(limits, self._using):
-                with connection.cursor() as cursor:
-                    cursor.execute(_INVALID_INDEX, [connection.ops.quote_name(table), name])
-                    for (invalid,) in cursor.fetchall():  # left by a build that was interrupted
-                        cursor.execute(f"DROP INDEX CONCURRENTLY {invalid}")
+            with nullcontext() if pooled else _session(limits, self._using):
+                _drop_if_invalid(name, table, self._using)
                 send(sql)
         except DatabaseError as error:
+            if pooled and (_was_blocked(error) or took_too_long(error)):
+                raise CommandError(
+                    f"{self._migration}: the build of index {name} was ended ({one_line(error)}). Behind a "
+                    "pooler the server's time-outs can't be lifted. Nothing is lost: run migrate again with "
+                    "settings that lead past the pooler."
+                ) from error
             if _was_blocked(error):
                 raise self._gave_up(table, index=True) from error
             raise
 
     def _gave_up(self, table: str, *, index: bool) -> CommandError:
         session = blocker(table, index=index, using=self._using)
+        self._report("Giving up.\n")
         what = f"an index of {table} waits for" if index else f"table {table} is in use by"
         return CommandError(
             f"{self._migration} gave up after {duration(self._timeout)}: {what} {describe(session)}. "
             "Nothing is lost, and migrate goes on from here when you run it again. "
             f"{remedy(session, self._using)} To wait longer, raise BACKWAVE['MIGRATE_TIMEOUT']."
         )
+
+
+def _drop_if_invalid(name: str, table: str, using: str) -> None:
+    """Drop what an interrupted build has left of an index."""
+    with connections[using].cursor() as cursor:
+
+        def invalid() -> Any:
+            cursor.execute(_INVALID_INDEX, [connections[using].ops.quote_name(table), name])
+            return cursor.fetchone()
+
+        if row := invalid():
+            try:
+                cursor.execute(f"DROP INDEX CONCURRENTLY {row[0]}")
+            except InternalError:
+                # The server goes on with the build of a killed client. The drop fails if that one succeeds.
+                if invalid():
+                    raise
 
 
 def _was_blocked(error: DatabaseError) -> bool:
