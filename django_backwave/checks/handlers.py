@@ -149,7 +149,7 @@ def _imports(module: ModuleType, *, in_functions: bool) -> Iterator[str]:
         tree = ast.parse(inspect.getsource(module))
     except (OSError, TypeError, SyntaxError):
         return
-    for node in ast.walk(tree) if in_functions else _run_at_start(tree):
+    for node in _statements(tree, in_functions=in_functions):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -159,14 +159,14 @@ def _imports(module: ModuleType, *, in_functions: bool) -> Iterator[str]:
                 yield from (f"{base}.{alias.name}" for alias in node.names)
 
 
-def _run_at_start(node: ast.AST) -> Iterator[ast.AST]:
-    """Yield the statements outside functions and ``if TYPE_CHECKING``, and those of an app's ``ready()``."""
+def _statements(node: ast.AST, *, in_functions: bool) -> Iterator[ast.AST]:
+    """Yield the statements outside ``if TYPE_CHECKING``. An app's ``ready()`` counts as no function."""
     yield node
     inner = ast.iter_child_nodes(node)
-    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name != "ready":
+    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name != "ready" and not in_functions:
         return
     if isinstance(node, ast.If) and ast.unparse(node.test).rpartition(".")[2] == "TYPE_CHECKING":
         inner = iter(node.orelse)
     for child in inner:
         if not isinstance(child, ast.expr):
-            yield from _run_at_start(child)
+            yield from _statements(child, in_functions=in_functions)

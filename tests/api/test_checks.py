@@ -200,6 +200,15 @@ def test_a_job_of_another_package_is_reached_by_what_runs_at_the_start(settings,
     assert [message.id for message in check_handlers()] == ([] if reached else ["django_backwave.W001"])
 
 
+def test_an_import_for_the_type_checker_reaches_nothing(settings, module):
+    settings.BACKWAVE = {"MODULES": ["shop_x.jobs"]}
+    module("shop_x.views")
+    module("shop_x.jobs", "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    from . import views")
+    __import__("shop_x.views")
+
+    assert [message.id for message in check_handlers()] == ["django_backwave.W001"]
+
+
 def test_a_module_beside_is_not_reached(settings, module):
     """An empty `__init__` of a package of jobs imports nothing."""
     settings.BACKWAVE = {"MODULES": ["shop_x"]}
