@@ -93,7 +93,10 @@ def like_thousands(text: str) -> str | None:
 def misread_warning(text: str, unit: str) -> str | None:
     """Return a warning that says how a number such as ``3.600`` was read; None for any other text."""
     advice = like_thousands(text)
-    return advice and f"{text!r} is read with a decimal point, as {float(text):g} {unit}. {advice}"
+    if advice is None:
+        return None
+    unit = unit.removesuffix("s") if float(text) == 1 else unit
+    return f"{text!r} is read with a decimal point, as {float(text):g} {unit}. {advice}"
 
 
 def ids_in(pasted: str) -> tuple[set[UUID], set[str]]:
