@@ -16,6 +16,7 @@ from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job
 from django_backwave.store import engines
 from django_backwave.store.claim import scan
+from django_backwave.store.database.locking import patience
 from django_backwave.store.enqueue import insert_many
 from django_backwave.store.portable import claim as portable
 from tests import factories
@@ -235,7 +236,8 @@ def test_locked_rows_are_passed_over():
     """One row that somebody has locked delays no other."""
     stuck, free = ready(priority=1), ready()
 
-    with locked(stuck):
+    # A claim that waits for the lock fails, and does not hang.
+    with locked(stuck), transaction.atomic(), patience(1, "default"):
         taken = claim()
 
     assert ids(taken) == [free.pk]
