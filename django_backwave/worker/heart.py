@@ -20,7 +20,7 @@ from django.db import DatabaseError, connections
 from django_backwave import __version__
 from django_backwave.client import registry
 from django_backwave.core.bridge import MESSAGES
-from django_backwave.core.protocol import Paused, Renewed
+from django_backwave.core.protocol import Paused, Renewal, Renewed
 from django_backwave.logs import get_logger
 from django_backwave.store.database import clock as database_clock
 from django_backwave.store.database.errors import one_line
@@ -43,6 +43,10 @@ ANNOUNCE_EVERY = 10.0
 #: Seconds between two writes of a job's progress, at least.
 PROGRESS_EVERY = 1.0
 
+#: The part of the interval after which a renewal that met a locked row is tried again. On MariaDB a claim may
+#: briefly lock a running job, and two such misses in a row would use up a short lease.
+RETRY_AFTER = 1 / 5
+
 
 class Heart:
     """Beats until the worker has ended."""
@@ -57,6 +61,7 @@ class Heart:
         self._pauses = Pauses(frozenset(), frozenset())
         self._beat_at = clock.monotonic()
         self._news = False
+        self._met_lock = False
         self.interval = worker.beat_every()
         self.round_at = clock.monotonic()
         self.connection: Any = None  # the main thread cuts it if it hangs
@@ -97,12 +102,13 @@ class Heart:
             drop_connection(self._worker.using)
 
     def _rest(self) -> None:
-        """Wait until the next beat is due: after the interval, or sooner if there is progress to write."""
+        """Wait until the next beat is due: after the interval, or sooner for progress or after a lock."""
         while not self._worker.exited.is_set():
             # Again until it stays: a job with a short lease may come in between question and answer.
             while self.interval != (interval := self._worker.beat_every()):
                 self.interval = interval
-            wait = min(self.interval, PROGRESS_EVERY) if self._news else self.interval
+            wait = self.interval * RETRY_AFTER if self._met_lock else self.interval
+            wait = min(wait, PROGRESS_EVERY) if self._news else wait
             rest = self._beat_at + wait - clock.monotonic()
             if rest <= 0:
                 break
@@ -125,6 +131,7 @@ class Heart:
                     progress={key: text for key, (_, text) in told.items()},
                     using=worker.using,
                 )
+            self._met_lock = Renewal.UNKNOWN in renewals.values()
             if worker.wrote(told, renewals):
                 self._news = True
             worker.feed(Renewed(clock.monotonic(), renewals, sent_at))

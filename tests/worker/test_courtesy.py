@@ -5,11 +5,12 @@ from __future__ import annotations
 import threading
 from contextlib import contextmanager
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from django.db import connection, connections, transaction
 
-from django_backwave.core.protocol import Scan
+from django_backwave.core.protocol import Renewal, Scan
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.worker import heart
 from django_backwave.worker.database import courtesy
@@ -145,6 +146,25 @@ def test_the_heart_waits_for_the_pump_only_as_long_as_the_leases_allow(worker, m
     # Two waits and one interval end before the lease does.
     assert renewed[0] * 2 + worker.heart.interval < 1.0
     assert renewed[1] == pytest.approx(100.0 + renewed[0])
+
+
+@pytest.mark.django_db
+def test_the_heart_beats_again_soon_after_it_met_a_locked_row(worker, monkeypatch):
+    now, rests = [100.0], []
+    monkeypatch.setattr(heart.clock, "monotonic", lambda: now[0])
+    monkeypatch.setattr(worker, "feed", lambda event: None)
+
+    def wait(seconds):
+        rests.append(seconds)
+        now[0] += seconds + 1e-6
+
+    monkeypatch.setattr(worker.heart._wake, "wait", wait)
+    for renewal in (Renewal.UNKNOWN, Renewal.RENEWED):
+        monkeypatch.setattr(heart, "renew", Mock(return_value={"a job": renewal}))
+        worker.heart._beat()
+        worker.heart._rest()
+
+    assert rests == pytest.approx([worker.heart.interval / 5, worker.heart.interval])
 
 
 @pytest.fixture
