@@ -27,7 +27,7 @@ def main() -> None:
 
     from tests import template
 
-    if sys.argv[1:] == [template.WORD]:
+    while sys.argv[1:] in ([template.BASE], [template.TEMPLATE]):
         template.be_forked()
     execute_from_command_line(sys.argv)
 

@@ -1,9 +1,11 @@
 """Which test belongs to which part, and on which databases it runs; `tests/run.py` runs the parts.
 
-first       `make test`: all quick tests, all that hold a guarantee, and the slow ones marked `sample`
-computing   the other slow tests that start no process
-waiting     the other tests that start processes
-processes   all tests that start processes, those of `first` too; for finding unsteady ones
+first       `make test`: all tests that hold a guarantee, the quick ones, and the slow ones marked `sample`
+rest        `make test-rest`, and so `.ci/run`: all others, but for the next part
+extra       `make test-extra`, and so `.ci/run --full`: tests marked `extra`, and some repeats
+processes   all tests that start processes, of whatever part; for finding unsteady ones
+
+A *repeat* is a test that runs on SQLite and then again on a server.
 """
 
 from __future__ import annotations
@@ -14,10 +16,24 @@ import pytest
 
 TESTS = Path(__file__).resolve().parent
 
-FIRST, COMPUTING, WAITING, PROCESSES = "first", "computing", "waiting", "processes"
+FIRST, REST, EXTRA, PROCESSES = "first", "rest", "extra", "processes"
 
 #: Each test is in exactly one of these.
-WHOLE = (FIRST, COMPUTING, WAITING)
+WHOLE = (FIRST, REST, EXTRA)
+PARTS = (*WHOLE, PROCESSES)
+
+#: These are about a worker's threads and processes, and hardly about its database.
+THREADS_AND_PROCESSES = (
+    "worker/test_annotations.py",
+    "worker/test_async.py",
+    "worker/test_farewell.py",
+    "worker/test_memory.py",
+    "worker/test_pauses.py",
+    "worker/test_reload.py",
+    "worker/test_schemas.py",
+    "worker/test_supervisor.py",
+    "worker/test_time_outs.py",
+)
 
 #: Files and folders that run on some databases only.
 WHERE = {
@@ -46,25 +62,47 @@ WHERE = {
     ),
     # These are about RabbitMQ, and the other tests with a broker run on PostgreSQL too.
     ("postgres",): ("bridge/test_link.py",),
-    # These are about a worker's threads and processes. MySQL takes the same paths there as SQLite.
-    ("sqlite", "postgres"): (
-        "worker/test_annotations.py",
-        "worker/test_async.py",
-        "worker/test_farewell.py",
-        "worker/test_memory.py",
-        "worker/test_pauses.py",
-        "worker/test_reload.py",
-        "worker/test_schemas.py",
-        "worker/test_supervisor.py",
-        "worker/test_time_outs.py",
+    # MySQL takes the same paths there as SQLite.
+    ("sqlite", "postgres"): THREADS_AND_PROCESSES,
+}
+
+#: The only repeats in the first part are the guarantees and the quick tests of these.
+REPEATED_FIRST = ("store",)
+
+_THROUGH_THE_ORM = ("admin", "commands", "contract", "example", "testing")
+_FUZZ = ("fuzz/test_admin.py", "fuzz/test_commands.py", "fuzz/test_garbage.py", "fuzz/test_others.py")
+
+#: Files and folders whose repeats are in the extra part.
+REPEATED_IN_EXTRA = {
+    "postgres": (
+        *_THROUGH_THE_ORM,
+        *_FUZZ,
+        *THREADS_AND_PROCESSES,
+        "simulation/test_schedules.py",
+        "simulation/test_why.py",
+    ),
+    "mysql": (
+        *_THROUGH_THE_ORM,
+        *_FUZZ,
+        "api",
+        "bridge/test_consumers.py",
+        "bridge/test_senders.py",
+        "monitoring",
+        "why",
+        "worker/test_ahead.py",
+        "worker/test_aliases.py",
+        "worker/test_jobs.py",
     ),
 }
 
 
 def runs_on(file: Path, database: str) -> bool:
     """Say whether a file or folder is collected on a database."""
-    name = file.relative_to(TESTS).as_posix() if file.is_relative_to(TESTS) else ""
-    return all(database in databases or name not in names for databases, names in WHERE.items())
+    return all(database in databases or not _is_in(file, names) for databases, names in WHERE.items())
+
+
+def _is_in(file: Path, names: tuple[str, ...]) -> bool:
+    return any(f"{file}/".startswith(f"{TESTS}/{name}/") for name in names)
 
 
 def needs_database(item: pytest.Function) -> bool:
@@ -73,11 +111,22 @@ def needs_database(item: pytest.Function) -> bool:
     return marked or "django_db_setup" in item.fixturenames or bool(getattr(item.cls, "databases", None))
 
 
-def belongs(item: pytest.Item, part: str) -> bool:
-    """Say whether a test is in a part."""
+def part_of(item: pytest.Item, database: str) -> str:
+    """Return the part that has a test on a database."""
     marked = item.get_closest_marker
-    if part == PROCESSES:
-        return bool(marked("process"))
-    if not marked("slow") or marked("guarantee") or marked("sample"):
-        return part == FIRST
-    return part == (WAITING if marked("process") else COMPUTING)
+    only_on = marked("only_on")
+    repeat = (
+        database != "sqlite" and runs_on(item.path, "sqlite") and (not only_on or "sqlite" in only_on.args)
+    )
+    if marked("guarantee"):
+        return FIRST
+    if marked("extra") or (repeat and _is_in(item.path, REPEATED_IN_EXTRA[database])):
+        return EXTRA
+    if repeat:
+        return FIRST if _is_in(item.path, REPEATED_FIRST) and not marked("slow") else REST
+    return REST if marked("slow") and not marked("sample") else FIRST
+
+
+def belongs(item: pytest.Item, part: str, database: str) -> bool:
+    """Say whether a test is in a part."""
+    return bool(item.get_closest_marker("process")) if part == PROCESSES else part_of(item, database) == part

@@ -1,10 +1,10 @@
-"""Run parts of the tests (see `tests/parts.py`), one after the other, and say what came of them.
+"""Run parts of the tests (see `tests/parts.py`), two at a time, and say what came of them.
 
     python -m tests.run first:sqlite first:postgres -k fence
 
-Options that it does not know go to pytest.
+Options that it does not know go to pytest. One run keeps the cores busy while the other waits.
 
-A test that starts processes and fails runs once more, alone, after the others of its part. A worker that gets
+A test that starts processes and fails runs once more, alone, after all runs. A worker that gets
 no processor for as long as its lease loses it, as it should, and no bound tells that from a fault. The last
 lines name each test that passed only then, so that somebody mends it. A second failure is red.
 """
@@ -13,28 +13,28 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.parts import COMPUTING, FIRST, PROCESSES, TESTS, WAITING
+from tests.parts import FIRST, PARTS, TESTS
 from tests.report import path, read, refused, second_tries, without_rabbitmq
 
 DATABASES = ("sqlite", "postgres", "mysql")
 
-#: For each part: processes for each core, and whether a process takes a module at a time or a test.
-SHARING = {
-    FIRST: (2, "loadfile"),
-    COMPUTING: (1, "loadfile"),
-    WAITING: (3, "loadgroup"),
-    PROCESSES: (3, "loadgroup"),
-}
+#: Runs at the same time.
+AT_ONCE = 2
+
+#: Processes of a run for each core: tests often wait for a worker or a server.
+PER_CORE = 1.5
 
 #: More processes would use up the connections of a database server.
 MOST_PROCESSES = 8
@@ -42,19 +42,23 @@ MOST_PROCESSES = 8
 #: More failures than these are no bad luck.
 FEW = 10
 
+type Report = dict[str, Any]
 
-def run(part: str, database: str, file: Path, arguments: Sequence[str]) -> dict[str, Any] | None:
-    """Run a part, and its unlucky tests once more. Return the report in `file`; None if pytest wrote none."""
-    per_core, unit = SHARING[part]
-    processes = min(MOST_PROCESSES, per_core * _cores())
-    sharing = (f"--numprocesses={processes}", f"--dist={unit}", "--no-loadscope-reorder")
-    report = _pytest(database, file, f"--part={part}", *sharing, *arguments)
-    if report and (names := unlucky(report, database)):
-        again = _pytest(database, file, *names)
+
+def run(part: str, database: str, file: Path, arguments: Sequence[str]) -> Report | None:
+    """Run a part. Return the report in `file`; None if pytest wrote none."""
+    processes = min(MOST_PROCESSES, math.ceil(PER_CORE * _cores()))
+    sharing = (f"--numprocesses={processes}", "--dist=loadgroup", "--no-loadscope-reorder")
+    return _pytest(f"{part}:{database}", database, file, f"--part={part}", *sharing, *arguments)
+
+
+def try_again(report: Report, database: str, file: Path) -> None:
+    """Run the unlucky tests of a run once more, and correct its report, also in `file`."""
+    if names := unlucky(report, database):
+        again = _pytest(f"again:{database}", database, file, *names)
         if again and not again["exit_status"] and again["passed"] == len(names):
             _forgive(report, again)
         file.write_text(json.dumps(report, indent=2) + "\n")
-    return report
 
 
 def unlucky(report: Mapping[str, Any], database: str) -> list[str]:
@@ -70,7 +74,7 @@ def unlucky(report: Mapping[str, Any], database: str) -> list[str]:
     return list(failures) if sound and len(failures) <= FEW and all(failures.values()) else []
 
 
-def _forgive(report: dict[str, Any], again: Mapping[str, Any]) -> None:
+def _forgive(report: Report, again: Mapping[str, Any]) -> None:
     """Count a report's failures as passed, also in the evidence for the guarantees."""
     report |= {
         "exit_status": 0,
@@ -86,7 +90,7 @@ def _forgive(report: dict[str, Any], again: Mapping[str, Any]) -> None:
 
 def summary(reports: Mapping[tuple[str, str], Mapping[str, Any] | None]) -> Iterator[str]:
     """Yield the last lines: how each run ended, what needed a second try, and what was left out."""
-    left: Counter[str] = Counter()
+    left = 0
     for (part, database), report in reports.items():
         if report is None:
             yield f"{part} on {database}: FAILED, pytest ended without a report"
@@ -96,10 +100,10 @@ def summary(reports: Mapping[tuple[str, str], Mapping[str, Any] | None]) -> Iter
         yield from (f"  failed: {name}" for name in report["failures"])
         yield from second_tries(report)
         yield from (f"  {line}" for line in without_rabbitmq(report))
-        left |= Counter(report["left_out"])
+        left += report["left_out"]
     if {part for part, _ in reports} == {FIRST}:
-        yield f"Left out: {left.total()} slow tests ({', '.join(sorted(left))}), and MariaDB."
-        yield "  `make test-rest` runs them. CONTRIBUTING.md lists the programs that it needs."
+        yield f"Left out: {left} slow tests and repeats on PostgreSQL, and MariaDB."
+        yield "  `make test-rest test-extra` runs them. CONTRIBUTING.md lists the programs that it needs."
         yield "  `.ci/run` also checks style, types and docs, and runs the simulator and the mutants."
 
 
@@ -107,20 +111,27 @@ def _cores() -> int:
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
-def _pytest(database: str, file: Path, *arguments: str) -> dict[str, Any] | None:
-    print(f"\n{database}: pytest {' '.join(arguments)}", flush=True)
+def _pytest(label: str, database: str, file: Path, *arguments: str) -> Report | None:
+    """Run pytest, and print each of its lines behind the label."""
+    print(
+        f"{label:15} pytest {' '.join(arguments)}\n", end="", flush=True
+    )  # one write, for two threads print
     file.unlink(missing_ok=True)
     command = [sys.executable, "-m", "pytest", "-q", f"--report={file}", *arguments]
-    code = subprocess.call(command, cwd=TESTS.parent, env={**os.environ, "BACKWAVE_TEST_DATABASE": database})
+    environment = {**os.environ, "BACKWAVE_TEST_DATABASE": database, "PYTHONUNBUFFERED": "1"}
+    output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "errors": "backslashreplace"}
+    with subprocess.Popen(command, cwd=TESTS.parent, env=environment, **output) as process:
+        for line in process.stdout:
+            print(f"{label:15} {line}", end="", flush=True)
     report = read(file)
-    return report and report | {"exit_status": code}  # it may have failed after it wrote the report
+    return report and report | {"exit_status": process.returncode}  # it may have failed after it wrote that
 
 
 def _part_on_database(text: str) -> tuple[str, str]:
     part, _, database = text.partition(":")
-    if part not in SHARING or database not in DATABASES:
+    if part not in PARTS or database not in DATABASES:
         raise argparse.ArgumentTypeError(
-            f"got {text!r}; the parts are {', '.join(SHARING)}, the databases {', '.join(DATABASES)}"
+            f"got {text!r}; the parts are {', '.join(PARTS)}, the databases {', '.join(DATABASES)}"
         )
     return part, database
 
@@ -130,9 +141,15 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.run", allow_abbrev=False)
     parser.add_argument("runs", nargs="+", type=_part_on_database, metavar="PART:DATABASE")
     ours, theirs = parser.parse_known_args()
-    reports = {
-        (part, database): run(part, database, path(database, part), theirs) for part, database in ours.runs
-    }
+    pool = ThreadPoolExecutor(AT_ONCE)
+    try:
+        done = pool.map(lambda one: run(*one, path(one[1], one[0]), theirs), ours.runs)
+        reports = dict(zip(ours.runs, done, strict=True))
+    finally:
+        pool.shutdown(cancel_futures=True)  # after Ctrl-C no further run begins
+    for (part, database), report in reports.items():
+        if report:
+            try_again(report, database, path(database, part))
     print("", *summary(reports), sep="\n")
     return int(any(not report or report["exit_status"] for report in reports.values()))
 

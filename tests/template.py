@@ -2,10 +2,11 @@
 
 To start one from nothing takes a second of processor time, nearly all of it for imports, and the tests start
 hundreds. So each environment has one process that has done this and waits, without threads and without
-connections; a fork of it runs the command. Signals, exit codes, files and databases are those of any process.
-What a template cannot import is started from nothing, and can say so itself. So are the children of a
-supervisor, the example's processes, and whatever is about the interpreter's own command line; and everything
-on macOS, whose system libraries do not bear a fork without an exec.
+connections; a fork of it runs the command. These templates are forked in turn, from a *base* that has only
+imported Django. Signals, exit codes, files and databases are those of any process. What a template cannot
+import is started from nothing, and can say so itself. So are the children of a supervisor, the example's
+processes, and whatever is about the interpreter's own command line; and everything on macOS, whose system
+libraries do not bear a fork without an exec.
 """
 
 from __future__ import annotations
@@ -27,10 +28,21 @@ from pathlib import Path
 import django
 from django.conf import settings
 
+from tests.databases import chosen
+
 MANAGE = Path(__file__).with_name("manage.py")
 
-#: What `manage.py` is told to become a template.
-WORD = "template"
+#: What `manage.py` is told to become the base, and a template.
+BASE, TEMPLATE = "base", "template"
+
+#: What the base imports; none of it reads the settings.
+LIBRARIES = (
+    "django.contrib.admin",
+    "django.core.management.base",
+    "django.db.migrations",
+    "django.db.models",
+)
+DRIVERS = {"postgres": ("psycopg",)}
 
 #: Templates that wait at the same time, at most; each holds some 50 MB.
 MOST = 4
@@ -39,8 +51,11 @@ MOST = 4
 class Forked:
     """A process that a template has forked, with what `subprocess.Popen` offers of it."""
 
+    #: The processor time of all that have ended. They are not our children, so `os.times()` lacks it.
+    processor_seconds = 0.0
+
     def __init__(self, pid: int, end: int) -> None:
-        """``end``: a descriptor on which its exit code will come."""
+        """``end``: a descriptor on which its exit code and its processor time will come."""
         self.pid = pid
         self.returncode: int | None = None
         self._end = end
@@ -56,7 +71,8 @@ class Forked:
         if self.returncode is None:
             if not select.select([self._end], [], [], timeout)[0]:
                 raise subprocess.TimeoutExpired(str(self.pid), timeout)
-            self.returncode = int(os.read(self._end, 100))
+            self.returncode, seconds = json.loads(os.read(self._end, 100))
+            Forked.processor_seconds += seconds
             os.close(self._end)
         return self.returncode
 
@@ -74,23 +90,27 @@ class Forked:
 class Template:
     """The tests' side of a process that waits to be forked."""
 
-    def __init__(self, environment: dict[str, str]) -> None:
+    def __init__(self, environment: dict[str, str], base: Template | None) -> None:
+        """Without a `base`, be one. The process gets its end of the line as its standard error."""
         self._line, theirs = socket.socketpair()
         with theirs:
-            self._process = subprocess.Popen(
-                [sys.executable, str(MANAGE), WORD],
-                env=environment,
-                stdin=theirs,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-            )
+            if base:
+                self._process = base.fork([TEMPLATE], theirs.fileno(), environment)
+            else:
+                nothing = subprocess.DEVNULL
+                command = [sys.executable, str(MANAGE), BASE]
+                self._process = subprocess.Popen(
+                    command, env=environment, stdin=nothing, stdout=nothing, stderr=theirs
+                )
 
-    def fork(self, arguments: list[str], stderr: int) -> Forked | None:
+    def fork(
+        self, arguments: list[str], stderr: int, environment: dict[str, str] | None = None
+    ) -> Forked | None:
         """Run a management command; None if this project cannot be imported without one."""
         end, theirs = os.pipe()
         pid = b""
         with contextlib.suppress(ConnectionError):
-            socket.send_fds(self._line, [json.dumps(arguments).encode()], [stderr, theirs])
+            socket.send_fds(self._line, [json.dumps([arguments, environment]).encode()], [stderr, theirs])
             pid = self._line.recv(100)
         os.close(theirs)
         if pid:
@@ -102,10 +122,11 @@ class Template:
         """End the template; what was forked goes on."""
         self._line.close()
         self._process.kill()
-        self._process.wait()
+        self._process.wait(60)
 
 
 _templates: OrderedDict[tuple[tuple[str, str], ...], Template] = OrderedDict()
+_bases: dict[tuple[tuple[str, str], ...], Template] = {}
 
 
 def start(arguments: list[str], environment: dict[str, str], stderr: int) -> Forked | None:
@@ -116,29 +137,38 @@ def start(arguments: list[str], environment: dict[str, str], stderr: int) -> For
     if key not in _templates:
         if len(_templates) == MOST:
             _templates.popitem(last=False)[1].close()
-        _templates[key] = Template(environment)
+        # What the interpreter and the dynamic linker read only at their start.
+        early = tuple(each for each in key if each[0].startswith(("PYTHON", "LD_", "LC_", "LANG", "TZ")))
+        if early not in _bases:
+            _bases[early] = Template(environment, None)
+        _templates[key] = Template(environment, _bases[early])
     _templates.move_to_end(key)
     return _templates[key].fork(arguments, stderr)
 
 
 @atexit.register
 def _close_all() -> None:
-    while _templates:
-        _templates.popitem()[1].close()
+    for each in (*_templates.values(), *_bases.values()):
+        each.close()
 
 
 # The template's side.
 
 
 def be_forked() -> None:
-    """Import the project, and wait; return in each fork, with a command line of its own, and nowhere else."""
-    django.setup()
-    for module in (settings.ROOT_URLCONF, "django_backwave.management.commands.backwave_worker"):
-        import_module(module)  # and none with handlers, of which a supervisor knows nothing
+    """Import, and wait; return in each fork, with a command line of its own, and nowhere else."""
+    line = socket.socket(fileno=os.dup(2))
+    os.dup2(1, 2)  # which leads nowhere
+    if sys.argv[1] == BASE:
+        modules = (*LIBRARIES, *DRIVERS.get(chosen(), ()))
+    else:
+        django.setup()
+        # None with handlers, of which a supervisor knows nothing.
+        modules = (settings.ROOT_URLCONF, "django_backwave.management.commands.backwave_worker")
+    for module in modules:
+        import_module(module)
     gc.collect()
     gc.freeze()
-    line = socket.socket(fileno=os.dup(0))
-    os.dup2(1, 0)  # a fork has nothing to read, as it has nowhere to write
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody asks how a keeper ended
     while True:
         message, files, _, _ = socket.recv_fds(line, 2**20, 2)
@@ -147,7 +177,7 @@ def be_forked() -> None:
         stderr, end = files
         if not os.fork():
             _keep(line, stderr, end)
-            _begin(json.loads(message), stderr)
+            _begin(*json.loads(message), stderr)
             return
         os.close(stderr)
         os.close(end)
@@ -166,12 +196,15 @@ def _keep(line: socket.socket, stderr: int, end: int) -> None:
     line.send(str(pid).encode())
     line.close()
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    os.write(end, str(code).encode())
+    os.write(end, json.dumps([code, sum(os.times()[:4])]).encode())
     os._exit(0)
 
 
-def _begin(arguments: list[str], stderr: int) -> None:
+def _begin(arguments: list[str], environment: dict[str, str] | None, stderr: int) -> None:
     """Take the place of a process that was started with this command line."""
+    if environment:  # otherwise the template's stays, with what the project has changed in it
+        os.environ.clear()
+        os.environ.update(environment)
     os.dup2(stderr, 2)
     os.close(stderr)
     sys.argv = [str(MANAGE), *arguments]

@@ -145,10 +145,10 @@ def last_name(node: ast.expr) -> str:
     return getattr(node, "attr", None) or getattr(node, "id", "")
 
 
-def writing_calls() -> Iterator[Use]:
+def writing_calls(within: str = "") -> Iterator[Use]:
     """Yield the calls that write, outside the folders that may."""
     for file, tree in modules().items():
-        if file.startswith(MAY_WRITE):
+        if file.startswith(MAY_WRITE) or not file.startswith(within):
             continue
         for node in ast.walk(tree):
             if isinstance(node, ast.Call) and last_name(node.func) in WRITING_CALLS:
@@ -159,10 +159,10 @@ def writing_calls() -> Iterator[Use]:
                 yield Use(file=file, line=use.line, name="atomic")
 
 
-def impure_uses() -> Iterator[Use]:
+def impure_uses(within: str = "") -> Iterator[Use]:
     """Yield the uses of clocks, chance and identity."""
     for file, tree in modules().items():
-        for use in uses(file, tree):
+        for use in uses(file, tree) if file.startswith(within) else ():
             if use.name.startswith(IMPURE):
                 yield use
 
@@ -290,12 +290,12 @@ def test_django_tasks_is_imported_in_one_place() -> None:
 @pytest.mark.parametrize("file", [*WRITING_EXCEPTIONS, *IMPURE_EXCEPTIONS])
 def test_no_exception_outlives_its_reason(file: str) -> None:
     """An entry in a list above that nobody needs any more would let the next mistake pass."""
-    used = {(use.file, use.name) for use in writing_calls()}
+    used = {(use.file, use.name) for use in writing_calls(file)}
     allowed = WRITING_EXCEPTIONS.get(file, (set(), ""))[0]
 
     assert {name for name in allowed if (file, name) not in used} == set()
     if file in IMPURE_EXCEPTIONS:
-        assert any(use.file.startswith(file) for use in impure_uses())
+        assert any(impure_uses(file))
 
 
 def test_the_map_names_only_files_that_exist() -> None:

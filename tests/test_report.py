@@ -8,8 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from tests import report
-from tests.parts import WHOLE
+from tests.parts import FIRST, REST, WHOLE
 from tests.report import NEEDS_LINUX, Collected, Report, only_on_reason
+from tests.template import Forked
 
 
 def finished(monkeypatch, folder, *, skip):
@@ -46,7 +47,7 @@ def test_what_is_about_linux_may_be_skipped_elsewhere(monkeypatch, tmp_path, pla
     assert finished(monkeypatch, tmp_path, skip=f"Skipped: {NEEDS_LINUX}")[0] == status
 
 
-def test_a_test_that_is_in_no_part_is_a_problem():
+def problems(parts, *, full, **counts):
     run = {
         "exit_status": 0,
         "failed": 0,
@@ -57,11 +58,28 @@ def test_a_test_that_is_in_no_part_is_a_problem():
         "chosen": 2,
     }
     run["conformance"] = {"server": "", "passed": {}, "skipped": {}, "reasons": {}}
+    return set(report.problems("sqlite", dict.fromkeys(parts, run | {"extra": 2} | counts), full=full))
 
-    def problems(left_out):
-        return set(report.problems("sqlite", dict.fromkeys(WHOLE, run | {"left_out": {"worker": left_out}})))
 
-    assert problems(5) ^ problems(4) == {"the parts have 6 tests, and there are 7"}
+@pytest.mark.parametrize(("parts", "full"), [(WHOLE, True), ((FIRST, REST), False)])
+def test_a_test_that_is_in_no_part_is_a_problem(parts, full):
+    more = problems(parts, full=full, left_out=5) ^ problems(parts, full=full, left_out=4)
+
+    assert more == {"the parts have 6 tests, and there are 7"}
+
+
+def test_only_a_full_run_needs_the_extra_part():
+    more = problems((FIRST, REST), full=True, left_out=4) ^ problems((FIRST, REST), full=False, left_out=4)
+
+    assert more == {"extra part: there is no report: it was not run"}
+
+
+def test_a_result_has_the_processor_time_of_forked_processes(monkeypatch):
+    stopwatch = report.Stopwatch()
+    stopwatch.pytest_collection_finish()
+    monkeypatch.setattr(Forked, "processor_seconds", Forked.processor_seconds + 1000)
+
+    assert [round(stopwatch._lap(), -3) for _ in range(2)] == [1000, 0]
 
 
 def test_the_slowest_modules_are_summed_over_the_databases():

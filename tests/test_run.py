@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.parts import FIRST, WAITING
+from tests.parts import FIRST, REST
 from tests.processes import journal
 from tests.report import read
-from tests.run import FEW, run, summary, unlucky
+from tests.run import FEW, run, summary, try_again, unlucky
 
 ONE_FAILURE = {
     "exit_status": 1,
@@ -20,7 +20,7 @@ ONE_FAILURE = {
     "skipped": {},
     "failures": {"a": True},
     "unsteady": [],
-    "left_out": {"worker": 3, "fuzz": 2},
+    "left_out": 5,
 }
 
 
@@ -28,8 +28,8 @@ ONE_FAILURE = {
 @pytest.mark.parametrize(
     ("part", "test", "failures", "tries", "green"),
     [
-        (WAITING, "test_with_processes", 1, 2, True),
-        (WAITING, "test_with_processes", 2, 2, False),
+        (REST, "test_with_processes", 1, 2, True),
+        (REST, "test_with_processes", 2, 2, False),
         (FIRST, "test_without_processes", 1, 1, False),
     ],
 )
@@ -39,6 +39,7 @@ def test_a_real_failure(tmp_path, monkeypatch, part, test, failures, tries, gree
     name, file = f"tests/unsteady.py::{test}", tmp_path / "report.json"
 
     report = run(part, "sqlite", file, ["-n1", name])
+    try_again(report, "sqlite", file)
 
     assert len(journal(tmp_path / "tries")) == tries
     told = (report["exit_status"], report["unsteady"], report["conformance"]["passed"])
@@ -71,14 +72,14 @@ def test_the_last_lines_name_second_tries_and_what_was_left_out():
     assert lines[:3] == [
         "first on sqlite: ok, 7 passed",
         "  passed only at its second try, mend it: a",
-        "Left out: 5 slow tests (fuzz, worker), and MariaDB.",
+        "Left out: 5 slow tests and repeats on PostgreSQL, and MariaDB.",
     ]
     assert "make test-rest" in lines[3]
 
 
 def test_the_last_lines_name_failures():
-    assert list(summary({(WAITING, "sqlite"): ONE_FAILURE, (WAITING, "mysql"): None})) == [
-        "waiting on sqlite: FAILED, 7 passed",
+    assert list(summary({(REST, "sqlite"): ONE_FAILURE, (REST, "mysql"): None})) == [
+        "rest on sqlite: FAILED, 7 passed",
         "  failed: a",
-        "waiting on mysql: FAILED, pytest ended without a report",
+        "rest on mysql: FAILED, pytest ended without a report",
     ]

@@ -573,7 +573,7 @@ def test_an_empty_table_of_keys(superuser):
         assert "No keys here." in superuser.get(url("key", "changelist"), query).content.decode()
 
 
-@pytest.mark.slow
+@pytest.mark.extra
 @pytest.mark.only_on("sqlite")
 @pytest.mark.parametrize("literal", ["x'ff'", "'nonsense'"])
 @pytest.mark.parametrize("model", [Key, Job])

@@ -17,7 +17,7 @@ from tests.factories import after
 from tests.filled import TABLE, filled
 from tests.why.support import serve
 
-pytestmark = [pytest.mark.django_db, pytest.mark.slow, pytest.mark.only_on("postgres", "sqlite")]
+pytestmark = [pytest.mark.django_db, pytest.mark.extra, pytest.mark.only_on("postgres", "sqlite")]
 
 ROWS = 1_000_000
 

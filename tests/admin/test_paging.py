@@ -104,7 +104,9 @@ QUERIES = {
 
 
 @pytest.mark.parametrize("query", QUERIES)
-@pytest.mark.parametrize("window", [50_000, 8, pytest.param(5, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "window", [50_000, pytest.param(8, marks=pytest.mark.slow), pytest.param(5, marks=pytest.mark.extra)]
+)
 def test_every_row_once_there_and_back(superuser, crowd, monkeypatch, query, window):
     """Whether or not the window ends a page early, no row is missed, and none comes twice."""
     monkeypatch.setattr(paging, "WINDOW", window)
@@ -132,6 +134,7 @@ class Urgent(SimpleListFilter):
         return queryset.filter(priority=5) if self.value() else None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("query", ["", "&state=ready", "&queue=mail", "&state=ready&name=send"])
 def test_a_filter_of_the_project_s_own(superuser, crowd, monkeypatch, query):
     monkeypatch.setattr(JobAdmin, "list_filter", (*JobAdmin.list_filter, Urgent))

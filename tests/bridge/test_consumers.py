@@ -182,7 +182,6 @@ def test_it_names_a_missing_broker_queue_and_a_broker_that_is_away(rabbit):
     assert away.said(f"RabbitMQ cannot be used: 127.0.0.1:{closed.port}", "Connection refused"), away
 
 
-@pytest.mark.sample
 @pytest.mark.only_on("sqlite")
 def test_the_shop_tells_its_warehouse_and_books_a_payment_once(rabbit, tmp_path):
     with running_shop(tmp_path, SHOP_RABBITMQ_HOST="127.0.0.1", SHOP_RABBITMQ_PORT=str(rabbit.port)) as shop:

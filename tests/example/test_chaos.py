@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.process, pytest.mark.only_on("sqlite
 ORDERS, HITS = 40, 2
 
 
+@pytest.mark.extra
 def test_an_atomic_jobs_ledger_is_exact_and_anothers_is_not() -> None:
     done = run("example_project/manage.py", "chaos", "--orders", str(ORDERS), "--hits", str(HITS))
 

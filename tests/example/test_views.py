@@ -16,7 +16,6 @@ from tests.example.running import ROOT, environment
 pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite", "postgres")]
 
 
-@pytest.mark.sample
 def test_the_views(tmp_path: Path) -> None:
     checks = Path(__file__).with_name("checks_of_views.py")
     settings = tmp_path / "pytest.ini"

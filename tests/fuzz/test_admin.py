@@ -169,6 +169,7 @@ def test_operators_views_take_any_form(root):
     _operator(root)
 
 
+@pytest.mark.extra
 @pytest.mark.parametrize(
     "text",
     [text for text in ODD if "\ud800" not in text],

@@ -136,6 +136,7 @@ def test_a_flood_does_not_starve_another_tenant():
     assert done().count() < ROWS
 
 
+@pytest.mark.extra
 @servers
 @pytest.mark.parametrize(("workers", "lanes", "delay"), [(1, 1, 0), (8, 40, 0.0005)])
 def test_the_rate_under_a_limit_that_never_binds(workers, lanes, delay):

@@ -240,7 +240,7 @@ class Killed(BaseException):
     pass
 
 
-@pytest.mark.slow
+@pytest.mark.extra
 @pytest.mark.only_on("sqlite", "postgres")
 @pytest.mark.django_db(transaction=True)
 def test_a_year_in_three_zones_with_kills_and_a_clock_set_back(clock):

@@ -33,6 +33,7 @@ def test_nights_when_clocks_change(when, start, expected):
     assert " ".join(f"{each:%H:%M%z}" for each in times) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tz", "day"),
     [

@@ -107,6 +107,7 @@ def test_killed_workers_neither_miss_nor_double():
         assert times == [first + n * SECOND for n in range((end - first) // SECOND + 1)]
 
 
+@pytest.mark.extra
 @pytest.mark.process
 @pytest.mark.only_on("postgres", "mysql")
 def test_many_due_at_once_with_four_workers():

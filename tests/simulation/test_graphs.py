@@ -27,6 +27,7 @@ def free_all(ids, at, using):
     rows.jobs(ids, using).filter(state=WAITING).update(state=READY)
 
 
+@pytest.mark.extra
 @pytest.mark.only_on("sqlite")
 @pytest.mark.parametrize(
     ("oracle", "target", "broken"),

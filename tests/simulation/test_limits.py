@@ -22,6 +22,7 @@ def test_no_limit_is_passed_and_no_place_lost(database):
     assert {(WAITING, RUNNING), (READY, WAITING), (RUNNING, WAITING)} <= edges.keys()
 
 
+@pytest.mark.extra
 @pytest.mark.only_on("sqlite")
 def test_the_oracle_notices(database, monkeypatch):
     monkeypatch.setattr("django_backwave.store.portable.lanes.RUNNING", -1)

@@ -29,6 +29,7 @@ def first_failure(database: Any, first: int) -> Result:
     raise AssertionError(f"no oracle has noticed anything in {ENOUGH} runs")
 
 
+@pytest.mark.extra
 @pytest.mark.parametrize("sabotage", HERE, ids=[sabotage.name for sabotage in HERE])
 def test_an_oracle_notices(database: Any, sabotage: Sabotage) -> None:
     """What the sabotage breaks is told by the oracle that watches over it, and again in a replay."""

@@ -28,6 +28,7 @@ def making_up(row, rule, at, real=Row.restarted):
     return real(row, rule, at)._replace(done_until=row.done_until)
 
 
+@pytest.mark.extra
 @pytest.mark.parametrize(
     ("oracle", "target", "broken"),
     [

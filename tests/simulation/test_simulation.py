@@ -109,7 +109,7 @@ def test_shrinking_ends_with_nothing_if_no_fault_is_needed() -> None:
     assert shrink(["a", "b", "c"], lambda _: True) == []
 
 
-@pytest.mark.slow
+@pytest.mark.extra
 @pytest.mark.only_on("sqlite")
 def test_a_failure_is_minimised_and_told(database: Any) -> None:
     """What is told of a failing run is its seed, how to replay it, and few of its faults."""

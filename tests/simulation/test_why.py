@@ -67,6 +67,7 @@ def test_the_answer_never_lies(database, monkeypatch):
     assert codes_met(database, monkeypatch) >= {"any-moment", "behind", "later", "retry", "lease-lapsed"}
 
 
+@pytest.mark.extra
 def test_a_lie_would_be_noticed(database, monkeypatch):
     monkeypatch.setattr(monitor, "pauses_of", lambda *_, **__: [])
 

@@ -297,6 +297,7 @@ class Keys(RuleBasedStateMachine):
         run.state, run.ended = row.job_state, row.finished_at
 
 
+@pytest.mark.slow
 def test_the_store_follows_the_model():
     """Whatever is asked in whatever order: answers, jobs and keys are those of the model."""
     bounds = settings(

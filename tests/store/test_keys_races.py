@@ -380,6 +380,7 @@ def test_an_enqueue_behind_an_open_forget_begins_anew():
     assert generations() == [(1, JobState.READY)]
 
 
+@pytest.mark.slow
 def test_enqueues_race_the_pruner():
     """A key that is unique for ever leads to its generation, whatever of it is left."""
     enqueue(*(keyed(f"k{number}") for number in range(ROUNDS)))
@@ -395,6 +396,7 @@ def test_enqueues_race_the_pruner():
     assert Key.objects.count() == ROUNDS
 
 
+@pytest.mark.slow
 def test_enqueues_race_a_forgetful_pruner():
     """A key whose window is over is forgotten, or has its next generation; never both, never two jobs."""
     enqueue(*(keyed(f"k{number}", window="unfinished") for number in range(ROUNDS)))

@@ -101,7 +101,6 @@ def test_a_worker_of_another_database_says_so():
 
 
 @pytest.mark.process
-@pytest.mark.sample
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 def test_an_atomic_job_on_a_shard_writes_there_or_not_at_all():
     *astray, child, explicit = (

@@ -43,9 +43,7 @@ def order(key, using):
     return wait_for_state(job, JobState.SUCCEEDED)
 
 
-@pytest.mark.parametrize(
-    "options", [pytest.param({}, marks=pytest.mark.sample), {"pool": True}], ids=["plain", "pool"]
-)
+@pytest.mark.parametrize("options", [{}, {"pool": True}], ids=["plain", "pool"])
 def test_nobody_stays_with_an_old_primary_that_still_answers(pair, options):
     """The worker is idle at the switch, and none of its connections breaks."""
     given = pair.environment | {"BACKWAVE_TEST_OPTIONS": json.dumps(options)}

@@ -59,7 +59,7 @@ def test_the_doctor_warns_from_a_quarter_on_and_frees_the_queue(deaf):
     assert enqueue("look_up", "x", using="own").job_state is JobState.READY
 
 
-@pytest.mark.parametrize("handler", [pytest.param("look_up", marks=pytest.mark.sample), "write_and_enqueue"])
+@pytest.mark.parametrize("handler", ["look_up", "write_and_enqueue"])
 def test_a_job_that_somebody_waits_for_is_settled_without_telling(server, deaf, handler):
     job = enqueue(handler, "x", using="own", max_attempts=1)
     Job.objects.using("own").update(awaited=True)

@@ -20,7 +20,6 @@ def pool(options):
     return {"BACKWAVE_TEST_OPTIONS": json.dumps({"pool": options})}
 
 
-@pytest.mark.sample
 def test_ten_handlers_share_the_default_pool_and_the_worker_says_what_to_set():
     jobs = [enqueue("look_up", "x", max_attempts=1) for _ in range(40)]
 

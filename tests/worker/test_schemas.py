@@ -119,7 +119,6 @@ def stored(schema, file):
     )
 
 
-@pytest.mark.sample
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)
 def test_in_a_rolling_deploy_each_job_runs_where_it_is_understood(tmp_path):
