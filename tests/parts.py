@@ -1,6 +1,6 @@
 """Which test belongs to which part, and on which databases it runs; `tests/run.py` runs the parts.
 
-first       `make test`: all tests that hold a guarantee, the quick ones, and the slow ones marked `sample`
+first       `make test`: all tests that hold a guarantee, most quick ones, and the slow ones marked `sample`
 rest        `make test-rest`, and so `.ci/run`: all others, but for the next part
 extra       `make test-extra`, and so `.ci/run --full`: tests marked `extra`, and some repeats
 processes   all tests that start processes, of whatever part; for finding unsteady ones
@@ -66,8 +66,24 @@ WHERE = {
     ("sqlite", "postgres"): THREADS_AND_PROCESSES,
 }
 
-#: The only repeats in the first part are the guarantees and the quick tests of these.
-REPEATED_FIRST = ("store",)
+#: Each test of these is quick, but together they would take `make test` past its five minutes.
+NOT_FIRST = (
+    "admin/test_identity.py",
+    "admin/test_paging.py",
+    "admin/test_schedules.py",
+    "bridge/test_operating.py",
+    "core/test_driver_properties.py",
+    "monitoring/test_overview.py",
+    "store/test_doctor.py",
+    "store/test_keys_races.py",
+    "testing/test_clock.py",
+)
+
+#: The only repeats in the first part are the guarantees and the quick tests of a job's way through the store.
+REPEATED_FIRST = tuple(
+    f"store/test_{name}.py"
+    for name in ("enqueue", "keys", "claim", "turn", "heartbeat", "fence", "settle", "atomic", "expire")
+)
 
 _THROUGH_THE_ORM = ("admin", "commands", "contract", "example", "testing")
 _FUZZ = ("fuzz/test_admin.py", "fuzz/test_commands.py", "fuzz/test_garbage.py", "fuzz/test_others.py")
@@ -124,7 +140,8 @@ def part_of(item: pytest.Item, database: str) -> str:
         return EXTRA
     if repeat:
         return FIRST if _is_in(item.path, REPEATED_FIRST) and not marked("slow") else REST
-    return REST if marked("slow") and not marked("sample") else FIRST
+    later = _is_in(item.path, NOT_FIRST) or (marked("slow") and not marked("sample"))
+    return REST if later else FIRST
 
 
 def belongs(item: pytest.Item, part: str, database: str) -> bool:

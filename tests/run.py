@@ -33,8 +33,8 @@ DATABASES = ("sqlite", "postgres", "mysql")
 #: Runs at the same time.
 AT_ONCE = 2
 
-#: Processes of a run for each core: tests often wait for a worker or a server.
-PER_CORE = 1.5
+#: Processes of a run for each core. Outside the first part, tests often wait for a worker or a server.
+PER_CORE = dict.fromkeys(PARTS, 1.5) | {FIRST: 1}
 
 #: More processes would use up the connections of a database server.
 MOST_PROCESSES = 8
@@ -47,7 +47,7 @@ type Report = dict[str, Any]
 
 def run(part: str, database: str, file: Path, arguments: Sequence[str]) -> Report | None:
     """Run a part. Return the report in `file`; None if pytest wrote none."""
-    processes = min(MOST_PROCESSES, math.ceil(PER_CORE * _cores()))
+    processes = min(MOST_PROCESSES, math.ceil(PER_CORE[part] * _cores()))
     sharing = (f"--numprocesses={processes}", "--dist=loadgroup", "--no-loadscope-reorder")
     return _pytest(f"{part}:{database}", database, file, f"--part={part}", *sharing, *arguments)
 
@@ -102,7 +102,7 @@ def summary(reports: Mapping[tuple[str, str], Mapping[str, Any] | None]) -> Iter
         yield from (f"  {line}" for line in without_rabbitmq(report))
         left += report["left_out"]
     if {part for part, _ in reports} == {FIRST}:
-        yield f"Left out: {left} slow tests and repeats on PostgreSQL, and MariaDB."
+        yield f"Left out: {left} slower tests and repeats on PostgreSQL, and MariaDB."
         yield "  `make test-rest test-extra` runs them. CONTRIBUTING.md lists the programs that it needs."
         yield "  `.ci/run` also checks style, types and docs, and runs the simulator and the mutants."
 
@@ -141,6 +141,10 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.run", allow_abbrev=False)
     parser.add_argument("runs", nargs="+", type=_part_on_database, metavar="PART:DATABASE")
     ours, theirs = parser.parse_known_args()
+    if not (TESTS / "core" / "__pycache__").exists():  # or each process would compile everything for itself
+        print("Compiling the tests. This happens once.", flush=True)
+        collect = [sys.executable, "-m", "pytest", "--collect-only"]
+        subprocess.call(collect, cwd=TESTS.parent, stdout=subprocess.DEVNULL)
     pool = ThreadPoolExecutor(AT_ONCE)
     try:
         done = pool.map(lambda one: run(*one, path(one[1], one[0]), theirs), ours.runs)

@@ -72,7 +72,7 @@ def test_the_last_lines_name_second_tries_and_what_was_left_out():
     assert lines[:3] == [
         "first on sqlite: ok, 7 passed",
         "  passed only at its second try, mend it: a",
-        "Left out: 5 slow tests and repeats on PostgreSQL, and MariaDB.",
+        "Left out: 5 slower tests and repeats on PostgreSQL, and MariaDB.",
     ]
     assert "make test-rest" in lines[3]
 
