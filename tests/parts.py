@@ -5,7 +5,7 @@ rest        `make test-rest`, and so `.ci/run`: all others, but for the next par
 extra       `make test-extra`, and so `.ci/run --full`: tests marked `extra`, and some repeats
 processes   all tests that start processes, of whatever part; for finding unsteady ones
 
-A *repeat* is a test that runs on SQLite and then again on a server.
+A *repeat* is a run on a server of a test that SQLite runs too.
 """
 
 from __future__ import annotations
@@ -94,22 +94,37 @@ REPEATED_IN_EXTRA = {
         *_THROUGH_THE_ORM,
         *_FUZZ,
         *THREADS_AND_PROCESSES,
+        "bridge/test_operating.py",
+        "monitoring/test_overview.py",
         "simulation/test_schedules.py",
-        "simulation/test_why.py",
+        "store/test_keys_model.py",
+        "worker/test_aliases.py",
     ),
     "mysql": (
         *_THROUGH_THE_ORM,
         *_FUZZ,
         "api",
-        "bridge/test_consumers.py",
-        "bridge/test_senders.py",
+        "bridge",
         "monitoring",
+        "store/test_doctor.py",
+        "store/test_keys_model.py",
         "why",
         "worker/test_ahead.py",
         "worker/test_aliases.py",
         "worker/test_jobs.py",
+        "worker/test_waiting.py",
     ),
 }
+
+
+#: Slow tests of which PostgreSQL's run is enough, except in the extra part.
+EXTRA_ON_SQLITE = (
+    "bridge/test_consumers.py",
+    "bridge/test_senders.py",
+    "bridge/test_speed.py",
+    "simulation/test_graphs.py",
+    "simulation/test_limits.py",
+)
 
 
 def runs_on(file: Path, database: str) -> bool:
@@ -137,6 +152,8 @@ def part_of(item: pytest.Item, database: str) -> str:
     if marked("guarantee"):
         return FIRST
     if marked("extra") or (repeat and _is_in(item.path, REPEATED_IN_EXTRA[database])):
+        return EXTRA
+    if database == "sqlite" and _is_in(item.path, EXTRA_ON_SQLITE) and marked("slow"):
         return EXTRA
     if repeat:
         return FIRST if _is_in(item.path, REPEATED_FIRST) and not marked("slow") else REST

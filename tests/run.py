@@ -1,8 +1,8 @@
-"""Run parts of the tests (see `tests/parts.py`), two at a time, and say what came of them.
+"""Run parts of the tests (see `tests/parts.py`), the databases side by side, and say what came of them.
 
     python -m tests.run first:sqlite first:postgres -k fence
 
-Options that it does not know go to pytest. One run keeps the cores busy while the other waits.
+Options that it does not know go to pytest. One run keeps the cores busy while another waits.
 
 A test that starts processes and fails runs once more, alone, after all runs. A worker that gets
 no processor for as long as its lease loses it, as it should, and no bound tells that from a fault. The last
@@ -29,9 +29,6 @@ from tests.parts import FIRST, PARTS, TESTS
 from tests.report import path, read, refused, second_tries, without_rabbitmq
 
 DATABASES = ("sqlite", "postgres", "mysql")
-
-#: Runs at the same time.
-AT_ONCE = 2
 
 #: Processes of a run for each core. Outside the first part, tests often wait for a worker or a server.
 PER_CORE = dict.fromkeys(PARTS, 1.5) | {FIRST: 1}
@@ -145,12 +142,17 @@ def main() -> int:
         print("Compiling the tests. This happens once.", flush=True)
         collect = [sys.executable, "-m", "pytest", "--collect-only"]
         subprocess.call(collect, cwd=TESTS.parent, stdout=subprocess.DEVNULL)
-    pool = ThreadPoolExecutor(AT_ONCE)
+    # The parts of one database take turns: on a server that was given, their databases have the same names.
+    pools = {database: ThreadPoolExecutor(1) for database in DATABASES}
     try:
-        done = pool.map(lambda one: run(*one, path(one[1], one[0]), theirs), ours.runs)
-        reports = dict(zip(ours.runs, done, strict=True))
+        futures = {
+            (part, database): pools[database].submit(run, part, database, path(database, part), theirs)
+            for part, database in ours.runs
+        }
+        reports = {which: future.result() for which, future in futures.items()}
     finally:
-        pool.shutdown(cancel_futures=True)  # after Ctrl-C no further run begins
+        for pool in pools.values():
+            pool.shutdown(wait=False, cancel_futures=True)  # after Ctrl-C no further run begins
     for (part, database), report in reports.items():
         if report:
             try_again(report, database, path(database, part))

@@ -24,6 +24,7 @@ ONE_FAILURE = {
 }
 
 
+@pytest.mark.extra
 @pytest.mark.process
 @pytest.mark.parametrize(
     ("part", "test", "failures", "tries", "green"),

@@ -60,7 +60,7 @@ def test_a_seed_replays_exactly(database: Any) -> None:
     assert first.digest == again.digest
 
 
-@pytest.mark.slow
+@pytest.mark.extra
 @pytest.mark.process
 @pytest.mark.only_on("sqlite")
 def test_a_replay_depends_on_no_hash_seed() -> None:
@@ -80,7 +80,7 @@ def test_a_replay_depends_on_no_hash_seed() -> None:
     assert first == replay("2")
 
 
-@pytest.mark.slow
+@pytest.mark.extra
 @pytest.mark.only_on("sqlite")
 def test_the_list_of_its_faults_is_all_that_a_run_needs(database: Any) -> None:
     """A run with the faults that a seed drew, given as a list, is that seed's run."""

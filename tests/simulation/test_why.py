@@ -63,6 +63,7 @@ def codes_met(database, monkeypatch):
     return met
 
 
+@pytest.mark.extra
 def test_the_answer_never_lies(database, monkeypatch):
     assert codes_met(database, monkeypatch) >= {"any-moment", "behind", "later", "retry", "lease-lapsed"}
 
