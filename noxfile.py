@@ -18,7 +18,7 @@ DJANGOS = ["5.2", "6.0", "6.1"]
 
 #: What a version of Django or Python could break: whatever touches their interfaces. Not among it are the
 #: slow tests, and those of docs and tools, which `.ci/run` runs.
-PARTS = ["admin", "api", "commands", "contract", "core", "store", "why", "worker"]
+PARTS = ["admin", "api", "commands", "contract", "core", "kept", "monitoring", "store", "why", "worker"]
 QUICK = ["-m", "not slow", *(f"tests/{part}" for part in PARTS)]
 
 #: What `tests/contract/test_third_parties.py` imitates.
