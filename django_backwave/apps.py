@@ -2,7 +2,8 @@
 
 from typing import Any
 
-from django.apps import AppConfig
+import django
+from django.apps import AppConfig, apps
 from django.db.models.signals import pre_migrate
 from django.utils.translation import gettext_lazy as _
 
@@ -16,9 +17,11 @@ class BackWaveConfig(AppConfig):
 
     def ready(self) -> None:
         """Register the system checks, and keep our migrations from blocking workers."""
-        from django_backwave import checks  # noqa: F401 - importing registers them
+        from django_backwave import checks, compat  # noqa: F401 - importing registers them
 
         pre_migrate.connect(_before_migrate, sender=self)
+        if django.VERSION < (6, 0) and apps.is_installed("django.contrib.auth"):
+            compat.spare_endpoints_the_session()
 
 
 def _before_migrate(*, using: str, verbosity: int, plan: Any = (), stdout: Any = None, **_: Any) -> None:
