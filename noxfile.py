@@ -18,8 +18,24 @@ DJANGOS = ["5.2", "6.0", "6.1"]
 
 #: What a version of Django or Python could break: whatever touches their interfaces. Not among it are the
 #: slow tests, and those of docs and tools, which `.ci/run` runs.
-PARTS = ["admin", "api", "commands", "contract", "core", "kept", "monitoring", "store", "why", "worker"]
-QUICK = ["-m", "not slow", *(f"tests/{part}" for part in PARTS)]
+PARTS = [
+    "admin",
+    "api",
+    "bridge",
+    "commands",
+    "contract",
+    "core",
+    "kept",
+    "monitoring",
+    "store",
+    "why",
+    "worker",
+]
+
+#: On PostgreSQL only what has statements of its own: the rest takes the same way through the ORM.
+ON_POSTGRES = ["api", "kept", "monitoring", "store", "why", "worker"]
+
+QUICK = ["-n", "auto", "--dist", "loadfile", "-m", "not slow"]
 
 #: What `tests/contract/test_third_parties.py` imitates.
 THIRD_PARTIES = [
@@ -37,8 +53,9 @@ THIRD_PARTIES = [
 def tests(session: nox.Session, django: str) -> None:
     """Run what is quick on SQLite and PostgreSQL, on one Django."""
     session.install(f".[test{',django52' if django == '5.2' else ''}]", f"Django~={django}.0")
-    for database in ("sqlite", "postgres"):
-        session.run("pytest", "-q", *(session.posargs or QUICK), env={"BACKWAVE_TEST_DATABASE": database})
+    for database, parts in (("sqlite", PARTS), ("postgres", ON_POSTGRES)):
+        chosen = session.posargs or [*QUICK, *(f"tests/{part}" for part in parts)]
+        session.run("pytest", "-q", *chosen, env={"BACKWAVE_TEST_DATABASE": database})
 
 
 @nox.session

@@ -27,6 +27,7 @@ from pathlib import Path
 
 import django
 from django.conf import settings
+from django.core.checks.registry import registry
 
 from tests.databases import chosen
 
@@ -37,12 +38,16 @@ BASE, TEMPLATE = "base", "template"
 
 #: What the base imports; none of it reads the settings.
 LIBRARIES = (
-    "django.contrib.admin",
+    "django.contrib.admin.views.main",
+    "django.contrib.auth.checks",
     "django.core.management.base",
     "django.db.migrations",
+    "django.db.backends.sqlite3.base",
     "django.db.models",
+    "django_backwave.core.driver.driver",
+    "django_backwave.exceptions",
 )
-DRIVERS = {"postgres": ("psycopg",)}
+DRIVERS = {"postgres": ("django.db.backends.postgresql.base",)}
 
 #: Templates that wait at the same time, at most; each holds some 50 MB.
 MOST = 4
@@ -163,6 +168,10 @@ def be_forked() -> None:
         modules = (*LIBRARIES, *DRIVERS.get(chosen(), ()))
     else:
         django.setup()
+        # Django's own checks would find the same in each fork, and take a third of its start.
+        registry.registered_checks = {
+            check for check in registry.registered_checks if not check.__module__.startswith("django.")
+        }
         # None with handlers, of which a supervisor knows nothing.
         modules = (settings.ROOT_URLCONF, "django_backwave.management.commands.backwave_worker")
     for module in modules:

@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
-from itertools import count, islice
+from itertools import chain, count, islice
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
@@ -31,6 +31,9 @@ PLANS = Path(__file__).parent / "plans"
 #: With `--coverage`, up to so many times the seeds are tried. A change of the code moves what a seed meets,
 #: so a fixed number of them would miss a rare situation now and then.
 FURTHER = 5
+
+#: Seeds that meet the rarest situations. `--coverage` tries them first, which saves it 150 others.
+RARE = (238, 345)
 
 _opened: dict[str, Any] = {}
 
@@ -147,9 +150,8 @@ def _plans(options: argparse.Namespace) -> Iterator[Any]:
     from tests.simulation.faults import Plan
 
     if options.minutes is None:
-        seeds: Iterator[int] = islice(
-            count(options.start), options.seeds * (FURTHER if options.coverage else 1)
-        )
+        rare, most = (RARE, options.seeds * FURTHER) if options.coverage else ((), options.seeds)
+        seeds: Iterator[int] = islice(chain(rare, count(options.start)), most)
     else:
         until = time.monotonic() + 60 * options.minutes if options.minutes else float("inf")
         seeds = iter(lambda: secrets.randbits(64) if time.monotonic() < until else -1, -1)
@@ -164,7 +166,10 @@ def _many(options: argparse.Namespace) -> int:
     told: set[str] = set()  # by which oracles: of each, the first failure is minimised
     with suppress(KeyboardInterrupt), closing(_results(options)) as results:
         for result in results:
+            missing = coverage.missing()
             coverage.add(result)
+            if options.coverage and coverage.runs > options.seeds and coverage.missing() != missing:
+                _say([f"Seed {result.plan.seed} met what the first {options.seeds} did not: add it to RARE."])
             if result.violation is not None:
                 new = result.violation.oracle not in told
                 told.add(result.violation.oracle)
