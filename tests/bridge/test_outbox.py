@@ -7,12 +7,15 @@ from datetime import timedelta
 from unittest import mock
 
 import pytest
+from django.core.management import CommandError
 from django.db import OperationalError, connections, transaction
+from django.db.migrations.recorder import MigrationRecorder
 
 from django_backwave import EnqueueOutcomeUnknown, PreparedEnqueue, Resolution, enqueue_many, job, why
 from django_backwave.compat import TaskResultDoesNotExist
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import ForeignTransaction, InvalidJob, WaitTimeout
+from django_backwave.management.database import usable_database
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.bridge.support import Crash, echo, end_leases, run, wait_until_done, worker
@@ -186,3 +189,25 @@ def test_killed_workers_deliver_each_committed_job_once():
 
     assert sorted(str(each.pk) for each in Job.objects.using("other")) == sorted(committed)
     assert not process.said("action=other_database") + process.said("action=unknown_name")
+
+
+class OnlyInDefault:
+    def allow_migrate(self, db, app_label, **hints):
+        return app_label != "django_backwave" or db == "default"
+
+
+@pytest.mark.django_db(databases="__all__")
+def test_a_router_that_keeps_our_tables_out_is_named(settings, monkeypatch):
+    monkeypatch.setattr(connections["other"].introspection, "table_names", lambda *_: [])
+    monkeypatch.setattr(MigrationRecorder, "applied_migrations", lambda _: {("django_backwave", "0001"): 1})
+    again = (
+        "migrate django_backwave zero --fake --database other, and then: manage.py migrate --database other"
+    )
+    with pytest.raises(CommandError, match=f"Run: manage.py {again}"):
+        usable_database("other")
+
+    settings.DATABASE_ROUTERS = [OnlyInDefault()]
+    with pytest.raises(
+        CommandError, match=f"A router keeps django_backwave out of it.*allow_migrate.*{again}"
+    ):
+        usable_database("other")

@@ -2,8 +2,9 @@
 
 from collections.abc import Iterator
 
-from django.db import connections
+from django.db import connections, router
 from django.db.migrations.executor import MigrationExecutor
+from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import Model
 
 from django_backwave.models import (
@@ -74,6 +75,17 @@ def gaps(*, using: str) -> list[str]:
             wanted = [field.column for field in options.concrete_fields]
             found += [f"column {table}.{column}" for column in wanted if column not in there]
     return found
+
+
+def remedy_for_gaps(using: str) -> str:
+    """Return how to get the tables. Where a router forbids them, ``migrate`` only records the migrations."""
+    connection, remedy = connections[using], f"manage.py migrate --database {using}"
+    is_recorded = any(app == APP for app, _ in MigrationRecorder(connection).applied_migrations())
+    if is_recorded and Job._meta.db_table not in connection.introspection.table_names():
+        remedy = f"manage.py migrate {APP} zero --fake --database {using}, and then: {remedy}"
+    if router.allow_migrate_model(using, Job):
+        return f"Run: {remedy}"
+    return f"A router keeps {APP} out of it. Let allow_migrate() return True for it there, and run: {remedy}"
 
 
 def check_migrations(*, using: str) -> Iterator[Result]:
