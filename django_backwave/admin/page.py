@@ -235,6 +235,7 @@ def verb(action: Action) -> str:
         "open_limit": _("open a limit"),
         "store": _("store"),
         "remove": _("remove"),
+        "delete_message": _("delete an unsent message"),
         "override": _("override the time"),
         "take_back": _("take back the time"),
     }

@@ -14,6 +14,7 @@ from django_backwave.admin import display
 from django_backwave.admin.base import VIEW_PAYLOAD, ListedAdmin
 from django_backwave.admin.filters import TypedFilter
 from django_backwave.admin.links import address
+from django_backwave.admin.operations import actor_of
 from django_backwave.admin.paging import Walk
 from django_backwave.amqp.sequences import flush_of
 from django_backwave.conf import jobs_database
@@ -68,11 +69,12 @@ class OutgoingAdmin(ListedAdmin):
 
     def delete_model(self, request: HttpRequest, obj: Outgoing) -> None:
         """Discard one message."""
-        outgoing.discard([obj.pk], flush_of, using=jobs_database())
+        outgoing.discard([obj.pk], flush_of, actor=actor_of(request), using=jobs_database())
 
     def delete_queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> None:
         """Discard the ticked messages."""
-        outgoing.discard(list(queryset.values_list("pk", flat=True)), flush_of, using=jobs_database())
+        numbers = list(queryset.values_list("pk", flat=True))
+        outgoing.discard(numbers, flush_of, actor=actor_of(request), using=jobs_database())
 
     @admin.display(description=_("sequence"))
     def sequence_column(self, row: Outgoing) -> SafeString:
@@ -90,7 +92,9 @@ class OutgoingAdmin(ListedAdmin):
         if not row.readable:
             return display.hidden("view_payload")
         fields = row.message if isinstance(row.message, dict) else {}
-        body = Truncator(str(fields.get("body", row.message))).chars(SHOWN)
+        body = Truncator(
+            "base64: " * bool(fields.get("base64")) + str(fields.get("body", row.message))
+        ).chars(SHOWN)
         return display.two_lines(
             f"{fields.get('exchange') or '(default)'} → {fields.get('routing_key')}", body
         )

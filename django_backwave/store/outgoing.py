@@ -10,14 +10,16 @@ from typing import Any
 
 from django.db import connections
 
+from django_backwave.core.bounds import ACTOR_LENGTH
+from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.keys import Admission, OnConflict
 from django_backwave.core.work import NewJob
-from django_backwave.models import Outgoing
+from django_backwave.models import Action, Outgoing
 from django_backwave.models.readable import is_unreadable
 from django_backwave.store import keys
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import passing
-from django_backwave.store.database.locking import has_row_locks, unlocked, writing
+from django_backwave.store.database.locking import has_row_locks, unlocked, waiting, writing
 from django_backwave.store.enqueue import refuse_foreign_transaction
 
 
@@ -91,9 +93,16 @@ def send(row: Outgoing, confirmed: Callable[[], str | None], *, using: str) -> S
     return Step.GONE
 
 
-def discard(numbers: Collection[int], flush_of: Callable[[str], NewJob], *, using: str) -> None:
-    """Delete messages unsent, and let their sequences go on at once."""
+def discard(numbers: Collection[int], flush_of: Callable[[str], NewJob], *, actor: str, using: str) -> None:
+    """Delete messages unsent, record who did it, and let their sequences go on at once."""
     rows = Outgoing.objects.using(using).filter(pk__in=numbers)
     with writing(using):
         hurry(map(flush_of, sorted(set(rows.values_list("sequence", flat=True)))), using=using)
+        # Locked, or a message that a flush is sending now would be recorded as deleted.
+        found = list(waiting(rows.order_by("pk"), using=using).values_list("pk", "sequence"))
         rows._raw_delete(using)
+        done = {"at": clock.read(using), "actor": actor[:ACTOR_LENGTH], "verb": "delete_message"}
+        Action.objects.using(using).bulk_create(
+            Action(queue=MESSAGES, result="removed", detail=f"{sequence} #{number}", **done)
+            for number, sequence in found
+        )
