@@ -23,12 +23,13 @@ if TYPE_CHECKING:
     from django_backwave.client.results import JobResult
     from django_backwave.client.why import awhy, why
     from django_backwave.core.actions import CancelResult
+    from django_backwave.core.broker_url import rabbitmq_from_url
     from django_backwave.core.operation import Disposition, Resolution
     from django_backwave.core.policy import Backoff
     from django_backwave.core.states import JobState
     from django_backwave.exceptions import EnqueueOutcomeUnknown, GiveUp, Retry, SlowDown, Snooze, Stopped
 
-__version__ = "0.3.0.dev1"
+__version__ = "0.3.0.dev2"
 
 # Earlier pickles name modules by paths that have changed since; those are found in `former/`.
 __path__.append(f"{__path__[0]}/former")
@@ -58,6 +59,7 @@ _HOMES = {
     "enqueue_many": "django_backwave.client.jobs",
     "first_time": "django_backwave.client.inbox",
     "job": "django_backwave.client.jobs",
+    "rabbitmq_from_url": "django_backwave.core.broker_url",
     "schedule": "django_backwave.client.declarations",
     "why": "django_backwave.client.why",
 }
@@ -87,6 +89,7 @@ __all__ = [
     "enqueue_many",
     "first_time",
     "job",
+    "rabbitmq_from_url",
     "schedule",
     "why",
 ]

@@ -37,7 +37,8 @@ def configured() -> Broker | None:
     if not isinstance(given, dict):
         raise ImproperlyConfigured(
             f"BACKWAVE['RABBITMQ'] must be a dict or None, got a {type(given).__name__}. Django's error "
-            f"reports would show the password in a URL. Write: {_EXAMPLE}"
+            f"reports would show the password in a URL. Write {_EXAMPLE}, or for a URL: "
+            "django_backwave.rabbitmq_from_url(url)"
         )
     for key in given.keys() - _KEYS:
         raise ImproperlyConfigured(
@@ -55,6 +56,17 @@ def configured() -> Broker | None:
         vhost=texts["VHOST"],
         tls=tls,
     )
+
+
+def empty_keys() -> dict[str, object]:
+    """Return the keys whose value is empty, as an unset variable's is, each with what it then means."""
+    given, defaults = conf.value("RABBITMQ") or {}, _TEXTS | {"TLS": False}
+    # Not the port: its default follows from TLS.
+    return {key: defaults[key] for key in defaults if key in given and _is_empty(given[key])}
+
+
+def _is_empty(value: object) -> bool:
+    return value is None or (isinstance(value, str) and not value.strip())
 
 
 def _text(key: str, value: Any) -> str:

@@ -10,7 +10,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS
 
 from django_backwave import conf
-from django_backwave.amqp.broker import configured
+from django_backwave.amqp.broker import configured, empty_keys
 from django_backwave.amqp.receivers import declared
 from django_backwave.client import registry
 from django_backwave.core.bridge import MESSAGES
@@ -18,7 +18,7 @@ from django_backwave.core.bridge import MESSAGES
 
 @register()
 def check_rabbitmq(**_: Any) -> list[CheckMessage]:
-    """Report a setting that can't be used (E009), and a missing pika (E010)."""
+    """Report a setting that can't be used (E009) or has empty values (W014), and a missing pika (E010)."""
     with suppress(ImproperlyConfigured):  # check_settings reports a BACKWAVE that is no dict
         return [] if conf.value("RABBITMQ") is None else list(_of_the_setting())
     return []
@@ -29,6 +29,13 @@ def _of_the_setting() -> Iterator[CheckMessage]:
         configured()
     except ImproperlyConfigured as error:
         yield Error(str(error), hint="docs/rabbitmq.md lists the keys.", id="django_backwave.E009")
+    else:
+        for key, default in empty_keys().items():
+            yield Warning(
+                f"BACKWAVE['RABBITMQ'][{key!r}] is empty, so it is taken to be {default!r}.",
+                hint="Set the environment variable that it comes from. For the default, leave the key out.",
+                id="django_backwave.W014",
+            )
     if find_spec("pika") is None:
         yield Error(
             "BACKWAVE['RABBITMQ'] is set, but pika is not installed.",
