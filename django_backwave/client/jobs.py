@@ -60,7 +60,7 @@ class BackWaveTask(Options):
         if options.get("atomic") and iscoroutinefunction(func):
             raise InvalidJob(
                 f"atomic of {where} must be False: a transaction cannot span a coroutine. "
-                "Write a plain function."
+                "Write a plain function, and call coroutines from it with asgiref.sync.async_to_sync."
             )
         _fill(self, {**options, "func": func})
         backend = self.get_backend()

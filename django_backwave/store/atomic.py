@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from datetime import datetime
 from typing import Any
 
-from django.db import InterfaceError, OperationalError, connections
+from django.db import Error, InterfaceError, OperationalError, connections
 
 from django_backwave.core.operation import Disposition
 from django_backwave.core.protocol import Report
@@ -116,9 +116,8 @@ def completing(
     with _busy_at_commit(gate), handlers_transaction(using, waits), _opened(gate):
         if not _may_begin(job, worker, using, now):
             raise LeaseGone
-        connection: Any = connections[using]
-        yield
-        check_still_open(connection)
+        with kept_open(using):
+            yield
         final = report()
         _last_checks(using)
         if not _complete(final, job, worker=worker, using=using, now=now):
@@ -215,18 +214,36 @@ def _may_begin(job: Claimed, worker: str, using: str, now: datetime | None) -> b
     return fence.held([job.job_id], job.attempt, worker, using=using, now=now).exists()
 
 
-def check_still_open(connection: Any) -> None:
-    """Refuse to record a success that would not commit together with the block's writes."""
-    alias = connection.alias
-    same = connections[alias] is connection and not connection.closed_in_transaction
-    if not same or not connection.in_atomic_block:
-        raise NotAtomic(
-            f"The connection to {alias!r} was closed within the atomic job, so its writes are lost. "
-            "Leave it open."
-        )
+@contextmanager
+def kept_open(using: str) -> Iterator[None]:
+    """Surround a handler. Raises NotAtomic if its writes would not commit with the open transaction."""
+    connection: Any = connections[using]
+    depth = len(connection.savepoint_ids)
+    closed = (
+        f"The handler closed the connection to {using!r} inside its transaction, so its writes are lost. "
+        "Remove close_old_connections() or connection.close(): workers and consumers see to that."
+    )
+    try:
+        yield
+    except Error as error:
+        if connection.closed_in_transaction:  # its next query would look like an outage
+            raise NotAtomic(closed) from error
+        raise
+    else:
+        same = connections[using] is connection and not connection.closed_in_transaction
+        if not same or not connection.in_atomic_block:
+            raise NotAtomic(closed)
+    finally:
+        # Or the end of our block would only end one of the handler's, and commit nothing.
+        left_open = len(connection.savepoint_ids) - depth
+        for _ in range(left_open):
+            connection.savepoint_ids.pop()
+            connection.atomic_blocks.pop()
+    if left_open > 0:
+        raise NotAtomic(f"The handler left an atomic() block open on {using!r}. Use it in a with statement.")
     if connection.needs_rollback:
         raise NotAtomic(
-            f"The transaction on {alias!r} was marked to be rolled back, by set_rollback(True) or by a "
+            f"The transaction on {using!r} was marked to be rolled back, by set_rollback(True) or by a "
             "database error that was caught within it, so its writes cannot be committed. Raise an "
             "exception to fail; catch a database error outside of an atomic() block of its own."
         ) from connection.rollback_exc

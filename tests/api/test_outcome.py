@@ -32,6 +32,7 @@ from django_backwave.models import Job
 from django_backwave.store import enqueue as door
 from django_backwave.store.database.errors import in_doubt
 from django_backwave.store.database.transactions import is_durable
+from django_backwave.worker.running.writes import _guard_other_connection
 from tests.api import handlers
 from tests.app.models import Entry
 from tests.databases import parse_url
@@ -300,7 +301,7 @@ def test_one_block_leaves_nothing_to_the_next():
     with transaction.atomic():
         result = handlers.send_receipt.enqueue(7)
         assert confirmed(result) == "in_transaction"
-    assert connection.execute_wrappers == []
+    assert {*connection.execute_wrappers} <= {_guard_other_connection}  # which stays, and is idle
 
 
 @django_backwave.atomic

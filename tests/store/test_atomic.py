@@ -431,7 +431,7 @@ def _commit():
 MISUSES = {
     "set_rollback": (lambda: transaction.set_rollback(True), NotAtomic, "marked to be rolled back"),
     "an error caught within": (_caught_without_a_block, NotAtomic, "marked to be rolled back"),
-    "a closed connection": (lambda: connection.close(), NotAtomic, "was closed within"),
+    "a closed connection": (lambda: connection.close(), NotAtomic, "closed the connection"),
     "a durable block": (_durable, RuntimeError, "durable"),
     "a commit": (_commit, transaction.TransactionManagementError, "forbidden"),
     "SQL that is wrong": (lambda: connection.cursor().execute("SELEC"), DatabaseError, ""),
@@ -461,7 +461,7 @@ def test_a_connection_that_was_exchanged_is_noticed():
         del connections["default"]
 
     def run():
-        with pytest.raises(NotAtomic, match="was closed within"):
+        with pytest.raises(NotAtomic, match="closed the connection"):
             complete(job, exchange)
 
     together(run)  # in a thread, and so with connections, of its own

@@ -91,6 +91,11 @@ def opened_at(connection: Any) -> float:
     return _opened_at.setdefault(connection, clock.monotonic())
 
 
+def of_all_threads() -> list[Any]:
+    """Return the connections that any thread has opened."""
+    return [connection for reference in _opened_at.keyrefs() if (connection := reference()) is not None]
+
+
 def doubt_older(instant: float) -> None:
     """Make all threads replace connections older than an instant, before their next job or round."""
     global _doubted_at
@@ -121,7 +126,7 @@ def separate_at_forks() -> None:
 
 
 def _hold() -> None:
-    _inherited.connections = [reference() for reference in _opened_at.keyrefs()]
+    _inherited.connections = of_all_threads()
 
 
 def _let_go() -> None:

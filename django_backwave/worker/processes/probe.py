@@ -11,7 +11,7 @@ class HeartbeatFile:
     """Touches a file. Where it cannot, the probe sees a stale one, and no job suffers."""
 
     def __init__(self, path: Path) -> None:
-        self._path = path
+        self._path = path.absolute()  # a handler may change the working directory
         self._failed = False
 
     def touch(self) -> None:

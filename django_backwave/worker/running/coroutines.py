@@ -24,6 +24,7 @@ from django_backwave.core.protocol import Report
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
 from django_backwave.worker.database.connections import Hygiene
+from django_backwave.worker.running import leftovers
 from django_backwave.worker.running.threads import touch_shared
 
 if TYPE_CHECKING:
@@ -38,9 +39,10 @@ YIELD_EVERY = 0.002
 class _Started:
     """The tasks and thread calls that one handler has started."""
 
-    __slots__ = ("calls", "tasks")
+    __slots__ = ("calls", "name", "tasks")
 
-    def __init__(self) -> None:
+    def __init__(self, name: str) -> None:
+        self.name = name
         self.tasks: set[asyncio.Task[Any]] = set()
         self.calls: set[Future[Any]] = set()
 
@@ -77,12 +79,13 @@ class _Kept(threading.local):
 _kept = _Kept()
 
 
-def _fit[**P, T](function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-    """Call a function with connections that work, and leave none to the next with a transaction open."""
+def _fit[T](name: str, function: Callable[[], T]) -> T:
+    """Call a function with connections that work, and leave no open transaction or loop to the next."""
     _kept.hygiene.before()
     try:
-        return function(*args, **kwargs)
+        return function()
     finally:
+        leftovers.clear(name)
         _kept.hygiene.after()
 
 
@@ -93,8 +96,9 @@ class _Threads(ThreadPoolExecutor):
     """
 
     def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        future = super().submit(_fit, function, *args, **kwargs)
         started = _started.get()
+        name = "unknown" if started is None else started.name
+        future = super().submit(_fit, name, partial(function, *args, **kwargs))
         if started is not None:
             started.calls.add(future)
             future.add_done_callback(started.calls.discard)
@@ -182,37 +186,47 @@ class Coroutines:
         self._loop.stop()
 
     async def _serve(self, inbox: asyncio.Queue[Execution | None]) -> None:
-        async with ThreadSensitiveContext() as mine:
-            hygiene = Hygiene()
-            touch_shared()
-            base = contextvars.copy_context()
-            following: Execution | None = None
-            has_thread = False
-            while not self._stopping:
-                execution = following or await self._undisturbed(inbox.get())
-                if execution is None:
-                    continue
-                if has_thread and await self._undisturbed(_in_thread(hygiene.before)) is False:
-                    report = execution.put_off()
-                else:
-                    report = await self._attempt(execution, base.copy())
-                has_thread = has_thread or _has_thread(mine)
-                if has_thread:
-                    # Runs behind whatever the handler left there: so it has really stopped now.
-                    failed_on = execution.using if isinstance(report.outcome, Failed) else None
-                    await self._undisturbed(_in_thread(partial(hygiene.after, failed_on=failed_on)))
-                following = self._ended(report)
-                if following is None:
-                    self._idle.append(inbox)
-                elif clock.monotonic() >= self._yield_at:
-                    # Handlers that never wait would keep the others from going on.
-                    await self._undisturbed(asyncio.sleep(0))
-                    self._yield_at = clock.monotonic() + YIELD_EVERY
+        touch_shared()
+        following: Execution | None = None
+        while not self._stopping:
+            async with ThreadSensitiveContext() as mine:  # a new one gets a new thread
+                following = await self._serve_in(mine, inbox, following)
+                if _has_thread(mine):
+                    await self._undisturbed(_in_thread(connections.close_all))
+
+    async def _serve_in(
+        self,
+        mine: ThreadSensitiveContext,
+        inbox: asyncio.Queue[Execution | None],
+        following: Execution | None,
+    ) -> Execution | None:
+        """Run attempts until the loop stops or the slot's thread is spoiled; return the next one, if any."""
+        hygiene, base = Hygiene(), contextvars.copy_context()
+        has_thread = is_spoiled = False
+        while not (self._stopping or is_spoiled):
+            execution = following or await self._undisturbed(inbox.get())
+            if execution is None:
+                continue
+            if has_thread and await self._undisturbed(_in_thread(hygiene.before)) is False:
+                report = execution.put_off()
+            else:
+                report = await self._attempt(execution, base.copy())
+            has_thread = has_thread or _has_thread(mine)
             if has_thread:
-                await _in_thread(connections.close_all)
+                # Runs behind whatever the handler left there: so it has really stopped now.
+                clean_up = partial(_clean_up, hygiene, execution, report)
+                is_spoiled = bool(await self._undisturbed(_in_thread(clean_up)))
+            following = self._ended(report)
+            if following is None:
+                self._idle.append(inbox)
+            elif clock.monotonic() >= self._yield_at:
+                # Handlers that never wait would keep the others from going on.
+                await self._undisturbed(asyncio.sleep(0))
+                self._yield_at = clock.monotonic() + YIELD_EVERY
+        return following
 
     async def _attempt(self, execution: Execution, context: contextvars.Context) -> Report:
-        started = _Started()
+        started = _Started(execution.job.name)
         context.run(_started.set, started)
         # Begins at once: a handler that never waits costs no round of the loop.
         task = asyncio.Task(execution.arun(), loop=self._loop, context=context, eager_start=True)
@@ -251,6 +265,13 @@ class Coroutines:
                 if slot is not None:
                     slot.uncancel()
         return None if task.cancelled() else task.result()
+
+
+def _clean_up(hygiene: Hygiene, execution: Execution, report: Report) -> bool:
+    """Make a slot's thread fit for the next job, and return whether it is spoiled."""
+    leftovers.clear(execution.job.name)
+    hygiene.after(failed_on=execution.using if isinstance(report.outcome, Failed) else None)
+    return leftovers.is_spoiled()
 
 
 def _has_thread(context: ThreadSensitiveContext) -> bool:

@@ -6,7 +6,7 @@ import contextvars
 import traceback
 from asyncio import CancelledError
 from collections.abc import Callable, Iterator
-from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from types import TracebackType
@@ -48,9 +48,10 @@ from django_backwave.store.reads.monitor import attempts_before
 from django_backwave.worker import clock
 from django_backwave.worker.database import pools, trouble
 from django_backwave.worker.database.connections import in_transaction
+from django_backwave.worker.running import around, leftovers
 from django_backwave.worker.running.backoff import with_own_backoff
 from django_backwave.worker.running.marks import OnceBlock
-from django_backwave.worker.running.shards import writing_only_to
+from django_backwave.worker.running.writes import writing_only_to
 
 logger = get_logger("worker")
 
@@ -137,7 +138,7 @@ class Execution:
         """Run the handler, unless the attempt is to stop before it starts. Raises nothing."""
         self.taken_at = clock.monotonic()
         try:
-            call = self._route()
+            call = self._route(on_loop=False)
             if isinstance(call, _Call):
                 return self._ended(self._atomic(call) if call.task.atomic else self._outcome(call))
             return self._ended(call)
@@ -148,7 +149,7 @@ class Execution:
         """Do what ``run`` does with an async handler."""
         self.taken_at = clock.monotonic()
         try:
-            call = self._route()
+            call = self._route(on_loop=True)
             return self._ended(await self._aoutcome(call) if isinstance(call, _Call) else call)
         except BaseException as error:
             return self._ended(Failed(describe(error)))
@@ -169,7 +170,7 @@ class Execution:
         )
         return Released(BUSY_DELAY)
 
-    def _route(self) -> _Call | Outcome:
+    def _route(self, *, on_loop: bool) -> _Call | Outcome:
         """Return the call to make; or the outcome, if the handler is not to start."""
         if self.switch.reason is not None:
             return self._stopped()
@@ -186,55 +187,43 @@ class Execution:
         misfit = registry.binds(task, args, kwargs)
         if misfit is not None:
             return Unroutable(f"the arguments do not fit {task.module_path}: {misfit}")
-        context = self._context(task) if task.takes_context or self.around else None
-        given = (context, *args) if task.takes_context else args
-        function: Callable[[], Any] = partial(task.func, *given, **kwargs)
-        if context is not None and self.around:
-            around = self._asurrounded if registry.is_async(task) else self._surrounded
-            function = partial(around, task, function, context)
+        function = self._bound(task, args, kwargs, on_loop=on_loop)
         if not task.atomic:
             self._begin()
         return _Call(task, function)
+
+    def _bound(
+        self, task: BackWaveTask, args: list[Any], kwargs: dict[str, Any], *, on_loop: bool
+    ) -> Callable[[], Any]:
+        """Return the handler with its arguments, inside the hooks."""
+        context = self._context(task) if task.takes_context or self.around else None
+        given = (context, *args) if task.takes_context else args
+        function: Callable[[], Any] = partial(task.func, *given, **kwargs)
+        if not on_loop:
+            function = partial(self._called, function)
+        if context is not None and self.around:
+            function = partial(self._asurrounded if on_loop else self._surrounded, task, function, context)
+        return function
 
     def _begin(self) -> None:
         self.started_at = clock.monotonic()
         if self.began is not None:
             self.began(self)
 
+    def _called(self, function: Callable[[], Any]) -> Any:
+        try:
+            return function()
+        finally:
+            leftovers.clear(self.job.name)
+
     def _surrounded(self, task: BackWaveTask, function: Callable[[], Any], context: JobContext) -> Any:
-        """Run a handler within the project's context managers, the first of them outermost."""
-        raised: BaseException | None = None
-        with ExitStack() as stack:
-            try:
-                for hook in self.around:
-                    manager = hooks.made(hook, context)
-                    hooks.refuse_asynchronous(manager, hook)
-                    with hooks.noting(hook):
-                        stack.enter_context(manager)
-                return self._evaluated(task, function())
-            except BaseException as error:
-                raised = error
-                raise
-        # Only if one of them has swallowed it: none can turn a failure into a success.
-        raise raised or AssertionError("nothing was raised, and nothing returned")
+        return around.surrounded(self.around, context, lambda: self._evaluated(task, function()))
 
     async def _asurrounded(self, task: BackWaveTask, function: Callable[[], Any], context: JobContext) -> Any:
-        """Do what ``_surrounded`` does with an async handler."""
-        raised: BaseException | None = None
-        async with AsyncExitStack() as stack:
-            try:
-                for hook in self.around:
-                    manager = hooks.made(hook, context)
-                    with hooks.noting(hook):
-                        if hasattr(manager, "__aenter__"):
-                            await stack.enter_async_context(manager)
-                        else:
-                            stack.enter_context(manager)
-                return self._evaluated(task, await function())
-            except BaseException as error:
-                raised = error
-                raise
-        raise raised or AssertionError("nothing was raised, and nothing returned")
+        async def evaluated() -> Any:
+            return self._evaluated(task, await function())
+
+        return await around.asurrounded(self.around, context, evaluated)
 
     def _evaluated(self, task: BackWaveTask, output: Any) -> Any:
         """Evaluate an output's lazy strings while the hooks are entered: one may have set the language."""
@@ -265,8 +254,9 @@ class Execution:
         try:
             with self._completing(lambda: output, waits=self._waits_to_begin):
                 self._stop_if_told()  # while it waited for its turn
-                self._begin()
-                output = _succeeded(call.task, call.function())
+                self._begin()  # outside the guard: receivers run in a copy of this context
+                with writing_only_to(self.using):
+                    output = _succeeded(call.task, call.function())
         except (_NotItsTurn, LeaseGone):
             return Released()  # which the fence refuses, too, if it was the lease
         except BaseException as error:
@@ -289,8 +279,14 @@ class Execution:
         self._refuse_block(task)
         done = Completion()
         try:
-            with self._completing(lambda: _succeeded(task, done.output), waits=self._stop_if_told):
-                yield done
+            with (
+                self._completing(lambda: _succeeded(task, done.output), waits=self._stop_if_told),
+                writing_only_to(self.using),
+            ):
+                try:
+                    yield done
+                finally:
+                    leftovers.clear(self.job.name)
         except LeaseGone:
             self.switch.tell(StopReason.LEASE_LOST)
             raise Stopped(StopReason.LEASE_LOST) from None
@@ -301,7 +297,10 @@ class Execution:
         if task.atomic:
             raise NotAtomic(f"{task.module_path} is atomic as a whole: remove context.atomic().")
         if registry.is_async(task):
-            raise NotAtomic(f"{task.module_path} is a coroutine function, which no transaction can span.")
+            raise NotAtomic(
+                f"{task.module_path} is a coroutine function, which no transaction can span. Make it a plain "
+                "function, and call coroutines from it with asgiref.sync.async_to_sync."
+            )
         if self.gate is not None and self.gate.written:
             raise NotAtomic(f"{task.module_path} has completed its job already: context.atomic() works once.")
         if self._in_transaction():
@@ -355,8 +354,7 @@ class Execution:
             with completing(gate, self.job, worker=self.worker, report=report, using=using, waits=waits):
                 self.switch.safe = not has_row_locks(using)
                 try:
-                    with writing_only_to(using):
-                        yield
+                    yield
                 finally:
                     self.switch.safe = False
         finally:
@@ -517,7 +515,7 @@ def _means_stop(error: BaseException) -> bool:
 def _beyond_us(frames: TracebackType | None) -> TracebackType | None:
     """Return the part of a traceback that begins in the handler: our own frames say nothing."""
     theirs = frames
-    while theirs is not None and theirs.tb_frame.f_code.co_filename == __file__:
+    while theirs is not None and theirs.tb_frame.f_code.co_filename in (__file__, around.__file__):
         theirs = theirs.tb_next
     return theirs or frames
 

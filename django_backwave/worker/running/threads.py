@@ -18,6 +18,7 @@ from django_backwave.compat import task_backends
 from django_backwave.core.outcome import Failed, Released
 from django_backwave.core.protocol import Report
 from django_backwave.worker.database.connections import Hygiene
+from django_backwave.worker.running import leftovers
 
 if TYPE_CHECKING:
     from django_backwave.worker.running.execution import Execution
@@ -78,7 +79,12 @@ class HandlerThreads:
         self._ended = ended
         self._work = Work()
         self.threads = [
-            threading.Thread(target=self._serve, name=f"backwave-handler-{n}", daemon=True)
+            threading.Thread(
+                target=leftovers.replacing_spoiled,
+                args=[self._serve],
+                name=f"backwave-handler-{n}",
+                daemon=True,
+            )
             for n in range(1, count + 1)
         ]
 
@@ -105,12 +111,17 @@ class HandlerThreads:
             run = execution.run if hygiene.before() else execution.put_off
             # Each job gets a copy, so that its language and time zone don't reach the next.
             report = base.copy().run(run)
+            leftovers.clear(execution.job.name)  # hooks and on_commit functions run after the handler
             if os.getpid() != process:
                 os._exit(0)  # a child that the handler forked, and that came back here
             # An atomic job that gets no connection is put off, and has not failed.
             in_vain = isinstance(report.outcome, (Failed, Released))
             hygiene.after(failed_on=execution.using if in_vain else None)
             following = self._ended(report)
+            if leftovers.is_spoiled():
+                if following is not None:
+                    self._work.put(following)
+                break
         connections.close_all()
 
 

@@ -1,0 +1,46 @@
+"""Runs a handler within the project's ``AROUND`` hooks, the first of them outermost."""
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, ExitStack
+
+from django_backwave.client import hooks
+from django_backwave.client.context import JobContext
+
+
+def surrounded[T](around: Sequence[hooks.Hook], context: JobContext, function: Callable[[], T]) -> T:
+    """Return what a function returns. No hook can turn its failure into a success."""
+    raised: BaseException | None = None
+    with ExitStack() as stack:
+        try:
+            for hook in around:
+                manager = hooks.made(hook, context)
+                hooks.refuse_asynchronous(manager, hook)
+                with hooks.noting(hook):
+                    stack.enter_context(manager)
+            return function()
+        except BaseException as error:
+            raised = error
+            raise
+    # Only if one of them has swallowed it.
+    raise raised or AssertionError("nothing was raised, and nothing returned")
+
+
+async def asurrounded[T](
+    around: Sequence[hooks.Hook], context: JobContext, function: Callable[[], Awaitable[T]]
+) -> T:
+    """Do what ``surrounded`` does with an async handler."""
+    raised: BaseException | None = None
+    async with AsyncExitStack() as stack:
+        try:
+            for hook in around:
+                manager = hooks.made(hook, context)
+                with hooks.noting(hook):
+                    if hasattr(manager, "__aenter__"):
+                        await stack.enter_async_context(manager)
+                    else:
+                        stack.enter_context(manager)
+            return await function()
+        except BaseException as error:
+            raised = error
+            raise
+    raise raised or AssertionError("nothing was raised, and nothing returned")

@@ -1,0 +1,105 @@
+"""Refuses the writes of an atomic handler that would commit outside its transaction (G7, G17)."""
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
+from functools import cache
+from typing import Any, NoReturn
+
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.backends.signals import connection_created
+
+from django_backwave.conf import jobs_database
+from django_backwave.exceptions import NotAtomic
+from django_backwave.worker.database.connections import of_all_threads
+
+#: A statement that writes; comments or common table expressions may come first.
+_WRITES = re.compile(
+    r"(?:\s|/\*.*?\*/|--[^\n]*)*+(?:WITH\b.*?[()]\s*)?(?:INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE|CALL)\s",
+    re.IGNORECASE | re.DOTALL,
+)
+
+#: On SQLite these would wait for the handler's own lock, and the write would never be seen.
+_LOCKS = ("BEGIN IMMEDIATE", "BEGIN EXCLUSIVE")
+
+type Run = Callable[..., Any]
+
+
+class _Transaction:
+    """A handler's transaction. ``is_open`` is for copies of its context, which may outlive it."""
+
+    def __init__(self, using: str) -> None:
+        self.using, self.connection = using, connections[using]
+        self.is_open = True
+        self.refused: list[NotAtomic] = []
+
+    def refuse(self, text: str) -> NoReturn:
+        self.refused.append(NotAtomic(text))
+        raise self.refused[-1]
+
+    def guard_other_alias(self, run: Run, sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
+        if _WRITES.match(str(sql)):
+            self.refuse(
+                f"This atomic job is in database {self.using!r}, but its handler writes to "
+                f"{context['connection'].alias!r}, outside of its transaction. Let the router of this "
+                f"worker's process send jobs and data to {self.using!r}."
+            )
+        return run(sql, params, many, context)
+
+
+#: asyncio and asgiref pass it on to the threads that work for a handler.
+_current: ContextVar[_Transaction | None] = ContextVar("backwave_transaction", default=None)
+
+
+@contextmanager
+def writing_only_to(using: str) -> Iterator[None]:
+    """Refuse writes by another connection to this alias, and writes that no router sends to it.
+
+    It goes by statement, so that a handler which names the database itself keeps working.
+    """
+    _guard_all_connections()
+    home, transaction = jobs_database(), _Transaction(using)
+    token = _current.set(transaction)
+    try:
+        with ExitStack() as stack:
+            for alias in () if home == using else {home, DEFAULT_DB_ALIAS} - {using}:
+                stack.enter_context(connections[alias].execute_wrapper(transaction.guard_other_alias))
+            yield
+    finally:
+        transaction.is_open = False
+        _current.reset(token)
+    if transaction.refused:  # the handler has caught it
+        raise transaction.refused[0]
+
+
+@cache
+def _guard_all_connections() -> None:
+    """Begin at the first atomic handler, so that web processes pay nothing."""
+    connection_created.connect(_guard)
+    for connection in of_all_threads():
+        _guard(connection)
+
+
+def _guard(connection: Any, **_: Any) -> None:
+    if _guard_other_connection not in connection.execute_wrappers:
+        # In front, because whoever has added a wrapper removes the last one.
+        connection.execute_wrappers.insert(0, _guard_other_connection)
+
+
+def _guard_other_connection(run: Run, sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
+    transaction, connection = _current.get(), context["connection"]
+    if (
+        transaction is not None
+        and transaction.is_open
+        and connection is not transaction.connection
+        and connection.alias == transaction.using
+        and (_WRITES.match(str(sql)) or sql in _LOCKS)
+    ):
+        transaction.refuse(
+            f"This handler writes to {transaction.using!r} by a second connection, as the async ORM does "
+            "under asyncio.run(). That would commit outside the handler's transaction, and again at each "
+            "try. Run the coroutine with asgiref.sync.async_to_sync, and leave thread_sensitive on. For a "
+            "write that should commit by itself, use another alias."
+        )
+    return run(sql, params, many, context)

@@ -1,0 +1,41 @@
+"""No handler spoils the thread for the jobs after it."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from django_backwave.core.states import JobState
+from django_backwave.models import Job
+from django_backwave.worker.running import leftovers
+from tests.app.models import Entry
+from tests.worker import leaving
+from tests.worker.support import run_worker
+
+
+@pytest.mark.process
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("kind", ["plain", "atomic", "block", "coroutine", "to_thread"])
+def test_a_loop_that_is_left_running_fails_no_other_job(kind):
+    for number in range(23):
+        getattr(leaving, kind).enqueue(number % 8 == 1)
+
+    process = run_worker("--drain", "--concurrency", "2", BACKWAVE_TEST_MODULES="tests.worker.leaving")
+
+    assert [job.output for job in Job.objects.filter(state=JobState.SUCCEEDED)] == [[0, False]] * 20
+    assert [job.cause for job in Job.objects.filter(state=JobState.DEAD_LETTERED)] == [
+        "TimeoutError: no such button"
+    ] * 3
+    assert (process.code, len(process.said("action=loop_left_running", f"name=leaving.{kind} "))) == (0, 3)
+    assert Entry.objects.exists() is (kind not in ("atomic", "block"))
+
+
+def test_a_project_that_allows_it_keeps_its_loop(monkeypatch):
+    def handler():
+        leaving.leave_a_loop()
+        leftovers.clear("scrape")
+        return asyncio._get_running_loop() is leaving.local.loop, leftovers.is_spoiled()
+
+    monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(handler).result() == (True, False)
