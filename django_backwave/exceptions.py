@@ -68,7 +68,7 @@ class MessageReturned(BackWaveError):
 
 
 class MessageRefused(BackWaveError):
-    """RabbitMQ closed the channel over a message, for example because its exchange does not exist."""
+    """RabbitMQ closed the channel or the connection over a message, as when its exchange does not exist."""
 
     code = "message_refused"
 

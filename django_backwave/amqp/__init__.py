@@ -4,7 +4,7 @@ Only ``rabbit/`` imports pika, and only workers, consumers and the doctor load t
 """
 
 from django_backwave.amqp.incoming import Message
-from django_backwave.amqp.publishing import publish, publish_many
+from django_backwave.amqp.publishing import apublish, publish, publish_many
 from django_backwave.amqp.receivers import on_message
 
-__all__ = ["Message", "on_message", "publish", "publish_many"]
+__all__ = ["Message", "apublish", "on_message", "publish", "publish_many"]

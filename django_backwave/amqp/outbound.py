@@ -1,12 +1,18 @@
 """Checks a message before it is stored, because a worker could do nothing about one that AMQP can't hold."""
 
-from collections.abc import Iterator, Mapping
+import json
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from typing import Any
+from datetime import timedelta
+from typing import Any, TypedDict
+from uuid import UUID
 
+from django_backwave.amqp import content
 from django_backwave.client.payload import plain_json, shown
-from django_backwave.core.bridge import Outbound, is_json
+from django_backwave.core.bridge import JSON, Outbound, is_json
 from django_backwave.core.jsontext import decode_json, encode_json
+from django_backwave.core.policy import duration
 from django_backwave.exceptions import InvalidMessage
 
 #: Bytes of AMQP's short strings, and of all headers as JSON. They must fit into one frame of 128 KiB.
@@ -15,28 +21,92 @@ SHORT, HEADERS_SIZE = 255, 16 * 1024
 #: Levels of lists and dicts in a header.
 DEEPEST = 10
 
+#: RabbitMQ refuses a longer expiration.
+LONGEST_EXPIRATION = timedelta(days=3650)
 
-def properties(type: Any, headers: Any, content_type: Any) -> dict[str, Any]:
+#: RabbitMQ's direct reply-to: the name that a requester gives, and the start of what the other side gets.
+_DIRECT_REPLY = "amq.rabbitmq.reply-to"
+
+
+class Properties(TypedDict, total=False):
+    """The options of ``publish`` that describe a message."""
+
+    type: str
+    headers: Mapping[str, Any] | None
+    content_type: str
+    content_encoding: str
+    correlation_id: str | int | UUID | None
+    reply_to: str
+    priority: int | None
+    expiration: float | timedelta | None
+    mandatory: bool
+
+
+def properties(given: Properties) -> dict[str, Any]:
     """Return the fields that the messages of one call share. Raises InvalidMessage."""
-    return {
-        "type": _short(type, "type"),
-        "headers": _headers(headers),
-        "content_type": _short(content_type, "content_type"),
-    }
+    for name in given.keys() - _CHECKS.keys():
+        raise TypeError(f"A message has no option {name!r}. There are: {', '.join(_CHECKS)}.")
+    return {name: _CHECKS[name](value, name) for name, value in given.items()}
 
 
 def checked(id: str, exchange: Any, routing_key: Any, body: Any, shared: dict[str, Any]) -> Outbound:
     """Return a message with the ``properties`` in ``shared``. Raises InvalidMessage."""
-    text = encoded(body, shared["content_type"])
-    return Outbound(id, _short(exchange, "exchange"), _short(routing_key, "routing_key"), text, **shared)
+    exchange, routing_key = _short(exchange, "exchange"), _short(routing_key, "routing_key")
+    fields = shared | _body(body, shared.get("content_type", JSON), shared.get("content_encoding", ""))
+    if not exchange and routing_key.startswith(f"{_DIRECT_REPLY}."):
+        fields["mandatory"] = False  # RabbitMQ 3 returns such a reply although it has delivered it
+    return Outbound(id, exchange, routing_key, **fields)
 
 
-def encoded(body: Any, content_type: str) -> str:
-    """Return the text that is sent for a body."""
+def data_of(message: Outbound) -> bytes:
+    """Return the bytes that go out."""
+    if message.base64:
+        return b64decode(message.body)
+    return content.packed(message.body, content.declared(message.content_type, message.content_encoding))
+
+
+def _body(body: Any, content_type: str, content_encoding: str) -> dict[str, Any]:
+    declared, as_json = content.declared(content_type, content_encoding), is_json(content_type)
+    if isinstance(body, bytes | bytearray | memoryview):
+        if as_json and not (declared.packed or declared.unknown):
+            _require_json(bytes(body), declared.charset)
+        return {"body": b64encode(body).decode(), "base64": True}
+    if declared.unknown:
+        raise InvalidMessage(
+            f"The content_encoding {declared.unknown[0]!r} is unknown. Use gzip, deflate or a charset, or "
+            "encode the body yourself and pass bytes."
+        )
+    text = _text(body, content_type)
+    if as_json and not declared.charset.lower().startswith("utf"):
+        text = json.dumps(decode_json(text), separators=(",", ":"))  # its escapes fit every charset
+    try:
+        content.packed(text, declared._replace(packed=()))
+    except UnicodeEncodeError as error:
+        raise InvalidMessage(
+            f"The charset {declared.charset!r} has no {text[error.start]!r}, which the message's body "
+            "holds. Use utf-8."
+        ) from None
+    except ValueError as error:
+        raise InvalidMessage(str(error)) from None
+    return {"body": text}
+
+
+def _require_json(data: bytes, charset: str) -> None:
+    try:
+        decode_json(content.text(data, charset))
+    except (ValueError, RecursionError):
+        raise InvalidMessage(
+            f"The body {shown(data)} is not JSON, which its content_type says. Name its type, such as "
+            'content_type="application/octet-stream".'
+        ) from None
+
+
+def _text(body: Any, content_type: str) -> str:
     as_json = is_json(content_type)
-    if isinstance(body, bytes | bytearray) or not (as_json or isinstance(body, str)):
-        wanted = "a JSON value, such as a dict" if as_json else f"a string for the type {content_type!r}"
-        raise InvalidMessage(f"A message's body must be {wanted}, got {shown(body)}.")
+    if not (as_json or isinstance(body, str)):
+        raise InvalidMessage(
+            f"A message's body must be a string or bytes for the type {content_type!r}, got {shown(body)}."
+        )
     plain = _plain(body, "body")
     if as_json and isinstance(plain, str) and _is_document(plain):
         raise InvalidMessage(
@@ -68,7 +138,44 @@ def _short(value: Any, what: str) -> str:
     return str(text.decode())
 
 
-def _headers(given: Any) -> dict[str, Any] | None:
+def _correlation_id(value: Any, what: str) -> str:
+    is_id = isinstance(value, int | UUID) and not isinstance(value, bool)
+    return "" if value is None else _short(str(value) if is_id else value, what)
+
+
+def _reply_to(value: Any, what: str) -> str:
+    if value == _DIRECT_REPLY:
+        raise InvalidMessage(
+            f"reply_to can't be {value!r}: those replies go to the sender's own connection, and a worker "
+            "doesn't read there. Name a broker queue that has an @on_message."
+        )
+    return _short(value, what)
+
+
+def _priority(value: Any, what: str) -> int | None:
+    if value is not None and (isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= 255):
+        raise InvalidMessage(f"A message's {what} must be a whole number from 0 to 255, got {shown(value)}.")
+    return None if value is None else int(value)
+
+
+def _expiration(value: Any, what: str) -> int | None:
+    if value is None:
+        return None
+    if (seconds := duration(value, below=LONGEST_EXPIRATION.total_seconds())) is None:
+        raise InvalidMessage(
+            f"A message's {what} must be seconds or a timedelta, from 0 to 10 years, got {shown(value)}. "
+            "For AMQP's '60000', write 60."
+        )
+    return round(seconds * 1000)
+
+
+def _flag(value: Any, what: str) -> bool:
+    if not isinstance(value, bool):
+        raise InvalidMessage(f"A message's {what} must be True or False, got {shown(value)}.")
+    return value
+
+
+def _headers(given: Any, _: str) -> dict[str, Any] | None:
     if not isinstance(given, Mapping | None):
         raise InvalidMessage(f"A message's headers must be a dict or None, got {shown(given)}.")
     headers: dict[str, Any] = _plain(given or {}, "headers")
@@ -102,3 +209,16 @@ def _leaves(value: Any, depth: int) -> Iterator[Any]:
             yield from _leaves(each, depth + 1)
     else:
         yield value
+
+
+_CHECKS: dict[str, Callable[[Any, str], Any]] = {
+    "type": _short,
+    "headers": _headers,
+    "content_type": _short,
+    "content_encoding": _short,
+    "correlation_id": _correlation_id,
+    "reply_to": _reply_to,
+    "priority": _priority,
+    "expiration": _expiration,
+    "mandatory": _flag,
+}

@@ -1,18 +1,19 @@
 """``publish()`` and ``publish_many()``. They only write rows, in the caller's transaction (G16)."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Unpack
 from uuid import UUID
 
 from django_backwave import conf
 from django_backwave.amqp import outbound, sequences
-from django_backwave.amqp.sending import send
+from django_backwave.amqp.outbound import Properties
+from django_backwave.amqp.sending import send, traced
 from django_backwave.client import builtin, hooks
 from django_backwave.client.options import database_alias
 from django_backwave.client.payload import checked_word, shown
-from django_backwave.client.receipts import Enqueuing
-from django_backwave.core.bridge import JSON, SEQUENCE_LENGTH, Outbound
-from django_backwave.core.jsontext import encode_json
+from django_backwave.client.receipts import Enqueuing, in_thread
+from django_backwave.core.bridge import SEQUENCE_LENGTH, Outbound
+from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.exceptions import InvalidMessage
 from django_backwave.ids import new_id
 from django_backwave.store import outgoing
@@ -29,11 +30,9 @@ def publish(
     routing_key: str,
     body: Any,
     *,
-    type: str = "",
-    headers: Mapping[str, Any] | None = None,
-    content_type: str = JSON,
     sequence: str | None = None,
     using: str | None = None,
+    **properties: Unpack[Properties],
 ) -> str:
     """Send a message if and only if the caller's transaction commits, and return its id.
 
@@ -42,33 +41,44 @@ def publish(
     ForeignTransaction before any SQL.
     """
     with Enqueuing() as told:
-        using, id = _database(using), new_id()
-        shared = outbound.properties(type, headers, content_type)
+        using, id, shared = _database(using), new_id(), outbound.properties(properties)
+        if sequence is not None:
+            checked_word(sequence, "A message's sequence", SEQUENCE_LENGTH, 'For example: "order-17".')
         message = outbound.checked(str(id), exchange, routing_key, body, shared)
         _size(message, conf.size("MAX_PAYLOAD"))
+        of_job = hooks.headers_for(send if sequence is None else sequences.flush)
         if sequence is None:
-            builtin.insert([builtin.new_job(send, [message.stored()], id=id)], told, using=using)
+            job = builtin.new_job(send, [message.stored()], id=id, headers=of_job)
+            builtin.insert([job], told, using=using)
             told.receipt(id)
-        else:
-            checked_word(sequence, "A message's sequence", SEQUENCE_LENGTH, 'For example: "order-17".')
-            outgoing.append(sequence, message.stored(), sequences.flush_of(sequence), using=using)
+        else:  # one flush sends the messages of many traces, so each keeps its own
+            stored = traced(message, decode_json(of_job or "{}")).stored()
+            outgoing.append(sequence, stored, sequences.flush_of(sequence, headers=of_job), using=using)
     return message.id
 
 
-def publish_many(
-    messages: Iterable[tuple[str, str, Any]],
+async def apublish(
+    exchange: str,
+    routing_key: str,
+    body: Any,
     *,
-    type: str = "",
-    headers: Mapping[str, Any] | None = None,
-    content_type: str = JSON,
+    sequence: str | None = None,
     using: str | None = None,
+    **properties: Unpack[Properties],
+) -> str:
+    """The async version of ``publish``."""
+    return await in_thread(publish, exchange, routing_key, body, sequence=sequence, using=using, **properties)
+
+
+def publish_many(
+    messages: Iterable[tuple[str, str, Any]], *, using: str | None = None, **properties: Unpack[Properties]
 ) -> list[str]:
     """Publish each ``(exchange, routing_key, body)``, all or none, and return their ids in order.
 
     They travel in few jobs, which is several times as fast. They may arrive in any order.
     """
     with Enqueuing() as told:
-        using, shared = _database(using), outbound.properties(type, headers, content_type)
+        using, shared = _database(using), outbound.properties(properties)
         parts = [_numbered(part, new_id()) for part in _parts(messages, shared)]
         if parts:
             of_jobs = hooks.headers_for(send, len(parts))

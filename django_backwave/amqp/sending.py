@@ -1,11 +1,12 @@
 """The job that sends messages. What RabbitMQ says against a message is a failure; that it is away is none."""
 
+from collections.abc import Mapping
 from typing import Any
 
 from django_backwave.amqp import links
 from django_backwave.client.builtin import builtin, new_job
 from django_backwave.client.context import JobContext
-from django_backwave.core.bridge import MESSAGES, PUBLISH, Outbound, snooze_after
+from django_backwave.core.bridge import MESSAGES, PUBLISH, Outbound, snooze_after, trace_in
 from django_backwave.core.policy import Backoff
 from django_backwave.exceptions import BrokerUnavailable, Snooze
 from django_backwave.store import enqueue
@@ -16,12 +17,18 @@ from django_backwave.store.database.failpoint import passing
 CONFIRM_WITHIN, LONGEST_SNOOZE = 30.0, 300.0
 
 
+def traced(message: Outbound, of_job: Mapping[str, Any]) -> Outbound:
+    """Return a message with the trace in its job's headers, unless the caller has given it a trace."""
+    if not of_job or not (trace := trace_in(of_job)) or trace_in(message.headers or {}):
+        return message
+    return message._replace(headers={**trace, **(message.headers or {})})
+
+
 @builtin(PUBLISH, MESSAGES, max_attempts=20, backoff=Backoff(cap=600))
 def send(context: JobContext, messages: list[dict[str, Any]]) -> None:
     """Send messages together. If only some get through, new jobs take the others under the same ids."""
-    answers = links.current().send(
-        [Outbound(**each) for each in messages], within=CONFIRM_WITHIN, waits=context.raise_if_stopped
-    )
+    outbound = [traced(Outbound(**each), context.headers) for each in messages]
+    answers = links.current().send(outbound, within=CONFIRM_WITHIN, waits=context.raise_if_stopped)
     passing("publish: confirmed")
     failed = [(message, error) for message, error in zip(messages, answers, strict=True) if error]
     later = [message for message, error in failed if isinstance(error, BrokerUnavailable)]

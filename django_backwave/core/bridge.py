@@ -22,9 +22,15 @@ SEQUENCE_LENGTH = BROKER_QUEUE_LENGTH = 200
 
 JSON = "application/json"
 
+#: The header of a received message's job with the properties that its argument has no place for.
+PROPERTIES = "backwave-properties"
+
+#: Headers that carry a trace. Only these pass between a job and a message: the others are the project's own.
+TRACE_HEADERS = ("traceparent", "tracestate", "sentry-trace", "baggage")
+
 
 class Outbound(NamedTuple):
-    """A message to send. ``body`` is the text that goes out."""
+    """A message to send. ``body`` is its text, or its bytes if ``base64``; ``expiration`` is milliseconds."""
 
     id: str
     exchange: str
@@ -33,6 +39,13 @@ class Outbound(NamedTuple):
     type: str = ""
     headers: Mapping[str, Any] | None = None
     content_type: str = JSON
+    content_encoding: str = ""
+    correlation_id: str = ""
+    reply_to: str = ""
+    priority: int | None = None
+    expiration: int | None = None
+    mandatory: bool = True
+    base64: bool = False
 
     def stored(self) -> dict[str, Any]:
         """Return the fields that differ from their defaults."""
@@ -44,6 +57,12 @@ def is_json(content_type: str) -> bool:
     """Whether a body of this type is JSON. One without a type is taken to be."""
     media = content_type.partition(";")[0].strip().lower()
     return media in ("", JSON, "text/json") or media.endswith("+json")
+
+
+def trace_in(headers: Mapping[str, Any]) -> dict[str, str]:
+    """Return the headers that carry a trace. One that is longer than W3C allows is left out."""
+    found = ((name, headers.get(name)) for name in TRACE_HEADERS)
+    return {name: value for name, value in found if isinstance(value, str) and len(value) <= 8192}
 
 
 def received_id(source: str, message_id: str) -> UUID:

@@ -1,5 +1,6 @@
 """The link in this process, against the real broker."""
 
+import gzip
 import ssl
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -10,7 +11,8 @@ from django.core.management import call_command
 
 from django_backwave.amqp import links
 from django_backwave.amqp.broker import configured
-from django_backwave.amqp.rabbit import link as rabbit_link
+from django_backwave.amqp.rabbit import sender
+from django_backwave.amqp.rabbit.intake import Intake
 from django_backwave.amqp.rabbit.survey import survey
 from django_backwave.core.bridge import Outbound
 from django_backwave.exceptions import BrokerUnavailable
@@ -25,7 +27,7 @@ pytestmark = WITH_BROKER
 @pytest.fixture
 def opened(rabbit, settings, monkeypatch):
     """Open a link, with changes to the setting."""
-    monkeypatch.setattr(rabbit_link, "SILENCE", PATIENCE)
+    monkeypatch.setattr(sender, "SILENCE", PATIENCE)
     rabbit.declare("good")
 
     @contextmanager
@@ -34,7 +36,7 @@ def opened(rabbit, settings, monkeypatch):
         with links.in_use(link := links.from_settings(bool)):
             link.open(wait=PATIENCE)
             yield link
-        assert not link.thread.is_alive()
+        assert not link.sender.thread.is_alive()
 
     return open
 
@@ -87,12 +89,60 @@ def test_exactly_the_wrong_messages_are_reported(opened, rabbit):
     assert len(rabbit.taken("good")) == 2 * 180
 
 
+def test_a_request_has_its_properties_on_both_sides(opened, rabbit):
+    options = {"correlation_id": "7", "reply_to": "answers", "content_encoding": "gzip"}
+    with opened() as link:
+        assert (
+            send(link, to(priority=3, expiration=600_000, **options), to("unbound", mandatory=False))
+            == [None] * 2
+        )
+        assert "mandatory=False" in str(send(link, to("unbound"))[0])
+    [(got, body)] = rabbit.taken("good")
+    assert (got.priority, got.expiration, gzip.decompress(body)) == (3, "600000", b"{}")
+
+    rabbit.put("good", [(body, options | {"app_id": "bank", "timestamp": 60})])
+    intake = Intake(configured(), ["good"], prefetch=1, declare=False)
+    intake.start()
+    try:
+        _, [(message, *_)] = intake.take({"good": 1}, wait=PATIENCE)
+    finally:
+        intake.stop()
+    assert {name: getattr(message, name) for name in options} == options
+    assert (message.body, message.app_id, message.timestamp.timestamp()) == ({}, "bank", 60)
+
+
+@pytest.mark.parametrize(
+    "guilty",
+    [
+        pytest.param({"headers": {"CC": "no list"}}, id="ends the channel"),
+        pytest.param({"headers": {"large": "x" * 200_000}}, id="ends the connection"),
+        pytest.param(
+            {"routing_key": "stream", "headers": {"x-stream-filter-value": 7}}, id="crashes RabbitMQ 4.2"
+        ),
+    ],
+)
+def test_a_message_that_breaks_off_others_fails_alone_and_does_so_once(opened, rabbit, guilty):
+    rabbit.declare("stream", **{"x-queue-type": "stream"})
+    messages = [to(id=str(number), **(guilty if number == 5 else {})) for number in range(10)]
+    with opened() as link:
+        first = kinds(link, *messages)
+        if "routing_key" in guilty and not any(first):
+            return  # other versions take it
+        assert first == [None] * 5 + ["MessageRefused"] + [None] * 4
+        assert {got.message_id for got, _ in rabbit.taken("good")} == set("012346789")
+
+        wait_until(lambda: link.away_since is None)
+        connection = link.sender._pika
+        assert kinds(link, *messages) == first
+        assert (len(rabbit.taken("good")), link.sender._pika) == (9, connection)
+
+
 def test_channels_do_not_pile_up(opened, monkeypatch):
-    monkeypatch.setattr(rabbit_link, "MANY_CHANNELS", 2)
+    monkeypatch.setattr(sender, "MANY_CHANNELS", 2)
     with opened() as link:
         for exchange in ("amq.direct", "amq.topic", "amq.fanout", "amq.match") * 2:
             assert kinds(link, to(exchange=exchange)) == ["MessageReturned"]
-        assert len(link._channels) == 2
+        assert len(link.sender._channels) == 2
 
 
 @pytest.mark.parametrize("trouble", ["cut", "swallowed confirm", "error in the thread"])
@@ -104,8 +154,8 @@ def test_a_lost_connection_answers_everybody_and_comes_back(opened, rabbit, monk
         with monkeypatch.context() as patch:
             {
                 "cut": proxy.cut,
-                "swallowed confirm": lambda: patch.setattr(rabbit_link, "SILENCE", 0.1),
-                "error in the thread": lambda: link.call(lambda: 1 / 0),
+                "swallowed confirm": lambda: patch.setattr(sender, "SILENCE", 0.1),
+                "error in the thread": lambda: link.sender.call(lambda: 1 / 0),
             }[trouble]()
             assert waiting.result(PATIENCE / 2) == ["BrokerUnavailable"]
             wait_until(lambda: link.away_since)
@@ -118,11 +168,11 @@ def test_a_lost_connection_answers_everybody_and_comes_back(opened, rabbit, monk
 
 def test_an_exchange_that_fell_silent_holds_one_slot_until_it_confirms(opened, rabbit, monkeypatch):
     with Proxy(rabbit.port) as proxy, opened(PORT=proxy.port) as link, ThreadPoolExecutor(1) as thread:
-        first = link._pika
+        first = link.sender._pika
         with monkeypatch.context() as patch:
-            patch.setattr(rabbit_link, "SILENCE", 0.1), proxy.freeze()
+            patch.setattr(sender, "SILENCE", 0.1), proxy.freeze()
             assert kinds(link, to()) == ["BrokerUnavailable"]
-        wait_until(lambda: link._pika is not first and link.away_since is None)
+        wait_until(lambda: link.sender._pika is not first and link.away_since is None)
         proxy.swallow(b"probe", after=b"", forward=True)
         probe = thread.submit(send, link, to(id="probe"))
         assert proxy.swallowed.wait(PATIENCE)

@@ -24,6 +24,9 @@ FIRST_PAUSE, LONGEST_PAUSE, LASTING = 1.0, 10.0, 30.0
 #: Seconds between two calls of ``_tick``, and to close in.
 TICK, CLOSE_WITHIN = 0.5, 5.0
 
+#: AMQP's code for a missing exchange or broker queue.
+NOT_FOUND = 404
+
 
 def parameters(broker: Broker, role: str) -> pika.ConnectionParameters:
     """Return pika's parameters. RabbitMQ shows the role in its list of connections."""

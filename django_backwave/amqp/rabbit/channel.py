@@ -1,0 +1,139 @@
+"""A channel with confirms: it writes messages, and gives each the answer that RabbitMQ has for it."""
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Sequence
+from itertools import takewhile
+from typing import Any
+
+import pika
+from pika.exceptions import ChannelClosedByBroker, ConnectionClosedByBroker, StreamLostError
+
+from django_backwave.amqp.outbound import data_of
+from django_backwave.amqp.rabbit.connection import NOT_FOUND, words_of
+from django_backwave.core.bridge import Outbound
+from django_backwave.exceptions import BrokerUnavailable, MessageRefused, MessageReturned
+from django_backwave.store.database.failpoint import passing
+
+#: The code with which RabbitMQ closes connections at its shutdown, or at an operator's order.
+_FORCED = 320
+
+
+class BrokenOff(BrokerUnavailable):
+    """The channel or the connection ended while a message was in flight. It may be that message's fault."""
+
+
+class Sending:
+    """The messages of one call, and their answers so far."""
+
+    def __init__(self, messages: Sequence[Outbound]) -> None:
+        self.messages, self.answers = messages, dict[int, Exception | None]()
+        self.done = threading.Event()
+        self.silence: Exception = BrokerUnavailable("no confirm came in time")
+
+    def answer(self, number: int, error: Exception | None) -> None:
+        """Record the answer for one message."""
+        self.answers[number] = error
+        if len(self.answers) == len(self.messages):
+            self.done.set()
+
+
+class Channel:
+    """The channel of one exchange. Only the connection's thread uses it."""
+
+    def __init__(self, connection: Any, heard: Callable[[], None]) -> None:
+        self._heard = heard
+        self._unwritten: list[tuple[Sending, int]] | None = []  # None once confirms are on
+        self._unconfirmed: dict[int, tuple[Sending, int]] = {}
+        self._returned: Counter[str] = Counter()  # several copies of an id may be in flight
+        self._tag = 0
+        self.pika = connection.channel(on_open_callback=self._opened)
+        self.pika.add_on_close_callback(self._closed)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether any message waits for its answer."""
+        return bool(self._unwritten or self._unconfirmed)
+
+    def write(self, sending: Sending, number: int) -> None:
+        """Write a message, now or when the channel is ready."""
+        if self._unwritten is not None:
+            self._unwritten.append((sending, number))
+            return
+        message = sending.messages[number]
+        try:
+            data, properties = data_of(message), _properties(message)
+            self.pika.basic_publish(
+                message.exchange, message.routing_key, data, properties, message.mandatory
+            )
+        except Exception as error:  # pika has written nothing of it
+            sending.answer(number, MessageRefused(f"AMQP can't hold it: {error!r}"))
+            return
+        self._tag += 1
+        self._unconfirmed[self._tag] = sending, number
+        passing("publish: written")
+
+    def _opened(self, channel: Any) -> None:
+        channel.add_on_return_callback(self._came_back)
+        channel.confirm_delivery(self._confirmed, self._ready)
+
+    def _ready(self, _: object) -> None:
+        unwritten, self._unwritten = self._unwritten or [], None
+        for each in unwritten:
+            self.write(*each)
+
+    def _came_back(self, _: object, __: object, properties: Any, ___: object) -> None:
+        self._returned[properties.message_id] += 1  # its confirm follows
+
+    def _confirmed(self, frame: Any) -> None:
+        self._heard()
+        last = frame.method.delivery_tag
+        tags = (
+            list(takewhile(lambda tag: tag <= last, self._unconfirmed)) if frame.method.multiple else [last]
+        )
+        for tag in filter(self._unconfirmed.__contains__, tags):
+            sending, number = self._unconfirmed.pop(tag)
+            sending.answer(number, self._error(sending.messages[number], frame.method))
+
+    def _error(self, message: Outbound, method: Any) -> Exception | None:
+        if message.id in self._returned:
+            self._returned[message.id] -= 1
+            if not self._returned[message.id]:
+                del self._returned[message.id]
+            return MessageReturned(
+                f"No broker queue is bound to the exchange {message.exchange!r} for the routing key "
+                f"{message.routing_key!r}. Bind one. If it is normal that nobody listens, publish with "
+                "mandatory=False."
+            )
+        if isinstance(method, pika.spec.Basic.Nack):
+            return BrokerUnavailable("RabbitMQ did not take it; a broker queue may be full")
+        return None
+
+    def _closed(self, _: object, reason: Exception) -> None:
+        kind = _verdict(reason)
+        for sending, number in (*(self._unwritten or ()), *self._unconfirmed.values()):
+            sending.answer(number, kind(words_of(reason)))
+        self._unwritten, self._unconfirmed = None, {}
+
+
+def _verdict(reason: Exception) -> type[Exception]:
+    if isinstance(reason, ChannelClosedByBroker):  # a missing exchange concerns all of its channel
+        return MessageRefused if reason.reply_code == NOT_FOUND else BrokenOff
+    if isinstance(reason, ConnectionClosedByBroker):
+        return BrokerUnavailable if reason.reply_code == _FORCED else BrokenOff
+    return BrokenOff if isinstance(reason, StreamLostError) else BrokerUnavailable
+
+
+def _properties(message: Outbound) -> pika.BasicProperties:
+    return pika.BasicProperties(
+        message_id=message.id,
+        delivery_mode=2,
+        content_type=message.content_type,
+        content_encoding=message.content_encoding or None,
+        type=message.type or None,
+        correlation_id=message.correlation_id or None,
+        reply_to=message.reply_to or None,
+        priority=message.priority,
+        expiration=None if message.expiration is None else str(message.expiration),
+        headers=message.headers,  # type: ignore[arg-type] # it only reads them
+    )
