@@ -4,13 +4,24 @@ import math
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, fields
-from datetime import datetime
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from functools import cached_property
+from hashlib import blake2b
 from typing import Any, Self
 
+from django_backwave.amqp import content
+from django_backwave.amqp.links import logger
 from django_backwave.core.bridge import is_json
 from django_backwave.core.jsontext import decode_json
+from django_backwave.logs import warn_once
+
+#: The fields in a job's argument. Workers of 0.2.0 refuse any other there, so the rest is stored apart.
+_IN_ARGUMENT = ("id", "exchange", "routing_key", "type", "content_type", "correlation_id", "headers")
+_APART = ("content_encoding", "reply_to", "app_id", "timestamp")
+
+#: How kombu says in its header ``compression`` that it has used zlib.
+_KOMBU_ZLIB = "application/x-gzip"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -23,29 +34,80 @@ class Message:
     routing_key: str = ""
     type: str = ""
     content_type: str = ""
+    content_encoding: str = ""
     correlation_id: str = ""
+    reply_to: str = ""
+    app_id: str = ""
+    timestamp: datetime | None = None
     headers: dict[str, Any] = field(default_factory=dict, repr=False)
 
     @cached_property
     def body(self) -> Any:
         """The JSON value, or the text if ``content_type`` names something else. Raises ValueError."""
-        text = self.raw.decode("utf-8-sig")
+        declared = self._declared
+        if declared.unknown and is_json(self.content_type):
+            with suppress(ValueError):  # if it parses, the sender has only filled in the wrong property
+                value = decode_json(content.text(self.raw, declared.charset))
+                line = "action=unknown_encoding encoding=%s: the body is plain JSON, and is read as that"
+                warn_once(logger, line, declared.unknown[0])
+                return value
+        text = content.text(self.unpacked, declared.charset)
         return decode_json(text) if is_json(self.content_type) else text
+
+    @cached_property
+    def unpacked(self) -> bytes:
+        """The bytes without their compression. Raises ValueError."""
+        declared, data = self._declared, self.raw
+        if declared.unknown:
+            raise ValueError(
+                f"The message's encoding {declared.unknown[0]!r} is unknown. Only gzip, deflate and "
+                "charsets are read: decode message.raw yourself."
+            )
+        for name in reversed(declared.packed):
+            data = content.unpacked(data, name)
+        return data
+
+    @cached_property
+    def _declared(self) -> content.Declared:
+        kombu = str(self.headers.get("compression"))
+        packed = "zlib" if kombu == _KOMBU_ZLIB else kombu if kombu.startswith("application/") else ""
+        return content.declared(self.content_type, f"{self.content_encoding},{packed}")
+
+    def digest(self) -> int:
+        """Return a number that true copies share. It leaves out headers, which each try may change."""
+        data = self.raw
+        with suppress(ValueError):
+            data = self.unpacked  # gzip writes the time into what it packs
+        kind = f"{self.routing_key}\0{self.type}\0".encode(errors="surrogatepass")
+        return int.from_bytes(blake2b(kind + data, digest_size=8).digest(), signed=True)
 
     def stored(self) -> dict[str, Any]:
         """Return it as a job's argument. A body that is no text becomes base64."""
-        values = {each.name: getattr(self, each.name) for each in fields(self) if each.name != "raw"}
+        values = {name: getattr(self, name) for name in _IN_ARGUMENT}
         with suppress(UnicodeDecodeError):
             if b"\0" not in self.raw:
                 return values | {"text": self.raw.decode()}
         return values | {"base64": b64encode(self.raw).decode()}
 
+    def stored_apart(self) -> dict[str, str]:
+        """Return the properties that ``stored`` leaves out, as far as they are set."""
+        return {name: as_json(value) for name in _APART if (value := getattr(self, name))}
+
     @classmethod
-    def from_stored(cls, stored: Mapping[str, Any]) -> Self:
-        """Return the message that ``stored`` made this of."""
-        values = dict(stored)
-        raw = values.pop("text").encode() if "text" in values else b64decode(values.pop("base64"))
-        return cls(raw=raw, **values)
+    def from_stored(cls, stored: Mapping[str, Any], apart: Mapping[str, Any]) -> Self:
+        """Return the message that ``stored`` and ``stored_apart`` made these of."""
+        values = {name: each for name, each in {**stored, **apart}.items() if name in _IN_ARGUMENT + _APART}
+        if "timestamp" in values:
+            values["timestamp"] = datetime.fromisoformat(values["timestamp"])
+        return cls(raw=stored["text"].encode() if "text" in stored else b64decode(stored["base64"]), **values)
+
+
+def as_instant(timestamp: int | None) -> datetime | None:
+    """Return AMQP's timestamp. It should be seconds, but ``Date.now()`` and the like give smaller units."""
+    if not timestamp:
+        return None
+    per_second = next(unit for unit in (1, 10**3, 10**6, 10**9) if timestamp < 10**11 * unit)
+    return datetime.fromtimestamp(timestamp / per_second, UTC)
 
 
 def as_json(value: Any) -> Any:

@@ -3,25 +3,33 @@
 from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import dataclass, replace
-from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
+from datetime import timedelta
 from typing import Any
 from uuid import UUID
 
 from django_backwave import conf
+from django_backwave.amqp import copies, functions
 from django_backwave.amqp.incoming import Message
 from django_backwave.amqp.outbound import SHORT
-from django_backwave.client import options, registry
+from django_backwave.client import hooks, options
 from django_backwave.client.builtin import builtin, new_job
 from django_backwave.client.context import JobContext
 from django_backwave.client.inbox import id_as_text
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.payload import checked_word, shown
-from django_backwave.core.bridge import BROKER_QUEUE_LENGTH, INBOX, RECEIVE, received_id
+from django_backwave.core.bridge import BROKER_QUEUE_LENGTH, INBOX, PROPERTIES, RECEIVE, received_id, trace_in
+from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.keys import Intent, OnConflict, Window
+from django_backwave.core.outcome import ErrorInfo, short_class
 from django_backwave.core.policy import Backoff
+from django_backwave.core.states import AttemptOutcome
 from django_backwave.core.work import NewJob
-from django_backwave.exceptions import DuplicateJobName, InvalidJob, MissingMessageId
+from django_backwave.exceptions import DuplicateJobName, GiveUp, InvalidJob, MissingMessageId
+from django_backwave.ids import new_id
 from django_backwave.store import inbox
+
+#: The header of a job whose handler has given up in the consumer: the job's id, a reason and a traceback.
+_GAVE_UP = "backwave-gave-up"
 
 type Handler = Callable[[Message], object]
 type IdOf = Callable[[Message], str | int | UUID | None]
@@ -57,15 +65,31 @@ class Receiver:
         return received_id(self.queue, id)
 
     def handle(self, message: Message, id: str) -> None:
-        """Call the handler."""
-        self.handler(replace(_fresh(message), id=id))
+        """Call the handler. Raises InvalidOutput if it has only returned its work."""
+        functions.require_done(self.handler(replace(_fresh(message), id=id)), self.handler)
 
-    def job_of(self, message: Message, id: str | None) -> NewJob:
-        """Return the job that takes over a message. Its key keeps copies away."""
+    def job_of(self, message: Message, id: str | None, gave_up: ErrorInfo | None = None) -> NewJob:
+        """Return the job that takes over a message. Its key keeps copies away.
+
+        With ``gave_up`` its first attempt repeats that without calling the handler. So the dead letter is
+        made by a worker, with the signals, the reaction and the numbers of any other.
+        """
         window = conf.seconds_or_none("KEEP_RECEIVED") or Window.FOREVER
         names = frozenset([self.task.job_name])
         intent = Intent(self.received_id(id).hex, OnConflict.NEW_GENERATION, window, names) if id else None
-        return new_job(self.task, message.stored(), intent=intent)
+        job_id, headers = new_id(), decode_json(hooks.headers_for(self.task) or "{}") | headers_of(message)
+        if gave_up is not None:
+            kind = short_class(gave_up.class_path)
+            reason = gave_up.message if kind == GiveUp.__name__ else f"{kind}: {gave_up.message}"
+            headers[_GAVE_UP] = [str(job_id), reason, gave_up.traceback]
+        text = encode_json(headers) if headers else None
+        return new_job(self.task, message.stored(), id=job_id, intent=intent, headers=text)
+
+
+def headers_of(message: Message) -> dict[str, Any]:
+    """Return a job's headers for a message. The sender's stay out, because hooks trust a job's."""
+    apart = message.stored_apart()
+    return {**trace_in(message.headers), **({PROPERTIES: apart} if apart else {})}
 
 
 def _fresh(message: Message) -> Message:
@@ -88,11 +112,12 @@ def on_message[Function: Handler](
     message_id: IdOf | None = None,
     max_attempts: int = 10,
     backoff: Backoff = Backoff(),  # noqa: B008 - it is frozen
+    timeout: float | timedelta | None = None,
 ) -> Callable[[Function], Function]:
     """Make a function the handler of a broker queue. What it writes to ``using`` happens once (G17).
 
     ``message_id`` returns a message's id, in place of the sender's. ``max_attempts`` and ``backoff`` are for
-    the job that a failed message becomes.
+    the job that a failed message becomes; ``timeout`` is for that job and for the consumer's call.
     """
     remedy = 'Write @on_message("payments").'
     checked_word(queue, "The broker queue of @on_message", BROKER_QUEUE_LENGTH, remedy)
@@ -101,17 +126,17 @@ def on_message[Function: Handler](
         raise InvalidJob(f"{where} needs a name without outer spaces, of at most {SHORT} bytes.")
     if not isinstance(backoff, Backoff):
         raise InvalidJob(f"backoff of {where} must be a Backoff, got {shown(backoff)}.")
-    given = options.checked({"max_attempts": max_attempts, "backoff": backoff}, where)
+    given = options.checked({"max_attempts": max_attempts, "backoff": backoff, "timeout": timeout}, where)
     options.database_alias(using, f"using of {where}")
     if message_id is not None:
-        _check_function(message_id, f"message_id of {where}")
+        functions.check(message_id, f"message_id of {where}")
 
     def define(handler: Function) -> Function:
-        _check_function(handler, f"The handler of {where}")
-        if (known := _receivers.get(queue)) and _path(known.handler) != _path(handler):
+        functions.check(handler, f"The handler of {where}")
+        if (known := _receivers.get(queue)) and functions.path(known.handler) != functions.path(handler):
             raise DuplicateJobName(
-                f"The broker queue {queue!r} has two handlers, {_path(known.handler)} and {_path(handler)}. "
-                "Keep one, and let it call both functions."
+                f"The broker queue {queue!r} has two handlers, {functions.path(known.handler)} and "
+                f"{functions.path(handler)}. Keep one, and let it call both functions."
             )
         task = builtin(RECEIVE + queue, INBOX, atomic=True, **given)(_receiving(queue))
         _receivers[queue] = Receiver(
@@ -124,9 +149,13 @@ def on_message[Function: Handler](
 
 def _receiving(queue: str) -> Callable[[JobContext, dict[str, Any]], str]:
     def receive(context: JobContext, stored: dict[str, Any]) -> str:
-        receiver, message = _receivers[queue], Message.from_stored(stored)
+        _repeat_give_up(context)
+        receiver = _receivers[queue]
+        message = Message.from_stored(stored, context.headers.get(PROPERTIES, {}))
         id = receiver.id_of(message)
-        if not inbox.remember([receiver.received_id(id)], using=context.database):
+        row = receiver.received_id(id)
+        if not inbox.remember({row: message.digest()}, using=context.database):
+            copies.record(queue, [copies.Copy(id, row, message.digest())], using=context.database)
             return "a copy"
         receiver.handle(message, id)
         return "applied"
@@ -135,20 +164,11 @@ def _receiving(queue: str) -> Callable[[JobContext, dict[str, Any]], str]:
     return receive
 
 
-def _check_function(function: Any, what: str) -> None:
-    kinds = (iscoroutinefunction, isgeneratorfunction, isasyncgenfunction)
-    try:
-        registry.signature_of(function).bind(None)
-    except (TypeError, ValueError):
-        pass
-    else:
-        if not any(kind(function) for kind in kinds):
-            return
-    raise InvalidJob(
-        f"{what} must be a plain function that takes the message, got {shown(function)}. For slow or async "
-        "work, let it enqueue a job."
-    )
-
-
-def _path(function: Any) -> str:
-    return f"{function.__module__}.{getattr(function, '__qualname__', function)}"
+def _repeat_give_up(context: JobContext) -> None:
+    """After a requeue, or in a job that was made of this one, the handler is called again."""
+    match context.headers.get(_GAVE_UP):
+        case [job_id, reason, traceback] if job_id == str(context.job_id):
+            if not any(each.outcome == AttemptOutcome.FAILED.value for each in context._earlier()):
+                error = GiveUp(reason)
+                error.add_note(f"The handler gave up in the consumer:\n{traceback}")
+                raise error

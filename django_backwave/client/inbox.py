@@ -29,7 +29,7 @@ def first_time(source: str, message_id: str | int | UUID, *, using: str | None =
             f"first_time() needs a transaction on {using!r}, or a failure after it would lose the message. "
             f"Call it inside transaction.atomic(using={using!r}), together with the message's effect."
         )
-    return bool(inbox.remember([id], using=using))
+    return bool(inbox.remember({id: None}, using=using))
 
 
 def id_as_text(value: object, what: str) -> str:

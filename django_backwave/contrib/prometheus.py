@@ -1,16 +1,19 @@
 """Exports the database's numbers to Prometheus. Any process can answer for all workers."""
 
+import asyncio
 import threading
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 from django.db import connections
 from prometheus_client import Metric
 from prometheus_client.registry import Collector
 
+from django_backwave.amqp import receivers
 from django_backwave.client import discovery, registry
 from django_backwave.core.states import GIVEN_UP, AttemptOutcome
-from django_backwave.core.tally import MOST_QUEUES, UNTIMED, summed, upper_bound
+from django_backwave.core.tally import DIFFERENT, MOST_QUEUES, SAME, UNTIMED, summed, upper_bound
 from django_backwave.monitoring.health import dead_jobs
 from django_backwave.store.database.aliases import watched
 from django_backwave.store.reads import tally
@@ -35,6 +38,11 @@ METRICS = {
         "gauge",
         (),
         "The wait of the oldest message that RabbitMQ has not taken.",
+    ),
+    "message_copies": (
+        "counter",
+        ("broker_queue", "content"),
+        "Received messages that were left out, by whether their content is that of the first with their id.",
     ),
     "workers": ("gauge", ("state",), "Workers. A silent one holds leases and was not seen for 30 seconds."),
     "worker_slots": ("gauge", ("state",), "The slots of live workers."),
@@ -63,6 +71,9 @@ class BackWaveCollector(Collector):
 
     def collect(self) -> list[Metric]:
         """Read all metrics. A database that does not answer has only ``backwave_up``."""
+        if asyncio._get_running_loop() is not None:  # as under make_asgi_app(); Django allows no query there
+            with ThreadPoolExecutor(1) as thread:
+                return thread.submit(self.collect).result()
         metrics = dict(zip(METRICS, self.describe(), strict=True))
         for using in watched():
             for (name, suffix, *values), value in self._read(using).items():
@@ -118,6 +129,9 @@ def _totals(figures: Figures) -> Iterator[tuple[Series, float]]:
     # A series that starts above 0 shows no increase, and the first failures would raise no alert.
     for pair in sorted(_declared(figures) | {row[:2] for row in rows}):
         yield from ((("attempts", "_total", *pair, outcome.value), 0) for outcome in AttemptOutcome)
+    copies = {queue: {SAME: 0, DIFFERENT: 0} for queue in receivers.declared()}
+    for queue, found in (copies | tally.copies(using=figures.using)).items():
+        yield from ((("message_copies", "_total", queue, content), count) for content, count in found.items())
     counts: Counter[tuple[str, int]] = Counter()
     times: Counter[tuple[str, int]] = Counter()
     for queue, name, outcome, bucket, count, seconds, waited in rows:

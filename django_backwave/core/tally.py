@@ -17,6 +17,9 @@ ABANDONED = "AttemptAbandoned"
 MOST_QUEUES, MOST_NAMES, MOST_ERRORS = 200, 500, 100
 OTHER = "(other)"
 
+#: The outcomes of copies: whether their content is that of the first message.
+SAME, DIFFERENT = "same", "different"
+
 #: The bucket of attempts whose run time nobody knows.
 UNTIMED = -1
 
@@ -24,6 +27,7 @@ UNTIMED = -1
 class Span(IntEnum):
     """The time that a row covers. Readers add the FRESH rows to those of the span that they want."""
 
+    COPIES = -3  # for ever, and not of attempts: the messages of a broker queue that were left out
     GATE = -2  # the row that writers lock; it counts nothing
     FRESH = -1  # a minute that has not been added to the three below yet
     EVER = 0

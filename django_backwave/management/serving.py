@@ -1,9 +1,20 @@
 """What the commands share that run until they are stopped."""
 
 import logging
+from collections.abc import Callable
 from pathlib import Path
 
+from django.conf import settings
 from django.core.management.base import CommandError
+from django.utils.autoreload import run_with_reloader
+
+from django_backwave.worker.processes import memory
+
+#: Seconds that a handler may go on when code has changed, before it is told to stop.
+RELOAD_PATIENCE = 2.0
+
+#: A bound that only a slip of the hand exceeds.
+MOST_MEGABYTES = 2**20
 
 
 def try_heartbeat_file(path: Path | None) -> None:
@@ -25,3 +36,26 @@ def log_to_console(verbosity: int) -> None:
         handler = logging.StreamHandler()
         handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
         logger.addHandler(handler)
+
+
+def enough_memory(megabytes: int | None) -> int | None:
+    """Return the limit in bytes; CommandError if the process has reached it already."""
+    if megabytes is None:
+        return None
+    now = memory.resident() / memory.MEGABYTE
+    if now >= megabytes:
+        raise CommandError(
+            f"--max-memory {megabytes} is too little: this process has {now:.0f} MB before its first job. "
+            "Give it twice as much, or more."
+        )
+    return megabytes * memory.MEGABYTE
+
+
+def reloading(run: Callable[[], None], stop: Callable[[], None]) -> None:
+    """Call ``run`` in a process that is replaced when code changes; ``stop`` is called before that."""
+    if not settings.DEBUG:
+        raise CommandError("--reload is for development: it needs DEBUG = True.")
+    try:
+        run_with_reloader(run)
+    finally:
+        stop()

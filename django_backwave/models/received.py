@@ -9,11 +9,13 @@ from django_backwave.models.fields import InstantField
 class Received(models.Model):
     """One message that was applied, written in the transaction of its effect (G17).
 
-    The id is a digest of the source and the message's id; see ``core/bridge.py``.
+    The id is a digest of the source and the message's id; see ``core/bridge.py``. ``digest`` is of the
+    message's content, to tell a true copy from another message with the same id.
     """
 
     id = models.UUIDField(_("id"), primary_key=True)
     received_at = InstantField(_("received at"))
+    digest = models.BigIntegerField(_("digest"), null=True)
 
     class Meta:
         verbose_name = _("received message")

@@ -1,6 +1,6 @@
 """Remembers messages in the transaction of their effect, so that a copy has none (G17)."""
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from datetime import datetime
 from uuid import UUID
@@ -15,7 +15,7 @@ from django_backwave.exceptions import NotAtomic
 from django_backwave.models import Job, Key, Received
 from django_backwave.models.fields import by_instant
 from django_backwave.store import keys
-from django_backwave.store.atomic import DatabaseBusy, check_still_open, handlers_transaction
+from django_backwave.store.atomic import DatabaseBusy, handlers_transaction, kept_open
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import in_doubt, is_outage, lock_timed_out, one_line
 from django_backwave.store.database.failpoint import passing
@@ -28,27 +28,31 @@ from django_backwave.store.retention import LONGEST_KEEP, PATIENCE
 SLICE = 10_000
 
 
-def remember(ids: Collection[UUID], *, using: str) -> set[UUID]:
-    """Insert rows in the open transaction, and return the new ids. It waits for an open insert of one."""
+def remember(messages: Mapping[UUID, int | None], *, using: str) -> set[UUID]:
+    """Insert ids with their digests in the open transaction, and return the new ids.
+
+    It waits for an open insert of one.
+    """
     at = clock.read(using)
     # Sorted, or two transactions with the same ids could deadlock.
-    rows = [Received(id=id, received_at=at) for id in sorted(ids, key=lambda id: keys.rank(id, using))]
+    ids = sorted(messages, key=lambda id: keys.rank(id, using))
+    rows = [Received(id=id, received_at=at, digest=messages[id]) for id in ids]
     return insert_new(rows, using)
 
 
 @contextmanager
-def receiving(ids: Collection[UUID], *, using: str) -> Iterator[set[UUID]]:
+def receiving(messages: Mapping[UUID, int], *, using: str) -> Iterator[set[UUID]]:
     """Open the transaction for the effects of messages, and give the ids of those that are no copies.
 
     Raises DatabaseBusy if the block could not begin, and NotAtomic if it has broken the transaction.
     """
     with handlers_transaction(using):
         with _busy_in_outage():
-            new = remember({*ids} - _handed_over(ids, using), using=using)
+            with_job = _handed_over(messages, using)
+            new = remember({id: digest for id, digest in messages.items() if id not in with_job}, using=using)
         passing("receive: row written")
-        connection = connections[using]
-        yield new
-        check_still_open(connection)
+        with kept_open(using):
+            yield new
         # After a caught error, PostgreSQL's COMMIT would roll back, and MySQL may have done so already.
         if new and not Received.objects.using(using).filter(pk=min(new)).exists():
             raise NotAtomic(f"The transaction on {using!r} was rolled back under the handler.")
@@ -60,9 +64,8 @@ def apply_apart(
     """Call a handler in a savepoint of ``receiving``. After an error, forget the message and return that."""
     connection = connections[using]
     try:
-        with transaction.atomic(using=using):
+        with transaction.atomic(using=using), kept_open(using):
             handle()
-            check_still_open(connection)
     except BaseException as error:
         if connection.needs_rollback or connection.closed_in_transaction:  # the whole transaction is lost
             raise
@@ -79,25 +82,42 @@ def known(ids: Collection[UUID], *, using: str) -> set[UUID]:
         return {*applied, *_handed_over(ids, using)}
 
 
+def digests(ids: Collection[UUID], *, using: str) -> dict[UUID, int]:
+    """Return the digests of applied messages. Those that 0.2.0 has applied have none."""
+    rows = Received.objects.using(using).filter(pk__in=ids, digest__isnull=False)
+    return dict(rows.values_list("pk", "digest"))  # type: ignore[arg-type] # they are not null
+
+
+def jobs_of(ids: Collection[UUID], *, using: str) -> dict[UUID, Job]:
+    """Return the jobs of messages that were handed over, as far as they are not pruned."""
+    rows = Key.objects.using(using).filter(pk__in=[Key.id_of(INBOX, id.hex) for id in ids])
+    jobs = Job.objects.using(using).filter(pk__in=list(rows.values_list("job_id", flat=True)))
+    return {UUID(job.key): job for job in jobs.only("key", "payload", "headers")}
+
+
 def note_try(id: UUID, *, using: str) -> bool:
     """Commit that a message is about to be tried; return whether for the first time. Raises DatabaseBusy."""
     with _busy_in_outage(), handlers_transaction(using):
-        return bool(remember([tried_id(id)], using=using))
+        return bool(remember({tried_id(id): None}, using=using))
 
 
-def hand_over(job: NewJob, *, using: str) -> None:
-    """Commit the job of a message, unless an unfinished one has its key.
+def hand_over(job: NewJob, *, delay: float | None, using: str) -> bool:
+    """Commit the job of a message, due after some seconds. Return False if an unfinished one has its key.
 
     Raises DatabaseBusy, but not for a lost connection: MySQL hangs up on a job that is too large.
     """
     try:
         with handlers_transaction(using):
-            if Job.objects.using(using).filter(pk=job.id).exists():
-                return  # the answer to an earlier commit was lost
+            written = Job.objects.using(using).filter(pk=job.id)
+            if written.exists():
+                return True  # the answer to an earlier commit was lost
+            if delay is not None:
+                job = job._replace(run_after=clock.after(clock.read(using), delay))
             if job.intent is None:
                 insert_one(job, using=using)
             else:
                 keys.enqueue([job], skip_refused=True, using=using)
+            return written.exists()
     except Exception as error:
         if is_outage(error) and not in_doubt(error):
             raise DatabaseBusy(one_line(error)) from error

@@ -8,7 +8,7 @@ from uuid import UUID
 
 from django.db import connections
 
-from django_backwave.core.tally import KEPT, Kind, Span, Sums, bounded, minute_of, summed
+from django_backwave.core.tally import DIFFERENT, KEPT, SAME, Kind, Span, Sums, bounded, minute_of, summed
 from django_backwave.models import Tally
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import patience, unlocked, writing
@@ -36,6 +36,14 @@ def add(sums: Sums, *, using: str) -> None:
     with _gate(using):
         rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, Span.EVER)).readable()
         _add(Span.FRESH, bounded(sums, rows.values_list("name", "queue", "error").distinct()), using)
+
+
+def add_copies(queue: str, *, same: int, different: int, using: str) -> None:
+    """Count the copies of a broker queue. It needs no gate, because no roll-up moves these rows."""
+    counts = {SAME: same, DIFFERENT: different}
+    sums: Sums = {Kind(0, queue, "", content): [count, 0, 0] for content, count in counts.items() if count}
+    with writing(using):
+        _add(Span.COPIES, sums, using)
 
 
 def roll_up(*, using: str) -> None:

@@ -1,19 +1,22 @@
 """Messages in tests, without a broker."""
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from base64 import b64encode
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from datetime import datetime
+from typing import Any, Unpack
 
-from django_backwave.amqp import outbound
+from django_backwave.amqp import copies, outbound
 from django_backwave.amqp.incoming import Message
 from django_backwave.amqp.links import Answers, Link
 from django_backwave.amqp.receivers import Handler, Receiver, declared
-from django_backwave.client import discovery
+from django_backwave.client import discovery, hooks
 from django_backwave.client.payload import shown
-from django_backwave.core.bridge import JSON, Outbound
+from django_backwave.core.bridge import Outbound
 from django_backwave.ids import new_id
 from django_backwave.store import inbox
 from django_backwave.testing.autocommit import as_in_autocommit
-from django_backwave.worker.running.shards import writing_only_to
+from django_backwave.worker.consuming.calls import call
 
 
 class Recorder(Link):
@@ -35,8 +38,11 @@ class Recorder(Link):
 
 
 def _as_received(message: Outbound) -> Message:
-    fields: dict[str, Any] = message._asdict() | {"headers": dict(message.headers or {})}
-    return Message(raw=fields.pop("body").encode(), **fields)
+    fields = {
+        name: value for name, value in message._asdict().items() if name in Message.__dataclass_fields__
+    }
+    fields["headers"] = dict(message.headers or {})
+    return Message(raw=outbound.data_of(message), **fields)
 
 
 def receive(
@@ -46,30 +52,32 @@ def receive(
     id: str | None = None,
     exchange: str = "",
     routing_key: str | None = None,
-    type: str = "",
-    headers: Mapping[str, Any] | None = None,
-    content_type: str = JSON,
+    app_id: str = "",
+    timestamp: datetime | None = None,
+    **properties: Unpack[outbound.Properties],
 ) -> bool:
     """Apply a message as a consumer does; return False if it was a copy. A handler's error is raised here.
 
-    ``handler`` may be the name of its broker queue. ``body`` may be bytes. Without ``id`` it gets a new one.
+    ``handler`` may be the name of its broker queue. ``body`` may be any bytes. ``id`` is new by default.
     """
-    receiver = _receiver(handler)
-    shared = outbound.properties(type, headers, content_type)
-    message = Message(
-        id=str(new_id() if id is None else id),
-        raw=body if isinstance(body, bytes) else outbound.encoded(body, content_type).encode(),
-        exchange=exchange,
-        routing_key=receiver.queue if routing_key is None else routing_key,
-        type=type,
-        content_type=content_type,
-        headers=shared["headers"] or {},
+    receiver, shared = _receiver(handler), outbound.properties(properties)
+    where = (
+        str(new_id() if id is None else id),
+        exchange,
+        receiver.queue if routing_key is None else routing_key,
     )
-    id, using = receiver.id_of(message), receiver.database
-    with as_in_autocommit(), inbox.receiving([receiver.received_id(id)], using=using) as new:
+    if isinstance(body, bytes):  # unchecked, as from any sender
+        sent = Outbound(*where, b64encode(body).decode(), base64=True, **shared)
+    else:
+        sent = outbound.checked(*where, body, shared)
+    message = replace(_as_received(sent), app_id=app_id, timestamp=timestamp)
+    id, using, digest = receiver.id_of(message), receiver.database, message.digest()
+    row = receiver.received_id(id)
+    with as_in_autocommit(), inbox.receiving({row: digest}, using=using) as new:
         if new:
-            with writing_only_to(using):
-                receiver.handle(message, id)
+            call(receiver, message, id, hooks.around())
+        else:
+            copies.record(receiver.queue, [copies.Copy(id, row, digest)], using=using)
     return bool(new)
 
 

@@ -9,9 +9,14 @@ from django_backwave import job
 from django_backwave.amqp import links, on_message
 from tests.app.models import Entry
 from tests.processes import wait_until
+from tests.worker.leaving import leave_a_loop
+
+kept = []
 
 
-@on_message("payments", using="default", max_attempts=2)
+@on_message(
+    "payments", using="default", max_attempts=2, timeout=float(os.environ.get("BACKWAVE_TEST_TIMEOUT", 600))
+)
 def book(message):
     Entry.objects.create(key=uuid4().hex, value=message.body["number"])
     match message.body:
@@ -19,6 +24,12 @@ def book(message):
             raise ValueError("no such account")
         case {"then": "kill"}:
             os.kill(os.getpid(), signal.SIGKILL)
+        case {"then": "leave a loop"}:
+            leave_a_loop()
+        case {"then": "grow"}:
+            kept.append(b"x" * 300 * 2**20)
+        case {"then": "wander"}:
+            os.chdir("/")
         case {"hold": folder}:
             Path(folder, "started").touch()
             wait_until(Path(folder, "go").exists)

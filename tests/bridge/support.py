@@ -105,6 +105,15 @@ class Payments:
 
         self.handler = on_message("payments", **options)(book)
 
+    def handle(self, function):
+        """Put another function in the handler's place, behind one that shows nothing of it."""
+
+        def book(message):
+            return function(message)
+
+        book.__qualname__ = self.handler.__qualname__
+        on_message("payments")(book)
+
     def applier(self):
         return Applier(receivers.declared()["payments"], most=100, pause=self.pauses.append)
 

@@ -1,13 +1,16 @@
 """Real consumers take from the real broker, and are killed, and lose it."""
 
+import os
 import signal
 from datetime import UTC, datetime
 
 import pytest
 from django.db import connection
+from django.test import override_settings
 
 from django_backwave.core.states import JobState
-from django_backwave.models import Job
+from django_backwave.models import Job, Received
+from django_backwave.monitoring.bridge import _of_the_broker
 from tests.bridge.support import (
     FULL,
     WITH_BROKER,
@@ -24,6 +27,7 @@ from tests.databases import chosen
 from tests.example.running import running_shop
 from tests.processes import wait_until
 from tests.worker.proxy import Proxy
+from tests.worker.test_reload import noticed
 
 pytestmark = WITH_BROKER
 
@@ -107,10 +111,14 @@ def test_a_deploy_keeps_the_order(rabbit, tmp_path, timeout):
 @pytest.mark.only_on("postgres")
 def test_it_goes_on_after_its_broker_queue_or_its_connection_was_gone(rabbit):
     rabbit.declare("payments")
-    with Proxy(rabbit.port) as proxy, consumer(BACKWAVE_TEST_RABBITMQ_PORT=str(proxy.port)) as process:
+    with (
+        Proxy(rabbit.port) as proxy,
+        consumer("--declare", BACKWAVE_TEST_RABBITMQ_PORT=str(proxy.port)) as process,
+    ):
         rabbit.clear()
         process.wait_for("action=consume_failed", "404")
-        rabbit.declare("payments"), rabbit.put("payments", [payment(1)])
+        process.wait_for("action=queue_declared", "Bind it again")
+        rabbit.put("payments", [payment(1)])
         wait_until(effects)
 
         proxy.cut()
@@ -200,3 +208,70 @@ def test_the_shop_tells_its_warehouse_and_books_a_payment_once(rabbit, tmp_path)
 
     assert shop.count("shop_order WHERE transferred = amount") == 1
     assert rabbit.depth("shop.payments") == (0, 0)
+
+
+@pytest.mark.only_on("postgres")
+def test_it_outlives_what_handlers_leave_behind_and_ends_above_its_memory(rabbit, tmp_path):
+    rabbit.declare("payments")
+    alive, then = tmp_path / "alive", {3: "wander", 5: "leave a loop", 9: "leave a loop"}
+    with consumer("--heartbeat-file", os.path.relpath(alive), "--max-memory", "300") as process:
+        rabbit.put("payments", [payment(number, then=then.get(number)) for number in range(20)])
+        wait_until(lambda: effects() == list(range(20)))
+        alive.unlink(), wait_until(alive.exists)
+        rabbit.put("payments", [payment(20, then="grow")])
+
+        assert process.wait() == 0
+    assert len(process.said("action=loop_left_running", "name=django_backwave.amqp.receive:payments")) == 2
+    assert (len(effects()), len(process.said("action=memory_reached"))) == (21, 1)
+    wait_until(lambda: rabbit.depth("payments") == (0, 0))
+
+
+@pytest.mark.only_on("postgres")
+def test_a_handler_that_ignores_its_time_out_ends_the_consumer_once(rabbit, tmp_path):
+    rabbit.declare("payments"), rabbit.put("payments", [payment(1, hold=str(tmp_path)), payment(2)])
+    stuck = run("backwave_consume", BACKWAVE_TEST_TIMEOUT="1")
+    assert (stuck.code, len(stuck.said("action=message_overdue", "message=m1"))) == (1, 1), stuck
+
+    with consumer() as process:
+        wait_until(effects)
+        stop(process, rabbit)
+    assert (effects(), [each.timeout_seconds for each in Job.objects.all()]) == ([2], [1])
+
+
+@pytest.mark.only_on("postgres")
+def test_a_stream_is_named_at_the_start_and_by_the_doctor(rabbit, payments):
+    rabbit.declare("payments", **{"x-queue-type": "stream"})
+    with consumer() as process:
+        assert process.said("action=stream_consumed queue=payments", "messages are lost")
+    assert "payments: a stream gives a consumer only" in doctor(rabbit)
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize("kind", ["classic", "quorum"])
+def test_asking_for_the_type_takes_no_message(rabbit, payments, kind):
+    rabbit.declare("payments", **{"x-queue-type": kind}), rabbit.put("payments", [payment(1)])
+    assert "stream" not in doctor(rabbit)
+    with consumer() as process:
+        wait_until(effects)
+    assert (process.said("stream"), Received.objects.count()) == ([], 1), "a redelivery leaves a second row"
+
+
+@pytest.mark.only_on("postgres")
+def test_a_change_of_the_code_starts_it_anew(rabbit, tmp_path):
+    rabbit.declare("payments"), (module := tmp_path / "edited.py").touch()
+    path = os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")])
+    with consumer(
+        "--reload", BACKWAVE_TEST_DEBUG="yes", BACKWAVE_TEST_MODULES="edited", PYTHONPATH=path
+    ) as process:
+        wait_until(lambda: noticed(process, module), what=process)
+        wait_until(lambda: len(process.said("action=consuming")) > 1, what=process)
+        rabbit.put("payments", [payment(1)]), wait_until(effects)
+        assert process.said("action=consumer_stopped stuck=0")
+    wait_until(
+        lambda: rabbit.depth("payments") == (0, 0), what="the end of the consumer, after its reloader's"
+    )
+
+
+def doctor(rabbit):
+    with override_settings(BACKWAVE={"RABBITMQ": rabbit.setting}):
+        return " ".join(each.text for each in _of_the_broker())

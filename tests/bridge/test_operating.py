@@ -18,7 +18,7 @@ from django_backwave.checks.rabbitmq import misfits
 from django_backwave.client import registry
 from django_backwave.core.bridge import FLUSH, PUBLISH
 from django_backwave.exceptions import BrokerUnavailable, MessageReturned
-from django_backwave.models import Job, Outgoing
+from django_backwave.models import Action, Job, Outgoing
 from tests.admin.conftest import staff, url
 from tests.bridge.support import bodies, echo
 from tests.monitoring.support import BEARER, PAGE, TOKEN, forget, scrape, text_of
@@ -34,7 +34,7 @@ def ids(messages):
     [
         ({}, ("localhost", 5672, False)),
         ({"HOST": " rabbit\n", "PORT": " 15672 ", "TLS": "False"}, ("rabbit", 15672, False)),
-        ({"HOST": "[::1]", "PORT": "", "TLS": "1", "VHOST": None}, ("::1", 5671, True)),
+        ({"HOST": "[::1]", "PORT": "", "TLS": "1"}, ("::1", 5671, True)),
     ],
 )
 def test_the_setting_takes_text_from_the_environment(settings, given, expected):
@@ -146,6 +146,7 @@ def test_status_has_stuck_sequences_and_dead_letters_by_reason(answers, clock):
         "link_away_for": None,
         "stuck": [{"sequence": "order-1", "age": 10_800, "error": "MessageReturned"}],
         "dead_lettered": {PUBLISH: {"MessageReturned": 1}},
+        "copies": {},
     }
     assert "sequence order-1 has waited for 3 h: MessageReturned." in status()
     assert f"Dead-lettered of {PUBLISH}: 1 MessageReturned." in status()
@@ -174,3 +175,6 @@ def test_an_operator_deletes_the_message_that_holds_a_sequence(answers, clock):
     assert bodies() == []
     operator.post(page, deleting)
     assert bodies() == ["s3cret paid"]
+    [action] = Action.objects.all()
+    assert (action.actor.endswith("operator"), action.detail) == (True, f"<order-1> #{first.pk}")
+    assert "delete an unsent message" in staff("auditor", "view_action").get(url("action", "changelist")).text

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from django_backwave import first_time, operations
 from django_backwave.amqp import Message, on_message
-from django_backwave.amqp.incoming import as_json
+from django_backwave.amqp.incoming import as_instant, as_json
 from django_backwave.client.payload import plain_json
 from django_backwave.core.bridge import received_id
 from django_backwave.core.jsontext import decode_json, encode_json
@@ -74,6 +74,7 @@ WAYS_TO_FAIL = {
     "catches that": swallow(lambda: [Entry.objects.create(key="twice") for _ in range(2)]),
     "asks for a rollback": lambda: transaction.set_rollback(True),
     "loses the transaction": raw_rollback,
+    "leaves a block open": lambda: transaction.atomic().__enter__(),
     "closes the connection": lambda: connection.close(),
 }
 
@@ -128,8 +129,7 @@ def test_no_handler_sees_what_an_earlier_call_has_changed(payments):
         translation.activate("de")
         assert len(seen) != 2
 
-    book.__qualname__, book.__module__ = payments.handler.__qualname__, payments.handler.__module__
-    on_message("payments")(book)
+    payments.handle(book)
     payments.apply(*(Delivery(Message(id=n, raw=b'{"number": 1}', headers={"a": 2})) for n in "ab"))
 
     assert seen == [(1, 2, "en-us")] * 4
@@ -252,14 +252,14 @@ def test_rows_are_found_where_an_insert_returns_none(monkeypatch):
     monkeypatch.setattr(type(connection.features), "can_return_rows_from_bulk_insert", never)
     a, b, c = (received_id("source", name) for name in "abc")
 
-    assert [inbox.remember(ids, using="default") for ids in ([a, b], [b, c])] == [{a, b}, {c}]
+    assert [inbox.remember(dict.fromkeys(ids), using="default") for ids in ([a, b], [b, c])] == [{a, b}, {c}]
 
 
 @pytest.mark.django_db
 def test_old_rows_go_in_slices(clock, monkeypatch, settings):
     monkeypatch.setattr(inbox, "SLICE", 2)
     for name in "abcdef":
-        inbox.remember([received_id("source", name)], using="default")
+        inbox.remember({received_id("source", name): None}, using="default")
         clock.advance(timedelta(days=1))
 
     assert [inbox.prune(keep=keep, using="default") for keep in (None, 1)] == [0, 2]
@@ -313,6 +313,7 @@ async def asynchronous(message):
         (lambda: on_message("refunds "), "outer spaces"),
         (lambda: on_message("refunds", using="nowhere"), "alias of DATABASES"),
         (lambda: on_message("refunds", max_attempts=0), "whole number"),
+        (lambda: on_message("refunds", timeout="5"), "timeout of"),
         (lambda: on_message("refunds", backoff=5), "must be a Backoff"),
         (lambda: on_message("refunds", message_id="id"), "plain function"),
         (lambda: on_message("refunds")(asynchronous), "let it enqueue a job"),
@@ -333,11 +334,12 @@ amqp_values = st.recursive(
 
 
 @settings(derandomize=True, max_examples=100)
-@given(raw=st.binary() | st.text().map(str.encode), header=amqp_values)
-def test_a_job_gets_the_very_message(raw, header):
-    message = Message(id="a", raw=raw, headers=as_json({"h": header}))
+@given(raw=st.binary() | st.text().map(str.encode), header=amqp_values, sent=st.integers(0, 2**64 - 1))
+def test_a_job_gets_the_very_message(raw, header, sent):
+    message = Message(id="a", raw=raw, headers=as_json({"h": header}), app_id="b", timestamp=as_instant(sent))
+    stored = decode_json(encode_json(plain_json([message.stored(), message.stored_apart()])))
 
-    assert Message.from_stored(decode_json(encode_json(plain_json(message.stored())))) == message
+    assert Message.from_stored(*stored) == message
 
 
 def test_what_json_lacks_becomes_text():

@@ -1,16 +1,16 @@
 """Metrics, health and progress over HTTP."""
 
+import asyncio
 import re
 import sys
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
-import django
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.db import OperationalError, connection
 from django.template import Context, Template
-from prometheus_client import CollectorRegistry
+from prometheus_client import CollectorRegistry, make_asgi_app
 
 from django_backwave import operations
 from django_backwave.checks import check_settings
@@ -20,7 +20,6 @@ from django_backwave.store import tally
 from django_backwave.store.reads import figures
 from django_backwave.views import progress
 from tests.admin.conftest import secretive, staff
-from tests.docs.blocks import DOCS, blocks
 from tests.factories import NOW, after, claimed, ready
 from tests.monitoring import handlers
 from tests.monitoring.support import BEARER, TOKEN, counted, dead, forget, scrape, table_locked
@@ -60,6 +59,20 @@ def test_staff_need_the_permission_and_metrics_need_the_extra(monkeypatch):
     assert staff("bob").get(METRICS).status_code == 401
     monkeypatch.setitem(sys.modules, "prometheus_client", None)
     assert "[prometheus]" in staff("ada", "view_job").get(f"{METRICS}/").text
+
+
+@pytest.mark.django_db(transaction=True)
+def test_the_collector_answers_in_the_librarys_asgi_app():
+    registry, answer = CollectorRegistry(), []
+    registry.register(BackWaveCollector())
+
+    async def send(event):
+        answer.append(event.get("body", b""))
+
+    receive = AsyncMock(return_value={"type": "http.request"})
+    asyncio.run(make_asgi_app(registry)({"type": "http", "headers": []}, receive, send))
+
+    assert b'backwave_up{database="default"} 1.0' in b"".join(answer)
 
 
 def test_the_metrics():
@@ -160,12 +173,7 @@ def test_a_threshold_that_looks_like_thousands_is_logged_once(client, caplog):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_database_that_is_away_is_trouble(superuser, client, monkeypatch, settings):
-    client.get(HEALTH), forget()  # a client keeps the middleware of its first request: Django's own
-    if django.VERSION < (6, 0):
-        [code] = [block.code for block in blocks(DOCS / "monitoring.md") if "LoginMiddleware" in block.code]
-        exec(code, globals())  # noqa: S102 - our own page
-        settings.MIDDLEWARE = [*settings.MIDDLEWARE[:-1], f"{__name__}.LoginMiddleware"]
+def test_a_database_that_is_away_is_trouble(superuser, client, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
         patch.setattr(connection, "ensure_connection", Mock(side_effect=OperationalError("refused")))

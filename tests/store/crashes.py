@@ -89,7 +89,7 @@ def in_a_lane() -> None:
 
 
 def receive(id) -> None:
-    with inbox.receiving([id], using="default"):
+    with inbox.receiving({id: 0}, using="default"):
         Entry.objects.create(key=id.hex, value="")
 
 

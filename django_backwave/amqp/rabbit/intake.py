@@ -7,9 +7,10 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from django_backwave.amqp.broker import Broker
-from django_backwave.amqp.incoming import Message, as_json
+from django_backwave.amqp.incoming import Message, as_instant, as_json
 from django_backwave.amqp.links import logger
-from django_backwave.amqp.rabbit.connection import Connection, words_of
+from django_backwave.amqp.rabbit.connection import NOT_FOUND, Connection, words_of
+from django_backwave.amqp.rabbit.survey import DECLARED_WITH
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.store.database import clock
 
@@ -28,8 +29,11 @@ class Delivery(NamedTuple):
 class Subscription:
     """One broker queue on one channel. ``left`` describes the messages that stay unacked on it."""
 
-    def __init__(self, queue: str, connection: Any, prefetch: int, news: threading.Condition) -> None:
-        self.queue, self._prefetch, self._news = queue, prefetch, news
+    def __init__(
+        self, queue: str, connection: Any, prefetch: int, news: threading.Condition, *, declare: bool
+    ) -> None:
+        self.queue, self._prefetch, self._news, self._declare = queue, prefetch, news, declare
+        self.was_missing = False
         self.arrived: deque[Delivery] = deque()
         self.left: list[str] = []
         self.closed_at: float | None = None
@@ -60,7 +64,13 @@ class Subscription:
 
     def _opened(self, channel: Any) -> None:
         channel.add_on_cancel_callback(self._consume)  # as when a queue's leader has moved
+        if self._declare:
+            channel.queue_declare(self.queue, durable=True, arguments=DECLARED_WITH, callback=self._declared)
         channel.basic_qos(prefetch_count=self._prefetch, callback=self._consume)
+
+    def _declared(self, _: object) -> None:
+        line = "action=queue_declared queue=%s: it was gone, with its messages and bindings. Bind it again"
+        logger.warning(line, self.queue)
 
     def _consume(self, _: object) -> None:
         if self._wanted:
@@ -78,7 +88,11 @@ class Subscription:
             routing_key=as_json(method.routing_key),
             type=as_json(properties.type or ""),
             content_type=as_json(properties.content_type or ""),
+            content_encoding=as_json(properties.content_encoding or ""),
             correlation_id=as_json(properties.correlation_id or ""),
+            reply_to=as_json(properties.reply_to or ""),
+            app_id=as_json(properties.app_id or ""),
+            timestamp=as_instant(properties.timestamp),
             headers=as_json(properties.headers or {}),
         )
         with self._news:
@@ -88,17 +102,18 @@ class Subscription:
     def _closed(self, _: object, reason: Exception) -> None:
         with self._news:
             self.arrived.clear()  # RabbitMQ delivers them again
+            self.was_missing = getattr(reason, "reply_code", None) == NOT_FOUND
             self.closed_at = clock.monotonic()
         if self._wanted and self._channel.connection.is_open:
             logger.error("action=consume_failed queue=%s error=%s", self.queue, words_of(reason))
 
 
 class Intake(Connection):
-    """Gives one thread the messages of several broker queues, in turns."""
+    """Gives one thread the messages of broker queues, in turns. ``declare`` makes deleted ones again."""
 
-    def __init__(self, broker: Broker, queues: Sequence[str], *, prefetch: int) -> None:
+    def __init__(self, broker: Broker, queues: Sequence[str], *, prefetch: int, declare: bool) -> None:
         super().__init__(broker, "intake")
-        self._turns, self._prefetch = deque(queues), prefetch
+        self._turns, self._prefetch, self._declare = deque(queues), prefetch, declare
         self._news = threading.Condition()
         self._subscriptions: dict[str, Subscription] = {}
         self._cancelled = False
@@ -142,7 +157,10 @@ class Intake(Connection):
             for queue in () if self._cancelled else self._turns:
                 old = self._subscriptions.get(queue)
                 if old is None or (old.closed_at and clock.monotonic() - old.closed_at > AGAIN_AFTER):
-                    self._subscriptions[queue] = Subscription(queue, self._pika, self._prefetch, self._news)
+                    # Only a missing one: an existing one with other arguments would refuse it.
+                    declare = self._declare and old is not None and old.was_missing
+                    new = Subscription(queue, self._pika, self._prefetch, self._news, declare=declare)
+                    self._subscriptions[queue] = new
 
     def _lost(self, error: BrokerUnavailable) -> None:
         with self._news:

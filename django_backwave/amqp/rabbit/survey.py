@@ -1,5 +1,6 @@
 """Asks RabbitMQ about broker queues, for the doctor and for a consumer's start."""
 
+import re
 from collections.abc import Iterable
 from concurrent.futures import Future
 from typing import Any, NamedTuple
@@ -7,13 +8,20 @@ from typing import Any, NamedTuple
 from pika.exceptions import ChannelClosedByBroker
 
 from django_backwave.amqp.broker import Broker
-from django_backwave.amqp.rabbit.connection import CONNECT_WITHIN, Connection
+from django_backwave.amqp.rabbit.connection import CONNECT_WITHIN, NOT_FOUND, Connection
 from django_backwave.exceptions import BrokerUnavailable
 
 #: RabbitMQ 4 drops a message after 20 deliveries by default, and each killed consumer costs one.
 DECLARED_WITH = {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000}
 
-_NOT_FOUND = 404
+#: What to tell of a broker queue that is a stream.
+STREAM = (
+    "a stream gives a consumer only what comes while it runs, so messages are lost at each deploy or crash. "
+    "Bind a quorum queue to the same exchange, and consume that"
+)
+
+#: Older versions may accept ``x-stream-offset`` for any broker queue.
+_TELLS_STREAMS = (3, 10)
 
 
 class Depth(NamedTuple):
@@ -21,6 +29,7 @@ class Depth(NamedTuple):
 
     messages: int
     consumers: int
+    is_stream: bool = False
 
 
 def survey(broker: Broker, queues: Iterable[str], *, declare: bool = False) -> dict[str, Depth | None]:
@@ -58,13 +67,17 @@ class _Survey(Connection):
             channel.queue_declare(queue, passive, durable=True, arguments=DECLARED_WITH, callback=told)
 
         def told(frame: Any) -> None:
-            self._found[queue] = Depth(frame.method.message_count, frame.method.consumer_count)
-            self._next()
+            depth = self._found[queue] = Depth(frame.method.message_count, frame.method.consumer_count)
+            version = re.findall(r"\d+", str(self._pika.server_properties.get("version")))[:2]
+            if passive and tuple(map(int, version)) >= _TELLS_STREAMS:
+                self._ask_if_stream(queue, depth)
+            else:
+                self._next()
 
         def closed(_: object, reason: Exception) -> None:
             if not isinstance(reason, ChannelClosedByBroker):
                 return
-            if reason.reply_code != _NOT_FOUND:
+            if reason.reply_code != NOT_FOUND:
                 self._drop(reason)
             elif passive and self._declare:
                 self._ask(queue, passive=False)
@@ -73,6 +86,25 @@ class _Survey(Connection):
                 self._next()
 
         self._pika.channel(on_open_callback=ask).add_on_close_callback(closed)
+
+    def _ask_if_stream(self, queue: str, depth: Depth) -> None:
+        """AMQP doesn't tell a broker queue's type. But only a stream takes a consumer with an offset."""
+
+        def ask(_: object) -> None:
+            channel.basic_consume(
+                queue, lambda *_: None, arguments={"x-stream-offset": "next"}, callback=told
+            )
+
+        def told(_: object) -> None:
+            self._found[queue] = depth._replace(is_stream=True)
+            self._next()
+
+        def closed(_: object, reason: Exception) -> None:
+            if isinstance(reason, ChannelClosedByBroker) and self._found[queue] is depth:
+                self._next()
+
+        channel: Any = self._pika.channel(on_open_callback=lambda _: channel.basic_qos(0, 1, callback=ask))
+        channel.add_on_close_callback(closed)
 
     def _lost(self, error: BrokerUnavailable) -> None:
         if not self.answer.done():

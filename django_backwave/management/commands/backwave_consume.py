@@ -1,21 +1,38 @@
 """``manage.py backwave_consume``: applies messages from RabbitMQ until told to stop."""
 
+import os
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connections
 
 from django_backwave.amqp.broker import Broker, configured
+from django_backwave.amqp.links import logger
 from django_backwave.amqp.receivers import Receiver, declared
+from django_backwave.client import hooks
 from django_backwave.client.discovery import discover
 from django_backwave.client.payload import shown
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.management.arguments import seconds, whole
 from django_backwave.management.database import usable_database
-from django_backwave.management.serving import log_to_console, try_heartbeat_file
+from django_backwave.management.serving import (
+    MOST_MEGABYTES,
+    RELOAD_PATIENCE,
+    enough_memory,
+    log_to_console,
+    reloading,
+    try_heartbeat_file,
+)
 from django_backwave.worker.processes import signals
 from django_backwave.worker.worker import end_process
+
+if TYPE_CHECKING:
+    from django_backwave.worker.consuming.consumer import Consumer
+
+#: The exit code at which Django's reloader starts the process again.
+START_AGAIN = 3
 
 
 class Command(BaseCommand):
@@ -23,6 +40,7 @@ class Command(BaseCommand):
 
     help = "Apply messages from RabbitMQ. SIGTERM or SIGINT shuts the consumer down cleanly."
     _ends_process = False
+    _running: "Consumer | None" = None
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Declare the options."""
@@ -62,6 +80,13 @@ class Command(BaseCommand):
             metavar="PATH",
             help="Touched as long as no handler hangs; for liveness probes.",
         )
+        add(
+            "--max-memory",
+            type=whole(1, MOST_MEGABYTES),
+            metavar="MB",
+            help="Apply the messages that have arrived and exit with 0 above this many megabytes of memory.",
+        )
+        add("--reload", action="store_true", help="Restart when code changes. Only under DEBUG.")
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Remember that this process is ours to end."""
@@ -70,9 +95,24 @@ class Command(BaseCommand):
         super().run_from_argv(argv)
 
     def handle(self, **options: Any) -> None:
-        """Check the handlers, the databases and the broker queues, and then consume."""
+        """Run a consumer, or one after another while code changes."""
         log_to_console(options["verbosity"])
+        if options["reload"]:
+            options["shutdown_timeout"] = min(options["shutdown_timeout"], RELOAD_PATIENCE)
+            reloading(partial(self._run, **options), self._stop)
+        else:
+            self._run(**options)
+
+    def _stop(self) -> None:
+        if self._running is not None:
+            self._running.stop()
+            self._running.exited.wait(2 * RELOAD_PATIENCE)
+
+    def _run(self, **options: Any) -> None:
+        """Check the handlers, the databases and the broker queues, and then consume."""
+        parent = os.getppid() if options["reload"] else None
         discover()
+        hooks.around()  # a wrong path stops the consumer, and not each of its messages
         receivers, broker = _chosen(options["queues"]), configured()
         if broker is None:
             raise CommandError('BACKWAVE[\'RABBITMQ\'] is not set. For example: {"HOST": "localhost"}.')
@@ -82,13 +122,18 @@ class Command(BaseCommand):
         _require_queues(broker, list(receivers), declare=options["declare"])
         from django_backwave.worker.consuming.consumer import Consumer  # it needs pika
 
-        given = {name: options[name] for name in ("prefetch", "batch", "shutdown_timeout", "heartbeat_file")}
-        problem = Consumer(broker, receivers, **given).run()
+        names = ("prefetch", "batch", "shutdown_timeout", "declare", "heartbeat_file")
+        given, most = {name: options[name] for name in names}, enough_memory(options["max_memory"])
+        self._running = Consumer(broker, receivers, max_memory=most, parent=parent, **given)
+        problem = self._running.run()
         if problem and not self._ends_process:
             raise CommandError(problem)
         if problem:
             self.stderr.write(problem)
-        if self._ends_process:
+        if parent == os.getppid():  # the reloader ends this process, unless nobody has asked it to
+            if problem or self._running.recycled:
+                end_process(1 if problem else START_AGAIN)
+        elif self._ends_process:
             end_process(int(bool(problem)))
 
 
@@ -107,13 +152,15 @@ def _chosen(typed: list[str] | None) -> dict[str, Receiver]:
 
 
 def _require_queues(broker: Broker, queues: list[str], *, declare: bool) -> None:
-    from django_backwave.amqp.rabbit.survey import survey
+    from django_backwave.amqp.rabbit.survey import STREAM, survey
 
     try:
-        missing = [queue for queue, depth in survey(broker, queues, declare=declare).items() if depth is None]
+        depths = survey(broker, queues, declare=declare)
     except BrokerUnavailable as error:
         raise CommandError(f"RabbitMQ cannot be used: {error}. Check BACKWAVE['RABBITMQ'].") from error
-    if missing:
+    for queue in (queue for queue, depth in depths.items() if depth and depth.is_stream):
+        logger.warning("action=stream_consumed queue=%s: %s", queue, STREAM)
+    if missing := [queue for queue, depth in depths.items() if depth is None]:
         raise CommandError(
             f"The virtual host {broker.vhost!r} has no broker queue {', '.join(map(repr, missing))}. "
             "Make it in RabbitMQ, or add --declare."

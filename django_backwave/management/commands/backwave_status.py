@@ -8,6 +8,7 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from django_backwave.client.declarations import declared_rules
+from django_backwave.core.tally import DIFFERENT
 from django_backwave.core.typed import without_lists
 from django_backwave.durations import duration
 from django_backwave.instants import to_utc
@@ -120,6 +121,9 @@ def _message_lines(found: MessagesStatus) -> Iterator[str]:
     for name, errors in found.dead_lettered.items():
         counts = ", ".join(f"{count:,} {visible(error)}" for error, count in errors.items())
         yield f"Dead-lettered of {visible(name)}: {counts}."
+    for queue, copies in found.copies.items():
+        total, different = sum(copies.values()), copies[DIFFERENT]
+        yield f"Copies left out of {visible(queue)}: {total:,}, of which with other content: {different:,}."
 
 
 def _problems(found: Overview, options: dict[str, Any]) -> Iterator[str]:

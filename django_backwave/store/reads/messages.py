@@ -16,7 +16,7 @@ from django_backwave.reasons import Reason, reason
 from django_backwave.store import outgoing
 from django_backwave.store.database import clock
 from django_backwave.store.orders import ready_jobs
-from django_backwave.store.reads import generations
+from django_backwave.store.reads import generations, tally
 from django_backwave.store.reads.failures import last_error_path
 from django_backwave.store.reads.queues import MOST, count
 
@@ -46,13 +46,17 @@ class Stuck:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MessagesStatus:
-    """The numbers of ``backwave_status``. ``dead_lettered`` is by job name, and then by error class."""
+    """The numbers of ``backwave_status``.
+
+    ``dead_lettered`` is by job name, and then by error class. ``copies`` is by broker queue.
+    """
 
     in_sequences: int
     oldest_age: float | None
     link_away_for: float | None
     stuck: list[Stuck]
     dead_lettered: dict[str, dict[str, int]]
+    copies: dict[str, dict[str, int]]
 
 
 def status(workers: Sequence[Worker], at: datetime, *, any_dead: bool, using: str) -> MessagesStatus:
@@ -66,6 +70,7 @@ def status(workers: Sequence[Worker], at: datetime, *, any_dead: bool, using: st
         link_away_for=away_for(workers, at),
         stuck=stuck[:MOST_STUCK],
         dead_lettered=_dead_lettered(using) if any_dead else {},
+        copies=tally.copies(using=using),
     )
 
 

@@ -8,7 +8,7 @@ from typing import Any
 from django.db.models import Q, QuerySet, Sum
 
 from django_backwave.core.states import AttemptOutcome
-from django_backwave.core.tally import KEPT, UNTIMED, Span, hour_of
+from django_backwave.core.tally import DIFFERENT, KEPT, SAME, UNTIMED, Span, hour_of
 from django_backwave.models import Tally
 
 #: A job's name and an error's short class.
@@ -106,3 +106,12 @@ def totals(*, using: str) -> list[Any]:
     rows = Tally.objects.using(using).readable().filter(span__in=(Span.FRESH, Span.EVER))
     kinds = rows.values_list("queue", "name", "outcome", "bucket")
     return list(kinds.annotate(Sum("count"), Sum("seconds"), Sum("waited")))
+
+
+def copies(*, using: str) -> dict[str, dict[str, int]]:
+    """Return how many messages each broker queue has left out since ever, as same and as different."""
+    rows = Tally.objects.using(using).readable().filter(span=Span.COPIES).order_by("name")
+    found: dict[str, dict[str, int]] = {}
+    for queue, content, count in rows.values_list("name", "outcome", "count"):
+        found.setdefault(queue, {SAME: 0, DIFFERENT: 0})[content] = count
+    return found

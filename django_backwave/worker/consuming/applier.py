@@ -10,17 +10,26 @@ from itertools import groupby
 from typing import NamedTuple, Protocol
 from uuid import UUID
 
+from django.utils import timezone
+
+from django_backwave.amqp import copies
 from django_backwave.amqp.incoming import Message
 from django_backwave.amqp.links import logger
 from django_backwave.amqp.receivers import Receiver
+from django_backwave.client import hooks
+from django_backwave.core import retry_after
+from django_backwave.exceptions import GiveUp, Retry, SlowDown, Snooze, TimedOut
+from django_backwave.instants import to_utc
 from django_backwave.store import inbox
 from django_backwave.store.atomic import DatabaseBusy
 from django_backwave.store.database.errors import is_outage, one_line
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.transactions import isolate_callbacks
 from django_backwave.worker import clock
+from django_backwave.worker.consuming.calls import call
 from django_backwave.worker.database.connections import Hygiene, drop_connection
-from django_backwave.worker.running.shards import writing_only_to
+from django_backwave.worker.running import leftovers
+from django_backwave.worker.running.execution import alone, describe
 from django_backwave.worker.running.threads import base_context
 
 #: The seconds that the handlers of one batch should take together. Their locks are held for so long.
@@ -46,12 +55,17 @@ class Delivered(Protocol):
 
 
 class _Known[Delivery](NamedTuple):
-    """A delivery with an id, and the id of the row that remembers it."""
+    """A delivery with an id, the id of the row that remembers it, and the digest of its content."""
 
     delivery: Delivery
     message: Message
     id: str
     row: UUID
+    digest: int
+
+
+#: For each message whose handler was called: the delivery that it got, and the error, if any.
+type _Called[Delivery] = list[tuple[_Known[Delivery], BaseException | None]]
 
 
 class Applier[Delivery: Delivered]:
@@ -61,7 +75,10 @@ class Applier[Delivery: Delivered]:
         self._receiver, self._using = receiver, receiver.database
         self._most, self._pause = most, pause
         self._hygiene, self._context = Hygiene(), base_context()
+        self._around = hooks.around()
         self._calls, self._seconds = 0, 0.0
+        self._verdicts: dict[UUID, BaseException] = {}  # of this batch: the handler has said what it wants
+        self._running: tuple[_Known[Delivery], float] | None = None
         self.size = 1
 
     def apply(
@@ -72,7 +89,7 @@ class Applier[Delivery: Delivered]:
         leave: Callable[[str], None],
     ) -> None:
         """Ack each message, or tell ``leave`` that it stays unacked. It waits while the database is away."""
-        self._ack, self._leave = ack, leave
+        self._ack, self._leave, self._verdicts = ack, leave, {}
         identified = [known for delivery in batch if (known := self._identified(delivery))]
         for redelivered, run in groupby(identified, key=lambda known: known.delivery.redelivered):
             if redelivered:
@@ -84,90 +101,163 @@ class Applier[Delivery: Delivered]:
             self.size = max(1, min(fitting, 2 * self.size, self._most))
             self._calls, self._seconds = 0, 0.0
 
+    def overdue(self, grace: float) -> Callable[[], object] | None:
+        """If the handler still runs ``grace`` seconds after its time-out, return what hands its message over.
+
+        Both are for other threads. Should the handler return and commit after all, the job finds a copy.
+        """
+        running, timeout = self._running, self._receiver.task.timeout
+        if running is None or timeout is None or clock.monotonic() - running[1] < timeout + grace:
+            return None
+        known = running[0]
+        line = "action=message_overdue queue=%s message=%s timeout=%s: its handler has not returned"
+        logger.error(line, self._receiver.queue, known.id, timeout)
+        return partial(
+            self._store, known.message, known.id, TimedOut(f"after {timeout:g} s"), lambda step: step()
+        )
+
     def _identified(self, delivery: Delivery) -> _Known[Delivery] | None:
         try:
             id = self._receiver.id_of(delivery.message)
         except Exception as error:
-            self._hand_over([delivery], None, error)
+            self._hand_over(delivery, None, error)
             return None
-        return _Known(delivery, delivery.message, id, self._receiver.received_id(id))
+        return _Known(
+            delivery, delivery.message, id, self._receiver.received_id(id), delivery.message.digest()
+        )
 
     def _apply_again(self, run: Sequence[_Known[Delivery]]) -> None:
         """Try each alone, after noting the try. One that comes back with that note may have killed us."""
-        copies = self._insist(partial(inbox.known, [each.row for each in run], using=self._using))
-        self._ack([each.delivery for each in run if each.row in copies])
+        known = self._insist(partial(inbox.known, [each.row for each in run], using=self._using))
+        self._leave_out([each for each in run if each.row in known])
         again: dict[UUID, list[_Known[Delivery]]] = {}
         for each in run:
-            if each.row not in copies:
+            if each.row not in known:
                 again.setdefault(each.row, []).append(each)
         for row, same in again.items():
             if self._insist(partial(inbox.note_try, row, using=self._using)):
                 self._apply(same)
             else:
-                cause = "a consumer ended while it tried this message"
-                self._hand_over([each.delivery for each in same], same[0].id, cause)
+                self._failed(same, "a consumer ended while it tried this message")
 
     def _apply(self, run: Sequence[_Known[Delivery]]) -> None:
         is_one = all(each.row == run[0].row for each in run)
         for way in (self._together,) if is_one else (self._together, self._apart):
             try:
-                failed = self._insist(partial(way, run))
+                called = self._insist(partial(way, run))
             except BaseException as error:  # as in a job, a handler's SystemExit is a failure
                 if not is_one:
                     continue
-                failed = {run[0].row: error}
+                called = [(run[0], error)]
             passing("receive: committed")
-            self._ack([each.delivery for each in run if each.row not in failed])
-            for row, cause in failed.items():
-                copies = [each for each in run if each.row == row]
-                self._hand_over([each.delivery for each in copies], copies[0].id, cause)
+            self._settle(run, called)
             return
         for each in run:
             self._apply([each])
 
-    def _together(self, run: Sequence[_Known[Delivery]]) -> dict[UUID, BaseException]:
-        with inbox.receiving([each.row for each in run], using=self._using) as new:
-            for each in _first_copies(run, new):
+    def _settle(self, run: Sequence[_Known[Delivery]], called: _Called[Delivery]) -> None:
+        self._ack([each.delivery for each, error in called if error is None])
+        failed = {each.row: error for each, error in called if error is not None}
+        firsts = {id(each) for each, _ in called}
+        self._leave_out([each for each in run if id(each) not in firsts and each.row not in failed])
+        for row, error in failed.items():
+            self._failed([each for each in run if each.row == row], error)
+
+    def _together(self, run: Sequence[_Known[Delivery]]) -> _Called[Delivery]:
+        firsts = _firsts(run)
+        with inbox.receiving({each.row: each.digest for each in firsts}, using=self._using) as new:
+            for each in (each for each in firsts if each.row in new):
                 self._handle(each)
             isolate_callbacks(self._using, self._callback_failed)
-        return {}
+        return [(each, None) for each in firsts if each.row in new]
 
-    def _apart(self, run: Sequence[_Known[Delivery]]) -> dict[UUID, BaseException]:
-        failed = {}
-        with inbox.receiving([each.row for each in run], using=self._using) as new:
-            for each in _first_copies(run, new):
-                error = inbox.apply_apart(each.row, new, partial(self._handle, each), using=self._using)
-                if error is not None:
-                    failed[each.row] = error
+    def _apart(self, run: Sequence[_Known[Delivery]]) -> _Called[Delivery]:
+        firsts = _firsts(run)
+        with inbox.receiving({each.row: each.digest for each in firsts}, using=self._using) as new:
+            called = [
+                (each, inbox.apply_apart(each.row, new, partial(self._handle, each), using=self._using))
+                for each in firsts
+                if each.row in new
+            ]
             isolate_callbacks(self._using, self._callback_failed)
-        return failed
+        return called
 
     def _handle(self, known: _Known[Delivery]) -> None:
+        if known.row in self._verdicts:
+            raise self._verdicts[known.row]
         began = clock.monotonic()
+        self._running = known, began
         try:
-            with writing_only_to(self._using):
-                # A copy, so that its language and time zone don't reach the next message.
-                self._context.copy().run(self._receiver.handle, known.message, known.id)
+            # A copy, so that its language and time zone don't reach the next message.
+            self._context.copy().run(call, self._receiver, known.message, known.id, self._around)
+        except BaseException as error:
+            if isinstance(alone(error), Snooze | Retry | GiveUp):
+                self._verdicts[known.row] = error
+            raise
         finally:
+            self._running = None
             self._calls += 1
             self._seconds += clock.monotonic() - began
 
     def _callback_failed(self, error: BaseException) -> None:
         logger.error("action=after_commit_failed queue=%s", self._receiver.queue, exc_info=error)
 
-    def _hand_over(self, copies: Sequence[Delivery], id: str | None, cause: BaseException | str) -> None:
-        message, queue = copies[0].message, self._receiver.queue
-        try:
-            job = self._receiver.job_of(message, id)
-            self._insist(partial(inbox.hand_over, job, using=self._using))
-        except Exception as error:
-            for _ in copies:
-                self._leave(f"{id or message.id or 'no id'} ({type(error).__name__}: {one_line(error):.200})")
+    def _leave_out(self, left_out: Sequence[_Known[Delivery]]) -> None:
+        if not left_out:
             return
+        queue, found = (
+            self._receiver.queue,
+            [copies.Copy(each.id, each.row, each.digest) for each in left_out],
+        )
+        try:
+            self._insist(partial(copies.record, queue, found, using=self._using))
+        except Exception as error:
+            line = "action=copies_uncounted queue=%s messages=%s error=%s: %s"
+            logger.warning(
+                line, queue, ",".join(each.id for each in found), type(error).__name__, one_line(error)
+            )
+        self._ack([each.delivery for each in left_out])
+
+    def _failed(self, same: Sequence[_Known[Delivery]], cause: BaseException | str) -> None:
+        """Hand over the first of the deliveries of one id. The others are its copies."""
+        first = same[0]
+        is_new = self._hand_over(first.delivery, first.id, cause)
+        if is_new is None:
+            for each in same[1:]:
+                self._leave(f"{each.id} (a copy of that)")
+        else:
+            self._leave_out(same[1:] if is_new else same)
+
+    def _hand_over(self, delivery: Delivery, id: str | None, cause: BaseException | str) -> bool | None:
+        """Return True if it has a job and is acked, False if its id had one, None if it can't be stored."""
+        try:
+            is_new = self._store(delivery.message, id, cause, self._insist)
+        except Exception as error:
+            self._leave(
+                f"{id or delivery.message.id or 'no id'} ({type(error).__name__}: {one_line(error):.200})"
+            )
+            return None
         passing("hand over: committed")
-        self._ack(copies)
-        why = cause if isinstance(cause, str) else f"{type(cause).__name__}: {one_line(cause):.200}"
-        logger.warning("action=handed_over queue=%s message=%s job=%s: %s", queue, id, job.id, why)
+        if is_new:
+            self._ack([delivery])
+        return is_new
+
+    def _store(
+        self,
+        message: Message,
+        id: str | None,
+        cause: BaseException | str,
+        run: Callable[[Callable[[], bool]], bool],
+    ) -> bool:
+        word = cause if isinstance(cause, str) else alone(cause)
+        gave_up = describe(word) if id is not None and isinstance(word, GiveUp) else None
+        job = self._receiver.job_of(message, id, gave_up)
+        is_new = run(partial(inbox.hand_over, job, delay=_delay(word), using=self._using))
+        if is_new:
+            why = word if isinstance(word, str) else f"{type(word).__name__}: {one_line(word):.200}"
+            line = "action=handed_over queue=%s message=%s job=%s: %s"
+            logger.warning(line, self._receiver.queue, id, job.id, why)
+        return is_new
 
     def _insist[T](self, step: Callable[[], T]) -> T:
         """Repeat a step until the database takes it. The rows decide about a commit without an answer."""
@@ -184,14 +274,22 @@ class Applier[Delivery: Delivered]:
                 logger.warning(line, self._using, type(error).__name__, one_line(error))
                 drop_connection(self._using)
             finally:
+                leftovers.clear(self._receiver.task.job_name)  # of an on_commit function
                 self._hygiene.after()
             self._pause(pause)
             pause = min(2 * pause, LONGEST_PAUSE)
 
 
-def _first_copies[Delivery](run: Sequence[_Known[Delivery]], new: set[UUID]) -> list[_Known[Delivery]]:
+def _firsts[Delivery](run: Sequence[_Known[Delivery]]) -> list[_Known[Delivery]]:
+    """Return the first delivery of each id."""
     first: dict[UUID, _Known[Delivery]] = {}
     for each in run:
-        if each.row in new:
-            first.setdefault(each.row, each)
+        first.setdefault(each.row, each)
     return list(first.values())
+
+
+def _delay(word: object) -> float | None:
+    """Return the seconds that a handler has asked for."""
+    if isinstance(word, SlowDown) and word.until is not None:
+        return retry_after.bounded((word.until - to_utc(timezone.now())).total_seconds())
+    return word.seconds if isinstance(word, Snooze | Retry) else None

@@ -1,8 +1,11 @@
 """The consumer's threads: one talks to RabbitMQ, one applies messages, and the main one watches."""
 
 import math
+import os
+import signal
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from django.db import connections
@@ -11,12 +14,14 @@ from django_backwave.amqp.broker import Broker
 from django_backwave.amqp.links import logger
 from django_backwave.amqp.rabbit.intake import Delivery, Intake
 from django_backwave.amqp.receivers import Receiver
+from django_backwave.core.driver.driver import STOP_GRACE
 from django_backwave.store.doctor.results import listed
 from django_backwave.worker import clock
 from django_backwave.worker.consuming.applier import Applier
 from django_backwave.worker.database.connections import separate_at_forks
-from django_backwave.worker.processes import signals
+from django_backwave.worker.processes import memory, signals
 from django_backwave.worker.processes.probe import HeartbeatFile
+from django_backwave.worker.running import leftovers
 
 #: Seconds between two looks at signals and threads, and for which an idle round waits.
 WATCH_EVERY, IDLE = 0.1, 0.5
@@ -26,7 +31,10 @@ GRACE = 3.0
 
 
 class Consumer:
-    """Applies messages until it is told to stop. ``run`` returns what went wrong, if anything."""
+    """Applies messages until it is told to stop. ``run`` returns what went wrong, if anything.
+
+    ``max_memory`` is bytes. ``parent`` is the process that watches over this one; it stops if that is gone.
+    """
 
     def __init__(
         self,
@@ -36,36 +44,74 @@ class Consumer:
         prefetch: int,
         batch: int,
         shutdown_timeout: float,
+        declare: bool = False,
         heartbeat_file: Path | None = None,
+        max_memory: int | None = None,
+        parent: int | None = None,
     ) -> None:
         self._receivers, self._prefetch, self._batch = receivers, prefetch, batch
-        self._intake = Intake(broker, list(receivers), prefetch=prefetch)
-        self._shutdown_timeout = shutdown_timeout
+        self._intake = Intake(broker, list(receivers), prefetch=prefetch, declare=declare)
+        self._shutdown_timeout, self._max_memory, self._parent = shutdown_timeout, max_memory, parent
         self._probed = heartbeat_file and HeartbeatFile(heartbeat_file)
         self._stop_at, self._touched_at = math.inf, -math.inf
+        self._appliers: dict[str, Applier[Delivery]] = {}
+        self._signals = signals.StopSignals()
+        self._has_applied = self._is_stuck = False
+        self.recycled = False  # it has ended for its memory, and a fresh one should go on
+        self.exited = threading.Event()
 
     def run(self) -> str | None:
-        """Work until a signal comes, a thread dies, or too many messages can't be stored."""
-        applying = threading.Thread(target=self._apply, name="backwave-applier", daemon=True)
+        """Work until a signal comes, the process grows too large, or something is wrong."""
+        applying = threading.Thread(
+            target=leftovers.replacing_spoiled, args=[self._apply], name="backwave-applier", daemon=True
+        )
         separate_at_forks()
-        with signals.caught(stop := signals.StopSignals()):
+        with signals.caught(self._signals):
             self._intake.start()
             applying.start()
-            while not (stop.first or (problem := self._problem(applying))):
+            problem = None
+            while not ((reason := self._reason_to_stop()) or (problem := self._problem(applying))):
                 applying.join(WATCH_EVERY)
-            if stop.first:
-                problem = None
-                logger.info("action=consumer_stopping reason=%s", stop.first.name)
+            if reason:
+                logger.info("action=consumer_stopping reason=%s", reason)
             self._intake.cancel()
-            self._stop_at = clock.monotonic() + self._shutdown_timeout
-            applying.join(self._shutdown_timeout + GRACE)
+            self._stop_at = clock.monotonic() + (0 if self._is_stuck else self._shutdown_timeout)
+            applying.join(0 if self._is_stuck else self._shutdown_timeout + GRACE)
             self._intake.stop()
         logger.info("action=consumer_stopped stuck=%s", int(applying.is_alive()))
+        self.exited.set()
         return problem
+
+    def stop(self) -> None:
+        """Ask for a clean stop, as SIGTERM does."""
+        self._signals.first = self._signals.first or signal.SIGTERM
+
+    def _reason_to_stop(self) -> str | None:
+        if self._parent is not None and os.getppid() != self._parent:
+            self.stop()
+        if self._signals.first:
+            return self._signals.first.name
+        # Not before its first batch, or a limit that is too low would restart it for ever without any work.
+        if self._max_memory and self._has_applied and (resident := memory.resident()) > self._max_memory:
+            line = (
+                "action=memory_reached megabytes=%s limit=%s: the consumer applies what it holds, and exits"
+            )
+            logger.info(line, resident // memory.MEGABYTE, self._max_memory // memory.MEGABYTE)
+            self.recycled = True
+            return "memory"
+        return None
 
     def _problem(self, applying: threading.Thread) -> str | None:
         if not (applying.is_alive() and self._intake.thread.is_alive()):
             return "A thread of the consumer has died. Its traceback is above."
+        for queue, applier in self._appliers.items():
+            if hand_over := applier.overdue(STOP_GRACE):
+                self._is_stuck = True
+                _try_briefly(hand_over)
+                return (
+                    f"The handler of the broker queue {queue!r} has ignored its time-out. The consumer "
+                    "exits, because only that ends the handler and its transaction. Start it again."
+                )
         for each in self._intake.subscriptions():
             if 2 * len(each.left) >= self._prefetch:
                 return (
@@ -76,17 +122,18 @@ class Consumer:
         return None
 
     def _apply(self) -> None:
-        appliers = {
+        self._appliers = appliers = {
             queue: Applier[Delivery](receiver, most=self._batch, pause=self._pause)
             for queue, receiver in self._receivers.items()
         }
         try:
-            while clock.monotonic() < self._stop_at:
+            while clock.monotonic() < self._stop_at and not leftovers.is_spoiled():
                 self._touch()
                 taken = self._intake.take({queue: each.size for queue, each in appliers.items()}, wait=IDLE)
                 if taken is not None:
                     source, batch = taken
                     appliers[source.queue].apply(batch, ack=self._intake.acking(source), leave=source.leave)
+                    self._has_applied = True
                 elif self._stop_at < math.inf:
                     break
         finally:
@@ -100,3 +147,16 @@ class Consumer:
         if self._probed and clock.monotonic() - self._touched_at >= 1.0:
             self._touched_at = clock.monotonic()
             self._probed.touch()
+
+
+def _try_briefly(hand_over: Callable[[], object]) -> None:
+    """On SQLite the handler has the lock. Its message then comes back, as after a crash."""
+
+    def run() -> None:
+        with suppress(Exception):
+            hand_over()
+        connections.close_all()
+
+    thread = threading.Thread(target=run, name="backwave-hand-over", daemon=True)
+    thread.start()
+    thread.join(GRACE)

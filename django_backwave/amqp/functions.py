@@ -1,0 +1,88 @@
+"""Refuses handlers of messages whose body would not run: a call only makes a coroutine or a generator."""
+
+import inspect
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from asgiref.sync import AsyncToSync
+
+from django_backwave.client import registry
+from django_backwave.client.payload import shown
+from django_backwave.exceptions import InvalidJob, InvalidOutput
+
+_REMEDY = (
+    "Write a plain function. For a coroutine, call it with asgiref.sync.async_to_sync, which keeps its "
+    "queries in the transaction; for slow work, let it enqueue a job."
+)
+
+_LAZY = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
+
+#: A decorator that uses one of these names runs the coroutine itself.
+_RUNNERS = {"async_to_sync", "AsyncToSync", "run", "run_until_complete", "run_coroutine_threadsafe"}
+
+#: Layers of decorators that are looked through. A mock has no last one.
+_DEEPEST = 50
+
+
+def check(function: Any, what: str) -> None:
+    """Raise InvalidJob unless it takes the message, and no layer shows a coroutine or a generator."""
+    try:
+        with suppress(ValueError):  # it has no signature, as with async_to_sync
+            registry.signature_of(function).bind(None)
+    except TypeError:
+        raise InvalidJob(
+            f"{what} must be a plain function that takes the message, got {shown(function)}."
+        ) from None
+    for layer in _layers(function):
+        if isinstance(layer, AsyncToSync):
+            return
+        if any(is_lazy(layer) for is_lazy in _LAZY):
+            raise InvalidJob(
+                f"{what} must be a plain function, but {path(layer)} is a coroutine function or a generator, "
+                f"so its body would never run. {_REMEDY}"
+            )
+        if _runs_coroutines(layer):
+            return
+
+
+def _layers(function: Any) -> Iterator[Any]:
+    for _ in range(_DEEPEST):
+        yield function
+        if isinstance(function, partial):
+            function = function.func
+        elif hasattr(function, "__wrapped__"):
+            function = function.__wrapped__
+        elif inspect.isfunction(call := inspect.getattr_static(type(function), "__call__", None)):
+            function = call
+        else:
+            return
+
+
+def _runs_coroutines(layer: Any) -> bool:
+    """A guess in the decorator's favour. If it is wrong, ``require_done`` sees that at the first message."""
+    if not inspect.isfunction(layer):
+        return False
+    for cell in layer.__closure__ or ():
+        with suppress(ValueError):  # it has no value yet
+            if isinstance(cell.cell_contents, AsyncToSync):
+                return True
+    return not _RUNNERS.isdisjoint(layer.__code__.co_names)
+
+
+def require_done(returned: object, handler: Any) -> None:
+    """Raise InvalidOutput if a handler has returned its work instead of doing it."""
+    if inspect.isawaitable(returned) or inspect.isgenerator(returned) or inspect.isasyncgen(returned):
+        if inspect.iscoroutine(returned):
+            returned.close()  # or Python would warn of the same
+        raise InvalidOutput(
+            f"{path(handler)} returned {type(returned).__name__!r}, which nobody runs, so the message was "
+            f"not applied. {_REMEDY}"
+        )
+
+
+def path(function: Any) -> str:
+    """Return a function's dotted path, as far as it has one."""
+    function = function.awaitable if isinstance(function, AsyncToSync) else function
+    return f"{getattr(function, '__module__', '')}.{getattr(function, '__qualname__', function)}"

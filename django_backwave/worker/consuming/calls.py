@@ -1,0 +1,83 @@
+"""One call of a message's handler, surrounded and guarded as it would be in the message's job."""
+
+import math
+from collections.abc import Sequence
+from functools import partial
+from typing import NoReturn
+
+from django.utils import timezone
+
+from django_backwave.amqp.incoming import Message
+from django_backwave.amqp.receivers import Receiver, headers_of
+from django_backwave.client.builtin import new_job
+from django_backwave.client.context import JobContext, StopSwitch
+from django_backwave.client.hooks import Hook
+from django_backwave.core.jsontext import encode_json
+from django_backwave.core.work import Claimed
+from django_backwave.exceptions import NotAtomic
+from django_backwave.instants import to_utc
+from django_backwave.worker import clock
+from django_backwave.worker.running import leftovers
+from django_backwave.worker.running.around import surrounded
+from django_backwave.worker.running.writes import writing_only_to
+
+
+def call(receiver: Receiver, message: Message, id: str, around: Sequence[Hook]) -> None:
+    """Call a handler, inside the transaction of its message."""
+    clear = partial(leftovers.clear, receiver.task.job_name)
+
+    def handle() -> None:
+        try:
+            receiver.handle(message, id)
+        finally:
+            clear()
+
+    with writing_only_to(receiver.database):
+        try:
+            surrounded(around, _context(receiver, message, id), handle) if around else handle()
+        finally:
+            clear()  # of a hook
+
+
+def _context(receiver: Receiver, message: Message, id: str) -> JobContext:
+    """Return the context of attempt 0: the job that the message would become has no row yet."""
+    job = new_job(receiver.task, message.stored(), headers=encode_json(headers_of(message)))
+    now = to_utc(timezone.now())
+    claimed = Claimed(
+        job_id=receiver.received_id(id),
+        name=job.name,
+        queue=job.queue,
+        priority=job.priority,
+        payload=job.payload,
+        attempt=0,
+        failures=0,
+        max_attempts=job.max_attempts,
+        backoff_base=job.backoff.base,
+        backoff_cap=job.backoff.cap,
+        backoff_jitter=job.backoff.jitter,
+        lease_seconds=None,
+        timeout_seconds=job.timeout_seconds,
+        headers=job.headers,
+        schema=None,
+        logical_key=None,
+        generation=None,
+        latching=None,
+        lane=None,
+        due_at=now,
+        enqueued_at=now,
+        claimed_at=now,
+        unroutable_for=None,
+    )
+    return JobContext(
+        claimed=claimed,
+        task=receiver.task,
+        worker="consumer",
+        switch=StopSwitch(lease_ends=math.inf, clock=clock.monotonic),
+        atomic=_refuse,
+        once=_refuse,
+        using=receiver.database,
+    )
+
+
+def _refuse(*_: str) -> NoReturn:
+    raise NotAtomic("A message's handler is atomic as a whole: remove context.atomic() and context.once().")
