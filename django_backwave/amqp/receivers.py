@@ -152,6 +152,7 @@ def _receiving(queue: str) -> Callable[[JobContext, dict[str, Any]], str]:
         _repeat_give_up(context)
         receiver = _receivers[queue]
         message = Message.from_stored(stored, context.headers.get(PROPERTIES, {}))
+        del stored  # an error tracker sends the variables of this frame, and a message's repr has no body
         id = receiver.id_of(message)
         row = receiver.received_id(id)
         if not inbox.remember({row: message.digest()}, using=context.database):

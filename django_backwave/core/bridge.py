@@ -47,6 +47,13 @@ class Outbound(NamedTuple):
     mandatory: bool = True
     base64: bool = False
 
+    def __repr__(self) -> str:
+        return f"<Outbound {self.id} {self.exchange!r} {self.routing_key!r}>"
+
+    def __sentry_repr__(self) -> str:
+        """Sentry would list a tuple's items, and so send the body."""
+        return repr(self)
+
     def stored(self) -> dict[str, Any]:
         """Return the fields that differ from their defaults."""
         defaults = self._field_defaults

@@ -1,6 +1,6 @@
 """Decide first, write after: an outcome and a job's numbers give the one thing to write."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from django_backwave.core.bounds import MOST_FAILURES
@@ -30,7 +30,7 @@ class ErrorInfo:
 class Succeeded:
     """The handler returned. ``output`` is its return value as JSON text."""
 
-    output: str
+    output: str = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)

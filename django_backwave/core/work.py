@@ -48,6 +48,13 @@ class NewJob(NamedTuple):
     lane: str | None = None
     # Add fields here, with a default: pickles store them by position.
 
+    def __repr__(self) -> str:
+        return f"<NewJob {self.name} {self.id}>"
+
+    def __sentry_repr__(self) -> str:
+        """Sentry would list a tuple's items, and so send the arguments."""
+        return repr(self)
+
     def __reduce__(self) -> tuple[Any, ...]:
         """Leave out the defaults at the end, so that a release with fewer fields can load it."""
         size = len(self)
@@ -226,6 +233,13 @@ class Claimed(_Row):
     begun or not: so a job may wait only before any failure, whatever the number of its attempt, if one is not
     its last, and if nothing says by when it must start.
     """
+
+    def __repr__(self) -> str:
+        return f"<Claimed {self.name} {self.job_id} #{self.attempt}>"
+
+    def __sentry_repr__(self) -> str:
+        """Sentry would list a tuple's items, and so send the arguments."""
+        return repr(self)
 
     @cached_property
     def key(self) -> AttemptKey:

@@ -50,6 +50,7 @@ from django_backwave.worker.database import pools, trouble
 from django_backwave.worker.database.connections import in_transaction
 from django_backwave.worker.running import around, leftovers
 from django_backwave.worker.running.backoff import with_own_backoff
+from django_backwave.worker.running.frames import Bound
 from django_backwave.worker.running.marks import OnceBlock
 from django_backwave.worker.running.writes import writing_only_to
 
@@ -198,7 +199,7 @@ class Execution:
         """Return the handler with its arguments, inside the hooks."""
         context = self._context(task) if task.takes_context or self.around else None
         given = (context, *args) if task.takes_context else args
-        function: Callable[[], Any] = partial(task.func, *given, **kwargs)
+        function: Callable[[], Any] = Bound(task.func, *given, **kwargs)
         if not on_loop:
             function = partial(self._called, function)
         if context is not None and self.around:

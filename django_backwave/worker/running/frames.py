@@ -1,0 +1,41 @@
+"""Keeps arguments and outputs out of this package's frames, whose variables error trackers send along."""
+
+import inspect
+import sys
+from contextlib import suppress
+from functools import partial
+from traceback import walk_tb
+from typing import Any
+
+#: Python 3.12 would close a suspended generator or coroutine whose frame is cleared. Later versions refuse.
+_SPARED = (
+    inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+    if sys.version_info < (3, 13)
+    else 0
+)
+
+
+class Bound(partial[Any]):
+    """A handler with its arguments, which its ``repr`` leaves out."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return "<a handler with its arguments>"
+
+
+def forget_variables(error: BaseException) -> None:
+    """Clear our own frames in an exception, its causes and its group. The project's frames stay."""
+    seen: set[int] = set()
+    left: list[BaseException | None] = [error]
+    while left:
+        if (each := left.pop()) is None or id(each) in seen:
+            continue
+        seen.add(id(each))
+        left += [each.__cause__, each.__context__]
+        left += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+        for frame, _ in walk_tb(each.__traceback__):
+            is_ours = str(frame.f_globals.get("__name__")).startswith("django_backwave.")
+            if is_ours and not frame.f_code.co_flags & _SPARED:
+                with suppress(RuntimeError):  # it still runs
+                    frame.clear()
