@@ -1,12 +1,33 @@
-"""Checks whether a task signal has receivers, so that no result is built for nobody."""
+"""Who hears of jobs: whether a task signal has receivers, and what an error tracker's hook is told."""
 
 import logging
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any
 
 from django.dispatch import Signal
 from django.utils.log import RequireDebugFalse, RequireDebugTrue
 
 from django_backwave.compat import LOG_RECEIVERS, task_enqueued, task_finished, task_started, tasks_logger
 from django_backwave.core.states import JobState
+
+#: Sent with ``job``, a ``GivenUp``, after the write. Unlike ``task_finished`` it reads nothing. Not public.
+given_up = Signal()
+
+#: True while the log lines and signals about an attempt's end are sent.
+telling_of_attempts = ContextVar("telling_of_attempts", default=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GivenUp:
+    """A job that was dead-lettered or quarantined. ``scopes`` are those of its attempt's ``Notes``."""
+
+    id: str
+    name: str
+    outcome: str
+    cause: str
+    error: BaseException | None = field(default=None, repr=False)
+    scopes: Any = field(default=None, repr=False)
 
 
 def enqueues_are_heard() -> bool:

@@ -1,5 +1,7 @@
 """Checks of the settings: the keys and values of ``BACKWAVE``, and what ``TASKS`` says of our backend."""
 
+import re
+import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -34,6 +36,26 @@ def check_settings(**_: Any) -> list[CheckMessage]:
             )
         ]
     return [*_unknown_keys(given), *_wrong_values(given), *_short_histories(given), *_misread_numbers(given)]
+
+
+@register()
+def check_sentry(**_: Any) -> list[CheckMessage]:
+    """Report an SDK that is too old for Sentry's hooks (W015)."""
+    given = getattr(settings, "BACKWAVE", {})
+    lists = [given.get(key) for key in ("ON_ENQUEUE", "AROUND")] if isinstance(given, dict) else []
+    paths = [path for each in lists if each and is_names(each) for path in each]
+    if not any(path.startswith("django_backwave.contrib.sentry.") and _is_callable(path) for path in paths):
+        return []  # E002 reports an SDK that is missing
+    version = sys.modules["sentry_sdk"].VERSION
+    if [int(number) for number in re.findall(r"\d+", version)] >= [2, 15]:
+        return []
+    return [
+        Warning(
+            f"sentry-sdk {version} is too old for the hooks: traces and events may be lost.",
+            hint="Install sentry-sdk 2.15 or newer.",
+            id="django_backwave.W015",
+        )
+    ]
 
 
 @register()

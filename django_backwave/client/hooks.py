@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
@@ -43,6 +43,17 @@ def around() -> tuple[Hook, ...]:
     Raises ImproperlyConfigured.
     """
     return _hooks("AROUND")
+
+
+def load_shipped() -> None:
+    """Import the ``AROUND`` hooks of this package and none of the project's, for a supervisor.
+
+    Sentry's reports the jobs that a dead child has taken with it.
+    """
+    with suppress(Exception):  # the children say what is wrong with the setting
+        for path in conf.value("AROUND"):
+            if path.startswith("django_backwave.contrib."):
+                import_string(path)
 
 
 def _hooks(key: str) -> tuple[Hook, ...]:

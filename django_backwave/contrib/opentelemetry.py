@@ -1,7 +1,7 @@
 """Carries an OpenTelemetry trace from the enqueue into the handler."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from opentelemetry import trace
@@ -12,9 +12,7 @@ from django_backwave.client.context import JobContext
 from django_backwave.client.jobs import adopt
 from django_backwave.compat import AnyTask
 from django_backwave.contrib import tracing
-from django_backwave.logs import get_logger
-
-logger = get_logger("tracing")
+from django_backwave.core.bridge import trace_in
 
 _tracer = trace.get_tracer("django_backwave", __version__)
 _propagator = TraceContextTextMapPropagator()
@@ -23,38 +21,40 @@ _propagator = TraceContextTextMapPropagator()
 def on_enqueue(task: AnyTask) -> dict[str, Any]:
     """The hook for ``BACKWAVE["ON_ENQUEUE"]``. It never refuses an enqueue."""
     carrier: dict[str, str] = {}
-    try:
+    with tracing.harmless("the job is enqueued without a trace"):
         attributes = tracing.attributes("enqueue", adopt(task).job_name, task.queue_name)
         with _tracer.start_as_current_span(
             f"enqueue {task.queue_name}", kind=trace.SpanKind.PRODUCER, attributes=attributes
         ):
             _propagator.inject(carrier)
-    except Exception:
-        logger.exception("action=trace_failed: the job is enqueued without a trace")
     return tracing.headers("traceparent", carrier.get("traceparent"))
 
 
 @contextmanager
 def around(context: JobContext) -> Iterator[None]:
-    """The hook for ``BACKWAVE["AROUND"]``."""
-    enqueue = _propagator.extract({"traceparent": str(context.headers.get("traceparent"))})
+    """The hook for ``BACKWAVE["AROUND"]``. It never fails a job."""
+    with tracing.attempt(context, _begin):
+        yield
+
+
+def _begin(context: JobContext, stack: ExitStack) -> tracing.Mark:
+    enqueue = _propagator.extract(trace_in(context.headers))
     origin = trace.get_current_span(enqueue).get_span_context()
     joins = tracing.continues(context) and not trace.get_current_span().get_span_context().is_valid
     name, attributes = tracing.of_run(context)
-    with _tracer.start_as_current_span(
-        name,
-        enqueue if joins else None,
-        kind=trace.SpanKind.CONSUMER,
-        attributes=attributes,
-        links=[trace.Link(origin)] if origin.is_valid else [],
-        record_exception=False,
-        set_status_on_exception=False,
-    ) as span:
-        try:
-            yield
-        except BaseException as error:
-            if tracing.is_failure(error, context):
-                span.set_status(trace.StatusCode.ERROR)
-                span.set_attribute("error.type", type(error).__qualname__)
-                span.record_exception(error)
-            raise
+    span = stack.enter_context(
+        _tracer.start_as_current_span(
+            name,
+            enqueue if joins else None,
+            kind=trace.SpanKind.CONSUMER,
+            attributes=attributes,
+            links=[trace.Link(origin)] if origin.is_valid else [],
+        )
+    )
+
+    def mark(error: BaseException) -> None:
+        span.set_status(trace.StatusCode.ERROR)
+        span.set_attribute("error.type", type(error).__qualname__)
+        span.record_exception(error)
+
+    return mark

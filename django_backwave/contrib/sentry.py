@@ -1,54 +1,164 @@
-"""Carries a Sentry trace from the enqueue into the handler."""
+"""Carries a Sentry trace from the enqueue into the handler, and reports each job that is given up.
 
+It works with 2.x and 3.x of the SDK. The event is made after the write and not in the hook, which can't know
+whether a failure is the last one, and doesn't see an ignored time-out or a crash.
+"""
+
+import logging
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import sentry_sdk
+import sentry_sdk.scope
+import sentry_sdk.tracing_utils
 
+from django_backwave.audience import GivenUp, given_up, telling_of_attempts
 from django_backwave.client.context import JobContext
-from django_backwave.compat import AnyTask
+from django_backwave.compat import AnyTask, tasks_logger
 from django_backwave.contrib import tracing
-from django_backwave.worker.untraced import QUIET_TRACE
+from django_backwave.core.bridge import MESSAGES, RECEIVE, trace_in
+from django_backwave.worker.untraced import QUIET_TRACE, own_baggage
 
 _HEADER = "sentry-trace"
 _PARENT = re.compile(r"([0-9a-f]{32})-([0-9a-f]{16})(-[01])?")
+_OPERATION = "queue.process"
+
+#: The loggers that write an ERROR about the end of an attempt.
+_TELLERS = ("django_backwave.worker", tasks_logger.name)
+
+#: The SDK, for the calls that not every version has.
+_sdk: Any = sentry_sdk
+_IS_2 = sentry_sdk.VERSION.startswith("2.")
 
 
 def on_enqueue(task: AnyTask) -> dict[str, Any]:
     """The hook for ``BACKWAVE["ON_ENQUEUE"]``. Sentry's SDK makes the span of the enqueue itself."""
-    parent = sentry_sdk.get_traceparent() or ""
-    # Outside a span the id is the whole process's, and a schedule's job would never be sampled.
-    if sentry_sdk.get_current_span() is None or parent.startswith(QUIET_TRACE):
-        return {}
-    return tracing.headers(_HEADER, parent)
+    with tracing.harmless("the job is enqueued without a trace"):
+        parent = sentry_sdk.get_traceparent() or ""
+        span = (_sdk.traces if _streams() else _sdk).get_current_span()
+        # Outside a span the id is the whole process's, and a schedule's job would never be sampled.
+        if span is not None and _PARENT.fullmatch(parent) and not parent.startswith(QUIET_TRACE):
+            # Only a message has to say whose it is.
+            return tracing.headers(_HEADER, parent) | (own_baggage() if task.queue_name == MESSAGES else {})
+    return {}
 
 
 @contextmanager
 def around(context: JobContext) -> Iterator[None]:
     """The hook for ``BACKWAVE["AROUND"]``. Each attempt gets its own tags and breadcrumbs."""
-    origin = _PARENT.fullmatch(str(context.headers.get(_HEADER)))
+    with tracing.attempt(context, _begin):
+        yield
+
+
+def _streams() -> bool:
+    """Whether the SDK has spans without transactions: 3.x always, and a late 2.x if the project asks."""
+    if not _IS_2:
+        return True
+    asked = getattr(sentry_sdk.tracing_utils, "has_span_streaming_enabled", None)
+    return asked is not None and bool(asked(sentry_sdk.get_client().options))
+
+
+def _begin(context: JobContext, stack: ExitStack) -> tracing.Mark:
+    job, scope = context._claimed, stack.enter_context(sentry_sdk.isolation_scope())
+    scope.set_tag("backwave.job.name", job.name)
+    scope.set_tag("backwave.job.id", str(job.job_id))
+    mark = (_span if _streams() else _transaction)(context, stack)
+
+    def keep_scopes() -> None:
+        # A fork, because the current scope forgets the span at its end.
+        context._notes.scopes = scope, _sdk.Scope.get_current_scope().fork()
+
+    keep_scopes()  # already now, because a handler that ignores its time-out never gets to the end
+    stack.callback(keep_scopes)
+    return mark
+
+
+def _origin(context: JobContext) -> re.Match[str] | None:
+    return _PARENT.fullmatch(str(context.headers.get(_HEADER)))
+
+
+def _incoming(context: JobContext) -> dict[str, str]:
+    """Return the headers of the trace to continue. With none, the SDK starts a new one."""
+    if (origin := _origin(context)) is None or not tracing.continues(context):
+        return {}
+    if context._claimed.name.startswith(RECEIVE):
+        return trace_in(context.headers)  # the SDK decides by the sender's baggage
+    return {_HEADER: origin[0], **own_baggage()}
+
+
+def _described(context: JobContext) -> tuple[str, dict[str, Any]]:
     name, attributes = tracing.of_run(context)
-    with sentry_sdk.isolation_scope():
-        if origin and tracing.continues(context):
-            sentry_sdk.continue_trace({_HEADER: origin[0]})
+    attributes["messaging.message.retry.count"] = context.failures
+    if _IS_2 and (origin := _origin(context)):
+        attributes["backwave.enqueue.trace_id"] = origin[1]  # 2.x has no links
+    return name, attributes
+
+
+def _span(context: JobContext, stack: ExitStack) -> tracing.Mark:
+    (name, attributes), origin = _described(context), _origin(context)
+    links = {"links": [{"trace_id": origin[1], "span_id": origin[2]}]} if origin and not _IS_2 else {}
+    _sdk.traces.continue_trace(_incoming(context))
+    span = _sdk.traces.start_span(name=name, attributes=attributes | {"sentry.op": _OPERATION}, **links)
+    stack.enter_context(span)
+
+    def mark(error: BaseException) -> None:
+        span.status = "error"
+        span.set_attribute("error.type", type(error).__qualname__)
+
+    return mark
+
+
+def _transaction(context: JobContext, stack: ExitStack) -> tracing.Mark:
+    name, attributes = _described(context)
+    _sdk.Scope.get_isolation_scope().set_new_propagation_context()  # an early 2.x would keep the thread's
+    unstarted = _sdk.continue_trace(_incoming(context), op=_OPERATION, name=name, source="task")
+    transaction = stack.enter_context(_sdk.start_transaction(unstarted))
+    transaction.set_status("ok")
+    for key, value in attributes.items():
+        transaction.set_data(key, value)
+
+    def mark(error: BaseException) -> None:
+        transaction.set_status("internal_error")
+        transaction.set_data("error.type", type(error).__qualname__)
+
+    return mark
+
+
+def _report(job: GivenUp, **_: Any) -> None:
+    """Make the one event of a job, in the scopes of its attempt if the hook has seen that."""
+    with tracing.harmless("a job that was given up has no event"), ExitStack() as stack:
+        if job.scopes is None:
+            stack.enter_context(sentry_sdk.isolation_scope()).set_new_propagation_context()
         else:
-            sentry_sdk.new_trace()
-        span = sentry_sdk.start_span(
-            name=name,
-            attributes=attributes
-            | {"sentry.op": "queue.process", "messaging.message.retry.count": context.failures},
-            links=[{"trace_id": origin[1], "span_id": origin[2]}] if origin else None,
-        )
-        try:
-            yield
-        except BaseException as error:
-            if tracing.is_failure(error, context):
-                span.status = "error"
-                span.set_attribute("error.type", type(error).__qualname__)
-                if context.failures + 1 >= context._claimed.max_attempts or context._task.is_final(error):
-                    sentry_sdk.capture_exception(error)  # here it still has its trace and its tags
-            raise
-        finally:
-            span.end()
+            stack.enter_context(sentry_sdk.scope.use_isolation_scope(job.scopes[0]))
+            stack.enter_context(sentry_sdk.scope.use_scope(job.scopes[1]))
+        scope = stack.enter_context(sentry_sdk.new_scope())
+        scope.set_tag("backwave.job.id", job.id)
+        scope.set_tag("backwave.job.name", job.name)
+        scope.set_tag("backwave.outcome", job.outcome)
+        if job.error is None:
+            scope.fingerprint = ["backwave", job.name, job.outcome]
+            sentry_sdk.capture_event({"level": "error", "message": f"{job.name} was given up: {job.cause}"})
+        else:
+            sentry_sdk.capture_exception(job.error)
+
+
+def _sifted(event: Any, hint: Any) -> Any:
+    """Drop an event that only repeats ``_report``, and take the variables out of this package's frames."""
+    record = hint.get("log_record")
+    if record and record.name in _TELLERS and record.levelno >= logging.ERROR and telling_of_attempts.get():
+        return None
+    for part in ("exception", "threads"):
+        for value in (event.get(part) or {}).get("values") or ():
+            for frame in (value.get("stacktrace") or {}).get("frames") or ():
+                if str(frame.get("module")).startswith("django_backwave."):
+                    frame.pop("vars", None)
+    return event
+
+
+# With 1.x nothing is reported here, so its events from log lines must stay.
+if hasattr(sentry_sdk, "isolation_scope"):
+    given_up.connect(_report)
+    sentry_sdk.scope.add_global_event_processor(_sifted)

@@ -1,17 +1,55 @@
 """The rules that the hooks for OpenTelemetry and Sentry share."""
 
 from asyncio import CancelledError
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from django_backwave.client.context import JobContext
 from django_backwave.client.hooks import batch_size
 from django_backwave.core.protocol import StopReason
 from django_backwave.exceptions import Snooze, Stopped
+from django_backwave.logs import get_logger
+
+logger = get_logger("tracing")
 
 #: Seconds after the enqueue for which a trace is taken to be open.
 OPEN_FOR = 600.0
 
 _BATCH = "trace-batch"
+
+#: Marks an attempt's span with its failure.
+type Mark = Callable[[BaseException], None]
+
+
+@contextmanager
+def harmless(consequence: str) -> Iterator[None]:
+    """Log an error of the block, and go on: no trace is worth a job."""
+    try:
+        yield
+    except Exception:
+        logger.exception("action=trace_failed: %s", consequence)
+
+
+@contextmanager
+def attempt(context: JobContext, begin: Callable[[JobContext, ExitStack], Mark]) -> Iterator[None]:
+    """Surround a handler with what ``begin`` puts on the stack.
+
+    The stack never sees the handler's exception: a library would take a snooze for an error.
+    """
+    stack, mark = ExitStack(), None
+    try:
+        with harmless("the handler runs without a span"):
+            mark = begin(context, stack)
+        yield
+    except BaseException as error:
+        if mark is not None and is_failure(error, context):
+            with harmless("the span does not show the failure"):
+                mark(error)
+        raise
+    finally:
+        with harmless("the span may be lost"):
+            stack.close()
 
 
 def headers(name: str, parent: str | None) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from django.db import connections
 from django.db.models import Case, F, Field, FloatField, Func, IntegerField, Max, Q, When
 from django.db.models.expressions import RawSQL
 
+from django_backwave.audience import GivenUp, given_up
 from django_backwave.core.states import PENDING, RUNNING, JobState
 from django_backwave.logs import get_logger
 from django_backwave.models import Attempt, Job
@@ -117,6 +118,8 @@ def _quarantine(row: Row, free: Q, at: datetime, using: str) -> int:
     if count:
         columns = ",".join(field.name for field in row.texts)
         logger.warning("action=set_aside job=%s columns=%s: they cannot be read", row.id, columns)
+        job = GivenUp(id=str(row.id), name="a job", outcome="unreadable", cause=f"cannot read {columns}")
+        given_up.send_robust(None, job=job)
     return count
 
 

@@ -16,7 +16,13 @@ from typing import TYPE_CHECKING
 
 from django.db import DatabaseError, connections
 
-from django_backwave.audience import starts_are_heard, successes_are_heard
+from django_backwave.audience import (
+    GivenUp,
+    given_up,
+    starts_are_heard,
+    successes_are_heard,
+    telling_of_attempts,
+)
 from django_backwave.core.outcome import (
     Decision,
     Failed,
@@ -34,6 +40,7 @@ from django_backwave.store.ends import Late
 from django_backwave.store.expire import Expired
 from django_backwave.store.schedules import Dealt
 from django_backwave.worker import clock
+from django_backwave.worker.running.frames import forget_variables
 from django_backwave.worker.signalling import Signaller
 
 if TYPE_CHECKING:
@@ -53,6 +60,8 @@ MOST_ERRORS = 2_000
 
 #: Seconds after which one that is being told counts as hanging.
 HANGING = 30.0
+
+_GIVEN_UP = (JobState.DEAD_LETTERED, JobState.QUARANTINED)
 
 
 class Notifier:
@@ -187,6 +196,20 @@ def _tell_end(
 ) -> None:
     report = report.as_written(verdict)
     decision = decide(report.outcome, report.job, jitter=report.jitter, unroutable_grace=grace)
+    telling_of_attempts.set(True)  # the context is a copy for this call alone
+    if execution.error is not None:
+        forget_variables(execution.error)
+    if decision.state in _GIVEN_UP and verdict in (Verdict.APPLIED, Verdict.REFUSED):
+        # Before the log line: Sentry takes an exception only the first time that it sees it.
+        job = GivenUp(
+            id=str(report.job.job_id),
+            name=report.job.name,
+            outcome=decision.outcome.value,
+            cause=decision.cause,
+            error=execution.error,
+            scopes=execution.notes.scopes,
+        )
+        given_up.send_robust(None, job=job)
     _log_end(execution, report, verdict, decision)
     try:
         signaller.ended(execution, report, verdict, decision)
@@ -195,6 +218,12 @@ def _tell_end(
 
 
 def _tell_expired(leases: list[Expired], signaller: Signaller) -> None:
+    telling_of_attempts.set(True)
+    for lease in leases:
+        if lease.state in _GIVEN_UP:
+            cause = "its worker died or froze, and the lease ran out"
+            job = GivenUp(id=str(lease.key.job_id), name=lease.name, outcome="abandoned", cause=cause)
+            given_up.send_robust(None, job=job)
     _log_expired(leases)
     for lease in leases:
         signaller.abandoned(lease)
@@ -253,6 +282,7 @@ def _log_end(execution: Execution, report: Report, verdict: Verdict, decision: D
 
 def _log_overdue(execution: Execution) -> None:
     job = execution.job
+    telling_of_attempts.set(True)
     logger.error(
         "action=handler_overdue job=%s name=%s attempt=%s timeout=%s: the handler ignored its time-out; it "
         "keeps its slot, and a retry may overlap it",

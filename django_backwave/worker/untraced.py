@@ -21,9 +21,19 @@ def own_thread(name: str, body: Callable[[], None]) -> threading.Thread:
     return threading.Thread(target=run, name=f"backwave-{name}", daemon=True)
 
 
+def own_baggage() -> dict[str, str]:
+    """Return the header that names our organisation: ``strict_trace_continuation`` asks for it.
+
+    It comes from Sentry's options, and never from a request.
+    """
+    dsn = getattr(sys.modules["sentry_sdk"].get_client(), "parsed_dsn", None)
+    organisation = getattr(dsn, "org_id", None)
+    return {"baggage": f"sentry-org_id={organisation}"} if organisation else {}
+
+
 def _hush(stack: ExitStack) -> None:
     if otel := sys.modules.get("opentelemetry.context"):
         otel.attach(otel.set_value(otel._SUPPRESS_INSTRUMENTATION_KEY, True))
     if sentry := sys.modules.get("sentry_sdk"):
         stack.enter_context(sentry.isolation_scope())
-        sentry.continue_trace({"sentry-trace": f"{QUIET_TRACE}-{QUIET_TRACE[:16]}-0"})
+        sentry.continue_trace({"sentry-trace": f"{QUIET_TRACE}-{QUIET_TRACE[:16]}-0", **own_baggage()})

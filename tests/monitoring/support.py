@@ -72,3 +72,24 @@ def table_locked(model=Job):
         cursor.execute("BEGIN")
         cursor.execute(f"LOCK TABLE {model._meta.db_table} {'WRITE' * (connection.vendor == 'mysql')}")
         yield
+
+
+# Sentry's events.
+
+SECRET = "open sesame"
+
+
+def exception(event):
+    return event["exception"]["values"][-1]["type"] if "exception" in event else None
+
+
+def leaks(events):
+    """Return this package's frames that show the secret."""
+    return {
+        f"{frame['module']}.{frame['function']}"
+        for event in events
+        for part in ("exception", "threads")
+        for value in event.get(part, {}).get("values", ())
+        for frame in (value.get("stacktrace") or {}).get("frames", ())
+        if str(frame["module"]).startswith("django_backwave.") and SECRET in str(frame.get("vars"))
+    }

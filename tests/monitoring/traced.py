@@ -24,7 +24,10 @@ class Processor(SpanProcessor):
 class Nowhere(sentry_sdk.Transport):
     def capture_envelope(self, envelope):
         for item in envelope.items:
-            if item.type == "event":
+            if item.type == "transaction":  # of 2.x, which sends it in the thread that ends it
+                for span in item.payload.json["spans"]:
+                    say("sentry", span["description"])
+            elif item.type == "event":
                 sys.stderr.write(f"event {item.payload.json.get('transaction')}\n")
 
 
@@ -35,10 +38,15 @@ def instrument(connection, **_):
 
 trace.set_tracer_provider(TracerProvider())
 trace.get_tracer_provider().add_span_processor(Processor())
+of_3 = {
+    "before_send_span": lambda span, _: say("sentry", span["name"]) or span,
+    "strict_trace_continuation": True,
+}
 sentry_sdk.init(
-    transport=Nowhere(),
+    dsn="https://key@o1.ingest.sentry.invalid/1",
+    transport=Nowhere,
     traces_sample_rate=1.0,
-    before_send_span=lambda span, _: say("sentry", span["name"]) or span,
+    **({} if sentry_sdk.VERSION.startswith("2.") else of_3),
     integrations=[DjangoIntegration()],
     auto_enabling_integrations=False,
 )
