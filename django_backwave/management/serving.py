@@ -55,7 +55,15 @@ def reloading(run: Callable[[], None], stop: Callable[[], None]) -> None:
     """Call ``run`` in a process that is replaced when code changes; ``stop`` is called before that."""
     if not settings.DEBUG:
         raise CommandError("--reload is for development: it needs DEBUG = True.")
+
+    def watched() -> None:
+        try:
+            run()
+        except ImportError as error:
+            # The reloader goes by the error to watch the broken file, and discovery's own names none.
+            raise error.__cause__ or error from None
+
     try:
-        run_with_reloader(run)
+        run_with_reloader(watched)
     finally:
         stop()

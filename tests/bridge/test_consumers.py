@@ -263,7 +263,11 @@ def test_a_change_of_the_code_starts_it_anew(rabbit, tmp_path):
     with consumer(
         "--reload", BACKWAVE_TEST_DEBUG="yes", BACKWAVE_TEST_MODULES="edited", PYTHONPATH=path
     ) as process:
+        module.write_text("def broken(")
         wait_until(lambda: noticed(process, module), what=process)
+        process.wait_for("SyntaxError")
+        module.write_text("")
+        wait_until(lambda: len(process.said("changed, reloading")) > 1 or os.utime(module), what=process)
         wait_until(lambda: len(process.said("action=consuming")) > 1, what=process)
         rabbit.put("payments", [payment(1)]), wait_until(effects)
         assert process.said("action=consumer_stopped stuck=0")

@@ -39,7 +39,7 @@ class Command(BaseCommand):
     """Runs the handlers of ``@on_message`` until SIGTERM or SIGINT."""
 
     help = "Apply messages from RabbitMQ. SIGTERM or SIGINT shuts the consumer down cleanly."
-    _ends_process = False
+    _ends_process = _checks_later = False
     _running: "Consumer | None" = None
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -94,6 +94,13 @@ class Command(BaseCommand):
         signals.exit_on_sigterm_as_pid_1()
         super().run_from_argv(argv)
 
+    def execute(self, *args: Any, **options: Any) -> str | None:
+        """Leave the system checks to the reloader's thread, so that it outlives a mistake in the code."""
+        self._checks_later = options["reload"] and not options["skip_checks"]
+        return super().execute(
+            *args, **options | {"skip_checks": options["skip_checks"] or options["reload"]}
+        )
+
     def handle(self, **options: Any) -> None:
         """Run a consumer, or one after another while code changes."""
         log_to_console(options["verbosity"])
@@ -112,6 +119,8 @@ class Command(BaseCommand):
         """Check the handlers, the databases and the broker queues, and then consume."""
         parent = os.getppid() if options["reload"] else None
         discover()
+        if self._checks_later:
+            self.check()
         hooks.around()  # a wrong path stops the consumer, and not each of its messages
         receivers, broker = _chosen(options["queues"]), configured()
         if broker is None:
@@ -126,12 +135,15 @@ class Command(BaseCommand):
         given, most = {name: options[name] for name in names}, enough_memory(options["max_memory"])
         self._running = Consumer(broker, receivers, max_memory=most, parent=parent, **given)
         problem = self._running.run()
+        self._end(problem, recycled=self._running.recycled, parent=parent)
+
+    def _end(self, problem: str | None, *, recycled: bool, parent: int | None) -> None:
         if problem and not self._ends_process:
             raise CommandError(problem)
         if problem:
             self.stderr.write(problem)
         if parent == os.getppid():  # the reloader ends this process, unless nobody has asked it to
-            if problem or self._running.recycled:
+            if problem or recycled:
                 end_process(1 if problem else START_AGAIN)
         elif self._ends_process:
             end_process(int(bool(problem)))
