@@ -1,9 +1,10 @@
 """Refuses handlers of messages whose body would not run: a call only makes a coroutine or a generator."""
 
 import inspect
-from collections.abc import Iterator
+from collections.abc import AsyncGenerator, Awaitable, Generator, Iterator
 from contextlib import suppress
 from functools import partial
+from itertools import starmap
 from typing import Any
 
 from asgiref.sync import AsyncToSync
@@ -18,6 +19,8 @@ _REMEDY = (
 )
 
 _LAZY = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
+
+_NOT_RUN = (Awaitable, Generator, AsyncGenerator, map, filter, starmap)
 
 #: A decorator that uses one of these names runs the coroutine itself.
 _RUNNERS = {"async_to_sync", "AsyncToSync", "run", "run_until_complete", "run_coroutine_threadsafe"}
@@ -71,13 +74,17 @@ def _runs_coroutines(layer: Any) -> bool:
     return not _RUNNERS.isdisjoint(layer.__code__.co_names)
 
 
-def require_done(returned: object, handler: Any) -> None:
-    """Raise InvalidOutput if a handler has returned its work instead of doing it."""
-    if inspect.isawaitable(returned) or inspect.isgenerator(returned) or inspect.isasyncgen(returned):
-        if inspect.iscoroutine(returned):
-            returned.close()  # or Python would warn of the same
+def require_done(returned: Any, handler: Any) -> None:
+    """Raise InvalidOutput if a handler has returned its work instead of doing it, also in a container."""
+    if returned is None:
+        return
+    parts = returned.values() if isinstance(returned, dict) else returned
+    found = parts if isinstance(returned, dict | list | tuple | set) else [returned]
+    if lazy := [each for each in found if isinstance(each, _NOT_RUN)]:
+        for each in filter(inspect.iscoroutine, lazy):
+            each.close()  # or Python would warn of the same
         raise InvalidOutput(
-            f"{path(handler)} returned {type(returned).__name__!r}, which nobody runs, so the message was "
+            f"{path(handler)} returned {type(lazy[0]).__name__!r}, which nobody runs, so the message was "
             f"not applied. {_REMEDY}"
         )
 

@@ -3,6 +3,7 @@
 import asyncio
 import gzip
 import logging
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial, wraps
@@ -25,6 +26,7 @@ from django_backwave.testing import receive, run_jobs
 from tests.app.models import Entry
 from tests.bridge.support import Delivery, delivery, effects, sent
 from tests.factories import NOW
+from tests.worker.leaving import fail_in_a_loop, leave_a_loop
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -83,7 +85,11 @@ def test_async_to_sync_keeps_a_coroutine_in_the_transaction(payments, decorator)
     assert (receive("refunds", {}), effects()) == (True, [1])
 
 
-@pytest.mark.parametrize("lazy", [book, generate, agenerate])
+@pytest.mark.parametrize(
+    "lazy",
+    [book, generate, agenerate, lambda m: [1, book(m)], lambda m: {"a": book(m)}, lambda m: map(print, [m])],
+    ids=["coroutine", "generator", "async generator", "list", "dict", "map"],
+)
 def test_work_that_is_only_returned_is_a_failure(payments, lazy):
     payments.handle(lazy)
     with pytest.raises(InvalidOutput, match=r"which nobody runs.*async_to_sync"):
@@ -145,6 +151,38 @@ def test_only_writes_inside_the_transaction_are_refused():
 
     assert "by a second connection" in block.result.cause
     assert {entry.key for entry in Entry.objects.all()} == {"before", "after"}
+
+
+@pytest.mark.parametrize("when", ["in the handler", "after the commit"])
+def test_a_loop_is_never_left_running_around_a_transaction(payments, monkeypatch, when):
+    monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
+    payments.then[1] = (
+        fail_in_a_loop if when == "in the handler" else lambda: transaction.on_commit(leave_a_loop)
+    )
+    payments.fail(3)
+
+    def consume():
+        payments.apply(delivery(1), delivery(2)), payments.apply(delivery(3), delivery(4))
+        connections.close_all()
+
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(consume).result()
+    assert effects() == ([2, 4] if when == "in the handler" else [1, 2, 4])
+
+
+def test_a_write_beside_a_running_loop_is_refused_with_its_own_remedy(payments, monkeypatch):
+    monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
+
+    def write():
+        leave_a_loop()
+        try:
+            Entry.objects.create(key="beside")
+        finally:
+            connections.close_all()
+
+    payments.then[1] = write
+    with pytest.raises(NotAtomic, match="Write before or after that block"):
+        receive("payments", {"number": 1})
 
 
 def test_closing_the_connection_is_no_outage(payments, caplog):

@@ -265,7 +265,8 @@ class Applier[Delivery: Delivered]:
         while True:
             self._hygiene.before()
             try:
-                return step()
+                with leftovers.without_new_loop(self._receiver.task.job_name):  # of an on_commit function
+                    return step()
             except Exception as error:
                 setbacks += not isinstance(error, DatabaseBusy)
                 if not (isinstance(error, DatabaseBusy) or is_outage(error)) or setbacks >= MOST_SETBACKS:
@@ -274,7 +275,6 @@ class Applier[Delivery: Delivered]:
                 logger.warning(line, self._using, type(error).__name__, one_line(error))
                 drop_connection(self._using)
             finally:
-                leftovers.clear(self._receiver.task.job_name)  # of an on_commit function
                 self._hygiene.after()
             self._pause(pause)
             pause = min(2 * pause, LONGEST_PAUSE)

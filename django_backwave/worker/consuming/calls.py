@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Sequence
-from functools import partial
 from typing import NoReturn
 
 from django.utils import timezone
@@ -24,19 +23,14 @@ from django_backwave.worker.running.writes import writing_only_to
 
 def call(receiver: Receiver, message: Message, id: str, around: Sequence[Hook]) -> None:
     """Call a handler, inside the transaction of its message."""
-    clear = partial(leftovers.clear, receiver.task.job_name)
+    name = receiver.task.job_name
 
     def handle() -> None:
-        try:
+        with leftovers.without_new_loop(name):
             receiver.handle(message, id)
-        finally:
-            clear()
 
-    with writing_only_to(receiver.database):
-        try:
-            surrounded(around, _context(receiver, message, id), handle) if around else handle()
-        finally:
-            clear()  # of a hook
+    with writing_only_to(receiver.database), leftovers.without_new_loop(name):  # this one is for the hooks
+        surrounded(around, _context(receiver, message, id), handle) if around else handle()
 
 
 def _context(receiver: Receiver, message: Message, id: str) -> JobContext:

@@ -7,7 +7,8 @@ thread for a coroutine: it hides the thread's connections, and refuses every que
 import asyncio
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from django_backwave.logs import get_logger
 
@@ -22,10 +23,24 @@ _thread = _Thread()
 
 
 def clear(name: str) -> None:
-    """Call it as soon as the handler of this name ends, so that its transaction can end too."""
+    """Call it as soon as the handler of this name ends."""
     # With that variable Django works beside a loop, and a handler may keep one on purpose.
-    if asyncio._get_running_loop() is None or os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
-        return
+    if asyncio._get_running_loop() is not None and not os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
+        _clear(name)
+
+
+@contextmanager
+def without_new_loop(name: str) -> Iterator[None]:
+    """For the inside of a transaction, which a new loop would keep open: it hides the connection."""
+    before = asyncio._get_running_loop()
+    try:
+        yield
+    finally:
+        if before is None and asyncio._get_running_loop() is not None:
+            _clear(name)
+
+
+def _clear(name: str) -> None:
     asyncio._set_running_loop(None)
     _thread.is_spoiled = True
     logger.warning(

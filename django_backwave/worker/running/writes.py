@@ -1,5 +1,6 @@
 """Refuses the writes of an atomic handler that would commit outside its transaction (G7, G17)."""
 
+import asyncio
 import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -97,9 +98,20 @@ def _guard_other_connection(run: Run, sql: Any, params: Any, many: bool, context
         and (_WRITES.match(str(sql)) or sql in _LOCKS)
     ):
         transaction.refuse(
-            f"This handler writes to {transaction.using!r} by a second connection, as the async ORM does "
-            "under asyncio.run(). That would commit outside the handler's transaction, and again at each "
-            "try. Run the coroutine with asgiref.sync.async_to_sync, and leave thread_sensitive on. For a "
-            "write that should commit by itself, use another alias."
+            f"This handler writes to {transaction.using!r} by a second connection, which would commit "
+            f"outside its transaction, and again at each try. {_remedy()} For a write that should commit "
+            "by itself, use another alias."
         )
     return run(sql, params, many, context)
+
+
+def _remedy() -> str:
+    if asyncio._get_running_loop() is not None:
+        return (
+            "Django takes another connection while an event loop runs in the thread, as inside "
+            "sync_playwright(). Write before or after that block."
+        )
+    return (
+        "The async ORM does that under asyncio.run(). Run the coroutine with asgiref.sync.async_to_sync, and "
+        "leave thread_sensitive on."
+    )
