@@ -20,7 +20,8 @@ PACKERS: dict[str, Callable[[bytes], bytes]] = {
     "zlib": zlib.compress,
 }
 
-_PLAIN = ("", "identity", "none", "binary", "7bit", "8bit")
+#: These say that nothing is encoded. Some senders put the kind of content there, or a media type.
+_PLAIN = ("", "identity", "none", "binary", "7bit", "8bit", "string", "text", "plain", "json", "xml")
 
 #: Python decodes these, but they are no charsets, and some take quadratic time.
 _NO_CHARSETS = ("idna", "punycode", "raw-unicode-escape", "undefined", "unicode-escape")
@@ -39,7 +40,7 @@ class Declared(NamedTuple):
 def declared(content_type: str, content_encoding: str) -> Declared:
     """Read both properties. kombu names the charset in the second, and Spring writes ``gzip:UTF-8``."""
     words = [word.strip().lower() for word in re.split("[,:]", content_encoding)]
-    others = [word for word in words if word not in (*PACKERS, *_PLAIN)]
+    others = [word for word in words if word not in (*PACKERS, *_PLAIN) and "/" not in word]
     charsets = [word for word in others if _codec(word)]
     named = _CHARSET.search(content_type)
     return Declared(

@@ -20,9 +20,6 @@ from django_backwave.logs import warn_once
 _IN_ARGUMENT = ("id", "exchange", "routing_key", "type", "content_type", "correlation_id", "headers")
 _APART = ("content_encoding", "reply_to", "app_id", "timestamp")
 
-#: How kombu says in its header ``compression`` that it has used zlib.
-_KOMBU_ZLIB = "application/x-gzip"
-
 
 @dataclass(frozen=True, kw_only=True)
 class Message:
@@ -44,15 +41,17 @@ class Message:
     @cached_property
     def body(self) -> Any:
         """The JSON value, or the text if ``content_type`` names something else. Raises ValueError."""
-        declared = self._declared
-        if declared.unknown and is_json(self.content_type):
-            with suppress(ValueError):  # if it parses, the sender has only filled in the wrong property
-                value = decode_json(content.text(self.raw, declared.charset))
-                line = "action=unknown_encoding encoding=%s: the body is plain JSON, and is read as that"
-                warn_once(logger, line, declared.unknown[0])
+        if not is_json(self.content_type):
+            return content.text(self.unpacked, self._declared.charset)
+        try:
+            return decode_json(content.text(self.unpacked, self._declared.charset))
+        except ValueError:
+            with suppress(ValueError):  # nothing parses as JSON by chance, so the label is wrong
+                value = decode_json(content.text(self.raw, "utf-8"))
+                line = "action=mislabelled content_type=%s content_encoding=%s: the body is plain UTF-8 JSON"
+                warn_once(logger, line, self.content_type, self.content_encoding)
                 return value
-        text = content.text(self.unpacked, declared.charset)
-        return decode_json(text) if is_json(self.content_type) else text
+            raise
 
     @cached_property
     def unpacked(self) -> bytes:
@@ -69,9 +68,12 @@ class Message:
 
     @cached_property
     def _declared(self) -> content.Declared:
-        kombu = str(self.headers.get("compression"))
-        packed = "zlib" if kombu == _KOMBU_ZLIB else kombu if kombu.startswith("application/") else ""
-        return content.declared(self.content_type, f"{self.content_encoding},{packed}")
+        kombu = str(self.headers.get("compression"))  # such as application/x-gzip
+        packed = kombu.partition("/")[2] if kombu.startswith("application/") else ""
+        declared = content.declared(self.content_type, self.content_encoding)
+        if packed and not declared.packed:  # a sender may say it in both ways
+            return content.declared(self.content_type, f"{self.content_encoding},{packed}")
+        return declared
 
     def digest(self) -> int:
         """Return a number that true copies share. It leaves out headers, which each try may change."""

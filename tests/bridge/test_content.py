@@ -34,6 +34,8 @@ READ = [
     (TEXT.encode("utf-8-sig"), f"{TYPE}; charset=us-ascii", "", TEXT),
     (TEXT.encode("latin-1"), TYPE, "latin-1", TEXT),
     (TEXT.encode(), "application/data", "binary", TEXT),
+    (TEXT.encode(), "text/xml", "application/xml", TEXT),
+    (TEXT.encode(), TYPE, "string", TEXT),
     (JSON.encode("latin-1"), "application/json; charset=ISO-8859-1", "", {"a": "é"}),
     (gzip.compress(JSON.encode()), "", "GZIP", {"a": "é"}),
     (gzip.compress(b"PAID") + gzip.compress(" é".encode()), TYPE, "x-gzip", TEXT),
@@ -50,8 +52,10 @@ def test_a_body_is_read_as_the_message_declares(raw, content_type, encoding, bod
 
 def test_kombus_compression_is_read_or_named():
     assert Message(raw=zlib.compress(b"[1]"), headers={"compression": "application/x-gzip"}).body == [1]
+    both = {"headers": {"compression": "application/x-gzip"}, "content_encoding": "deflate"}
+    assert Message(raw=zlib.compress(b"[1]"), **both).body == [1]
     assert Message(raw=b"[1]", headers={"compression": "high"}).body == [1]
-    with pytest.raises(ValueError, match="'application/x-bz2' is unknown"):
+    with pytest.raises(ValueError, match="'x-bz2' is unknown"):
         Message(raw=b"BZh9", headers={"compression": "application/x-bz2"}).body  # noqa: B018
 
 
@@ -73,9 +77,10 @@ def test_what_cannot_be_read_is_named(raw, content_type, encoding, words):
         Message(raw=raw, content_type=content_type, content_encoding=encoding).body  # noqa: B018
 
 
-def test_plain_json_under_a_wrong_encoding_is_read_with_a_warning(caplog):
-    assert Message(raw=b"[1]", content_encoding="text/x-json").body == [1]
-    assert "action=unknown_encoding encoding=text/x-json" in caplog.text
+@pytest.mark.parametrize("encoding", ["br", "gzip", "utf-16"])
+def test_plain_json_under_a_wrong_label_is_read_with_a_warning(caplog, encoding):
+    assert Message(raw=b"[17]", content_encoding=encoding).body == [17]
+    assert f"action=mislabelled content_type= content_encoding={encoding}" in caplog.text
 
 
 @pytest.mark.parametrize("pack", [gzip.compress, zlib.compress], ids=["gzip", "zlib"])

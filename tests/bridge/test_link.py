@@ -89,7 +89,7 @@ def test_exactly_the_wrong_messages_are_reported(opened, rabbit):
     assert len(rabbit.taken("good")) == 2 * 180
 
 
-def test_a_request_has_its_properties_on_both_sides(opened, rabbit):
+def test_a_request_has_its_properties_on_both_sides(opened, rabbit, caplog):
     options = {"correlation_id": "7", "reply_to": "answers", "content_encoding": "gzip"}
     with opened() as link:
         assert (
@@ -100,11 +100,18 @@ def test_a_request_has_its_properties_on_both_sides(opened, rabbit):
     [(got, body)] = rabbit.taken("good")
     assert (got.priority, got.expiration, gzip.decompress(body)) == (3, "600000", b"{}")
 
-    rabbit.put("good", [(body, options | {"app_id": "bank", "timestamp": 60})])
-    intake = Intake(configured(), ["good"], prefetch=1, declare=False)
+    rabbit.put(
+        "good",
+        [
+            (body, options | {"app_id": "bank", "timestamp": 60}),
+            (body, options | {"correlation_id": b"\x80"}),
+        ],
+    )
+    intake = Intake(configured(), ["good"], prefetch=2, declare=False)
     intake.start()
     try:
         _, [(message, *_)] = intake.take({"good": 1}, wait=PATIENCE)
+        wait_until(lambda: "action=binary_correlation_id queue=good" in caplog.text)
     finally:
         intake.stop()
     assert {name: getattr(message, name) for name in options} == options

@@ -12,6 +12,7 @@ from django_backwave.amqp.links import logger
 from django_backwave.amqp.rabbit.connection import NOT_FOUND, Connection, words_of
 from django_backwave.amqp.rabbit.survey import DECLARED_WITH
 from django_backwave.exceptions import BrokerUnavailable
+from django_backwave.logs import warn_once
 from django_backwave.store.database import clock
 
 #: Seconds until a broker queue whose channel was closed is tried again.
@@ -95,6 +96,11 @@ class Subscription:
             timestamp=as_instant(properties.timestamp),
             headers=as_json(properties.headers or {}),
         )
+        if message.reply_to and message.correlation_id != (properties.correlation_id or ""):
+            line = (
+                "action=binary_correlation_id queue=%s: a reply can't repeat it; let the requester send text"
+            )
+            warn_once(logger, line, self.queue)
         with self._news:
             self.arrived.append(Delivery(message, method.redelivered, method.delivery_tag))
             self._news.notify()
