@@ -4,7 +4,7 @@ import math
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cached_property
 from hashlib import blake2b
@@ -79,7 +79,8 @@ class Message:
         """Return a number that true copies share. It leaves out headers, which each try may change."""
         data = self.raw
         with suppress(ValueError):
-            data = self.unpacked  # gzip writes the time into what it packs
+            # gzip writes the time into what it packs. Of a copy, or a whole batch would stay unpacked.
+            data = replace(self).unpacked if self._declared.packed else data
         kind = f"{self.routing_key}\0{self.type}\0".encode(errors="surrogatepass")
         return int.from_bytes(blake2b(kind + data, digest_size=8).digest(), signed=True)
 

@@ -97,6 +97,16 @@ def test_unpacking_ends_at_its_bound(monkeypatch, pack):
         tracemalloc.stop()
 
 
+def test_a_batch_keeps_no_unpacked_bodies():
+    batch = [Message(raw=gzip.compress(bytes(2**20)), content_encoding="gzip") for _ in range(10)]
+    tracemalloc.start()
+    try:
+        assert len({message.digest() for message in batch}) == 1
+        assert tracemalloc.get_traced_memory()[0] < 2**20
+    finally:
+        tracemalloc.stop()
+
+
 words = st.sampled_from(["gzip", "deflate", "utf-16", "hex", "; charset=", ",", ":", '"', "\0", "\ud800"])
 declarations = st.lists(words | st.text(max_size=4), max_size=4).map("".join)
 

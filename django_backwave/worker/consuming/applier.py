@@ -205,10 +205,8 @@ class Applier[Delivery: Delivered]:
     def _leave_out(self, left_out: Sequence[_Known[Delivery]]) -> None:
         if not left_out:
             return
-        queue, found = (
-            self._receiver.queue,
-            [copies.Copy(each.id, each.row, each.digest) for each in left_out],
-        )
+        queue = self._receiver.queue
+        found = [copies.Copy(each.id, each.row, each.digest) for each in left_out]
         try:
             self._insist(partial(copies.record, queue, found, using=self._using))
         except Exception as error:
