@@ -52,7 +52,7 @@ def declared(content_type: str, content_encoding: str) -> Declared:
 
 def _codec(charset: str) -> str | None:
     with suppress(LookupError, ValueError):
-        if (name := codecs.lookup(charset).name) not in _NO_CHARSETS:
+        if charset.isascii() and (name := codecs.lookup(charset).name) not in _NO_CHARSETS:
             "a".encode(name)  # which refuses base64, hex and the like
             return name
     return None
