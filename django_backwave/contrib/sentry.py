@@ -142,7 +142,16 @@ def _report(job: GivenUp, **_: Any) -> None:
             scope.fingerprint = ["backwave", job.name, job.outcome]
             sentry_sdk.capture_event({"level": "error", "message": f"{job.name} was given up: {job.cause}"})
         else:
-            sentry_sdk.capture_exception(job.error)
+            _capture(job.error)
+
+
+def _capture(error: BaseException) -> None:
+    """3.x takes an exception only once, but jobs can share one, such as that of a failed ``Future``."""
+    marks = vars(error)
+    if marks.get("_reported_by_backwave"):  # otherwise the mark is the handler's, and its event counts
+        marks.pop("_handled_by_sentry", None)
+    marks["_reported_by_backwave"] = True
+    sentry_sdk.capture_exception(error)
 
 
 def _sifted(event: Any, hint: Any) -> Any:

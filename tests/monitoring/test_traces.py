@@ -1,6 +1,7 @@
 """OpenTelemetry and Sentry follow the same rules, with their real SDKs."""
 
 import logging
+from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple
@@ -171,6 +172,13 @@ KINDS = [
 ]
 
 
+@pytest.fixture(autouse=True)
+def closed_client(monkeypatch):
+    """An open client's threads go on drawing random numbers, and Hypothesis fails later tests for that."""
+    yield
+    sentry_sdk.get_client().close()
+
+
 @pytest.fixture
 def start(monkeypatch, settings):
     def start(kind):
@@ -290,6 +298,27 @@ def test_the_event_is_in_the_trace_of_the_request(kind, start):
     event, other = library.events
     assert event["contexts"]["trace"]["trace_id"] == TRACE
     assert other["logger"] == "django.tasks"
+
+
+@job(max_attempts=1)
+def shares_its_error(captures):
+    try:
+        return loading.result()
+    except OSError:
+        if captures:
+            sentry_sdk.capture_exception()
+        raise
+
+
+@pytest.mark.parametrize("captures", [False, True])
+def test_jobs_that_raise_one_and_the_same_exception_make_an_event_each(start, captures):
+    global loading
+    library, loading = start(Sentry), Future()
+    loading.set_exception(OSError("no model"))
+    ids = [shares_its_error.enqueue(captures).id for _ in range(3)]
+    run_jobs(raise_errors=False)
+
+    assert [event["tags"]["backwave.job.id"] for event in library.events] == ids
 
 
 @pytest.mark.only_on("sqlite")
