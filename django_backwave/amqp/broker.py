@@ -60,8 +60,8 @@ def configured() -> Broker | None:
 
 def empty_keys() -> dict[str, object]:
     """Return the keys whose value is empty, as an unset variable's is, each with what it then means."""
-    given, defaults = conf.value("RABBITMQ") or {}, _TEXTS | {"TLS": False}
-    # Not the port: its default follows from TLS.
+    given = conf.value("RABBITMQ") or {}
+    defaults = _TEXTS | {"PORT": 5671 if _tls(given.get("TLS")) else 5672, "TLS": False}
     return {key: defaults[key] for key in defaults if key in given and _is_empty(given[key])}
 
 

@@ -1,6 +1,7 @@
 """Refuses handlers of messages whose body would not run: a call only makes a coroutine or a generator."""
 
 import inspect
+import re
 from collections.abc import AsyncGenerator, Awaitable, Generator, Iterator
 from contextlib import suppress
 from functools import partial
@@ -22,8 +23,8 @@ _LAZY = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasy
 
 _NOT_RUN = (Awaitable, Generator, AsyncGenerator, map, filter, starmap)
 
-#: A decorator that uses one of these names runs the coroutine itself.
-_RUNNERS = {"async_to_sync", "AsyncToSync", "run", "run_until_complete", "run_coroutine_threadsafe"}
+#: A decorator that uses such a name may run the coroutine itself, as with asyncio.run or async_to_sync.
+_RUNNER = re.compile("run|sync", re.IGNORECASE)
 
 #: Layers of decorators that are looked through. A mock has no last one.
 _DEEPEST = 50
@@ -53,25 +54,29 @@ def check(function: Any, what: str) -> None:
 def _layers(function: Any) -> Iterator[Any]:
     for _ in range(_DEEPEST):
         yield function
+        held = list(filter(callable, _held_by(function)))
         if isinstance(function, partial):
             function = function.func
         elif hasattr(function, "__wrapped__"):
             function = function.__wrapped__
         elif inspect.isfunction(call := inspect.getattr_static(type(function), "__call__", None)):
             function = call
+        elif len(held) == 1 and inspect.iscoroutinefunction(held[0]):
+            function = held[0]  # a decorator without functools.wraps
         else:
             return
 
 
 def _runs_coroutines(layer: Any) -> bool:
     """A guess in the decorator's favour. If it is wrong, ``require_done`` sees that at the first message."""
-    if not inspect.isfunction(layer):
-        return False
-    for cell in layer.__closure__ or ():
+    names = layer.__code__.co_names if inspect.isfunction(layer) else ()
+    return any(map(_RUNNER.search, names)) or any(isinstance(each, AsyncToSync) for each in _held_by(layer))
+
+
+def _held_by(function: Any) -> Iterator[Any]:
+    for cell in (function.__closure__ or ()) if inspect.isfunction(function) else ():
         with suppress(ValueError):  # it has no value yet
-            if isinstance(cell.cell_contents, AsyncToSync):
-                return True
-    return not _RUNNERS.isdisjoint(layer.__code__.co_names)
+            yield cell.cell_contents
 
 
 def require_done(returned: Any, handler: Any) -> None:

@@ -108,7 +108,7 @@ class Payments:
     def handle(self, function):
         """Put another function in the handler's place, behind one that shows nothing of it."""
 
-        def book(message):
+        def book(message, function=function):
             return function(message)
 
         book.__qualname__ = self.handler.__qualname__

@@ -207,6 +207,7 @@ def test_an_empty_value_gets_a_warning(settings, empty):
     assert [(each.id, each.msg.partition("]")[2]) for each in check_rabbitmq()] == [
         ("django_backwave.W014", "['HOST'] is empty, so it is taken to be 'localhost'."),
         ("django_backwave.W014", "['PASSWORD'] is empty, so it is taken to be 'guest'."),
+        ("django_backwave.W014", "['PORT'] is empty, so it is taken to be 5672."),
     ]
 
 

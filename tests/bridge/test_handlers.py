@@ -23,6 +23,7 @@ from django_backwave.exceptions import InvalidJob, InvalidOutput, NotAtomic
 from django_backwave.models import Job, Received
 from django_backwave.store.reads import tally
 from django_backwave.testing import receive, run_jobs
+from django_backwave.worker.running import leftovers
 from tests.app.models import Entry
 from tests.bridge.support import Delivery, delivery, effects, sent
 from tests.factories import NOW
@@ -52,6 +53,13 @@ def passing_on(function):
     return wraps(function)(lambda message: function(message))
 
 
+def dropping(function):
+    def wrapper(message):
+        function(message)
+
+    return wrapper
+
+
 def running(function):
     return wraps(function)(lambda message: async_to_sync(function)(message))
 
@@ -68,9 +76,10 @@ def holding(function):
         passing_on(partial(passing_on(book))),
         passing_on(generate),
         Booking(),
+        dropping(book),
         sync_to_async(repr),
     ],
-    ids=["atomic", "layers", "generator", "object", "sync_to_async"],
+    ids=["atomic", "layers", "generator", "object", "without wraps", "sync_to_async"],
 )
 def test_a_body_that_would_never_run_is_refused_at_import(payments, handler):
     with pytest.raises(InvalidJob, match=r"would never run.*async_to_sync"):
@@ -168,6 +177,30 @@ def test_a_loop_is_never_left_running_around_a_transaction(payments, monkeypatch
     with ThreadPoolExecutor(1) as thread:
         thread.submit(consume).result()
     assert effects() == ([2, 4] if when == "in the handler" else [1, 2, 4])
+
+
+def test_a_transaction_ends_also_if_its_handler_stops_a_loop_that_was_kept(monkeypatch):
+    monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
+
+    def work():
+        leave_a_loop()
+        with transaction.atomic(), leftovers.same_loop("a job"):
+            Entry.objects.create(key="stopped", value=1)
+            asyncio._set_running_loop(None)
+        connections.close_all()
+        return leftovers.is_spoiled()
+
+    with ThreadPoolExecutor(1) as thread:
+        assert (thread.submit(work).result(), effects()) == (True, [1])
+
+
+def test_a_handler_that_fails_only_in_its_batch_leaves_a_line(payments, caplog):
+    caplog.set_level(logging.INFO)
+    payments.then[2] = mock.Mock(side_effect=[ValueError("once"), None])
+    payments.apply(delivery(1), delivery(2))
+
+    assert effects() == [1, 2]
+    assert "action=batch_retried queue=payments messages=2 error=ValueError: once" in caplog.text
 
 
 def test_a_write_beside_a_running_loop_is_refused_with_its_own_remedy(payments, monkeypatch):

@@ -34,7 +34,7 @@ def ids(messages):
     [
         ({}, ("localhost", 5672, False)),
         ({"HOST": " rabbit\n", "PORT": " 15672 ", "TLS": "False"}, ("rabbit", 15672, False)),
-        ({"HOST": "[::1]", "PORT": "", "TLS": "1"}, ("::1", 5671, True)),
+        ({"HOST": "[::1]", "TLS": "1"}, ("::1", 5671, True)),
     ],
 )
 def test_the_setting_takes_text_from_the_environment(settings, given, expected):

@@ -147,6 +147,8 @@ class Applier[Delivery: Delivered]:
                 called = self._insist(partial(way, run))
             except BaseException as error:  # as in a job, a handler's SystemExit is a failure
                 if not is_one:
+                    line = "action=batch_retried queue=%s messages=%s error=%s: %.200s"
+                    logger.info(line, self._receiver.queue, len(run), type(error).__name__, one_line(error))
                     continue
                 called = [(run[0], error)]
             passing("receive: committed")
@@ -263,7 +265,7 @@ class Applier[Delivery: Delivered]:
         while True:
             self._hygiene.before()
             try:
-                with leftovers.without_new_loop(self._receiver.task.job_name):  # of an on_commit function
+                with leftovers.same_loop(self._receiver.task.job_name):  # of an on_commit function
                     return step()
             except Exception as error:
                 setbacks += not isinstance(error, DatabaseBusy)

@@ -26,10 +26,10 @@ def call(receiver: Receiver, message: Message, id: str, around: Sequence[Hook]) 
     name = receiver.task.job_name
 
     def handle() -> None:
-        with leftovers.without_new_loop(name):
+        with leftovers.same_loop(name):
             receiver.handle(message, id)
 
-    with writing_only_to(receiver.database), leftovers.without_new_loop(name):  # this one is for the hooks
+    with writing_only_to(receiver.database), leftovers.same_loop(name):  # this one is for the hooks
         surrounded(around, _context(receiver, message, id), handle) if around else handle()
 
 

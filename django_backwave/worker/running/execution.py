@@ -256,7 +256,7 @@ class Execution:
             with self._completing(lambda: output, waits=self._waits_to_begin):
                 self._stop_if_told()  # while it waited for its turn
                 self._begin()  # outside the guard: receivers run in a copy of this context
-                with writing_only_to(self.using), leftovers.without_new_loop(self.job.name):
+                with writing_only_to(self.using), leftovers.same_loop(self.job.name):
                     output = _succeeded(call.task, call.function())
         except (_NotItsTurn, LeaseGone):
             return Released()  # which the fence refuses, too, if it was the lease
@@ -283,7 +283,7 @@ class Execution:
             with (
                 self._completing(lambda: _succeeded(task, done.output), waits=self._stop_if_told),
                 writing_only_to(self.using),
-                leftovers.without_new_loop(self.job.name),
+                leftovers.same_loop(self.job.name),
             ):
                 yield done
         except LeaseGone:

@@ -30,14 +30,17 @@ def clear(name: str) -> None:
 
 
 @contextmanager
-def without_new_loop(name: str) -> Iterator[None]:
-    """For the inside of a transaction, which a new loop would keep open: it hides the connection."""
+def same_loop(name: str) -> Iterator[None]:
+    """For the inside of a transaction, which can end only under the loop, or none, that it began with."""
     before = asyncio._get_running_loop()
     try:
         yield
     finally:
         if before is None and asyncio._get_running_loop() is not None:
             _clear(name)
+        elif asyncio._get_running_loop() is not before:  # the handler has stopped a loop that was kept
+            asyncio._set_running_loop(before)
+            _thread.is_spoiled = True
 
 
 def _clear(name: str) -> None:
