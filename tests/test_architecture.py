@@ -49,6 +49,7 @@ MAY_WRITE = ("store/", "migrations/", "core/")
 WRITING_EXCEPTIONS: dict[str, tuple[set[str], str]] = {
     "amqp/sending.py": ({"atomic"}, "a handler's `context.atomic()`, whose transaction the store opens"),
     "management/answering.py": ({"execute"}, "a command's `execute`, and no cursor's"),
+    "management/commands/backwave_consume.py": ({"execute"}, "a command's `execute`, and no cursor's"),
     "management/commands/backwave_worker.py": ({"execute"}, "a command's `execute`, and no cursor's"),
     "testing/autocommit.py": ({"cursor", "execute"}, "savepoints of a test, in the place of transactions"),
 }
