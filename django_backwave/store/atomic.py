@@ -225,7 +225,7 @@ def kept_open(using: str) -> Iterator[None]:
     )
     try:
         yield
-    except Error as error:
+    except (Error, connection.Database.Error) as error:  # mysqlclient's own comes from closing a cursor
         if connection.closed_in_transaction:  # its next query would look like an outage
             raise NotAtomic(closed) from error
         raise
