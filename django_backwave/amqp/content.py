@@ -6,6 +6,7 @@ import re
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
+from functools import lru_cache
 from io import BytesIO
 from typing import NamedTuple
 
@@ -37,6 +38,7 @@ class Declared(NamedTuple):
     unknown: tuple[str, ...]
 
 
+@lru_cache(maxsize=256)  # nearly all messages declare the same
 def declared(content_type: str, content_encoding: str) -> Declared:
     """Read both properties. kombu names the charset in the second, and Spring writes ``gzip:UTF-8``."""
     words = [word.strip().lower() for word in re.split("[,:]", content_encoding)]

@@ -154,9 +154,9 @@ def _receiving(queue: str) -> Callable[[JobContext, dict[str, Any]], str]:
         message = Message.from_stored(stored, context.headers.get(PROPERTIES, {}))
         del stored  # an error tracker sends the variables of this frame, and a message's repr has no body
         id = receiver.id_of(message)
-        row = receiver.received_id(id)
-        if not inbox.remember({row: message.digest()}, using=context.database):
-            copies.record(queue, [copies.Copy(id, row, message.digest())], using=context.database)
+        row, digest = receiver.received_id(id), message.digest()
+        if not inbox.remember({row: digest}, using=context.database):
+            copies.record(queue, [copies.Copy(id, row, digest)], using=context.database)
             return "a copy"
         receiver.handle(message, id)
         return "applied"

@@ -25,12 +25,15 @@ def call(receiver: Receiver, message: Message, id: str, around: Sequence[Hook]) 
     """Call a handler, inside the transaction of its message."""
     name = receiver.task.job_name
 
-    def handle() -> None:
-        with leftovers.same_loop(name):
+    def within_hooks() -> None:
+        with leftovers.same_loop(name):  # before the hooks end, because they may use the database
             receiver.handle(message, id)
 
-    with writing_only_to(receiver.database), leftovers.same_loop(name):  # this one is for the hooks
-        surrounded(around, _context(receiver, message, id), handle) if around else handle()
+    with writing_only_to(receiver.database), leftovers.same_loop(name):
+        if around:
+            surrounded(around, _context(receiver, message, id), within_hooks)
+        else:
+            receiver.handle(message, id)
 
 
 def _context(receiver: Receiver, message: Message, id: str) -> JobContext:
