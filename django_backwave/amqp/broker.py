@@ -58,11 +58,10 @@ def configured() -> Broker | None:
     )
 
 
-def empty_keys() -> dict[str, object]:
-    """Return the keys whose value is empty, as an unset variable's is, each with what it then means."""
-    given = conf.value("RABBITMQ") or {}
-    defaults = _TEXTS | {"PORT": 5671 if _tls(given.get("TLS")) else 5672, "TLS": False}
-    return {key: defaults[key] for key in defaults if key in given and _is_empty(given[key])}
+def empty_keys(broker: Broker) -> dict[str, object]:
+    """Return the keys whose value is empty, as an unset variable's is, each with the default that it got."""
+    given = conf.value("RABBITMQ")
+    return {key: getattr(broker, key.lower()) for key in _KEYS if key in given and _is_empty(given[key])}
 
 
 def _is_empty(value: object) -> bool:

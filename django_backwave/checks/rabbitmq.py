@@ -26,11 +26,11 @@ def check_rabbitmq(**_: Any) -> list[CheckMessage]:
 
 def _of_the_setting() -> Iterator[CheckMessage]:
     try:
-        configured()
+        broker = configured()
     except ImproperlyConfigured as error:
         yield Error(str(error), hint="docs/rabbitmq.md lists the keys.", id="django_backwave.E009")
     else:
-        for key, default in empty_keys().items():
+        for key, default in empty_keys(broker).items() if broker else ():
             yield Warning(
                 f"BACKWAVE['RABBITMQ'][{key!r}] is empty, so it is taken to be {default!r}.",
                 hint="Set the environment variable that it comes from. For the default, leave the key out.",

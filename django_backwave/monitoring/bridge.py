@@ -31,7 +31,7 @@ def examine_bridge(limits: Limits) -> Iterator[Result]:
 
 def _of_the_broker() -> Iterator[Result]:
     try:
-        from django_backwave.amqp.rabbit.survey import STREAM, survey
+        from django_backwave.amqp.rabbit.survey import STREAM_LOSES, STREAM_REMEDY, survey
 
         depths = survey(broker, declared()) if (broker := configured()) else {}
     except (BrokerUnavailable, ImportError, ImproperlyConfigured) as error:
@@ -40,8 +40,7 @@ def _of_the_broker() -> Iterator[Result]:
         return
     yield _result("rabbitmq", Severity.OK, f"{broker} accepts the login.")
     for queue in (queue for queue, depth in depths.items() if depth and depth.is_stream):
-        cause, _, remedy = STREAM.partition(". ")
-        yield _result("broker-queues", Severity.WARNING, f"{queue}: {cause}.", f"{remedy}.")
+        yield _result("broker-queues", Severity.WARNING, f"{queue}: {STREAM_LOSES}.", f"{STREAM_REMEDY}.")
     told = [
         f"{queue}: {counted(depth.messages, 'message')}, {counted(depth.consumers, 'consumer')}."
         if depth

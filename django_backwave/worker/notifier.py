@@ -34,7 +34,7 @@ from django_backwave.core.outcome import (
     decide,
 )
 from django_backwave.core.protocol import Report, Verdict
-from django_backwave.core.states import AttemptOutcome, JobState
+from django_backwave.core.states import GIVEN_UP, AttemptOutcome, JobState
 from django_backwave.logs import get_logger, quoted
 from django_backwave.store.ends import Late
 from django_backwave.store.expire import Expired
@@ -60,8 +60,6 @@ MOST_ERRORS = 2_000
 
 #: Seconds after which one that is being told counts as hanging.
 HANGING = 30.0
-
-_GIVEN_UP = (JobState.DEAD_LETTERED, JobState.QUARANTINED)
 
 
 class Notifier:
@@ -199,7 +197,7 @@ def _tell_end(
     telling_of_attempts.set(True)  # the context is a copy for this call alone
     if execution.error is not None:
         forget_variables(execution.error)
-    if decision.state in _GIVEN_UP and verdict in (Verdict.APPLIED, Verdict.REFUSED):
+    if decision.state in GIVEN_UP and verdict in (Verdict.APPLIED, Verdict.REFUSED):
         # Before the log line: Sentry takes an exception only the first time that it sees it.
         job = GivenUp(
             id=str(report.job.job_id),
@@ -220,7 +218,7 @@ def _tell_end(
 def _tell_expired(leases: list[Expired], signaller: Signaller) -> None:
     telling_of_attempts.set(True)
     for lease in leases:
-        if lease.state in _GIVEN_UP:
+        if lease.state in GIVEN_UP:
             cause = "its worker died or froze, and the lease ran out"
             job = GivenUp(id=str(lease.key.job_id), name=lease.name, outcome="abandoned", cause=cause)
             given_up.send_robust(None, job=job)

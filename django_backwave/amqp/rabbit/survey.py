@@ -14,11 +14,11 @@ from django_backwave.exceptions import BrokerUnavailable
 #: RabbitMQ 4 drops a message after 20 deliveries by default, and each killed consumer costs one.
 DECLARED_WITH = {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000}
 
-#: What to tell of a broker queue that is a stream.
-STREAM = (
-    "a stream gives a consumer only what comes while it runs, so messages are lost at each deploy or crash. "
-    "Bind a quorum queue to the same exchange, and consume that"
+#: What is wrong with a broker queue that is a stream, and what to do.
+STREAM_LOSES = (
+    "a stream gives a consumer only what comes while it runs, so messages are lost at each deploy or crash"
 )
+STREAM_REMEDY = "Bind a quorum queue to the same exchange, and consume that"
 
 #: Older versions may accept ``x-stream-offset`` for any broker queue.
 _TELLS_STREAMS = (3, 10)

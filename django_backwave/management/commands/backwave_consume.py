@@ -164,14 +164,14 @@ def _chosen(typed: list[str] | None) -> dict[str, Receiver]:
 
 
 def _require_queues(broker: Broker, queues: list[str], *, declare: bool) -> None:
-    from django_backwave.amqp.rabbit.survey import STREAM, survey
+    from django_backwave.amqp.rabbit.survey import STREAM_LOSES, STREAM_REMEDY, survey
 
     try:
         depths = survey(broker, queues, declare=declare)
     except BrokerUnavailable as error:
         raise CommandError(f"RabbitMQ cannot be used: {error}. Check BACKWAVE['RABBITMQ'].") from error
     for queue in (queue for queue, depth in depths.items() if depth and depth.is_stream):
-        logger.warning("action=stream_consumed queue=%s: %s", queue, STREAM)
+        logger.warning("action=stream_consumed queue=%s: %s. %s", queue, STREAM_LOSES, STREAM_REMEDY)
     if missing := [queue for queue, depth in depths.items() if depth is None]:
         raise CommandError(
             f"The virtual host {broker.vhost!r} has no broker queue {', '.join(map(repr, missing))}. "
