@@ -31,12 +31,17 @@ _DECLARED = ("each", *Numbers._fields)
 
 @contextmanager
 def _unless_locked(using: str) -> Iterator[None]:
-    """Write in a transaction that is dropped if it has to wait: the pump has other work to do."""
+    """Write in a transaction that is dropped if it has to wait for a row: the pump has other work to do.
+
+    If it can't even begin, as on a locked SQLite, the error is raised, and the pump repeats its errand.
+    """
+    begun = False
     try:
         with writing(using), patience(PATIENCE, using):
+            begun = True
             yield
     except OperationalError as error:
-        if not (lock_timed_out(error) or lost_deadlock(error)):
+        if not (begun and (lock_timed_out(error) or lost_deadlock(error))):
             raise
 
 
