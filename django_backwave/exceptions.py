@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from django_backwave.core.operation import Disposition
 from django_backwave.core.policy import delay_seconds
 from django_backwave.core.protocol import StopReason
-from django_backwave.core.retry_after import read_retry_after
+from django_backwave.core.retry_after import RetryAfter, read_retry_after
 from django_backwave.core.states import JobState
 
 if TYPE_CHECKING:
@@ -310,11 +310,11 @@ class Snooze(Exception):
 class SlowDown(Snooze):
     """Raised by a handler that was told to slow down: it snoozes, and its limit starts nothing meanwhile.
 
-    ``after``: seconds, a timedelta, or the text of a Retry-After header, which counts for a day at most.
-    None, or a text that can't be read, means a minute.
+    ``after``: seconds, a timedelta, a datetime, a Unix time, or a header's text. An instant or a text counts
+    for a day at most. None, or a text that can't be read, means a minute.
     """
 
-    def __init__(self, after: float | timedelta | str | bytes | None = None) -> None:
+    def __init__(self, after: RetryAfter = None) -> None:
         Exception.__init__(self, after)
         self.seconds, self.until = read_retry_after(after)
 

@@ -10,14 +10,16 @@ from unittest import mock
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.db import OperationalError, transaction
 
 from django_backwave import Limit, SlowDown, enqueue_many, job, models, operations
 from django_backwave.checks.handlers import check_handlers
 from django_backwave.client import registry
 from django_backwave.exceptions import InvalidJob, NotLimited
 from django_backwave.models import Action, Job
+from django_backwave.store.database.locking import patience
 from django_backwave.testing import run_jobs
-from tests.factories import NOW, after
+from tests.factories import NOW, after, second_connection
 from tests.latches.support import end, one, states
 from tests.limits.handlers import export, pull, push, resize, text
 from tests.limits.support import Hand, many, start, tenants
@@ -110,7 +112,15 @@ def test_run_jobs_keeps_the_pace_only_if_it_moves_the_clock(options, count):
 
 
 @pytest.mark.parametrize(
-    ("header", "seconds"), [(" 30 ", 30), ("Sun, 01 Mar 2026 12:02:00 GMT", 120), (None, 60)]
+    ("header", "seconds"),
+    [
+        (" 30 ", 30),
+        ("Sun, 01 Mar 2026 12:02:00 GMT", 120),
+        (None, 60),
+        (f"{after(30).timestamp():.0f}", 30),
+        (after(30).timestamp(), 30),
+        (round(after(30).timestamp() * 1000), 30),
+    ],
 )
 def test_a_slow_down_is_no_failure_and_holds_the_others(header, seconds):
     slowed, other = pull.enqueue(header=header), push.enqueue()
@@ -202,3 +212,13 @@ def test_the_resource_of_the_docs_refuses_lower_numbers():
             names["write_total"](database, "May", 7, number)
         with pytest.raises(names["Stale"]):
             names["write_total"](database, "May", 1, first)
+
+
+@pytest.mark.only_on("sqlite")
+@pytest.mark.django_db(transaction=True)
+def test_a_locked_sqlite_is_reported_as_that():
+    with second_connection() as other, transaction.atomic(using=other), patience(0.01, "default"):
+        with pytest.raises(OperationalError, match="database is locked"):
+            operations.set_limit("crm", at_once=1)
+
+    assert operations.set_limit("crm", at_once=1)
