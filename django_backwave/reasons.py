@@ -255,6 +255,10 @@ WORDINGS = {
         _("The limit %(limit)s is full: %(count)s running, the longest for %(time)s."),
         _("See the job %(job)s, or allow more at once."),
     ),
+    "limit-full/behind": Wording(
+        _("The queue %(queue)s is behind its limit %(limit)s, which is full: a job has waited for %(time)s."),
+        _("Look at the jobs that hold its places, or allow more at once. More workers won't help."),
+    ),
     "limit-turn": Wording(
         ngettext_lazy(
             "%(count)s job of the lane %(lane)s comes first, and lanes take turns.",

@@ -10,6 +10,7 @@ from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied, ValidationError
 from django.db.models import Q
 from django.http import HttpRequest, HttpResponseRedirect
+from django.utils.html import format_html_join
 from django.utils.translation import gettext_lazy as _
 
 from django_backwave.admin import display
@@ -17,16 +18,18 @@ from django_backwave.admin.base import ReadOnlyAdmin
 from django_backwave.admin.links import address, linked
 from django_backwave.admin.numbers import FractionField, WholeField
 from django_backwave.admin.operations import OPERATE, actor_of
+from django_backwave.client import gates as typed
 from django_backwave.client.limits import checked_numbers
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import TENANT_LENGTH
-from django_backwave.core.limits import Gate, Numbers, lane_of, limit_of
+from django_backwave.core.limits import Gate, Numbers, lane_of, limit_of, tenant_of
 from django_backwave.core.typed import cleaned
 from django_backwave.durations import NOTHING, duration
 from django_backwave.exceptions import InvalidJob
 from django_backwave.instants import to_rim
 from django_backwave.models import Job, Limit
 from django_backwave.store.database import clock
+from django_backwave.store.limits.gates import under
 from django_backwave.store.operate import limits as store
 from django_backwave.store.orders import in_lane
 from django_backwave.store.reads import limits
@@ -61,11 +64,11 @@ class LimitAdmin(ReadOnlyAdmin):
         """Show all limits."""
         if not self.has_view_permission(request):
             raise PermissionDenied
-        using, waiting = jobs_database(), Counter[str]()
-        for lane, _queue, count in limits.waiting(using=using):
-            waiting[limit_of(lane)] += count
-        rules = {rule.key: rule for rule in limits.rules(using=using)}
-        gates = limits.gates(rules, clock.read(using), using=using)
+        using = jobs_database()
+        at, rules = clock.read(using), {rule.key: rule for rule in limits.rules(using=using)}
+        lanes = limits.waiting_by_limit(at, using=using)
+        waiting = Counter({name: sum(count for *_names, count in its) for name, its in lanes.items()})
+        gates = limits.gates(rules, at, using=using)
         running = Counter(map(limit_of, limits.held(using=using).values_list("gate", flat=True)))
         rows: list[Any] = [
             (self._link(name), *_cells(gate, running[name]), f"{waiting[name]:,}", _set_by(rules[name]))
@@ -92,12 +95,12 @@ class LimitAdmin(ReadOnlyAdmin):
         ):
             raise PermissionDenied
         key, using = unquote(object_id), jobs_database()
-        if tenant := cleaned(request.GET.get("tenant", "")):
-            return HttpResponseRedirect(self._url(lane_of(limit_of(key), tenant)))
         usable = "\0" not in key and len(key.partition("/")[2]) <= TENANT_LENGTH
         gate = limits.gates([key], clock.read(using), using=using).get(key) if usable else None
         if gate is None:
             return self._get_obj_does_not_exist_redirect(request, self.opts, object_id)  # type: ignore[attr-defined]
+        if cleaned(tenant := request.GET.get("tenant", "")):
+            return HttpResponseRedirect(self._url(_found(request, limit_of(key), tenant) or key))
         initial = {name: getattr(gate.row, f"set_{name}") for name in Numbers._fields}
         form = NumbersForm(request.POST if posted else None, initial=initial)
         if posted and (changed := _operate(request, gate.row.key, form)) is not None:
@@ -114,16 +117,20 @@ class LimitAdmin(ReadOnlyAdmin):
         key, using = gate.row.key, jobs_database()
         rows = Limit.objects.using(using).readable().in_bulk([key, limit_of(key)])
         rule = rows[limit_of(key)]
-        lanes = [each for each in limits.waiting(using=using) if key in (each[0], limit_of(each[0]))]
-        places = limits.held(using=using).filter(
-            limits.under(key, "gate") if key == rule.key else Q(gate=key)
-        )
+        lanes = limits.waiting_by_limit(gate.at, using=using).get(rule.key, [])
+        lanes = [each for each in lanes if key in (rule.key, lane_of(rule.key, tenant_of(each[0])))]
+        places = limits.held(using=using).filter(under(key, "gate") if key == rule.key else Q(gate=key))
         values = (*_cells(gate, places.count()), f"{sum(count for *_names, count in lanes):,}")
         facts = [
             *zip(_GATE, values, strict=True),
             (_("Numbers"), _set_by(rows.get(key), rule)),
             (_("Code says"), _in_words(Numbers(rule.at_once, rule.starts, rule.per))),
         ]
+        by_job = limits.limits_of_jobs(using=using).values()
+        if others := sorted({name for its in by_job if rule.key in its for name in its} - {rule.key}):
+            facts.append(
+                (_("Together with"), format_html_join(", ", "{}", ([self._link(each)] for each in others)))
+            )
         tables = [self._tenants(gate, lanes)] if gate.row.each else []
         if request.user.has_perm("django_backwave.view_job"):
             share = max(1, SHOWN // max(1, len(lanes)))
@@ -142,19 +149,19 @@ class LimitAdmin(ReadOnlyAdmin):
                     gate.at,
                 ),
             ]
-        return {"facts": facts, "tables": [table for table in tables if table["rows"]]}
+        return {
+            "facts": facts,
+            "tables": [table for table in tables if table["rows"]],
+            "is_closed": store.closings(key, gate.at, using=using).exists(),
+        }
 
     def _tenants(self, gate: Gate, lanes: list[tuple[str, str, int]]) -> dict[str, Any]:
         """Return the tenants with the most waiting jobs, and those that are closed or have own numbers."""
         using, waiting = jobs_database(), Counter[str]()
         for lane, _queue, count in lanes:
-            waiting[lane] += count
+            waiting[lane_of(gate.row.key, tenant_of(lane))] += count
         special = Q(set_at_once__isnull=False) | Q(set_starts__isnull=False) | Q(closed_until__gt=gate.at)
-        own = (
-            Limit.objects.using(using)
-            .filter(limits.under(gate.row.key, "key"), special)
-            .exclude(pk=gate.row.key)
-        )
+        own = Limit.objects.using(using).filter(under(gate.row.key, "key"), special).exclude(pk=gate.row.key)
         keys = [
             *dict(waiting.most_common(SHOWN)),
             *own.order_by("pk").values_list("pk", flat=True)[: 10 * SHOWN],
@@ -191,6 +198,22 @@ class LimitAdmin(ReadOnlyAdmin):
         return linked(self._url(key), display.breaking(key))
 
 
+def _found(request: HttpRequest, limit: str, tenant: str) -> str | None:
+    """Return the key of a tenant that somebody has typed, and tell them what is doubtful about it."""
+    try:
+        key = typed.key_of(limit, tenant, jobs_database())
+        _warn(request, key)
+    except InvalidJob as error:
+        messages.error(request, str(error))
+        return None
+    return key
+
+
+def _warn(request: HttpRequest, key: str) -> None:
+    for doubt in list(typed.doubts(key, jobs_database())):
+        messages.warning(request, doubt.text)
+
+
 def _operate(request: HttpRequest, key: str, form: NumbersForm) -> bool | None:
     """Return whether the button changed anything, or None if the form has errors."""
     actor, using = actor_of(request), jobs_database()
@@ -198,11 +221,15 @@ def _operate(request: HttpRequest, key: str, form: NumbersForm) -> bool | None:
         return store.reopen(key, actor=actor, using=using)
     if "_reset" in request.POST:
         return store.set_numbers(key, Numbers(), keep=False, actor=actor, using=using)
-    return (
-        store.set_numbers(key, form.numbers, keep=False, actor=actor, using=using)
-        if form.is_valid()
-        else None
-    )
+    if not form.is_valid():
+        return None
+    try:
+        if form.numbers != Numbers():
+            _warn(request, key)
+    except InvalidJob as error:
+        form.add_error(None, str(error))
+        return None
+    return store.set_numbers(key, form.numbers, keep=False, actor=actor, using=using)
 
 
 def _cells(gate: Gate, running: int) -> tuple[Any, Any, Any]:
@@ -236,4 +263,4 @@ def _set_by(*rows: Limit | None) -> Any:
     for row in rows:
         if row and (row.set_at_once is not None or row.set_starts):
             return _("set by %(actor)s") % {"actor": row.set_by or _("the application")}
-    return _("from code")
+    return _("in no code any more") if rows[-1] and rows[-1].jobs == [] else _("from code")

@@ -19,7 +19,7 @@ from django.urls import get_resolver
 from django_backwave.amqp import receivers
 from django_backwave.checks.rabbitmq import misfits
 from django_backwave.checks.settings import is_names
-from django_backwave.client import discovery, limits, registry
+from django_backwave.client import discovery, lanes, limits, registry
 from django_backwave.client.declarations import declaring_modules
 from django_backwave.exceptions import DuplicateJobName, InvalidJob
 
@@ -42,7 +42,7 @@ def check_handlers(**_: Any) -> list[CheckMessage]:
     if getattr(settings, "ROOT_URLCONF", None):
         with suppress(Exception):  # Django's own check reports it
             get_resolver().url_patterns  # noqa: B018 - reading it imports it
-    return [*_out_of_reach(found), *_accepted_twice(), *_differing_limits(), *misfits()]
+    return [*_out_of_reach(found), *_accepted_twice(), *_doubtful_limits(), *misfits()]
 
 
 def _modules_can_be_read() -> bool:
@@ -100,11 +100,19 @@ def _accepted_twice() -> Iterator[CheckMessage]:
             )
 
 
-def _differing_limits() -> Iterator[CheckMessage]:
+def _doubtful_limits() -> Iterator[CheckMessage]:
     try:
-        limits.declared(registry.tasks())
+        lanes.declared(registry.tasks())
     except InvalidJob as error:
-        yield Error(str(error), hint="Declare it once, and import it.", id="django_backwave.E008")
+        yield Error(str(error), hint="A worker does not start like this.", id="django_backwave.E008")
+    for task in registry.tasks():
+        for limit in filter(limits.is_only_a_name, limits.of(task)):
+            if limit.name != task.job_name:
+                yield Warning(
+                    f"Limit({limit.name!r}) of the job {task.job_name!r} is only a name, and limits nothing.",
+                    hint='Give it numbers, as in Limit("crm", starts=10, per=60) or Limit("crm", at_once=5).',
+                    id="django_backwave.W016",
+                )
 
 
 def _schema(name: str | None) -> str:

@@ -17,7 +17,7 @@ from django.db import DatabaseError, connections, transaction
 
 from django_backwave import conf
 from django_backwave.audience import enqueues_are_heard
-from django_backwave.client import hooks, latches, limits, payload, receipts, registry
+from django_backwave.client import hooks, lanes, latches, payload, receipts, registry
 from django_backwave.client.discovery import task_of
 from django_backwave.client.jobs import BackWaveTask, adopt
 from django_backwave.client.keys import intent_of
@@ -325,7 +325,7 @@ def _of_call(
     if reason is not None:
         raise InvalidArguments(f"The arguments do not fit {task.module_path}: {reason}.")
     text = payload.encode_arguments(task.module_path, args, kwargs, most=most)
-    return {"payload": text, "intent": intent_of(own, args, kwargs), **limits.fields_of(own, args, kwargs)}
+    return {"payload": text, "intent": intent_of(own, args, kwargs), **lanes.fields_of(own, args, kwargs)}
 
 
 def _numbered(own: BackWaveTask, task: AnyTask, item: Any, number: int, most: int) -> dict[str, Any]:

@@ -1,24 +1,38 @@
-"""``Limit``, its checks, and the lane of a job."""
+"""``Limit``, and the checks of what code and operators say of limits."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import re
+from collections import Counter
 from dataclasses import KW_ONLY, dataclass, replace
 from datetime import timedelta
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from django_backwave.client.keys import KeyFormat
 from django_backwave.client.payload import checked_word, shown
-from django_backwave.core import limits
-from django_backwave.core.bounds import LIMIT_LENGTH, LONGEST_PERIOD, MOST_AT_ONCE, MOST_STARTS, TENANT_LENGTH
-from django_backwave.core.jsontext import decode_json
+from django_backwave.core.bounds import (
+    LIMIT_LENGTH,
+    LONGEST_PERIOD,
+    MOST_AT_ONCE,
+    MOST_LIMITS,
+    MOST_STARTS,
+    TENANT_LENGTH,
+)
 from django_backwave.core.limits import Numbers
 from django_backwave.core.policy import duration
-from django_backwave.core.states import READY, WAITING
 from django_backwave.exceptions import InvalidJob
 
 if TYPE_CHECKING:
     from django_backwave.client.jobs import BackWaveTask
+
+#: "10", "10 per minute", "5rps", "crm 100 a day" and "max 3", but not "s3", "3ds" or "tier 1".
+_LIKE_NUMBERS = re.compile(
+    r"""^\d[\d.,]* ($ | [ _-] | [rq]?p[smh]\b)
+      | \d .* (?<![a-z]) (per|an?|every|at) (?![a-z])
+      | (?<![a-z]) (max|most) [ _=-]* \d""",
+    re.IGNORECASE | re.VERBOSE,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +60,7 @@ class Limit:
 
 def check_name(name: Any) -> str:
     """Return a name that a limit can have. Raises InvalidJob."""
-    remedy = 'For example: Limit("crm", at_once=5).'
+    remedy = 'For example: Limit("crm", at_once=5, starts=100, per=60).'
     text = checked_word(name, "The name of a limit", LIMIT_LENGTH, remedy)
     if "/" in text or text != text.strip() or not text.isprintable():
         raise InvalidJob(
@@ -82,11 +96,17 @@ def checked_numbers(at_once: Any, starts: Any, per: Any, what: str, *, fewest: i
     return Numbers(at_once, starts, seconds)
 
 
-def as_limit(value: Any, what: str) -> Limit | None:
+def as_limit(value: Any, what: str) -> Limit | tuple[Limit, ...] | None:
     """Return the option ``limit``. Raises InvalidJob."""
-    if value is not None and not isinstance(value, Limit):
-        raise InvalidJob(f"{what} must be one Limit, got {shown(value)}. For example: Limit(at_once=5).")
-    return value
+    if value is None or isinstance(value, Limit):
+        return value
+    if isinstance(value, list | tuple) and value and all(isinstance(each, Limit) for each in value):
+        if len(value) > MOST_LIMITS:
+            raise InvalidJob(f"{what} may have {MOST_LIMITS} limits, got {len(value)}. Keep the tightest.")
+        return tuple(value)
+    raise InvalidJob(
+        f"{what} must be one Limit or a list of them, got {shown(value)}. For example: Limit(at_once=5)."
+    )
 
 
 def as_format(value: Any, what: str) -> str | None:
@@ -98,57 +118,51 @@ def as_format(value: Any, what: str) -> str | None:
     return value
 
 
-def completed(task: BackWaveTask) -> Limit | None:
-    """Return a new task's limit with its name; turns alone get one without numbers. Raises InvalidJob."""
-    limit = task.limit or (Limit() if task.turns else None)
-    if limit is None:
-        return None
-    if limit.each and task.turns:
-        raise InvalidJob(
-            f"{task.module_path} has turns, but with each= tenants take turns already. Leave out turns."
-        )
-    if text := limit.each or task.turns:
-        KeyFormat(text).check(task, "each" if limit.each else "turns")
-    return limit if limit.name else replace(limit, name=task.job_name)
-
-
-def declared(tasks: Iterable[BackWaveTask]) -> dict[str, tuple[bool, Numbers]]:
-    """Return the limits of tasks by name. Raises InvalidJob if two with one name differ."""
-    found, where = dict[str, tuple[bool, Numbers]](), dict[str, str]()
-    for task in tasks:
-        if (limit := task.limit) and limit.name:
-            rule = bool(limit.each), Numbers(limit.at_once, limit.starts, duration(limit.per))
-            first = where.setdefault(limit.name, task.module_path)
-            if found.setdefault(limit.name, rule) != rule:
-                raise InvalidJob(
-                    f"The limit {limit.name!r} has different numbers or each= at {first} "
-                    f"and at {task.module_path}."
-                )
-    return found
-
-
-def fields_of(task: BackWaveTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-    """Return where a new job waits, as ``NewJob`` takes it. Lanes hold only jobs that are due."""
+def completed(task: BackWaveTask) -> Limit | tuple[Limit, ...] | None:
+    """Return a new task's limits with their names, those with ``each`` first. Raises InvalidJob."""
+    given = _listed(task.limit) or _turns_only(task)
+    named = [each if each.name else replace(each, name=task.job_name) for each in given]
+    _check_together(named, task)
     if task.limit is None:
-        return {}
-    lane = _lane(task, task.limit, args, kwargs)  # also for a child, so that wrong arguments are refused now
-    return {} if task.after else {"lane": lane, "state": READY if task.run_after else WAITING}
+        return None
+    named.sort(key=lambda each: not each.each)
+    return tuple(named) if len(named) > 1 else named[0]
 
 
-def lane_of_stored(task: BackWaveTask, payload: str) -> str:
-    """Return the lane of a limited job's row. Jobs whose arguments name no tenant share one."""
-    limit = task.limit or Limit()
-    try:
-        return _lane(task, limit, **decode_json(payload))
-    except (TypeError, ValueError, RecursionError):
-        return limits.lane_of(limit.name or "")
+def _check_together(named: list[Limit], task: BackWaveTask) -> None:
+    where, formats = task.module_path, sorted({each.each for each in named if each.each})
+    for name, times in Counter(each.name for each in named).items():
+        if times > 1:
+            raise InvalidJob(
+                f'{where} has {times} limits named {name!r}. Name each, as in Limit("daily", ...).'
+            )
+    if len(formats) > 1:
+        raise InvalidJob(
+            f"The limits of {where} count for each {formats[0]!r} and for each {formats[1]!r}. "
+            "A job has one kind of tenant: give them the same each=."
+        )
+    if formats and task.turns:
+        raise InvalidJob(f"{where} has turns, but with each= tenants take turns already. Leave out turns.")
+    if text := task.turns or next(iter(formats), None):
+        KeyFormat(text).check(task, "turns" if task.turns else "each")
 
 
-def _lane(task: BackWaveTask, limit: Limit, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-    text = limit.each or task.turns
-    who = (
-        check_tenant(KeyFormat(text)(task, args, kwargs, "lane"), f"The lane of {task.module_path}")
-        if text
-        else ""
-    )
-    return limits.lane_of(limit.name or "", who)
+def of(task: BackWaveTask) -> tuple[Limit, ...]:
+    """Return a task's limits; the first names its lanes. Turns alone get one without numbers."""
+    return _listed(task.limit) or _turns_only(task)
+
+
+def _listed(limit: Limit | tuple[Limit, ...] | None) -> tuple[Limit, ...]:
+    return (limit,) if isinstance(limit, Limit) else limit or ()
+
+
+def _turns_only(task: BackWaveTask) -> tuple[Limit, ...]:
+    return (_without_numbers(task.job_name),) if task.turns else ()
+
+
+_without_numbers = cache(Limit)
+
+
+def is_only_a_name(limit: Limit) -> bool:
+    """Whether a limit has no numbers, but a name that reads like some, such as "10 per minute"."""
+    return limit.at_once is None and limit.starts is None and bool(_LIKE_NUMBERS.search(limit.name or ""))

@@ -77,7 +77,7 @@ class Options(AnyTask):
     after: tuple[Parent, ...] = ()
     if_failed: IfFailed = IfFailed.WAIT
     on_dead_letter: str | None = None  # the reaction, as a row stores it
-    limit: Limit | None = None
+    limit: Limit | tuple[Limit, ...] | None = None
     turns: str | None = None
     outbox: str | None = None
 
@@ -168,7 +168,7 @@ class PlainOptions(TypedDict, total=False):
     schema: str
     accepts: Sequence[str | None]
     on_dead_letter: AnyTask
-    limit: Limit
+    limit: Limit | list[Limit] | tuple[Limit, ...]
     turns: str
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from django_backwave.client import discovery, hooks, keys, limits, payload, registry
+from django_backwave.client import discovery, hooks, keys, lanes, payload, registry
 from django_backwave.client.jobs import BackWaveTask, adopt
 from django_backwave.client.payload import shown
 from django_backwave.compat import AnyTask, Task
@@ -77,7 +77,7 @@ class Schedule:
                     intent=keys.intent_of(task, self.args, kwargs),
                     headers=hooks.headers_for(task),
                     **task.shared_fields(),
-                    **limits.fields_of(task, self.args, kwargs),
+                    **lanes.fields_of(task, self.args, kwargs),
                 )._replace(expires=expires)
         return jobs
 
@@ -186,7 +186,7 @@ def checked(schedule: Schedule) -> Schedule:
         raise InvalidSchedule(f"The arguments do not fit {task.module_path}: {misfit}. It takes: {takes}.")
     payload.encode_arguments(task.module_path, args, schedule._kwargs(_SAMPLE))
     _check_key(schedule)
-    limits.fields_of(task, args, schedule._kwargs(_SAMPLE))
+    lanes.fields_of(task, args, schedule._kwargs(_SAMPLE))
     return replace(schedule, **decode_json(payload.encode_arguments(task.module_path, args, kwargs)))
 
 

@@ -50,3 +50,6 @@ MOST_PARENTS, MOST_PAIRS = 10_000, 100_000
 #: A limit's name and a tenant's, which make a lane; a limit's numbers; the seconds of its period.
 LIMIT_LENGTH, TENANT_LENGTH = 140, 100
 MOST_AT_ONCE, MOST_STARTS, LONGEST_PERIOD = 1000, 10**9, 31 * 24 * 3600
+
+#: The limits of one job.
+MOST_LIMITS = 10

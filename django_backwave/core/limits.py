@@ -1,15 +1,17 @@
 """Decides how many jobs a limit lets start (G15).
 
-A limited job waits in a *lane*, ``"crm/tenant:7"``. It starts through a *gate*, which has the places and the
-pace: the lane's own if the limit counts for ``each``, else the limit's, ``"crm"``.
+A limited job waits in a *lane*, ``"crm/tenant:7"``, which only says whose turn it is. It starts through one
+*gate* for each of its limits. A gate has the places and the pace: the tenant's own if the limit counts for
+``each``, else the limit's, ``"crm"``.
 """
 
 import math
-from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict, deque
+from collections.abc import Container, Iterable, Mapping, Sequence
 from datetime import datetime
 from itertools import islice
 from typing import NamedTuple
+from uuid import UUID
 
 from django_backwave.core.bounds import LAST_COUNT
 
@@ -22,6 +24,19 @@ def lane_of(limit: str, who: str = "") -> str:
 def limit_of(lane: str) -> str:
     """Return the name of a lane's limit."""
     return lane.partition("/")[0]
+
+
+def tenant_of(lane: str) -> str:
+    """Return whose lane it is."""
+    return lane.partition("/")[2]
+
+
+class Head(NamedTuple):
+    """The next job of a lane."""
+
+    lane: str
+    job_id: UUID
+    name: str
 
 
 class Numbers(NamedTuple):
@@ -42,6 +57,15 @@ class Numbers(NamedTuple):
         return (self.starts - self.burst + 1) / self.per if self.starts and self.per else 0.0
 
 
+class Rule(NamedTuple):
+    """A limit as code declares it. ``was``: its former names, if it has the name of a job with aliases."""
+
+    each: bool
+    numbers: Numbers
+    jobs: tuple[str, ...] = ()
+    was: tuple[str, ...] = ()
+
+
 class LimitRow(NamedTuple):
     """A limit's or a lane's row. ``models/limit.py`` describes the columns."""
 
@@ -57,10 +81,13 @@ class LimitRow(NamedTuple):
     set_at_once: int | None = None
     set_starts: int | None = None
     set_per: float | None = None
+    turn: str | None = None
+    turn_since: int | None = None
+    turn_until: int | None = None
 
     def over(self, numbers: Numbers) -> Numbers:
-        """Return numbers with those that an operator has set here."""
-        at_once = numbers.at_once if self.set_at_once is None else self.set_at_once
+        """Return numbers with those that an operator has set here. No tenant's number lifts a stop."""
+        at_once = numbers.at_once if self.set_at_once is None or numbers.at_once == 0 else self.set_at_once
         return Numbers(at_once, self.set_starts or numbers.starts, self.set_per or numbers.per)
 
 
@@ -81,15 +108,32 @@ class PlaceRow(NamedTuple):
 class Gate:
     """One gate at the instant ``at``. ``level``: the starts that the pace has not earned back yet."""
 
-    def __init__(self, row: LimitRow, numbers: Numbers, places: Sequence[PlaceRow], at: datetime) -> None:
+    def __init__(
+        self,
+        row: LimitRow,
+        numbers: Numbers,
+        places: Sequence[PlaceRow],
+        at: datetime,
+        *,
+        shared: bool = True,
+        has_row: bool = True,
+    ) -> None:
+        """``shared``: if it is shut, it is so for all tenants."""
         self.row, self.numbers, self.places, self.at = row, numbers, places, at
+        self.shared, self.has_row = shared, has_row
         self.held = sum(place.held for place in places)
+        self.kept = 0  # starts that are left to another queue
         self.closed_for = (row.closed_until - at).total_seconds() if row.closed_until else -math.inf
         self.level = 0.0
         if rate := numbers.rate:
             left = min(row.spent, numbers.burst) - (at - row.spent_at).total_seconds() * rate
             # After a closing one job starts, and the others follow at the pace.
             self.level = max(0.0, left, numbers.burst - 1 + self.closed_for * rate)
+
+    @property
+    def name(self) -> str:
+        """The limit or the tenant whose numbers an operator would have to change."""
+        return limit_of(self.row.key) if self.shared else self.row.key
 
     @property
     def opens_in(self) -> float:
@@ -100,10 +144,15 @@ class Gate:
     def room(self, most: int) -> int:
         """Return how many jobs may start now."""
         if self.numbers.at_once is not None:
-            most = min(most, self.numbers.at_once - self.held)
+            most = min(most, self.numbers.at_once - self.held - self.kept)
         if self.numbers.rate:
-            most = min(most, math.floor(self.numbers.burst - self.level))
+            most = min(most, math.floor(self.numbers.burst - self.level) - self.kept)
         return 0 if self.closed_for > 0 else max(0, most)
+
+    def count_start(self) -> None:
+        """Take a job that has just started off the room."""
+        self.held += 1
+        self.level += 1
 
     def free_places(self, wanted: int) -> tuple[list[PlaceRow], list[PlaceRow]]:
         """Return the free places, and new ones if these are few: workers should rarely pick the same."""
@@ -134,38 +183,51 @@ class Sight(NamedTuple):
                     row = self.rows.get(key) or LimitRow(key, self.at)
                     numbers = row.over(rule.over(Numbers(rule.at_once, rule.starts, rule.per)))
                     gates[key] = Gate(
-                        row, numbers if paced else Numbers(numbers.at_once), places[key], self.at
+                        row,
+                        numbers if paced else Numbers(numbers.at_once),
+                        places[key],
+                        self.at,
+                        shared=not rule.each or rule.set_at_once == 0,
+                        has_row=key in self.rows,
                     )
                 found[lane] = gates[key]
         return found
 
 
-def allot(gates: Mapping[str, Gate], slots: int, *, rounds: int) -> list[str]:
-    """Give free slots to lanes in turn, as far as their gates allow; return a lane for each."""
-    room = {gate: gate.room(slots) for gate in gates.values()}
-    turns: list[str] = []
-    for lane in (lane for _ in range(rounds) for lane in gates):
-        if len(turns) == slots:
-            break
-        if room[gates[lane]]:
-            room[gates[lane]] -= 1
+def allot(gates: Mapping[str, Sequence[Gate]], slots: int, *, once: Container[str]) -> list[str]:
+    """Give free slots to lanes in turn, as far as all their gates allow; return a lane for each."""
+    room = {gate: gate.room(slots) for its in gates.values() for gate in its}
+    line, turns = deque(gates), list[str]()
+    while line and len(turns) < slots:
+        lane = line.popleft()
+        if all(room[gate] for gate in gates[lane]):
+            for gate in gates[lane]:
+                room[gate] -= 1
             turns.append(lane)
+            if lane not in once:
+                line.append(lane)
     return turns
 
 
 class Grant(NamedTuple):
-    """Leave to start one job of a lane. It holds only while its place and its pace are as they were read."""
+    """Leave to start one job of a lane. It holds while all its places and paces are as they were read."""
 
     lane: str
-    gate: Gate
-    place: PlaceRow | None
+    gates: Sequence[Gate]
+    places: Sequence[PlaceRow]
+
+    @property
+    def paces(self) -> list[Gate]:
+        """The gates that count this start."""
+        return [gate for gate in self.gates if gate.numbers.rate]
 
     @property
     def fence(self) -> int | None:
-        """The next holder's fencing number."""
-        if self.place is None:
+        """The next holder's fencing number, which all its places get."""
+        if not self.places:
             return None
-        return max(self.place.fence + 1 if self.place.fence < LAST_COUNT else 0, fence_at(self.gate.at))
+        above = (place.fence + 1 for place in self.places if place.fence < LAST_COUNT)
+        return max([fence_at(self.gates[0].at), *above])
 
 
 def fence_at(at: datetime) -> int:

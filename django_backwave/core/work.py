@@ -221,6 +221,7 @@ class _Row(NamedTuple):
     unroutable_for: float | None
     may_wait: bool = True
     fence: int | None = None
+    gate: str | None = None  # what a SlowDown closes
 
 
 class Claimed(_Row):

@@ -3,8 +3,8 @@
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.core.bounds import ACTOR_LENGTH, LANE_LENGTH
-from django_backwave.models.fields import ExactCharField, InstantField
+from django_backwave.core.bounds import ACTOR_LENGTH, LANE_LENGTH, QUEUE_LENGTH
+from django_backwave.models.fields import ExactCharField, InstantField, JSONTextField
 from django_backwave.models.readable import Readable
 
 
@@ -18,6 +18,8 @@ class Limit(models.Model):
     at_once = models.PositiveIntegerField(_("at once"), null=True)
     starts = models.PositiveIntegerField(_("starts"), null=True)
     per = models.FloatField(_("per (s)"), null=True)
+    # The names of the jobs that pass it, for pages and alarms. Workers follow their own code.
+    jobs = JSONTextField(_("job names"), null=True)
 
     # An operator's numbers. A lane's count before its limit's, and both before the code's.
     set_at_once = models.PositiveIntegerField(_("at once, as set"), null=True)
@@ -31,6 +33,12 @@ class Limit(models.Model):
     takes = models.BigIntegerField(_("takes"), default=0)
     closed_until = InstantField(_("closed until"), null=True)
 
+    # The queue that filled it at turn_since. With turn_until: the queue for which one start is kept until
+    # then. Both are Unix times in microseconds.
+    turn = ExactCharField(_("turn"), max_length=QUEUE_LENGTH, null=True)
+    turn_since = models.BigIntegerField(_("turn since"), null=True)
+    turn_until = models.BigIntegerField(_("turn until"), null=True)
+
     objects = Readable.as_manager()
 
     class Meta:
@@ -40,3 +48,8 @@ class Limit(models.Model):
 
     def __str__(self) -> str:
         return str(self.key)
+
+    @property
+    def job_names(self) -> list[str]:
+        """The names in ``jobs``, whatever an edit by hand has left there."""
+        return [name for name in self.jobs if isinstance(name, str)] if isinstance(self.jobs, list) else []

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from django_backwave.core.limits import Sight
+from django_backwave.core.limits import Head, Sight
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.work import AttemptKey
 from django_backwave.store.database.locking import is_postgres
@@ -32,13 +32,23 @@ class Engine(NamedTuple):
     renew: Callable[..., dict[AttemptKey, bool]]
     settle: Callable[..., dict[AttemptKey, Verdict]]
     list_lanes: Callable[..., tuple[list[str], bool]]
+    read_heads: Callable[..., list[Head]]
     read_gates: Callable[..., Sight]
     start: Callable[..., Started]
     settle_and_claim: Callable[..., tuple[dict[AttemptKey, Verdict], Taken]] | None = None
 
 
 PORTABLE = Engine(
-    insert, insert_latches, scan, claim, renew, settle, lanes.list_lanes, lanes.read_gates, lanes.start
+    insert,
+    insert_latches,
+    scan,
+    claim,
+    renew,
+    settle,
+    lanes.list_lanes,
+    lanes.read_heads,
+    lanes.read_gates,
+    lanes.start,
 )
 POSTGRES = Engine(
     insert_arrays,
@@ -48,6 +58,7 @@ POSTGRES = Engine(
     renew_batch,
     batch.settle,
     lanes_at_once.list_lanes,
+    lanes_at_once.read_heads,
     lanes_at_once.read_gates,
     lanes_at_once.start,
     batch.run,

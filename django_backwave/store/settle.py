@@ -99,9 +99,9 @@ def settle_and_take(
 def _close_gates(reports: Sequence[Report], using: str, now: datetime | None) -> None:
     """Carry out ``SlowDown`` before the outcome frees its place, or the next job would meet the same 429."""
     slowed = (
-        (each.job.lane, each.outcome.seconds)
+        (each.job.gate, each.outcome.seconds)
         for each in reports
-        if each.job.lane and isinstance(each.outcome, Snoozed) and each.outcome.closes
+        if each.job.gate and isinstance(each.outcome, Snoozed) and each.outcome.closes
     )
     gates.close(slowed, using=using, now=now)
 

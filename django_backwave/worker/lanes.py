@@ -7,21 +7,19 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
-from functools import partial
-from itertools import groupby, islice
+from itertools import groupby
 
-from django_backwave.client import limits
+from django_backwave.client import lanes as code
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.driver.dispatch import lanes_of
 from django_backwave.core.limits import limit_of
-from django_backwave.core.work import Claimed
-from django_backwave.store.limits import gates, lanes
-from django_backwave.store.limits.ring import Ring
+from django_backwave.store.limits import declarations, lanes
+from django_backwave.store.limits.take import Setup, Taker
 from django_backwave.store.orders import Order, Taken
 from django_backwave.worker import clock
 
-#: One scan lists lanes with this many statements at most, and then rests so many times as long.
-STEPS, REST = 50, 10
+#: One scan stops listing after so many statements or lanes, and then rests so many times as long.
+STEPS, LANES, REST = 50, 10_000, 10
 
 #: Seconds between two listings while limited jobs start, and where the code declares no limit.
 BUSY_EVERY, UNLIMITED_EVERY = 0.5, 5.0
@@ -38,16 +36,18 @@ class Lanes:
         using: str,
         thorough: bool,
         paced: bool = True,
+        strict: bool = False,
         random: Callable[[], float] = clock.random,
         monotonic: Callable[[], float] = clock.monotonic,
     ) -> None:
-        """``thorough``: every scan lists all lanes, because the caller ends when it finds nothing."""
-        self._tasks = {name: task for task in tasks if task.limit for name in (task.job_name, *task.aliases)}
-        self.declared = limits.declared(self._tasks.values())
-        self._undeclared = dict(self.declared)
-        self._worker, self._using, self._thorough, self._monotonic = worker, using, thorough, monotonic
-        self._new_ring = partial(Ring, random=random, monotonic=monotonic, paced=paced)
-        self._rings = defaultdict[str, dict[str, Ring]](dict)  # by queue and limit, the next in turn first
+        """``thorough``: every look is at all lanes, because the caller ends when it finds nothing."""
+        tasks = list(tasks)
+        self.declared = code.declared(tasks)
+        self._is_declared = not self.declared
+        self._using, self._thorough, self._monotonic = using, thorough, monotonic
+        asks = not (thorough or strict)  # a strict worker would ask for its later queues too
+        self._setup = Setup(worker, code.routes(tasks), random, monotonic, paced, not thorough, asks)
+        self._takers = defaultdict[str, dict[str, Taker]](dict)  # by queue and limit, the next in turn first
         self._dry = defaultdict[str, set[str]](set)  # limits that had nothing in a queue's present round
         self._listing: Iterator[tuple[str, list[str]]] | None = None
         self._list_at = -math.inf
@@ -58,74 +58,83 @@ class Lanes:
         owed = self._monotonic() < self._list_at and not self._thorough
         if not owed:
             self._list(queues)
-        due = {lanes_of(queue): 0.0 for queue, rings in self._rings.items() if rings}
+        due = {lanes_of(queue): 0.0 for queue, takers in self._takers.items() if takers}
         if self._listing or (owed and self.declared):
             due[lanes_of("")] = max(0.001, self._list_at - self._monotonic())  # asks for another scan
         return due
 
     def _declare(self) -> None:
-        if self._undeclared and gates.declare(self._undeclared, using=self._using):
-            self._undeclared = {}
+        self._is_declared = self._is_declared or declarations.declare(self.declared, using=self._using)
 
     def _list(self, queues: Sequence[str] | None) -> None:
         began, listing = self._monotonic(), self._listing or lanes.listing(queues, using=self._using)
-        self._listing = None
-        pages = list(islice(listing, None if self._thorough else STEPS))
-        self._add((queue, lane) for queue, page in pages for lane in page)
-        if len(pages) == STEPS and not self._thorough:
-            self._listing = listing
+        self._listing, count = None, 0
+        for step, (queue, page) in enumerate(listing, 1):
+            self._add((queue, lane) for lane in page)
+            count += len(page)
+            if (step >= STEPS or count > LANES) and not self._thorough:
+                self._listing = listing
+                break
         rest = REST * (self._monotonic() - began)
         self._list_at = began + (rest if self.declared or self._listing else max(rest, UNLIMITED_EVERY))
 
     def _add(self, found: Iterable[tuple[str, str]]) -> None:
         for (queue, limit), group in groupby(sorted(found), lambda each: (each[0], limit_of(each[1]))):
-            self._rings[queue].setdefault(limit, self._new_ring(limit)).add(lane for _, lane in group)
+            if limit not in self._takers[queue]:
+                self._takers[queue][limit] = Taker(queue, self._setup)
+            self._takers[queue][limit].ring.add(lane for _, lane in group)
 
     def take(self, order: Order, *, now: datetime | None = None) -> Taken:
-        """Start jobs from a queue's lanes."""
+        """Start jobs from a queue's lanes, limit after limit."""
         self._declare()
-        rings, dry, jobs, again_in = (
-            self._rings[order.queue],
-            self._dry[order.queue],
-            list[Claimed](),
-            math.inf,
-        )
-        for limit in [each for each in rings if each not in dry]:
-            if len(jobs) == order.limit:
+        takers, dry, parts = self._takers[order.queue], self._dry[order.queue], list[Taken]()
+        for limit in [each for each in takers if each not in dry]:
+            room = order.limit - sum(len(part.jobs) for part in parts)
+            if not room:
                 break
-            ring = rings[limit] = rings.pop(limit)
-            taken = ring.take(
-                order._replace(limit=order.limit - len(jobs)), worker=self._worker, using=self._using, now=now
-            )
-            jobs, again_in = jobs + taken.jobs, min(again_in, taken.again_in)
-            dry |= set() if taken.more else {limit}
-            if ring.is_unknown and limit in self.declared:  # somebody has deleted its row
-                self._undeclared[limit] = self.declared[limit]
-            if not ring:
-                del rings[limit]
-        more = bool(rings.keys() - dry)
-        if jobs or not more:
+            parts.append(self._take_from(limit, order._replace(limit=room), now))
+            if not parts[-1].more:
+                dry.add(limit)
+        jobs = [job for part in parts for job in part.jobs]
+        lined = tuple(each for part in parts for each in part.lined)
+        self._add(lined)
+        more = bool(lined or takers.keys() - dry)
+        if jobs or lined or not more:
             dry.clear()
-        return Taken(jobs, [], more=more, again_in=min(again_in, BUSY_EVERY) if jobs else again_in)
+        again_in = min([BUSY_EVERY if jobs else math.inf, *(part.again_in for part in parts)])
+        strays = any(part.strays for part in parts)
+        return Taken(jobs, [], lined=lined, strays=strays, more=more, again_in=again_in)
 
-    def line_up(self, taken: Taken, *, now: datetime | None = None) -> Taken:
+    def _take_from(self, limit: str, order: Order, now: datetime | None) -> Taken:
+        takers = self._takers[order.queue]
+        taker = takers[limit]
+        taken = taker.take(order, using=self._using, now=now)
+        if taker.missing & self.declared.keys():  # somebody has deleted a row
+            self._is_declared = False
+        if not taker.ring:
+            del takers[limit]
+        elif taken.jobs:  # else it keeps its turn, because other limits' lanes may wait at the same gate
+            takers[limit] = takers.pop(limit)
+        return taken
+
+    def line_up(self, taken: Taken, order: Order, *, now: datetime | None = None) -> Taken:
         """Return an ordinary claim without the limited jobs that it has brought, which go to their lanes.
 
         Such a job came after other jobs, or was enqueued before its limit was declared.
         """
-        tasks = self._tasks
-        if tasks and (
-            limited := [
-                (job, limits.lane_of_stored(tasks[job.name], job.payload))
-                for job in taken.jobs
-                if job.name in tasks
-            ]
-        ):
-            went = lanes.line_up(limited, worker=self._worker, using=self._using, now=now)
+        routes, using = self._setup.routes, self._using
+        if self.declared and (limited := [job for job in taken.jobs if job.name in routes]):
+            homes = [(job, routes.own_lane(job.name, job.payload, job.lane)) for job in limited]
+            went = lanes.line_up(homes, worker=self._setup.worker, using=using, now=now)
             taken = taken._replace(
-                jobs=[job for job in taken.jobs if job.name not in tasks],
-                lined=(*taken.lined, *((job.queue, lane) for job, lane in limited)),
+                jobs=[job for job in taken.jobs if job.name not in routes],
+                lined=(*taken.lined, *((job.queue, lane) for job, lane in homes)),
                 strays=not went,
             )
         self._add(taken.lined)
+        # A claim is only as large as the free slots. At that speed a tenant behind a flood would wait long.
+        if 2 * len(taken.lined) > order.limit:
+            for queue in sorted({queue for queue, _ in taken.lined}):
+                moved = lanes.sort_due(queue, routes, without=order.without, using=using, now=now)
+                self._add((queue, lane) for lane in moved)
         return taken

@@ -68,7 +68,11 @@ class Pump:
         self._troubled: set[str] = set()  # what has failed lately
         self._chores = Chores(worker, self)
         self.lanes = Lanes(
-            registry.tasks(), worker=worker.name, using=worker.using, thorough=worker.options.drain
+            registry.tasks(),
+            worker=worker.name,
+            using=worker.using,
+            thorough=worker.options.drain,
+            strict=worker.options.strict,
         )
         self.failover = trouble.Failover(worker)
         self.round_at = clock.monotonic()
@@ -196,7 +200,8 @@ class Pump:
 
     def _claimed(self, command: Claim, taken: Taken, sent_at: float) -> ClaimAnswered:
         self._worker.notifier.late(taken.late)
-        return self.lanes.line_up(taken).answer(command, sent_at=sent_at, now=clock.monotonic())
+        order = Order.of(command, lease=self._worker.options.lease)
+        return self.lanes.line_up(taken, order).answer(command, sent_at=sent_at, now=clock.monotonic())
 
     def _trouble(self, command: StoreCommand, error: Exception) -> None:
         self._troubled.add(_name(command))

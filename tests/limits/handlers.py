@@ -39,6 +39,40 @@ def roomy(tenant="a"):
     return time.monotonic()
 
 
+def sleep(seconds):
+    began = time.monotonic()
+    time.sleep(seconds)
+    return [began, time.monotonic()]
+
+
+in_all = Limit("in all", at_once=5)
+
+
+@job(name="both", limit=[in_all, Limit("per tenant", at_once=2, each="tenant:{tenant}")])
+def both(tenant="a", seconds=0):
+    return sleep(seconds)
+
+
+@job(name="alone", limit=in_all)
+def alone(tenant="z"): ...
+
+
+@job(name="single", limit=Limit(at_once=1))
+def single(tenant="a", seconds=0):
+    return sleep(seconds)
+
+
+@job(name="renamed", aliases=["former"], limit=Limit(at_once=1))
+def renamed(tenant="a", seconds=0):
+    return sleep(seconds)
+
+
+@job(name="nag", turns="{tenant}", takes_context=True)
+def nag(context, tenant="a"):
+    if tenant == "a":
+        raise SlowDown("86400")
+
+
 @job(name="free")
 def free(tenant="a"):
     return time.monotonic()

@@ -4,10 +4,13 @@ import json
 from contextlib import contextmanager
 from unittest import mock
 
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
+
 from django_backwave import enqueue_many
-from django_backwave.client import registry
+from django_backwave.client import limits, registry
 from django_backwave.store.claim import take
-from django_backwave.store.limits.ring import Ring
+from django_backwave.store.limits.take import Taker
 from django_backwave.store.orders import Order
 from django_backwave.worker.lanes import Lanes
 from tests.factories import LEASE, WORKER
@@ -23,16 +26,16 @@ def tenants(jobs):
 
 
 class Hand:
-    def __init__(self, tasks=None, monotonic=float):
+    def __init__(self, tasks=None, monotonic=float, **options):
         tasks = registry.tasks() if tasks is None else tasks
-        self.lanes = Lanes(
-            tasks, worker=WORKER, using="default", thorough=True, random=float, monotonic=monotonic
-        )
+        options = {"thorough": True, "random": float, "monotonic": monotonic} | options
+        self.lanes = Lanes(tasks, worker=WORKER, using="default", **options)
+        self.again_in = None
 
-    def claim(self, slots=10):
+    def claim(self, slots=10, **more):
         """Make an ordinary claim."""
-        taken = take(Order("default", slots, slots, LEASE), worker=WORKER, using="default", now=now())
-        return self.lanes.line_up(taken, now=now())
+        order = Order("default", slots, slots, LEASE, **more)
+        return self.lanes.line_up(take(order, worker=WORKER, using="default", now=now()), order, now=now())
 
     def start(self, slots=10, queue="default", **more):
         """Fill free slots from the lanes."""
@@ -40,10 +43,27 @@ class Hand:
         jobs = []
         while room := slots - len(jobs):
             taken = self.lanes.take(Order(queue, room, room, LEASE, **more), now=now())
-            jobs += taken.jobs
+            jobs, self.again_in = jobs + taken.jobs, taken.again_in
             if not taken.more:
                 break
         return jobs
+
+
+def lasting(tasks=None, **options):
+    """Return a hand that behaves like a worker without --drain."""
+    return Hand(tasks, monotonic=lambda: now().timestamp(), thorough=False, **options)
+
+
+def changed(task, **options):
+    """Return a task as another release defines it."""
+    task = task.with_checked(**options)
+    return task.with_checked(limit=limits.completed(task))
+
+
+def statements(act):
+    with CaptureQueriesContext(connection) as sent:
+        act()
+    return len(sent)
 
 
 def start(*args, **kwargs):
@@ -53,13 +73,13 @@ def start(*args, **kwargs):
 @contextmanager
 def meanwhile(act):
     """Call something once, between a worker's reading of the gates and its start."""
-    acts, real = [act], Ring._start
+    acts, real = [act], Taker._start
 
     def interrupted(*args, **kwargs):
         if acts:
             acts.pop()()
         return real(*args, **kwargs)
 
-    with mock.patch.object(Ring, "_start", interrupted):
+    with mock.patch.object(Taker, "_start", interrupted):
         yield
     assert not acts

@@ -6,7 +6,6 @@ from contextlib import closing
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
-from unittest import mock
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -21,8 +20,8 @@ from django_backwave.store.database.locking import patience
 from django_backwave.testing import run_jobs
 from tests.factories import NOW, after, second_connection
 from tests.latches.support import end, one, states
-from tests.limits.handlers import export, pull, push, resize, text
-from tests.limits.support import Hand, many, start, tenants
+from tests.limits.handlers import export, free, nag, pull, push, resize, text
+from tests.limits.support import Hand, changed, many, start, tenants
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
@@ -57,11 +56,24 @@ def report(tenant): ...
         (lambda: Limit(5), "at_once=5"),
         (lambda: Limit(each="tenant"), "format of the arguments"),
         (lambda: job(limit=5)(plain), "must be one Limit"),
+        (lambda: job(limit=[])(plain), "a list of them, got []"),
+        (lambda: job(limit=[Limit(at_once=1), None])(plain), "a list of them"),
+        (lambda: job(limit=[Limit(f"n{n}") for n in range(11)])(plain), "10 limits, got 11"),
+        (lambda: job(limit=[Limit(at_once=1), Limit(at_once=2)])(plain), "2 limits named 'tests.limits"),
+        (
+            lambda: job(limit=[Limit("a", each="{tenant}"), Limit("b", each="t:{tenant}")])(plain),
+            "for each 't:{tenant}' and for each '{tenant}'",
+        ),
+        (
+            lambda: job(turns="{tenant}", limit=[Limit(), Limit("a", each="{tenant}")])(plain),
+            "Leave out turns",
+        ),
+        (lambda: Limit("100/m"), "starts=100, per=60"),
         (lambda: job(turns="{customer}")(plain), "names 'customer'"),
         (lambda: job(turns=str)(plain), "turns of"),
-        (lambda: job(turns="{tenant}", limit=Limit(each="{tenant}"))(plain), "Leave out turns"),
+        (lambda: job(turns="{tenant}", limit=Limit(each="{tenant}"))(plain), "take turns already"),
         (lambda: push.enqueue("x" * 101), "by its id"),
-        (lambda: push.enqueue(None), "string or a number"),
+        (lambda: export.enqueue(None), "string or a number"),
         (lambda: many(push, ["a", "\0"]), "push"),
         (lambda: operations.set_limit("crn", at_once=1), "no limit named 'crn'"),
         (lambda: operations.set_limit("crm"), "needs at_once"),
@@ -75,13 +87,61 @@ def test_bad_input_is_refused_by_name(make, words):
     assert not Job.objects.exists()
 
 
-def test_two_limits_of_one_name_must_agree(monkeypatch):
-    other = mock.Mock(limit=replace(push.limit, at_once=4), module_path="shop.other")
-    monkeypatch.setattr(registry, "tasks", lambda: [push, other])
-    monkeypatch.setattr("django_backwave.checks.handlers._accepted_twice", list)
-    monkeypatch.setattr("django_backwave.checks.handlers._out_of_reach", lambda _: [])
+@pytest.fixture
+def checked(monkeypatch):
+    def check(*tasks):
+        monkeypatch.setattr(registry, "tasks", lambda: tasks)
+        return [(each.id.rpartition(".")[2], each.msg) for each in check_handlers()]
 
-    assert [each.id for each in check_handlers() if "shop.other" in each.msg] == ["django_backwave.E008"]
+    monkeypatch.setattr("django_backwave.checks.handlers._out_of_reach", lambda _: [])
+    return check
+
+
+def test_two_limits_of_one_name_must_agree(checked):
+    [(code, text)] = checked(push, changed(free, limit=replace(push.limit, at_once=4)))
+
+    assert (code, "handlers.push" in text, "handlers.free" in text) == ("E008", True, True)
+
+
+def test_jobs_that_share_lanes_need_the_same_list(checked):
+    crm, day, hour = push.limit, Limit("day", starts=9, per=86400), Limit("hour", starts=9, per=3600)
+    [(code, text)] = checked(push, changed(free, limit=(crm, day)))
+
+    assert (code, "['crm'] and ['crm', 'day']" in text) == ("E008", True)
+    assert checked(push, changed(free, limit=(day, crm))) == []
+    assert checked(changed(push, limit=(crm, day, hour)), changed(free, limit=(crm, hour, day))) == []
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["10 per minute", "10", "5rps", "10_per_minute", "crm 100 a day", "3 at once", "MAX 3", "1,000 daily"],
+)
+def test_numbers_in_a_name_get_a_warning(checked, name):
+    [(code, text)] = checked(changed(free, limit=Limit(name)))
+
+    assert (code, name in text) == ("W016", True)
+    assert checked(changed(free, limit=Limit(name, starts=10, per=60))) == []
+
+
+@pytest.mark.parametrize("name", ["crm", "s3", "3ds", "tier 1", "s3-permissions", "oauth2 api"])
+def test_other_names_need_no_numbers(checked, name):
+    assert checked(changed(free, limit=Limit(name))) == []
+
+
+@pytest.mark.parametrize("nobody", [None, ""])
+def test_jobs_without_a_tenant_share_a_lane(nobody):
+    many(resize, [nobody, nobody, "a"])
+
+    assert sorted(Job.objects.values_list("lane", flat=True)) == ["resize/", "resize/", "resize/a"]
+    assert [each.result.output for each in run_jobs()] == [nobody, "a", nobody]
+
+
+def test_with_turns_alone_a_slow_down_holds_only_its_job(caplog):
+    results = many(nag, "abb")
+    run_jobs()
+
+    assert (states(*results), "action=no_limit" in caplog.text) == ("ready succeeded succeeded", True)
+    assert Job.objects.get(pk=results[0].id).due_at == after(86400)
 
 
 def test_strict_needs_an_order():
@@ -145,10 +205,10 @@ def test_an_operators_numbers_outlast_a_deploy():
     assert operations.set_limit("export", each="tenant:a", at_once=3)
     assert not operations.set_limit("export", each="tenant:a", at_once=3)
     models.Limit.objects.filter(pk="export").update(at_once=9)  # as other code has declared it
-    assert tenants(start()) == "aaa"
+    assert start() == []
     assert (operations.reset_limit("export"), operations.reset_limit("export")) == (True, False)
 
-    assert tenants(start()) == "b"
+    assert sorted(tenants(start())) == list("aaab")
     assert list(Action.objects.order_by("pk").values_list("verb", "name", "actor", "detail")) == [
         ("set_limit", "export", "ana", "at_once=0"),
         ("set_limit", "export/tenant:a", "", "at_once=3"),
@@ -217,8 +277,8 @@ def test_the_resource_of_the_docs_refuses_lower_numbers():
 @pytest.mark.only_on("sqlite")
 @pytest.mark.django_db(transaction=True)
 def test_a_locked_sqlite_is_reported_as_that():
-    with second_connection() as other, transaction.atomic(using=other), patience(0.01, "default"):
-        with pytest.raises(OperationalError, match="database is locked"):
-            operations.set_limit("crm", at_once=1)
+    refused = pytest.raises(OperationalError, match="database is locked")
+    with second_connection() as other, transaction.atomic(using=other), patience(0.01, "default"), refused:
+        operations.set_limit("crm", at_once=1)
 
     assert operations.set_limit("crm", at_once=1)

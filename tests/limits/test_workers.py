@@ -1,4 +1,4 @@
-"""Real workers under limits. docs/limits.md says how these print its figures."""
+"""Real workers under limits. docs/benchmarks.md says how these print its figures."""
 
 import os
 import random
@@ -16,8 +16,8 @@ from django.db.models import Max, Min
 from django.db.models.functions import Now
 
 from django_backwave import JobState, enqueue_many, operations
+from django_backwave.core import ring
 from django_backwave.models import Job, Lease, Limit, Worker
-from django_backwave.store.limits import ring
 from django_backwave.store.postgres.plans import PLANNER_SETTINGS
 from tests.databases import chosen
 from tests.factories import second_connection

@@ -4,5 +4,7 @@ from django_backwave.store.portable import lanes as portable
 from django_backwave.store.postgres import lanes as postgres
 
 guarded = postgres._start_sql
-postgres._start_sql = lambda *args, **kwargs: guarded(*args, **kwargs).replace("g.place IS NULL", "true")
+postgres._start_sql = lambda *args, **kwargs: guarded(*args, **kwargs).replace(
+    "SELECT nth FROM lost", "SELECT 0"
+)
 portable._still_valid = lambda grants, using: list(grants)

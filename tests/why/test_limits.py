@@ -65,7 +65,7 @@ def test_the_status_lists_lanes():
     [lane] = json.loads(run("status", "--json")[1])["lanes"]
 
     assert (lane["lane"], lane["waiting"], lane["running"]) == ("crm/a", 2, 3)
-    assert "crm/a default 2 3 of 3" in " ".join(run("status")[1].split())
+    assert "crm/a default 2 crm 3 of 3" in " ".join(run("status")[1].split())
 
 
 def test_the_pages_show_holders_only_to_who_may_see_jobs():

@@ -11,10 +11,13 @@ from django.db import DatabaseError, connections
 from django_backwave.core.schedules import Rule
 from django_backwave.core.states import TERMINAL
 from django_backwave.models.readable import is_unreadable
+from django_backwave.store.database import clock
 from django_backwave.store.database.timeouts import time_limit
 from django_backwave.store.doctor import backlog, latches, rows, schema, server
-from django_backwave.store.doctor.limits import LANE_CHECKS, check_lanes
+from django_backwave.store.doctor.limits import LANE_CHECKS, check_behind, check_lanes
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable
+from django_backwave.store.operate.pause import pauses
+from django_backwave.store.reads import lane_waits
 
 #: Steps of SQLite's machine that stand for one second there: it has no time-out for statements.
 STEPS = 20_000_000
@@ -72,6 +75,10 @@ def _groups(
     def ages() -> dict[str, float]:
         return backlog.oldest_due(ready(), using=using, now=now)
 
+    @cache
+    def waits() -> list[lane_waits.Wait]:
+        return lane_waits.waits(clock.read(using, now), pauses(using=using), using=using)
+
     yield _Group(("migrations",), partial(schema.check_migrations, using=using))
     yield _Group(("schema",), partial(schema.check_schema, using=using))
     yield _Group(("unreadable-rows",), partial(rows.check_readable, limits, using=using))
@@ -80,7 +87,8 @@ def _groups(
     yield _Group(rows.HISTORY_CHECKS, lambda: rows.check_history(sample(), using=using))
     yield _Group(latches.CHECKS, partial(latches.check_waiting, limits, using=using, now=now))
     yield _Group(LANE_CHECKS, partial(check_lanes, limits, using=using, now=now))
-    yield _Group(("late-jobs",), lambda: backlog.check_late(ages(), limits))
+    yield _Group(("behind-limits",), lambda: check_behind(waits(), limits))
+    yield _Group(("late-jobs",), lambda: backlog.check_late(lane_waits.with_lanes(ages(), waits()), limits))
     yield _Group(("unserved-queues",), lambda: backlog.check_served(ages(), limits, using=using, now=now))
     yield _Group(
         ("unknown-names",), lambda: backlog.check_names(running() + ready(), known, using=using, now=now)

@@ -1,6 +1,6 @@
 """Checks the lanes in which jobs wait under a limit."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import datetime
 
 from django_backwave.reasons import reason
@@ -10,6 +10,7 @@ from django_backwave.store.doctor.results import Limits, Result, Severity, count
 from django_backwave.store.orders import waiting_jobs
 from django_backwave.store.reads import limits as reads
 from django_backwave.store.reads import monitor
+from django_backwave.store.reads.lane_waits import Cause, Wait
 from django_backwave.store.reads.status import unserved_queues
 
 LANE_CHECKS = ("stopped-lanes", "unserved-lanes", "full-lanes")
@@ -20,9 +21,11 @@ def check_lanes(limits: Limits, *, using: str, now: datetime | None) -> Iterator
     lanes = reads.waiting(using=using)
     if not lanes:
         return
-    at, names = clock.read(using, now), [lane for lane, _, _ in lanes[: limits.rows]]
-    gates = reads.gates(names, at, using=using)
-    shut = (each for lane in names for each in reads.why_shut(gates.get(lane), lane))
+    at = clock.read(using, now)
+    gates = [
+        each for its in reads.gates_of_lanes(lanes[: limits.rows], at, using=using) for each in its.items()
+    ]
+    shut = (each for limit, gate in gates for each in reads.why_shut(limit, gate))
     stopped = {
         each.text: each
         for each in shut
@@ -38,7 +41,13 @@ def check_lanes(limits: Limits, *, using: str, now: datetime | None) -> Iterator
     )
 
     if full := sorted(
-        {gate.row.key for gate in gates.values() if gate.held > (gate.numbers.at_once or gate.held)}
+        {gate.row.key for _, gate in gates if gate and gate.held > (gate.numbers.at_once or gate.held)}
     ):
         text = f"{counted(len(full), 'limit')} with more running than is allowed now: {listed(full)}."
         yield Result(check="full-lanes", severity=Severity.NOTE, text=text)
+
+
+def check_behind(waits: Iterable[Wait], limits: Limits) -> Iterator[Result]:
+    """Report the full limits behind which jobs have waited for long."""
+    late = [wait for wait in waits if wait.cause is Cause.FULL and wait.age > limits.due_age]
+    yield from warning("behind-limits", [wait.behind() for wait in late])

@@ -1,6 +1,6 @@
 """A worker's writes to the rows of limits and places, besides starting jobs."""
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import datetime
 from typing import Any
@@ -9,13 +9,13 @@ from django.db import OperationalError
 from django.db.models import Q, QuerySet
 
 from django_backwave.core.bounds import LONGEST_PERIOD
-from django_backwave.core.limits import Numbers, PlaceRow, fence_at, limit_of
+from django_backwave.core.limits import LimitRow, PlaceRow, fence_at, lane_of
 from django_backwave.core.states import RUNNING
+from django_backwave.core.turns import Turn
 from django_backwave.models import Limit, Place
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, lost_deadlock
 from django_backwave.store.database.locking import patience, unlocked, writing
-from django_backwave.store.database.upsert import upsert
 
 #: Seconds that a worker waits for a limit's row, which an operator's transaction may hold.
 PATIENCE = 0.5
@@ -23,14 +23,14 @@ PATIENCE = 0.5
 #: Seconds after which an unused place is deleted, and the rows that one prune deletes.
 KEEP, SLICE = 24 * 3600.0, 500
 
-#: By name: whether a limit counts for each tenant, and its numbers.
-type Declared = Mapping[str, tuple[bool, Numbers]]
 
-_DECLARED = ("each", *Numbers._fields)
+def under(name: str, column: str) -> Q:
+    """Return the condition that a column names a limit or one of its lanes."""
+    return Q(**{column: name}) | Q(**{f"{column}__gte": lane_of(name), f"{column}__lt": f"{name}0"})
 
 
 @contextmanager
-def _unless_locked(using: str) -> Iterator[None]:
+def unless_locked(using: str) -> Iterator[None]:
     """Write in a transaction that is dropped if it has to wait for a row: the pump has other work to do.
 
     If it can't even begin, as on a locked SQLite, the error is raised, and the pump repeats its errand.
@@ -45,42 +45,34 @@ def _unless_locked(using: str) -> Iterator[None]:
             raise
 
 
-def declare(declared: Declared, *, using: str, now: datetime | None = None) -> bool:
-    """Write the numbers of this code, and return whether they stand. Operators' numbers stay."""
-    rows = Limit.objects.using(using).readable().filter(pk__in=declared).values_list("pk", *_DECLARED)
-    new = {(name, each, *numbers) for name, (each, numbers) in declared.items()} - set(rows)
-    if not new:
-        return True
-    with _unless_locked(using):
-        at = clock.read(using, now)
-        limits = [
-            Limit(name, spent_at=at, **dict(zip(_DECLARED, rest, strict=True))) for name, *rest in sorted(new)
-        ]
-        upsert(Limit, limits, _DECLARED, using=using)
-        return True
-    return False
-
-
-def add(keys: Collection[str], places: Collection[PlaceRow], at: datetime, *, using: str) -> None:
-    """Insert the rows of lanes and places that are needed for the first time."""
-    if keys or places:
-        with _unless_locked(using):
-            lanes = [Limit(key, spent_at=at) for key in sorted(keys)]
+def add(tenants: Collection[LimitRow], places: Collection[PlaceRow], *, using: str) -> None:
+    """Insert the rows of tenants and places that are needed for the first time."""
+    if tenants or places:
+        with unless_locked(using):
+            lanes = [Limit(each.key, spent_at=each.spent_at) for each in sorted(tenants)]
             Limit.objects.using(using).bulk_create(lanes, ignore_conflicts=True)
             rows = [Place(each.id, each.gate, each.number, fence=each.fence) for each in sorted(places)]
             Place.objects.using(using).bulk_create(rows, ignore_conflicts=True)
 
 
-def close(lanes: Iterable[tuple[str, float]], *, using: str, now: datetime | None = None) -> None:
-    """Close the gate of each lane for so many seconds. A longer closing stays."""
-    for lane, seconds in dict(sorted(lanes)).items():
+def close(gates: Iterable[tuple[str, float]], *, using: str, now: datetime | None = None) -> None:
+    """Close each gate for so many seconds. A longer closing stays."""
+    for key, seconds in dict(sorted(gates)).items():
         limits, at = Limit.objects.using(using), clock.read(using, now)
-        key = lane if limits.filter(pk=limit_of(lane), each=True).exists() else limit_of(lane)
-        if key == lane and not limits.filter(pk=key).exists():
-            add([key], [], at, using=using)
-        with _unless_locked(using):
+        if "/" in key and not limits.filter(pk=key).exists():
+            add([LimitRow(key, at)], [], using=using)
+        with unless_locked(using):
             until = clock.after(at, seconds)
             limits.filter(pk=key).exclude(closed_until__gte=until).update(closed_until=until)
+
+
+def pass_turn(seen: LimitRow, turn: Turn, *, using: str) -> None:
+    """Write which queue has the turn, unless the row is locked or another worker was faster."""
+    row = Limit.objects.using(using).filter(pk=seen.key)
+    unchanged = row.filter(turn_since=seen.turn_since, turn_until=seen.turn_until)
+    with writing(using):
+        if list(unlocked(unchanged, using=using).values_list("pk")):
+            row.update(**turn._asdict())
 
 
 def prune(*, using: str, now: datetime | None = None) -> int:
@@ -96,7 +88,7 @@ def prune(*, using: str, now: datetime | None = None) -> int:
 def _delete(found: QuerySet[Any], still: QuerySet[Any], using: str) -> int:
     """Delete a slice of the rows found, if they are free and nobody has used them since."""
     if ids := list(found.values_list("pk", flat=True)[:SLICE]):
-        with _unless_locked(using):
+        with unless_locked(using):
             ids = list(unlocked(still.filter(pk__in=ids), using=using).values_list("pk", flat=True))
             return still.filter(pk__in=ids).delete()[0]
     return 0

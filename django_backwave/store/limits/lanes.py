@@ -1,35 +1,48 @@
 """Finds the lanes that have jobs, and moves jobs into and out of them."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from datetime import datetime
+from itertools import chain, islice
 from uuid import UUID
 
+from django.db.models import Case, QuerySet, Value, When
+
+from django_backwave.core.routes import Routes
 from django_backwave.core.states import READY, WAITING
 from django_backwave.core.work import Claimed
 from django_backwave.models import Job
 from django_backwave.store import fence
-from django_backwave.store.database.locking import unlocked, writing
+from django_backwave.store.database import clock
+from django_backwave.store.database.locking import NOBODY, unlocked, writing
 from django_backwave.store.engines import engine
-from django_backwave.store.orders import Order, in_lane, waiting_jobs
+from django_backwave.store.orders import Order, in_lane, priorities, ready_jobs, waiting_jobs
 from django_backwave.store.unreadable import past_unreadable, require
 
-#: The jobs at the head of a lane that are checked for paused names.
+#: The jobs at the head of a lane or a queue that are looked through for those that belong elsewhere.
 HEAD = 500
+
+#: The slices of so many due jobs that follow one claim to their lanes: of each priority, and the priorities.
+SLICES, PRIORITIES = 10, 10
+
+#: What one statement of a listing reads: at first, and once it has met many lanes.
+PAGE, LARGE_PAGE = 200, 5000
 
 
 def listing(queues: Sequence[str] | None, *, using: str) -> Iterator[tuple[str, list[str]]]:
     """Yield queues with their lanes, one statement at a time. None asks for all queues."""
-    for queue in _queues(using) if queues is None else queues:
-        lanes, more = list[str](), True
+    for queue in queues_with_waiting(using) if queues is None else queues:
+        lanes, more, size = list[str](), True, PAGE
         while more:
             lanes, more = past_unreadable(engine(using).list_lanes)(
-                queue, lanes[-1] if lanes else None, using=using
+                queue, lanes[-1] if lanes else None, size, using=using
             )
+            size = LARGE_PAGE if len(lanes) * 10 > size else PAGE
             yield queue, lanes
 
 
-def _queues(using: str) -> Iterator[str]:
+def queues_with_waiting(using: str) -> Iterator[str]:
+    """Yield the queues that have waiting jobs, one index step each."""
     queue = None
     while (queue := _queue_below(queue, using=using)) is not None:
         yield queue
@@ -77,3 +90,42 @@ def evict_paused(order: Order, lane: str, *, using: str) -> bool:
     with writing(using):
         ids = list(unlocked(jobs.filter(pk__in=ids).order_by(), using=using).values_list("pk", flat=True))
         return bool(Job.objects.using(using).filter(pk__in=ids).update(state=READY))
+
+
+@past_unreadable
+def sort_due(
+    queue: str, routes: Routes, *, without: Collection[str], using: str, now: datetime | None = None
+) -> set[str]:
+    """Move the limited jobs that claims would take next to their lanes, while they are most; return those."""
+    due = ready_jobs(using).filter(queue=queue, due_at__lte=clock.read(using, now)).order_by("due_at", "pk")
+    lanes = set[str]()
+    for priority in islice(priorities(queue, using), PRIORITIES):
+        for _ in range(SLICES):
+            moved = sort(due.filter(priority=priority), routes, without=without, using=using)
+            lanes.update(moved)
+            if len(moved) * 2 < HEAD:
+                break
+    return lanes
+
+
+def sort(jobs: QuerySet[Job], routes: Routes, *, without: Collection[str] = (), using: str) -> list[str]:
+    """Move the limited ones of the first jobs to their own lanes, without an attempt; return each one's."""
+    first = jobs.values_list("pk", "name", "lane")[:HEAD]
+    ids = [pk for pk, name, lane in first if (lane or name in routes) and name not in without]
+    if not ids:
+        return []
+    groups = defaultdict[str, list[UUID]](list)
+    with writing(using):
+        rows = unlocked(jobs.filter(pk__in=[*ids, NOBODY]).order_by(), using=using)
+        for pk, state, lane, name, payload in rows.values_list(
+            "pk", "state", "lane", "name", Job.as_stored("payload")
+        ):
+            own = routes.own_lane(name, payload, lane)
+            require(isinstance(own, str))
+            if own and (state, lane) != (WAITING, own):
+                groups[own].append(pk)
+        if groups:
+            lanes = Case(*(When(pk__in=pks, then=Value(lane)) for lane, pks in groups.items()))
+            moving = Job.objects.using(using).filter(pk__in=list(chain.from_iterable(groups.values())))
+            moving.update(state=WAITING, lane=lanes)
+    return [lane for lane, pks in groups.items() for _ in pks]

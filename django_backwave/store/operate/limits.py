@@ -1,6 +1,9 @@
 """Operators' changes to limits. Each joins the caller's transaction, and is recorded."""
 
-from typing import Any
+from datetime import datetime
+from itertools import batched
+
+from django.db.models import Q, QuerySet
 
 from django_backwave.core.bounds import ACTOR_LENGTH
 from django_backwave.core.limits import Numbers
@@ -8,6 +11,7 @@ from django_backwave.models import Action, Limit
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.locking import waiting, writing
 from django_backwave.store.database.upsert import upsert
+from django_backwave.store.limits.gates import under
 
 
 def set_numbers(key: str, numbers: Numbers, *, keep: bool, actor: str, using: str) -> bool:
@@ -15,30 +19,38 @@ def set_numbers(key: str, numbers: Numbers, *, keep: bool, actor: str, using: st
     given = {name: value for name, value in numbers._asdict().items() if value is not None}
     values = {f"set_{name}": given.get(name) for name in (given if keep else Numbers._fields)}
     detail = ", ".join(f"{name}={value:.16g}" for name, value in given.items())
-    by = {"set_by": actor[:ACTOR_LENGTH] if given else ""}
-    return _change(key, "set_limit" if given else "reset_limit", values, by, detail, actor, using)
-
-
-def reopen(key: str, *, actor: str, using: str) -> bool:
-    """End the closing of a limit or a lane."""
-    at = clock.read(using)
-    if not Limit.objects.using(using).filter(pk=key, closed_until__gt=at).exists():
-        return False
-    return _change(key, "open_limit", {"closed_until": at}, {}, "", actor, using)
-
-
-def _change(
-    key: str, verb: str, values: dict[str, Any], along: dict[str, Any], detail: str, actor: str, using: str
-) -> bool:
     with writing(using):
         at, rows = clock.read(using), Limit.objects.using(using).filter(pk=key)
-        if "/" in key and detail:
+        if "/" in key and given:
             upsert(Limit, [Limit(key, spent_at=at)], ["each"], using=using)  # a lane may have no row yet
         if waiting(rows, using=using).values(*values).first() in (None, values):
             return False
-        rows.update(**values, **along)
-        Action.objects.using(using).create(
-            at=at, actor=actor[:ACTOR_LENGTH], verb=verb, name=key, result="changed", detail=detail
-        )
-        notify.wake({notify.ANYWHERE}, using=using)
+        rows.update(**values, set_by=actor[:ACTOR_LENGTH] if given else "")
+        _record(key, "set_limit" if given else "reset_limit", detail, at, actor, using)
     return True
+
+
+def reopen(key: str, *, actor: str, using: str) -> bool:
+    """End the closing of a tenant, or those of a limit and all its tenants."""
+    with writing(using):
+        at = clock.read(using)
+        closed = closings(key, at, using=using)
+        keys = list(closed.order_by("pk").values_list("pk", flat=True))
+        opened = sum(closed.filter(pk__in=batch).update(closed_until=at) for batch in batched(keys, 500))
+        if opened:
+            _record(key, "open_limit", "", at, actor, using)
+    return bool(opened)
+
+
+def closings(key: str, at: datetime, *, using: str) -> QuerySet[Limit]:
+    """Return the rows that ``reopen`` opens."""
+    return Limit.objects.using(using).filter(
+        Q(pk=key) if "/" in key else under(key, "key"), closed_until__gt=at
+    )
+
+
+def _record(key: str, verb: str, detail: str, at: datetime, actor: str, using: str) -> None:
+    Action.objects.using(using).create(
+        at=at, actor=actor[:ACTOR_LENGTH], verb=verb, name=key, result="changed", detail=detail
+    )
+    notify.wake({notify.ANYWHERE}, using=using)

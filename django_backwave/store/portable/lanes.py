@@ -1,19 +1,22 @@
-"""Lists lanes, reads their gates, and starts their jobs through the ORM."""
+"""Lists lanes, reads their first jobs and their gates, and starts their jobs through the ORM."""
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
+from itertools import batched
 from uuid import UUID
 
+from django.db import connections
 from django.db.models import Q
 
 from django_backwave.core import protocol
 from django_backwave.core.bounds import LAST_ATTEMPT, LAST_COUNT
-from django_backwave.core.limits import Grant, LimitRow, PlaceRow, Sight
-from django_backwave.core.states import RUNNING
+from django_backwave.core.limits import Grant, Head, LimitRow, PlaceRow, Sight
+from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.core.work import Claimed
 from django_backwave.instants import to_utc
-from django_backwave.models import Limit, Place
+from django_backwave.models import Job, Limit, Place
+from django_backwave.models.fields import InstantField
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import NOBODY, unlocked, writing
@@ -22,16 +25,36 @@ from django_backwave.store.orders import Order, Started, in_lane, waiting_jobs
 from django_backwave.store.portable.claim import lease_jobs
 from django_backwave.store.unreadable import require
 
-#: The index entries that one step of a listing reads, and the jobs that a start passes over if locked.
-STEP, PASSED = 200, 50
+#: The lanes whose first jobs one statement reads, and the jobs that a start passes over if they are locked.
+HEADS, PASSED = 200, 50
 
 
-def list_lanes(queue: str, below: str | None, using: str) -> tuple[list[str], bool]:
-    """Return the next lanes of a queue, last first, and whether there may be more."""
+def list_lanes(queue: str, below: str | None, size: int, using: str) -> tuple[list[str], bool]:
+    """Return the lanes of a queue's next ``size`` jobs, last first, and whether there may be more."""
     jobs = waiting_jobs(using).filter(Q(lane__lt=below) if below else Q(), queue=queue, lane__gt="")
-    lanes = list(jobs.order_by("-lane").values_list("lane", flat=True)[:STEP])
+    lanes = list(jobs.order_by("-lane").values_list("lane", flat=True)[:size])
     require(all(isinstance(lane, str) for lane in lanes))
-    return list(dict.fromkeys(filter(None, lanes))), len(lanes) == STEP
+    return list(dict.fromkeys(filter(None, lanes))), len(lanes) == size
+
+
+def read_heads(
+    queue: str, lanes: Sequence[str], past: Mapping[str, protocol.Place], *, using: str, now: datetime | None
+) -> list[Head]:
+    """Return the next job of each lane that has one. In SQL, because SQLite's ORM unites no slices."""
+    connection, heads = connections[using], list[Head]()
+    at = InstantField().get_db_prep_value(clock.read(using, now), connection)
+    head = f"""SELECT * FROM (
+        SELECT lane, id, name FROM {connection.ops.quote_name(Job._meta.db_table)}
+         WHERE state = {WAITING} AND queue = %s AND lane = %s AND due_at <= %s AND attempt < {LAST_ATTEMPT}
+           AND (expires_at IS NULL OR expires_at > %s)
+         ORDER BY priority DESC, due_at, id LIMIT 1) head"""
+    with connection.cursor() as cursor:
+        for batch in batched(lanes, HEADS):
+            values = [value for lane in batch for value in (queue, lane, at, at)]
+            cursor.execute(" UNION ALL ".join([head] * len(batch)), values)
+            heads += [Head(lane, UUID(str(job_id)), name) for lane, job_id, name in cursor.fetchall()]
+    require(all(isinstance(each.name, str) for each in heads))
+    return heads
 
 
 def read_gates(keys: Collection[str], using: str, now: datetime | None) -> Sight:
@@ -60,7 +83,7 @@ def start(
         won = _still_valid(grants, using)
         at = clock.read(using, now)
         heads = {
-            lane: _heads(order, lane, count, at, using)
+            lane: _lock_first(order, lane, count, at, using)
             for lane, count in Counter(each.lane for each in won).items()
         }
         picked = [heads[grant.lane].pop(0) if heads[grant.lane] else NOBODY for grant in won]
@@ -74,21 +97,19 @@ def start(
 
 def _still_valid(grants: Sequence[Grant], using: str) -> list[Grant]:
     """Lock paces and places, and return the grants whose rows nobody has taken since they were read."""
-    paces = Limit.objects.using(using).filter(
-        pk__in={each.gate.row.key for each in grants if each.gate.numbers.rate}
-    )
+    paces = Limit.objects.using(using).filter(pk__in={gate.row.key for each in grants for gate in each.paces})
     takes = dict(unlocked(paces, using=using).values_list("pk", "takes"))
-    places = Place.objects.using(using).filter(pk__in=[each.place.id for each in grants if each.place])
+    places = Place.objects.using(using).filter(pk__in=[place.id for each in grants for place in each.places])
     fences = dict(unlocked(places, using=using).values_list("pk", "fence"))
     return [
-        Grant(lane, gate, place)
-        for lane, gate, place in grants
-        if not gate.numbers.rate or takes.get(gate.row.key) == gate.row.takes
-        if place is None or fences.get(place.id) == place.fence
+        grant
+        for grant in grants
+        if all(takes.get(gate.row.key) == gate.row.takes for gate in grant.paces)
+        if all(fences.get(place.id) == place.fence for place in grant.places)
     ]
 
 
-def _heads(order: Order, lane: str, count: int, at: datetime, using: str) -> list[UUID]:
+def _lock_first(order: Order, lane: str, count: int, at: datetime, using: str) -> list[UUID]:
     """Lock the first free jobs of a lane. By primary key, because a sort on MySQL locks all that it reads."""
     jobs = in_lane(order.queue, lane, using).filter(due_at__lte=at, attempt__lt=LAST_ATTEMPT)
     jobs = jobs.exclude(expires_at__lte=at).exclude(name__in=order.without)
@@ -108,10 +129,10 @@ def _spend(started: Sequence[tuple[Grant, Claimed]], at: datetime, using: str) -
     places = [
         Place(place.id, place.gate, place.number, job.job_id, job.attempt, grant.fence or 0)
         for grant, job in started
-        if (place := grant.place)
+        for place in grant.places
     ]
     upsert(Place, places, ["job_id", "attempt", "fence"], using=using)
-    for gate, count in Counter(grant.gate for grant, _ in started if grant.gate.numbers.rate).items():
+    for gate, count in Counter(gate for grant, _ in started for gate in grant.paces).items():
         level = max(0.0, gate.level - (at - gate.at).total_seconds() * gate.numbers.rate)
         rows = Limit.objects.using(using).filter(pk=gate.row.key)
         rows.update(spent=level + count, spent_at=at, takes=gate.row.takes % LAST_COUNT + 1)

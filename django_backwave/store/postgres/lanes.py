@@ -1,4 +1,4 @@
-"""Lists lanes, reads their gates, and starts their jobs, with one statement each."""
+"""Lists lanes, reads their first jobs and their gates, and starts their jobs, with one statement each."""
 
 from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime
@@ -6,7 +6,7 @@ from functools import cache
 
 from django_backwave.core import protocol
 from django_backwave.core.bounds import LAST_ATTEMPT, LAST_COUNT
-from django_backwave.core.limits import Grant, LimitRow, PlaceRow, Sight
+from django_backwave.core.limits import Grant, Head, LimitRow, PlaceRow, Sight
 from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.models import Job, Limit, Place
 from django_backwave.models.fields import readable
@@ -15,16 +15,13 @@ from django_backwave.store.orders import Order, Started
 from django_backwave.store.postgres import arrays, plans
 from django_backwave.store.postgres.claim import Aware, claimed_of, returned
 
-#: The lanes that one step of a listing returns.
-STEP = 200
-
 _JOBS, _LIMITS, _PLACES = (f'"{model._meta.db_table}"' for model in (Job, Limit, Place))
 
 _WAITING = f"{_JOBS} j WHERE j.state = {WAITING} AND j.queue = %(queue)s"
 
 
-def list_lanes(queue: str, below: str | None, using: str) -> tuple[list[str], bool]:
-    """Return the next lanes of a queue, last first, and whether there may be more.
+def list_lanes(queue: str, below: str | None, size: int, using: str) -> tuple[list[str], bool]:
+    """Return the next ``size`` lanes of a queue, last first, and whether there may be more.
 
     Backwards, because behind an old snapshot a lane begins with the entries of jobs that are gone.
     """
@@ -34,9 +31,39 @@ def list_lanes(queue: str, below: str | None, using: str) -> tuple[list[str], bo
             ({step.format("< %(below)s" if below else "IS NOT NULL")})
             UNION ALL
             SELECT next.lane FROM found CROSS JOIN LATERAL ({step.format("< found.lane")}) next
-        ) SELECT lane FROM found LIMIT {STEP}"""
+        ) SELECT lane FROM found LIMIT {size:d}"""
     lanes = [lane for (lane,) in plans.fetch("lanes", sql, {"queue": queue, "below": below}, using=using)]
-    return lanes, len(lanes) == STEP
+    return lanes, len(lanes) == size
+
+
+def read_heads(
+    queue: str, lanes: Sequence[str], past: Mapping[str, protocol.Place], *, using: str, now: datetime | None
+) -> list[Head]:
+    """Return the next job of each lane that has one. ``past``: where to begin in some of the lanes."""
+    first = _first_sql("j.id, j.name", "", "1", clock.statement_sql(now), past=bool(past))
+    sql = f"""SELECT turn.lane, head.* FROM unnest(%(lanes)s::varchar[]) AS turn(lane) {_PAST if past else ""}
+               CROSS JOIN LATERAL ({first}) head"""
+    values = {"queue": queue, "lanes": arrays.texts(lanes), "now": now, **_past_values(past)}
+    return [Head(*row) for row in plans.fetch("heads", sql, values, using=using)]
+
+
+def _first_sql(columns: str, condition: str, limit: str, statement: str, *, past: bool) -> str:
+    """Return what selects the first jobs of ``turn.lane`` that may start."""
+    first = f"""SELECT {columns} FROM {_WAITING} AND j.lane = turn.lane AND j.due_at <= {statement}
+                   AND j.attempt < {LAST_ATTEMPT} AND (j.expires_at <= {statement}) IS NOT TRUE
+                   {condition} {{}}
+                 ORDER BY j.priority DESC, j.due_at, j.id LIMIT {limit}"""
+    either = (f"SELECT * FROM ({first.format(each)}) j" for each in (_FROM_THE_HEAD, _BEYOND))
+    return " UNION ALL ".join(either) if past else first.format("")
+
+
+def _past_values(past: Mapping[str, protocol.Place]) -> dict[str, str]:
+    return {
+        "past_lanes": arrays.texts(past),
+        "past_priorities": arrays.numbers(each.priority for each in past.values()),
+        "past_at": arrays.instants(each.due_at for each in past.values()),
+        "past_ids": arrays.uuids(each.job_id for each in past.values()),
+    }
 
 
 def read_gates(keys: Collection[str], using: str, now: datetime | None) -> Sight:
@@ -77,7 +104,9 @@ def start(
     now: datetime | None,
 ) -> Started:
     """Start a job for each grant that still holds. ``past``: where to begin in some of the lanes."""
-    paced = list(dict.fromkeys(each.gate for each in grants if each.gate.numbers.rate))
+    places = [(nth, place) for nth, each in enumerate(grants, 1) for place in each.places]
+    paces = [(nth, gate) for nth, each in enumerate(grants, 1) for gate in each.paces]
+    paced = list(dict.fromkeys(gate for _, gate in paces))
     values = {
         "worker": worker,
         "now": now,
@@ -85,19 +114,18 @@ def start(
         "lease": order.lease,
         "without": arrays.texts(order.without),
         "lanes": arrays.texts(each.lane for each in grants),
-        "places": arrays.texts(each.place.id if each.place else None for each in grants),
-        "seen": arrays.numbers(each.place.fence if each.place else None for each in grants),
         "fences": arrays.numbers(each.fence for each in grants),
-        "paces": arrays.texts(each.gate.row.key if each.gate in paced else None for each in grants),
+        "place_of": arrays.numbers(nth for nth, _ in places),
+        "places": arrays.texts(place.id for _, place in places),
+        "seen": arrays.numbers(place.fence for _, place in places),
+        "pace_of": arrays.numbers(nth for nth, _ in paces),
+        "paces": arrays.texts(gate.row.key for _, gate in paces),
         "gates": arrays.texts(gate.row.key for gate in paced),
         "takes": arrays.numbers(gate.row.takes for gate in paced),
         "levels": arrays.numbers(gate.level for gate in paced),
         "rates": arrays.numbers(gate.numbers.rate for gate in paced),
-        "seen_at": grants[0].gate.at,
-        "past_lanes": arrays.texts(past),
-        "past_priorities": arrays.numbers(each.priority for each in past.values()),
-        "past_at": arrays.instants(each.due_at for each in past.values()),
-        "past_ids": arrays.uuids(each.job_id for each in past.values()),
+        "seen_at": grants[0].gates[0].at,
+        **_past_values(past),
     }
     sql = _start_sql(clock.instant_sql(now), clock.statement_sql(now), paced=bool(paced), past=bool(past))
     rows, aware = sorted(plans.fetch("start", sql, values, using=using)), Aware()
@@ -106,27 +134,23 @@ def start(
 
 @cache
 def _start_sql(instant: str, statement: str, *, paced: bool, past: bool) -> str:
-    heads = f"""SELECT j.id FROM {_WAITING} AND j.lane = turn.lane AND j.due_at <= {statement}
-                   AND j.attempt < {LAST_ATTEMPT} AND (j.expires_at <= {statement}) IS NOT TRUE
-                   AND j.name <> ALL(%(without)s::varchar[]) {{}}
-                 ORDER BY j.priority DESC, j.due_at, j.id LIMIT cardinality(turn.grants)
-                   FOR NO KEY UPDATE SKIP LOCKED"""
-    either = " UNION ALL ".join(
-        f"SELECT * FROM ({heads.format(each)}) j" for each in (_FROM_THE_HEAD, _BEYOND)
-    )
+    unpaused = "AND j.name <> ALL(%(without)s::varchar[])"
+    limit = "cardinality(turn.grants) FOR NO KEY UPDATE SKIP LOCKED"
+    first = _first_sql("j.id", unpaused, limit, statement, past=past)
     return f"""
-        WITH moment AS MATERIALIZED (SELECT {instant} AS at){_PACES if paced else ""}, won AS MATERIALIZED (
-            SELECT g.* FROM unnest(%(lanes)s::varchar[], %(places)s::varchar[], %(seen)s::bigint[],
-                   %(fences)s::bigint[], %(paces)s::varchar[])
-                   WITH ORDINALITY AS g(lane, place, seen, fence, pace, nth)
-             WHERE (g.pace IS NULL {"OR g.pace IN (SELECT key FROM pace)" if paced else ""})
-               AND (g.place IS NULL OR (SELECT true FROM {_PLACES} p WHERE p.id = g.place AND p.fence = g.seen
-                                           FOR NO KEY UPDATE SKIP LOCKED))
+        WITH moment AS MATERIALIZED (SELECT {instant} AS at){_PACES if paced else ""}, lost AS MATERIALIZED (
+            SELECT g.nth FROM {_PLACE_OF}
+             WHERE (SELECT true FROM {_PLACES} p WHERE p.id = g.place AND p.fence = g.seen
+                       FOR NO KEY UPDATE SKIP LOCKED) IS NULL
+            {_LOST_PACES if paced else ""}
+        ), won AS MATERIALIZED (
+            SELECT g.* FROM unnest(%(lanes)s::varchar[], %(fences)s::bigint[])
+                   WITH ORDINALITY AS g(lane, fence, nth)
+             WHERE g.nth <> ALL(ARRAY(SELECT nth FROM lost))
         ), pick AS MATERIALIZED (
             SELECT due.id, turn.grants[due.place] AS nth
               FROM (SELECT lane, array_agg(nth) AS grants FROM won GROUP BY lane) turn {_PAST if past else ""}
-             CROSS JOIN LATERAL unnest(ARRAY({either if past else heads.format("")}))
-                   WITH ORDINALITY AS due(id, place)
+             CROSS JOIN LATERAL unnest(ARRAY({first})) WITH ORDINALITY AS due(id, place)
         ), claimed AS (
             UPDATE {_JOBS} j
                SET state = {RUNNING}, attempt = j.attempt + 1, worker = %(worker)s, started_at = NULL,
@@ -135,12 +159,18 @@ def _start_sql(instant: str, statement: str, *, paced: bool, past: bool) -> str:
             RETURNING pick.nth, {returned(_MOMENT)}
         ), filled AS (
             UPDATE {_PLACES} p SET job_id = claimed.id, attempt = claimed.attempt, fence = won.fence
-              FROM claimed JOIN won USING (nth) WHERE p.id = won.place AND p.id = ANY(%(places)s::varchar[])
+              FROM claimed JOIN won USING (nth) JOIN {_PLACE_OF} USING (nth)
+             WHERE p.id = g.place AND p.id = ANY(%(places)s::varchar[])
         ){_SPEND if paced else ""}
         SELECT won.nth, claimed.* FROM won LEFT JOIN claimed USING (nth)"""
 
 
 _MOMENT = "(SELECT at FROM moment)"
+
+#: The places and the paces that each grant needs. It gets all or none.
+_PLACE_OF = "unnest(%(place_of)s::bigint[], %(places)s::varchar[], %(seen)s::bigint[]) AS g(nth, place, seen)"
+_PACE_OF = "unnest(%(pace_of)s::bigint[], %(paces)s::varchar[]) AS g(nth, key)"
+_LOST_PACES = f"UNION ALL SELECT g.nth FROM {_PACE_OF} WHERE g.key NOT IN (SELECT key FROM pace)"
 
 _PACES = f""", pace AS MATERIALIZED (
             SELECT g.* FROM unnest(%(gates)s::varchar[], %(takes)s::bigint[], %(levels)s::float8[],
@@ -153,7 +183,7 @@ _SPEND = f""", spent AS (
             UPDATE {_LIMITS} l SET takes = mod(l.takes, {LAST_COUNT}) + 1, spent_at = {_MOMENT},
                 spent = used.starts + GREATEST(
                    0, pace.level - pace.rate * extract(epoch FROM {_MOMENT} - %(seen_at)s::timestamptz))
-              FROM pace JOIN (SELECT won.pace AS key, count(*) AS starts FROM claimed JOIN won USING (nth)
+              FROM pace JOIN (SELECT g.key, count(*) AS starts FROM claimed JOIN {_PACE_OF} USING (nth)
                                GROUP BY 1) used USING (key)
              WHERE l.key = pace.key AND l.key = ANY(%(gates)s::varchar[])
         )"""

@@ -1,41 +1,45 @@
 """Reads who holds places and who waits, for the admin, the status command, the doctor and ``why``."""
 
-from collections.abc import Collection, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from itertools import batched
+from typing import Any
 
-from django.db.models import Count, Q, QuerySet
+from django.db.models import Count, QuerySet
 
-from django_backwave.core.limits import Gate, lane_of, limit_of
+from django_backwave.core.limits import Gate, Head, lane_of, limit_of, tenant_of
 from django_backwave.core.states import RUNNING
 from django_backwave.models import Job, Limit, Place
+from django_backwave.models.readable import is_unreadable
 from django_backwave.reasons import Reason, reason
 from django_backwave.store.database import clock
+from django_backwave.store.engines import engine
 from django_backwave.store.orders import in_lane, waiting_jobs
 from django_backwave.store.portable.lanes import read_gates
 
 #: The jobs before one that are counted.
 MOST_AHEAD = 1000
 
+#: The gate under each limit of a job, by the limit's name; None if no worker has declared it.
+type Gates = dict[str, Gate | None]
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LaneStatus:
-    """A lane of one queue. ``running`` and the numbers are its gate's, which other lanes may share."""
+    """A lane of one queue, with the numbers of the ``limit`` that holds it up, or else of its first."""
 
     lane: str
     queue: str
     waiting: int
+    limit: str | None = None
     running: int | None = None
     at_once: int | None = None
     starts: int | None = None
     per: float | None = None
     closed_until: datetime | None = None
-
-
-def under(name: str, column: str) -> Q:
-    """Return the condition that a column names a limit or one of its lanes."""
-    return Q(**{column: name}) | Q(**{f"{column}__gte": lane_of(name), f"{column}__lt": f"{name}0"})
 
 
 def rules(*, using: str) -> QuerySet[Limit]:
@@ -58,13 +62,84 @@ def gates(lanes: Collection[str], at: datetime, *, using: str) -> dict[str, Gate
     return found
 
 
+def limits_of_jobs(*, using: str) -> dict[str, list[str]]:
+    """Return the limits of each job name, as the workers that started last have declared them."""
+    found = defaultdict[str, list[str]](list)
+    for row in Limit.objects.using(using).filter(jobs__isnull=False).only("jobs").readable().order_by("pk"):
+        for name in row.job_names:
+            found[name].append(row.key)
+    return dict(found)
+
+
+def gates_of_jobs(
+    jobs: Collection[tuple[str, str]], at: datetime, *, using: str
+) -> dict[tuple[str, str], Gates]:
+    """Return the gates that jobs must pass, by lane and job name. An unknown name has its lane's."""
+    declared, routes = limits_of_jobs(using=using), {}
+    for lane, name in jobs:
+        names = sorted(declared.get(name, [limit_of(lane)]), key=lambda each: each != limit_of(lane))
+        routes[lane, name] = [lane_of(each, tenant_of(lane)) for each in names]
+    found = gates({each for route in routes.values() for each in route}, at, using=using)
+    return {job: {limit_of(each): found.get(each) for each in route} for job, route in routes.items()}
+
+
+def gates_of_lanes(lanes: Sequence[tuple[str, str, int]], at: datetime, *, using: str) -> list[Gates]:
+    """Return the gates of the first job of each lane that ``waiting`` has returned."""
+    by_queue = defaultdict[str, list[str]](list)
+    for lane, queue, _ in lanes:
+        by_queue[queue].append(lane)
+    names = {
+        (head.lane, queue): head.name
+        for queue, its in by_queue.items()
+        for head in heads(queue, its, at, using=using)
+    }
+    jobs = [(lane, names.get((lane, queue), "")) for lane, queue, _ in lanes]
+    found = gates_of_jobs(jobs, at, using=using) if jobs else {}
+    return [found[job] for job in jobs]
+
+
+def waiting_by_limit(at: datetime, *, using: str) -> dict[str, list[tuple[str, str, int]]]:
+    """Return what ``waiting`` does under each limit that the jobs must pass.
+
+    The first job of a limit's longest lane speaks for all its lanes in that queue.
+    """
+    lanes, found = waiting(using=using), defaultdict[str, list[tuple[str, str, int]]](list)
+    longest = {(limit_of(lane), queue): (lane, queue, count) for lane, queue, count in reversed(lanes)}
+    passed = dict(zip(longest, gates_of_lanes(list(longest.values()), at, using=using), strict=True))
+    for lane, queue, count in lanes:
+        for limit in passed[limit_of(lane), queue]:
+            found[limit].append((lane, queue, count))
+    return dict(found)
+
+
+def heads(queue: str, lanes: Sequence[str], at: datetime, *, using: str) -> list[Head]:
+    """Return the next job of each lane that has one."""
+    read = partial(engine(using).read_heads, queue, lanes, {}, using=using, now=at)
+    return unless_unreadable(read, []) if lanes else []
+
+
+def unless_unreadable[Found](read: Callable[[], Found], nothing: Found) -> Found:
+    """Read as a worker does. It quarantines a job that was edited by hand, but a reader writes nothing."""
+    try:
+        return read()
+    except Exception as error:
+        if not is_unreadable(error):
+            raise
+        return nothing
+
+
+def tightest(gates: Iterable[Gate | None]) -> Gate | None:
+    """Return the first gate that is shut, or else the first."""
+    return min(filter(None, gates), key=lambda gate: gate.room(1), default=None)
+
+
 def statuses(lanes: list[tuple[str, str, int]], at: datetime, *, using: str) -> list[LaneStatus]:
     """Add their gates to lanes that ``waiting`` has returned."""
-    found, result = gates({lane for lane, _, _ in lanes}, at, using=using), []
-    for lane, queue, count in lanes:
-        values = {}
-        if gate := found.get(lane):
-            values = gate.numbers._asdict()
+    result = []
+    for (lane, queue, count), its in zip(lanes, gates_of_lanes(lanes, at, using=using), strict=True):
+        values: dict[str, Any] = {}
+        if gate := tightest(its.values()):
+            values = gate.numbers._asdict() | {"limit": limit_of(gate.row.key)}
             values["running"] = None if gate.numbers.at_once is None else gate.held
             values["closed_until"] = gate.row.closed_until if gate.closed_for > 0 else None
         result.append(LaneStatus(lane=lane, queue=queue, waiting=count, **values))
@@ -77,12 +152,12 @@ def held(*, using: str) -> QuerySet[Place]:
     return places.filter(state=RUNNING).order_by("fence")
 
 
-def why_shut(gate: Gate | None, lane: str) -> Iterator[Reason]:
+def why_shut(limit: str, gate: Gate | None) -> Iterator[Reason]:
     """Say why nothing starts through a gate, whoever holds its places."""
     if gate is None:
-        yield reason("limit-unknown", limit=limit_of(lane))
+        yield reason("limit-unknown", limit=limit)
     elif gate.numbers.at_once == 0:
-        yield reason("limit-stopped", limit=gate.row.key)
+        yield reason("limit-stopped", limit=gate.name)
     elif gate.opens_in:
         slowed, until = gate.closed_for > 0, clock.after(gate.at, gate.opens_in)
         wording = "limit-closed" if slowed else "limit-closed/pace"
@@ -90,16 +165,16 @@ def why_shut(gate: Gate | None, lane: str) -> Iterator[Reason]:
 
 
 def why_in_lane(job: Job, at: datetime, *, using: str) -> Iterator[Reason]:
-    """Say what its limit means for a job."""
+    """Say what its limits mean for a job."""
     lane = job.lane or ""
-    gate = gates([lane], at, using=using).get(lane)
-    yield from why_shut(gate, lane)
-    if gate and gate.numbers.at_once and gate.held >= gate.numbers.at_once:
-        for place in held(using=using).filter(gate=gate.row.key)[:1]:
-            seconds = max(0.0, at.timestamp() - place.fence / 1e6)
-            yield reason(
-                "limit-full", limit=gate.row.key, count=gate.held, job=str(place.job_id), seconds=seconds
-            )
+    for limit, gate in gates_of_jobs([(lane, job.name)], at, using=using)[lane, job.name].items():
+        yield from why_shut(limit, gate)
+        if gate and gate.numbers.at_once and gate.held >= gate.numbers.at_once:
+            for place in held(using=using).filter(gate=gate.row.key)[:1]:
+                seconds = max(0.0, at.timestamp() - place.fence / 1e6)
+                yield reason(
+                    "limit-full", limit=gate.row.key, count=gate.held, job=str(place.job_id), seconds=seconds
+                )
     first = list(in_lane(job.queue, lane, using).values_list("pk", flat=True)[:MOST_AHEAD])
     count = first.index(job.pk) if job.pk in first else len(first)
     wording = {0: "limit-turn/first", MOST_AHEAD: "limit-turn/many"}.get(count, "limit-turn")

@@ -447,7 +447,7 @@ class Execution:
         if word.until is not None:
             since_claim = clock.monotonic() - self.claimed_at
             seconds = retry_after.bounded((word.until - job.claimed_at).total_seconds() - since_claim)
-        if job.lane is None:
+        if job.gate is None:
             logger.warning(
                 "action=no_limit job=%s name=%s: SlowDown only snoozes this job", job.job_id, job.name
             )

@@ -1,0 +1,98 @@
+"""Finds the limit, or the tenant of one, that an operator means."""
+
+from collections.abc import Collection, Iterator
+from string import Formatter
+from typing import NamedTuple
+
+from django_backwave.client import discovery, lanes, limits, registry
+from django_backwave.client.payload import checked_word, shown
+from django_backwave.core.bounds import LANE_LENGTH
+from django_backwave.core.limits import lane_of, limit_of, tenant_of
+from django_backwave.core.routes import can_give
+from django_backwave.core.typed import cleaned, exact_name, read_name
+from django_backwave.exceptions import InvalidJob
+from django_backwave.store.limits import declarations
+from django_backwave.store.reads import limits as reads
+from django_backwave.store.reads import tenants
+
+
+def key_of(typed: str, each: str | None, using: str) -> str:
+    """Return the key of a limit's or a tenant's row. Either argument may be a pasted lane.
+
+    A limit that no worker has seen gets its row here. Raises InvalidJob.
+    """
+    discovery.discover_if_possible()
+    code, stored = lanes.declared(registry.tasks()), dict(reads.rules(using=using).values_list("pk", "each"))
+    if each is None and tenant_of(cleaned(str(typed))):
+        typed, each = limit_of(cleaned(typed)), cleaned(typed)
+    name, known, nearest = read_name(str(typed), {*code, *stored})
+    if not known:
+        advice = f"Did you mean {nearest!r}?" if nearest else "Give a job limit=Limit(...) first."
+        raise InvalidJob(f"There is no limit named {shown(typed)}. {advice}")
+    if each is not None and not (stored[name] if name in stored else code[name].each):
+        raise InvalidJob(f"The limit {name!r} counts for all tenants together. Leave out each.")
+    if name not in stored:
+        declarations.declare({name: code[name]._replace(jobs=())}, using=using)
+    return name if each is None else lane_of(name, _tenant(name, each, {*code, *stored}, using))
+
+
+def _tenant(name: str, typed: str, names: Collection[str], using: str) -> str:
+    """Return a tenant without what pasting adds, unless one with jobs is spelt exactly so."""
+    text = cleaned(checked_word(typed, "each", LANE_LENGTH, "Name the tenant as the limit's each= does."))
+    if "/" in text and limit_of(text) in names:
+        text = tenant_of(text)
+    if text != typed and tenants.is_seen(name, typed, using=using):
+        text = typed
+    return limits.check_tenant(text, "each")
+
+
+class Doubt(NamedTuple):
+    """Why numbers that were set may hold for no job. ``action`` is the word of its log line."""
+
+    action: str
+    text: str
+
+
+def doubts(key: str, using: str) -> Iterator[Doubt]:
+    """Say why numbers for a key may do nothing. Raises InvalidJob for a tenant that no job can have."""
+    discovery.discover_if_possible()
+    name, tenant = limit_of(key), tenant_of(key)
+    code, row = lanes.declared(registry.tasks()), reads.rules(using=using).filter(pk=name).first()
+    if name not in code and row and not row.job_names:
+        heir = next((each for each, rule in code.items() if name in rule.was), None)
+        advice = f" Its job was moved, and now has the limit {heir!r}." if heir else ""
+        yield Doubt("unused_limit", f"No job of this code has the limit {name!r}.{advice}")
+    if tenant and not tenants.is_seen(name, tenant, using=using):
+        yield Doubt("unknown_tenant", _unseen(name, tenant, using))
+    if tenant and row and row.set_at_once == 0:
+        yield Doubt("stopped_limit", f"The whole limit {name!r} is stopped, so no tenant starts jobs.")
+
+
+def _unseen(name: str, tenant: str, using: str) -> str:
+    """Return the warning about a tenant without jobs. Raises InvalidJob if it can't have any."""
+    formats = sorted(
+        {
+            each.each
+            for task in registry.tasks()
+            for each in limits.of(task)
+            if each.name == name and each.each
+        }
+    )
+    seen = {each for each in tenants.some(name, using=using) if _fits(formats, each)}
+    filled = [_filled(each, tenant) for each in formats]
+    nearest = next((each for each in filled if each in seen), None) or exact_name(tenant, seen).nearest
+    advice = f" Did you mean {lane_of(name, nearest)!r}?" if nearest else ""
+    if not _fits(formats, tenant):
+        raise InvalidJob(
+            f"The tenants of the limit {name!r} are written as {formats[0]!r}, with the job's arguments "
+            f"filled in, got {shown(tenant)}.{advice}"
+        )
+    return f"No job of {lane_of(name, tenant)!r} waits or has run lately.{advice}"
+
+
+def _fits(formats: list[str], tenant: str) -> bool:
+    return not formats or any(can_give(each, tenant) for each in formats)
+
+
+def _filled(each: str, value: str) -> str:
+    return "".join(fixed + value * (field is not None) for fixed, field, *_ in Formatter().parse(each))

@@ -1,0 +1,112 @@
+"""The lane of a job, and what the limits of all tasks add up to."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from django_backwave.client import limits, registry
+from django_backwave.client.keys import KeyFormat
+from django_backwave.core.jsontext import decode_json
+from django_backwave.core.limits import Numbers, Rule, lane_of
+from django_backwave.core.policy import duration
+from django_backwave.core.routes import JobLimits, Routes
+from django_backwave.core.states import READY, WAITING
+from django_backwave.exceptions import InvalidJob
+
+if TYPE_CHECKING:
+    from django_backwave.client.jobs import BackWaveTask
+
+
+def fields_of(task: BackWaveTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return where a new job waits, as ``NewJob`` takes it. Lanes hold only jobs that are due."""
+    if task.limit is None and task.turns is None:
+        return {}
+    lane = _lane(task, args, kwargs)  # also for a child, so that wrong arguments are refused now
+    return {} if task.after else {"lane": lane, "state": READY if task.run_after else WAITING}
+
+
+def _lane(task: BackWaveTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    first = limits.of(task)[0]
+    name, text = first.name or "", first.each or task.turns
+    if not text:
+        return lane_of(name)
+    try:
+        tenant = KeyFormat(text)(task, args, kwargs, "lane")
+    except InvalidJob:
+        if task.turns and _lacks_tenant(task, text, args, kwargs):
+            return lane_of(name)
+        raise
+    if task.turns and not tenant:
+        return lane_of(name)
+    return lane_of(name, limits.check_tenant(tenant, f"The lane of {task.module_path}"))
+
+
+def _lacks_tenant(task: BackWaveTask, text: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    try:
+        values = registry.bound(task, args, kwargs)
+    except TypeError:
+        return False
+    return any(values[name] is None for name in KeyFormat(text).names("turns"))
+
+
+def _lane_of_stored(task: BackWaveTask, payload: str) -> str:
+    """Return the lane of a limited job's row. Jobs whose arguments name no tenant share one."""
+    try:
+        return _lane(task, **decode_json(payload))
+    except (TypeError, ValueError, RecursionError):
+        return lane_of(_names(task)[0])
+
+
+def _names(task: BackWaveTask) -> tuple[str, ...]:
+    """Return the names of a task's limits. Only the first one's position matters."""
+    first, *others = (each.name or "" for each in limits.of(task))
+    return (first, *sorted(others))
+
+
+def routes(tasks: Iterable[BackWaveTask]) -> Routes:
+    """Return which limits these tasks give the jobs of each name."""
+    return Routes(
+        {
+            name: JobLimits(_names(task), its[0].each, partial(_lane_of_stored, task), task.limit is None)
+            for task in tasks
+            if (its := limits.of(task))
+            for name in (task.job_name, *task.aliases)
+        }
+    )
+
+
+def declared(tasks: Iterable[BackWaveTask]) -> dict[str, Rule]:
+    """Return the limits of tasks by name. Raises InvalidJob if tasks contradict each other."""
+    limited = [task for task in tasks if limits.of(task)]
+    found, where = dict[str, Rule](), dict[str, str]()
+    for task in limited:
+        for limit in limits.of(task):
+            name, numbers = limit.name or "", Numbers(limit.at_once, limit.starts, duration(limit.per))
+            rule = found.get(name, Rule(bool(limit.each), numbers))
+            first = where.setdefault(name, task.module_path)
+            if (rule.each, rule.numbers) != (bool(limit.each), numbers):
+                raise InvalidJob(
+                    f"The limit {name!r} has different numbers or each= at {first} and at "
+                    f"{task.module_path}. Declare it once, and import it."
+                )
+            was = (
+                tuple(each for each in task.aliases if "/" not in each) if name == task.job_name else rule.was
+            )
+            found[name] = rule._replace(jobs=(*rule.jobs, task.job_name, *task.aliases), was=was)
+    _check_lists(limited)
+    return found
+
+
+def _check_lists(tasks: list[BackWaveTask]) -> None:
+    """Refuse jobs that share lanes but not all gates: one would wait behind the other's shut gate."""
+    firsts: dict[str, BackWaveTask] = {}
+    for task in tasks:
+        other = firsts.setdefault(_names(task)[0], task)
+        if _names(other) != _names(task):
+            raise InvalidJob(
+                f"{other.module_path} and {task.module_path} wait in the lanes of {_names(task)[0]!r}, but "
+                f"have different limits: {list(_names(other))} and {list(_names(task))}. Give them the same "
+                "list, or begin the longer list with a limit of its own."
+            )

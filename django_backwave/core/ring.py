@@ -1,0 +1,120 @@
+"""The order in which one worker serves the lanes of one limit, and where it looks in each."""
+
+import heapq
+import math
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from itertools import islice
+
+from django_backwave.core.driver.watermarks import FROM_THE_HEAD_CAP, SHARE
+from django_backwave.core.protocol import Place
+from django_backwave.core.work import Claimed
+
+#: The most lanes that one take looks at.
+WIDTH = 1000
+
+#: Of the lanes that wait for a time, so many are read again in a second: an operator may have opened them.
+READ_AGAIN = 100
+
+#: Seconds from which a start is so slow that the next ones skip what it has passed.
+SLOW = 0.02
+
+
+class Ring:
+    """Lanes in turn: the one that has waited longest comes first.
+
+    A *round* is the takes that it needs to fill the free slots. A lane that can't start a job rests until
+    the round ends, or longer.
+    """
+
+    def __init__(self, random: Callable[[], float], monotonic: Callable[[], float], *, naps: bool) -> None:
+        """``naps``: lanes may rest beyond a round."""
+        self._random, self._monotonic, self._naps = random, monotonic, naps
+        self._awake = OrderedDict[str, None]()
+        self._resting = set[str]()
+        self._for_the_round = list[str]()
+        self._for_longer = list[tuple[float, str]]()  # a heap, by the end of the rest
+        self._opens_at = math.inf  # the first lane that rests for the round
+        self.in_round = False
+
+    def __len__(self) -> int:
+        return len(self._awake) + len(self._resting)
+
+    @property
+    def awake(self) -> int:
+        """How many lanes don't rest."""
+        return len(self._awake)
+
+    @property
+    def opens_in(self) -> float:
+        """Seconds until a resting lane should be looked at again."""
+        at = min([self._opens_at, *(end for end, _ in self._for_longer[:1])])
+        return max(0.0, at - self._monotonic())
+
+    def add(self, found: Iterable[str]) -> None:
+        """Take up lanes. Workers order new ones differently, so that they rarely meet."""
+        new = sorted({lane for lane in found if lane not in self._awake and lane not in self._resting})
+        self._awake.update(dict.fromkeys(sorted(new, key=lambda _: self._random())))
+
+    def window(self, slots: int) -> list[str]:
+        """Return the next lanes: a few at the start of a round, and many if those gave too little."""
+        if self.in_round:
+            return list(islice(self._awake, WIDTH))
+        self._wake()
+        return list(islice(self._awake, min(WIDTH, 2 * slots)))
+
+    def _wake(self) -> None:
+        woken, now = self._for_the_round, self._monotonic()
+        while self._for_longer and self._for_longer[0][0] <= now:
+            woken.append(heapq.heappop(self._for_longer)[1])
+        self._resting.difference_update(woken)
+        self._awake.update(dict.fromkeys(woken))
+        self._for_the_round, self._opens_at = [], math.inf
+
+    def served(self, lane: str) -> None:
+        """Put a lane at the end."""
+        self._awake.move_to_end(lane)
+
+    def rest(self, lane: str, opens_in: float = 0.0) -> None:
+        """Leave a lane out of this round. One of many that opens only after some seconds rests longer."""
+        if lane not in self._awake:
+            return
+        del self._awake[lane]
+        self._resting.add(lane)
+        now = self._monotonic()
+        if opens_in and self._naps and len(self) > READ_AGAIN:
+            heapq.heappush(self._for_longer, (now + min(opens_in, len(self) / READ_AGAIN), lane))
+        else:
+            self._for_the_round.append(lane)
+            self._opens_at = min(self._opens_at, now + (opens_in or math.inf))
+
+    def forget(self, lane: str) -> None:
+        """Drop an empty lane."""
+        del self._awake[lane]
+
+
+class Hints:
+    """Where to begin in lanes in which a start was slow. ``Watermarks`` says why, and does it for queues."""
+
+    def __init__(self) -> None:
+        self._hints = dict[str, tuple[Place, float]]()  # each with its end
+
+    def expire(self, now: float) -> None:
+        """Drop the old ones: a hint hides the jobs that have come before it."""
+        self._hints = {lane: hint for lane, hint in self._hints.items() if now < hint[1]}
+
+    def of(self, lanes: Iterable[str]) -> dict[str, Place]:
+        """Return the hints of those lanes that have one."""
+        return {lane: self._hints[lane][0] for lane in lanes if lane in self._hints}
+
+    def started(self, lane: str, job: Claimed, *, began: float, took: float) -> None:
+        """Move a lane's hint past a job, or give it one if the start was slow."""
+        if lane in self._hints or took >= SLOW:
+            end = (
+                self._hints[lane][1] if lane in self._hints else began + min(SHARE * took, FROM_THE_HEAD_CAP)
+            )
+            self._hints[lane] = Place(job.priority, job.due_at, job.job_id), end
+
+    def drop(self, lane: str) -> bool:
+        """Drop a lane's hint, and return whether it had one."""
+        return self._hints.pop(lane, None) is not None

@@ -1,0 +1,76 @@
+"""Writes the limits of a worker's code to their rows. What operators have set there stays."""
+
+from collections.abc import Mapping
+from datetime import datetime
+
+from django.db.models import Q
+
+from django_backwave.core.limits import Numbers, Rule
+from django_backwave.logs import get_logger
+from django_backwave.models import Limit
+from django_backwave.store.database import clock
+from django_backwave.store.database.upsert import upsert
+from django_backwave.store.limits.gates import under, unless_locked
+
+logger = get_logger("store")
+
+_DECLARED = ("each", *Numbers._fields, "jobs")
+_INHERITED = ("set_at_once", "set_starts", "set_per", "set_by", "closed_until", "spent", "spent_at")
+
+
+def declare(declared: Mapping[str, Rule], *, using: str, now: datetime | None = None) -> bool:
+    """Write the limits of this code, and return whether they stand."""
+    names = {*declared, *(name for rule in declared.values() for name in rule.was)}
+    rows = Limit.objects.using(using).readable().filter(Q(pk__in=names) | Q(jobs__isnull=False))
+    stored = {row.key: row for row in rows}
+    wanted = _as_declared(declared, stored)
+    changed = [row for row in wanted if row.key not in stored or _values(row) != _values(stored[row.key])]
+    if not changed:
+        return True
+    with unless_locked(using):
+        at = clock.read(using, now)
+        for row in changed:
+            row.spent_at = at
+            if row.key in declared and (row.key not in stored or stored[row.key].jobs == []):
+                _inherit(row.key, declared[row.key].was, using)
+        upsert(Limit, changed, _DECLARED, using=using)
+        for row in changed:
+            _warn_if_left(stored.get(row.key), row, declared)
+        return True
+    return False
+
+
+def _as_declared(declared: Mapping[str, Rule], stored: Mapping[str, Limit]) -> list[Limit]:
+    """Return the rows as they should be. Job names that only other workers know stay where they are."""
+    own, rows = {name for rule in declared.values() for name in rule.jobs}, []
+    for key in sorted({*declared, *stored}):
+        old = stored.get(key) or Limit()
+        rule = declared.get(key) or Rule(old.each, Numbers(old.at_once, old.starts, old.per))
+        jobs = sorted({*(set(old.job_names) - own), *rule.jobs}) if own else old.jobs
+        rows.append(Limit(key, each=rule.each, jobs=jobs, **rule.numbers._asdict()))
+    return rows
+
+
+def _values(row: Limit) -> list[object]:
+    return [getattr(row, column) for column in _DECLARED]
+
+
+def _inherit(name: str, was: tuple[str, ...], using: str) -> None:
+    """Give the limit of a moved job the operator's numbers, closings and pace of its former name."""
+    limits = Limit.objects.using(using).readable()
+    former = [row for row in limits.filter(pk__in=was) if row.jobs != []]
+    if former:
+        old = max(former, key=lambda row: (row.jobs is not None, row.spent_at)).key
+        rows = limits.filter(under(old, "key")).order_by("pk").values("pk", *_INHERITED)
+        copies = [Limit(name + row.pop("pk").removeprefix(old), **row) for row in rows]
+        upsert(Limit, copies, _INHERITED, using=using)
+
+
+def _warn_if_left(old: Limit | None, new: Limit, declared: Mapping[str, Rule]) -> None:
+    """Warn if jobs have left a limit that has an operator's numbers, and don't take these along."""
+    if old is None or (old.set_at_once is None and not old.set_starts):
+        return
+    left = sorted(set(old.job_names) - set(new.job_names))
+    if left and not any(old.key in rule.was for rule in declared.values()):
+        line = "action=left_limit limit=%s names=%s: the operator's numbers no longer hold for these jobs"
+        logger.warning(line, old.key, ",".join(left))

@@ -1,0 +1,261 @@
+"""Starts the jobs of one limit's lanes in one queue. ``Taker.take`` has the steps.
+
+It reads the gates without a lock, decides, and then takes only the places and paces that are unchanged. An
+attempt that has ended never runs again, so a place that was free and is unchanged is still free.
+
+Which gates a lane's next job needs is a guess until that job is started. Then it is checked, and a job that
+came through the wrong gates goes back unrun. That check is the guarantee.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime
+from itertools import chain
+from typing import NamedTuple
+
+from django_backwave.core.limits import Gate, Grant, PlaceRow, allot, limit_of, tenant_of
+from django_backwave.core.ring import Hints, Ring
+from django_backwave.core.routes import Route, Routes
+from django_backwave.core.turns import Turns
+from django_backwave.core.work import Claimed
+from django_backwave.store.engines import engine
+from django_backwave.store.limits import gates, lanes
+from django_backwave.store.orders import Order, Started, Taken, in_lane
+from django_backwave.store.unreadable import past_unreadable
+
+#: After so many takes in a row that lost a place to another worker, the next waits this many seconds.
+RACES, AFTER_RACES = 3, 0.025
+
+#: The gates that the next job of each lane must pass.
+type Gates = Mapping[str, Sequence[Gate]]
+
+
+class Setup(NamedTuple):
+    """What the takers of one worker share."""
+
+    worker: str
+    routes: Routes
+    random: Callable[[], float]
+    monotonic: Callable[[], float]
+    paced: bool  # False where no time passes
+    naps: bool  # lanes may rest beyond a round
+    asks: bool  # it asks other workers for a queue's turn
+
+
+class _Take(NamedTuple):
+    """One take's request, and the lanes of the jobs that it has moved."""
+
+    order: Order
+    using: str
+    now: datetime | None
+    moved: list[str]
+
+
+class Taker:
+    """Serves the lanes of one limit in one queue, in turn."""
+
+    def __init__(self, queue: str, setup: Setup) -> None:
+        self._setup = setup
+        self.ring = Ring(setup.random, setup.monotonic, naps=setup.naps)
+        self._hints = Hints()
+        self._turns = Turns(queue, asks=setup.asks)
+        self._all_flows = True  # the last take met no shut gate and no job of other code, and started jobs
+        self._races = 0
+        self.missing = set[str]()  # the limits that had no row at the last read
+
+    @past_unreadable
+    def take(self, order: Order, *, using: str, now: datetime | None = None) -> Taken:
+        """Start up to ``order.limit`` jobs."""
+        take = _Take(order, using, now, [])
+        self._hints.expire(self._setup.monotonic())
+        routes, found = self._look(self.ring.window(order.limit), take)
+        odd = {lane for lane in found if routes[lane] != self._setup.routes.usual(lane)}
+        was_open = _are_open(found)
+
+        grants = self._grants(self._allot(found, odd, take), found, take)
+        self._pass_turns(grants, found, take)
+        started = self._start(grants, take)
+        jobs, wrong = self._check(started, routes)
+        went_back = self._send_back(wrong, take)
+
+        self._rotate(grants, started)
+        self._rest_shut(found)
+        self._all_flows = was_open and bool(jobs) and not odd and not wrong
+        self.ring.in_round = len(jobs) < order.limit and self._may_find_more(found)
+        lined = tuple((order.queue, lane) for lane in take.moved)
+        more, again_in = self.ring.in_round, self._again_in(found)
+        return Taken(jobs, [], lined=lined, strays=not went_back, more=more, again_in=again_in)
+
+    # Which gates?
+
+    def _look(self, window: list[str], take: _Take) -> tuple[dict[str, Route], Gates]:
+        """Return the lanes' routes and gates. While all flows, the lanes' names tell, which saves a read."""
+        routes = {lane: route for lane in window if (route := self._setup.routes.usual(lane))}
+        if self._all_flows and len(routes) == len(window):
+            found = self._read_gates(routes, take)
+            if len(found) == len(window) and _are_open(found):
+                return routes, found
+        routes = self._read_routes(window, take)
+        found = self._read_gates(routes, take)
+        for lane in routes:
+            if lane not in found:
+                self.ring.rest(lane)
+        return routes, found
+
+    def _read_routes(self, window: list[str], take: _Take) -> dict[str, Route]:
+        """Return the route of each lane's first job. Forget the empty lanes, and divide the mixed ones."""
+        if not window:
+            return {}
+        heads = engine(take.using).read_heads(
+            take.order.queue, window, self._hints.of(window), using=take.using, now=take.now
+        )
+        names, code, routes = {head.lane: head.name for head in heads}, self._setup.routes, {}
+        for lane in window:
+            if lane not in names:
+                self._found_empty(lane)
+            elif not (code.has_other_tenants(names[lane], lane) and self._divide(lane, take)):
+                routes[lane] = code.of_name(names[lane], lane)
+        return routes
+
+    def _read_gates(self, routes: Mapping[str, Route], take: _Take) -> Gates:
+        """Return the gates of the lanes whose limits all have rows."""
+        if not routes:
+            return {}
+        names = set(chain.from_iterable(routes.values()))
+        limits = set(map(limit_of, names))
+        sight = engine(take.using).read_gates(sorted(names | limits), take.using, take.now)
+        self.missing = limits - sight.rows.keys()
+        known = sight.gates(names, paced=self._setup.paced)
+        self._turns.leave_kept(known.values())
+        return {
+            lane: [known[name] for name in route]
+            for lane, route in routes.items()
+            if all(name in known for name in route)
+        }
+
+    # Who may start?
+
+    def _allot(self, found: Gates, odd: set[str], take: _Take) -> list[str]:
+        """Return a lane for each start that the slots and the gates allow."""
+        # One start a lane, if others have not been looked at yet, or if its first job is of other code and
+        # so says nothing about the second.
+        once = found if len(found) < self.ring.awake else odd
+        turns = allot(found, take.order.limit, once=once)
+        if not take.order.without:
+            return turns
+        for lane in dict.fromkeys(turns):
+            if lanes.evict_paused(take.order, lane, using=take.using):
+                self.ring.served(lane)
+                turns = [each for each in turns if each != lane]
+        return turns
+
+    def _grants(self, turns: list[str], found: Gates, take: _Take) -> list[Grant]:
+        """Choose the places for each start, and insert the rows that don't exist yet."""
+        places, new = dict[Gate, list[PlaceRow]](), list[PlaceRow]()
+        for gate, wanted in Counter(gate for lane in turns for gate in found[lane]).items():
+            free, more = gate.free_places(wanted)
+            places[gate] = sorted(free + more, key=lambda _: self._setup.random())
+            new += more
+        paces = [gate.row for gate in places if gate.numbers.rate and not gate.has_row]
+        gates.add(paces, new, using=take.using)
+        return [
+            Grant(lane, found[lane], [places[gate].pop() for gate in found[lane] if gate.numbers.at_once])
+            for lane in turns
+        ]
+
+    def _pass_turns(self, grants: list[Grant], found: Gates, take: _Take) -> None:
+        """Tell other queues whose turn it is. Before the start, so that no claimed job waits for that."""
+        starts = Counter(gate for grant in grants for gate in grant.gates)
+        for gate, turn in [*self._turns.taken(starts), *self._turns.asked(found.values())]:
+            gates.pass_turn(gate.row, turn, using=take.using)
+
+    # The start, and the guarantee.
+
+    def _start(self, grants: list[Grant], take: _Take) -> Started:
+        if not grants:
+            return []
+        past, began = self._hints.of(each.lane for each in grants), self._setup.monotonic()
+        started = engine(take.using).start(
+            take.order, grants, past, worker=self._setup.worker, using=take.using, now=take.now
+        )
+        took = self._setup.monotonic() - began
+        for grant, job in started:
+            if job:
+                self._hints.started(grant.lane, job, began=began, took=took)
+                for gate in grant.gates:
+                    gate.count_start()
+        return started
+
+    def _check(self, started: Started, routes: Mapping[str, Route]) -> tuple[list[Claimed], list[Claimed]]:
+        """Return the jobs that came through their own gates, and the others."""
+        jobs, wrong, code = list[Claimed](), list[Claimed](), self._setup.routes
+        for grant, job in started:
+            if job and code.of_job(job) == routes[grant.lane]:
+                closes = grant.gates[0].row.key if code.may_close(job.name) else None
+                jobs.append(job._replace(may_wait=False, fence=grant.fence, gate=closes))
+            elif job:
+                wrong.append(job)
+        return jobs, wrong
+
+    def _send_back(self, wrong: list[Claimed], take: _Take) -> bool:
+        """Put started jobs into their own lanes, unrun; return whether all went."""
+        if not wrong:
+            return True
+        code = self._setup.routes
+        homes = [(job, code.own_lane(job.name, job.payload, job.lane)) for job in wrong]
+        take.moved.extend(lane for _, lane in homes)
+        went = lanes.line_up(homes, worker=self._setup.worker, using=take.using, now=take.now)
+        mixed = {
+            job.lane for job in wrong if job.lane and tenant_of(code.of_job(job)[0]) != tenant_of(job.lane)
+        }
+        for lane in sorted(mixed):
+            self._divide(lane, take)
+        return went
+
+    def _divide(self, lane: str, take: _Take) -> bool:
+        """Move a lane's first jobs to the lanes of their tenants, and return whether any went."""
+        moved = lanes.sort(in_lane(take.order.queue, lane, take.using), self._setup.routes, using=take.using)
+        take.moved.extend(moved)
+        self.ring.served(lane)
+        return bool(moved)
+
+    # Whose turn is next?
+
+    def _rotate(self, grants: list[Grant], started: Started) -> None:
+        """Put the lanes that had their turn at the end, and forget the empty ones."""
+        self._races = self._races + 1 if len(started) < len(grants) else 0
+        # A lane that loses a race keeps its turn. One that always loses has a locked row, and must make way.
+        for grant in grants if self._races > RACES else (grant for grant, _ in started):
+            self.ring.served(grant.lane)
+        for lane in dict.fromkeys(grant.lane for grant, job in started if job is None):
+            self._found_empty(lane)
+
+    def _found_empty(self, lane: str) -> None:
+        if not self._hints.drop(lane):  # else the hint may have hidden jobs
+            self.ring.forget(lane)
+
+    def _rest_shut(self, found: Gates) -> None:
+        """Rest the lanes whose tenant's gate is shut. Behind a shared gate lanes keep their order."""
+        for lane, its in found.items():
+            if shut := [gate for gate in its if not gate.shared and not gate.room(1)]:
+                self.ring.rest(lane, max(gate.opens_in for gate in shut))
+
+    def _may_find_more(self, found: Gates) -> bool:
+        """Whether another take is worth it now. Each one rests, forgets or serves lanes, so a round ends."""
+        all_wait = any(gate.shared and not gate.room(1) for gate in _all(found))
+        return bool(self.ring.awake) and not all_wait and self._races <= RACES
+
+    def _again_in(self, found: Gates) -> float:
+        """Return the seconds after which a take may find something, even if no job ends."""
+        opens_in = (max(gate.opens_in for gate in its) for its in found.values())
+        waits = (*opens_in, AFTER_RACES * self._races, self._turns.looks_in)
+        return min(self.ring.opens_in, *(seconds or math.inf for seconds in waits))
+
+
+def _all(found: Gates) -> Iterable[Gate]:
+    return chain.from_iterable(found.values())
+
+
+def _are_open(found: Gates) -> bool:
+    return all(gate.room(1) for gate in _all(found))
