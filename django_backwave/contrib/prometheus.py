@@ -18,6 +18,7 @@ from django_backwave.monitoring.health import dead_jobs
 from django_backwave.store.database.aliases import watched
 from django_backwave.store.reads import tally
 from django_backwave.store.reads.figures import Figures
+from django_backwave.store.reads.lane_waits import Cause
 
 #: The type, the labels besides "database", and the help text of each metric.
 METRICS = {
@@ -30,7 +31,12 @@ METRICS = {
     "queue_oldest_due_age_seconds": (
         "gauge",
         ("queue",),
-        "The wait of the oldest due job, paused ones aside.",
+        "The wait of the oldest due job that no pause or limit holds.",
+    ),
+    "limit_oldest_wait_seconds": (
+        "gauge",
+        ("queue", "limit", "cause"),
+        "The longest wait of a lane's first job that a limit holds. More workers don't shorten it.",
     ),
     "queue_paused": ("gauge", ("queue",), "1 if the queue is paused."),
     "queue_unserved": ("gauge", ("queue",), "1 if jobs wait that no live worker can run."),
@@ -115,6 +121,9 @@ def _gauges(figures: Figures) -> Iterator[tuple[Series, float]]:
         yield ("queue_oldest_due_age_seconds", "", queue), figures.ages.get(queue, 0)
         yield ("queue_paused", "", queue), queue in figures.paused.queues
         yield ("queue_unserved", "", queue), queue in unserved
+    for wait in figures.lane_waits:
+        if wait.cause is not Cause.WORKERS:
+            yield ("limit_oldest_wait_seconds", "", wait.queue, wait.limit, wait.cause.value), wait.age
     yield ("messages_oldest_age_seconds", ""), figures.unsent.age if figures.unsent else 0
     busy, slots = figures.slots
     yield ("workers", "", "alive"), len(figures.workers)

@@ -19,6 +19,7 @@ from django_backwave.reasons import reason
 from django_backwave.store.reads import tally, why
 from django_backwave.store.reads.failures import failed_with, is_class_name
 from django_backwave.store.reads.figures import MOST_READ, Figures
+from django_backwave.store.reads.lane_waits import Cause, Wait
 from django_backwave.store.reads.queues import Number
 from django_backwave.store.reads.schedules import Condition, Survey
 
@@ -27,6 +28,7 @@ WORDS = {
     "given-up": gettext_lazy("given up"),
     "failing": gettext_lazy("failing"),
     "late": gettext_lazy("late"),
+    "behind": gettext_lazy("behind its limit"),
     "unserved": gettext_lazy("unserved"),
     "silent": gettext_lazy("silent"),
     "paused": gettext_lazy("paused"),
@@ -51,7 +53,7 @@ class Concern(NamedTuple):
 
 def concerns(figures: Figures) -> Iterator[Concern]:
     """Yield all that needs attention."""
-    rules = (_given_up, _failing, _late, _unsent, _unserved, _silent, _paused, _schedules)
+    rules = (_given_up, _failing, _late, _limited, _unsent, _unserved, _silent, _paused, _schedules)
     return chain.from_iterable(rule(figures) for rule in rules)
 
 
@@ -118,9 +120,23 @@ def _late(figures: Figures) -> Iterator[Concern]:
         if age > LATE and (queue, None) not in unserved:
             text = _("The oldest due job of the queue %(queue)s has waited for %(time)s.")
             text %= {"queue": queue, "time": duration(age)}
-            yield Concern(
-                "late", text, "job", {"state": "ready", "queue": queue}, partial(_waiting_job, figures, queue)
-            )
+            in_lane = [each for each in figures.lane_waits if (each.queue, each.age) == (queue, age)]
+            example = partial(_job_of, in_lane[0]) if in_lane else partial(_waiting_job, figures, queue)
+            query = {"state": "waiting" if in_lane else "ready", "queue": queue}
+            yield Concern("late", text, "job", query, example)
+
+
+def _limited(figures: Figures) -> Iterator[Concern]:
+    for wait in figures.lane_waits:
+        if wait.cause is Cause.FULL and wait.age > LATE:
+            yield Concern("behind", wait.behind().text, "limit", {}, partial(_job_of, wait))
+        elif wait.cause is Cause.STOPPED and wait.age > LONG_PAUSE:
+            text = reason("limit-stopped", limit=wait.gate).text
+            yield Concern("paused", text, "limit", {}, partial(_job_of, wait))
+
+
+def _job_of(wait: Wait) -> UUID:
+    return wait.job_id
 
 
 def _unsent(figures: Figures) -> Iterator[Concern]:

@@ -3,7 +3,7 @@
 import math
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -14,6 +14,7 @@ from django_backwave.reasons import reason, visible
 from django_backwave.store.database import clock
 from django_backwave.store.database.aliases import watched
 from django_backwave.store.reads.figures import TIME_LIMIT, Figures
+from django_backwave.store.reads.lane_waits import Cause, Wait
 from django_backwave.store.reads.schedules import Status, Survey
 
 
@@ -47,6 +48,7 @@ class Facts(NamedTuple):
     unserved: list[tuple[str, str | None]]
     schedules: list[Status]
     message_age: float | None = None
+    lane_waits: Sequence[Wait] = ()
 
 
 def _read_facts(using: str) -> Facts | None:
@@ -58,7 +60,8 @@ def _read_facts(using: str) -> Facts | None:
 def _facts(figures: Figures) -> Facts:
     schedules = Survey(declared_rules(), using=figures.using).most_urgent() if figures.is_main else []
     age = figures.unsent.age if figures.unsent else None
-    return Facts(figures.is_main and not figures.workers, figures.ages, figures.unserved, schedules, age)
+    lacks_worker = figures.is_main and not figures.workers
+    return Facts(lacks_worker, figures.ages, figures.unserved, schedules, age, figures.lane_waits)
 
 
 def _read_dead(using: str) -> Counter[tuple[str, JobState]] | None:
@@ -94,6 +97,7 @@ def _problems(using: str, limits: Mapping[str, Any]) -> Iterator[str]:
         )
     if limits["require_served"]:
         yield from (unserved_text(*each) for each in found.unserved)
+    yield from limit_problems(found.lane_waits, limits)
     yield from message_problems(found.message_age, limits)
     yield from schedule_problems(found.schedules, limits)
 
@@ -104,6 +108,17 @@ def exceeded(limits: Mapping[str, Any], queue: str, *, age: float, dead: int) ->
         yield f"Queue {visible(queue)}: a job has been due for {age:.0f} s."
     if limits["max_dead"] is not None and dead > limits["max_dead"]:
         yield f"Queue {visible(queue)}: jobs dead-lettered or quarantined: {dead:,}."
+
+
+def limit_problems(waits: Iterable[Wait], limits: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a sentence for each full limit behind which a job has waited beyond the threshold."""
+    for wait in waits:
+        if (
+            wait.cause is Cause.FULL
+            and limits["max_due_age"] is not None
+            and wait.age > limits["max_due_age"]
+        ):
+            yield wait.behind().text
 
 
 def message_problems(age: float | None, limits: Mapping[str, Any]) -> Iterator[str]:

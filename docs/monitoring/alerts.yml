@@ -10,6 +10,12 @@ groups:
         annotations:
           summary: "A job of the queue {{ $labels.queue }} has been due for {{ $value | humanizeDuration }}."
 
+      - alert: JobsBehindLimit
+        expr: max by (job, database, queue, limit) (backwave_limit_oldest_wait_seconds{cause="full"}) > 300
+        for: 5m
+        annotations:
+          summary: "The queue {{ $labels.queue }} is {{ $value | humanizeDuration }} behind its limit {{ $labels.limit }}."
+
       - alert: JobsFailing
         # A tenth of a job's tries fail, or more jobs are given up than 30 minutes ago.
         expr: >

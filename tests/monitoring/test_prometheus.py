@@ -9,9 +9,12 @@ from urllib.request import urlopen
 
 import pytest
 
+from django_backwave.models import Job
 from tests.docs.blocks import DOCS
 from tests.example.running import free_port
 from tests.factories import after, claimed, ready
+from tests.limits.handlers import single
+from tests.limits.support import many, start
 from tests.monitoring.support import TOKEN, counted
 from tests.processes import wait_until
 from tests.why.support import serve
@@ -72,7 +75,8 @@ def test_each_panel_has_data_and_each_alert_sees_its_trouble(ask):
     dashboard = json.loads((DOCS / "monitoring" / "grafana.json").read_text())
     shown = {panel["title"]: highest(panel) for panel in dashboard["panels"]}
     assert (len(shown), shown["Due jobs"], shown["Silent workers"], shown["Slots in use"]) == (10, 1, 1, 0.5)
+    many(single, "aa"), start(), Job.objects.filter(name="single").update(due_at=after(-999))
     wait_until(
-        lambda: len(ask('count by (alertname) (ALERTS{database="default"})')) == 4,
+        lambda: len(ask('count by (alertname) (ALERTS{database="default"})')) == 5,
         what=lambda: ask("count by (alertname) (ALERTS)"),
     )

@@ -87,6 +87,7 @@ def _line(concern: Concern, figures: Figures, viewer: Viewer) -> Line:
         "job": _("Jobs"),
         "worker": _("Workers"),
         "lease": _("Leases"),
+        "limit": _("Limits"),
         "pause": _("Pauses"),
         "schedule": _("Schedule"),
     }

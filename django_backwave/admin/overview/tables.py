@@ -22,6 +22,7 @@ from django_backwave.store.reads import tally
 from django_backwave.store.reads.backlog import Backlog
 from django_backwave.store.reads.failures import is_class_name
 from django_backwave.store.reads.figures import Figures
+from django_backwave.store.reads.lane_waits import Cause
 from django_backwave.store.reads.queues import Number
 
 #: The most rows of queues and of workers, of failure groups, and of running jobs.
@@ -149,13 +150,16 @@ def _condition(queue: str, figures: Figures) -> str:
         return display.badge(WORDS["paused"], "warn")
     if (queue, None) in figures.unserved:
         return display.badge(WORDS["unserved"], "bad")
-    return display.badge(WORDS["late"], "bad") if figures.ages.get(queue, 0) > LATE else ""
+    if figures.ages.get(queue, 0) > LATE:
+        return display.badge(WORDS["late"], "bad")
+    waits = (each for each in figures.lane_waits if each.queue == queue and each.cause is Cause.FULL)
+    return display.badge(WORDS["behind"], "bad") if any(each.age > LATE for each in waits) else ""
 
 
 def _oldest(queue: str, figures: Figures) -> str:
     if figures.ages.get(queue, 0) > LATE:
         return format_html('<span class="bw-late">{}</span>', duration(figures.ages[queue]))
-    age = figures.heads[queue][0] if queue in figures.heads else -1
+    age = max(figures.heads[queue][0] if queue in figures.heads else -1, figures.ages.get(queue, -1))
     return NOTHING if age < 0 else duration(age)
 
 

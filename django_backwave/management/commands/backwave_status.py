@@ -15,7 +15,8 @@ from django_backwave.instants import to_utc
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.arguments import seconds, whole
 from django_backwave.management.database import usable_database
-from django_backwave.monitoring.health import exceeded, message_problems, schedule_problems
+from django_backwave.monitoring.attention import LATE
+from django_backwave.monitoring.health import exceeded, limit_problems, message_problems, schedule_problems
 from django_backwave.reasons import reason, visible
 from django_backwave.store.reads.limits import LaneStatus
 from django_backwave.store.reads.messages import MessagesStatus, stuck_reason
@@ -94,7 +95,8 @@ class Command(AnsweringCommand):
         self.stdout.write(_table(["worker", "queues", "concurrency", "seen"], rows, reason("no-worker").text))
         for part in filter(None, (_lane_table(found.lanes), _messages(found), _schedule_table(schedules))):
             self.stdout.write(f"\n{part}")
-        for text in (*(each.text for each in all_paused(using=using)), *_unserved(found)):
+        behind = limit_problems(found.lane_waits, {"max_due_age": LATE})
+        for text in (*(each.text for each in all_paused(using=using)), *_unserved(found), *behind):
             if text not in problems:
                 self.stdout.write(self.style.WARNING(text))
         for problem in problems:
@@ -132,6 +134,7 @@ def _problems(found: Overview, options: dict[str, Any]) -> Iterator[str]:
         yield from exceeded(options, status.queue, age=age, dead=dead)
         if options["max_due"] is not None and status.due > options["max_due"]:
             yield f"Queue {status.queue}: jobs due: {status.due:,}{'+' * ('due' in status.at_least)}."
+    yield from limit_problems(found.lane_waits, options)
     yield from message_problems(found.messages.oldest_age, options)
     if options["require_served"]:
         yield from _unserved(found)
@@ -175,13 +178,14 @@ def _lane_table(lanes: list[LaneStatus]) -> str:
             visible(each.lane.removesuffix("/")),
             visible(each.queue),
             str(each.waiting),
+            visible(each.limit or "-"),
             "-" if each.at_once is None else f"{each.running} of {each.at_once}",
             f"{each.starts} in {duration(each.per)}" if each.starts else "-",
             f"{each.closed_until:%Y-%m-%d %H:%M:%S}" if each.closed_until else "-",
         ]
         for each in lanes
     ]
-    return _table(["lane", "queue", "waiting", "running", "pace", "closed until (UTC)"], rows, "")
+    return _table(["lane", "queue", "waiting", "limit", "running", "pace", "closed until (UTC)"], rows, "")
 
 
 def _served(worker: WorkerStatus) -> str:

@@ -29,8 +29,9 @@ from django_backwave.store.database.errors import is_of_database, lock_timed_out
 from django_backwave.store.database.timeouts import time_limit
 from django_backwave.store.operate.pause import Pauses, pauses
 from django_backwave.store.orders import ready_jobs, waiting_jobs
-from django_backwave.store.reads import backlog, messages, monitor, tally
+from django_backwave.store.reads import backlog, lane_waits, messages, monitor, tally
 from django_backwave.store.reads.failures import last_error_path
+from django_backwave.store.reads.lane_waits import Wait
 from django_backwave.store.reads.queues import MOST, MOST_RUNNING, count
 
 logger = get_logger("monitoring")
@@ -161,8 +162,14 @@ class Figures:
 
     @cached_property
     def ages(self) -> dict[str, float]:
-        """The wait of each queue's oldest due job, in seconds. Paused jobs don't count."""
-        return {queue: age for queue, age in self._ages.items() if age is not None and age >= 0}
+        """The wait of each queue's oldest due job, in seconds, unless a pause or a limit holds it."""
+        ages = {queue: age for queue, age in self._ages.items() if age is not None and age >= 0}
+        return lane_waits.with_lanes(ages, self.lane_waits)
+
+    @cached_property
+    def lane_waits(self) -> list[Wait]:
+        """The longest waits in lanes, for each queue, limit and cause."""
+        return lane_waits.waits(self.at, self.paused, using=self.using) if self._limited_queues else []
 
     @property
     def buried(self) -> list[str]:

@@ -15,7 +15,7 @@ from django_backwave.models import Job, Worker
 from django_backwave.store.database import clock
 from django_backwave.store.operate.pause import pauses
 from django_backwave.store.orders import priorities, ready_queues
-from django_backwave.store.reads import limits, messages, monitor
+from django_backwave.store.reads import lane_waits, limits, messages, monitor
 from django_backwave.store.reads.latches import held_by_failures
 from django_backwave.store.reads.queues import MOST, backlogs, count
 
@@ -67,6 +67,7 @@ class Overview:
     paused_names: list[str]
     dead_counted: bool
     lanes: list[limits.LaneStatus]
+    lane_waits: list[lane_waits.Wait]
     messages: messages.MessagesStatus
 
 
@@ -94,9 +95,13 @@ def overview(
     for queue in set(numbers).union(*filter(None, others.values())):
         for name, by_queue in others.items():
             numbers.setdefault(queue, {})[name] = None if by_queue is None else by_queue[queue]
-    queues = [QueueStatus(queue=queue, **numbers[queue]) for queue in sorted(numbers)]
     paused = pauses(using=using)
     lanes = limits.waiting(using=using) if others["waiting"] else []
+    waits = lane_waits.waits(at, paused, using=using) if lanes else []
+    for queue, age in lane_waits.with_lanes({}, waits).items():
+        its = numbers.setdefault(queue, {})
+        its["oldest_due_age"] = max(age, its.get("oldest_due_age") or 0.0)
+    queues = [QueueStatus(queue=queue, **numbers[queue]) for queue in sorted(numbers)]
     with_lanes = {queue for _, queue, _ in lanes}
     if lanes:
         limited = _jobs(JobState.WAITING, using).filter(lane__gt="")
@@ -115,6 +120,7 @@ def overview(
         paused_names=sorted(paused.names),
         dead_counted=None not in others.values(),
         lanes=limits.statuses(lanes[:MOST_LANES], at, using=using),
+        lane_waits=waits,
         messages=messages.status(workers, at, any_dead=any_dead, using=using),
     )
 

@@ -1,0 +1,179 @@
+"""Six hours in a lane: who says so, and whether it asks for more workers."""
+
+import json
+import re
+
+import pytest
+from django.test import Client
+
+from django_backwave import Limit, enqueue_many, operations
+from django_backwave.core.outcome import Snoozed
+from django_backwave.models import Job
+from django_backwave.store.doctor import Severity, examine
+from tests.factories import after
+from tests.latches.support import end
+from tests.limits.handlers import both, export, push, resize, single, text
+from tests.limits.support import Hand, changed, many, start
+from tests.monitoring.support import BEARER, PAGE, scrape, text_of
+from tests.monitoring.test_overview import lines
+from tests.why.support import serve
+from tests.why.test_schedules import run
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+
+NAMES = ["both", "export", "push", "resize", "single", "text"]
+HOURS = 6 * 3600
+
+
+def six_hours_old(concurrency=10):
+    Job.objects.update(due_at=after(-HOURS))
+    serve(names=NAMES, concurrency=concurrency, limits=[])
+
+
+def said(client):
+    """Return what each tool makes of it."""
+    metrics = scrape()
+    code, status = run("status", "--json", "--max-due-age", "300")[:2]
+    health = Client().get("/backwave/health?max_due_age=300", headers=BEARER)
+    doctor = [
+        each.check for each in examine(known=NAMES, using="default") if each.severity is Severity.WARNING
+    ]
+    assert (health.status_code == 503) == bool(code) == bool(json.loads(status)["problems"])
+    assert all(problem in health.text for problem in json.loads(status)["problems"])
+    return {
+        "scale by": metrics["queue_oldest_due_age_seconds default default"],
+        "waits": [key for key, age in metrics.items() if "limit_" in key and age == HOURS],
+        "alarm": " ".join(json.loads(status)["problems"]),
+        "overview": lines(client),
+        "doctor": [each for each in doctor if each.endswith(("-lanes", "-limits", "-jobs"))],
+    }
+
+
+LATE = {
+    "scale by": HOURS,
+    "waits": [],
+    "alarm": "Queue default: a job has been due for 21600 s.",
+    "overview": ["late limit-turn"],
+    "doctor": ["late-jobs"],
+}
+
+
+def series(limit, cause):
+    return f"limit_oldest_wait_seconds {cause} default {limit} default"
+
+
+def behind(gate):
+    return {
+        "scale by": 0,
+        "waits": [series(gate.partition("/")[0], "full")],
+        "alarm": f"The queue default is behind its limit {gate}, which is full: a job has waited for 6 h.",
+        "overview": ["behind limit-full"],
+        "doctor": ["behind-limits"],
+    }
+
+
+def on_purpose(*waits, **others):
+    return {"scale by": 0, "waits": list(waits), "alarm": "", "overview": [], "doctor": []} | others
+
+
+@pytest.mark.parametrize("task", [resize, push, export], ids=["turns", "shared", "each"])
+def test_jobs_that_lack_a_slot_are_late(admin_client, task):
+    many(task, "abcabc")
+    start(2)
+    six_hours_old(concurrency=2)
+    Job.objects.filter(lane__endswith="c").update(due_at=after(-HOURS - 0.001))
+    found = said(admin_client)
+
+    assert (round(found["scale by"]), found["doctor"][-1]) == (HOURS, "late-jobs")
+    assert (found["overview"][0], found["alarm"].startswith(LATE["alarm"])) == ("late limit-turn", True)
+    assert "?state=waiting&amp;queue=default" in admin_client.get(PAGE).text
+
+
+def test_a_free_limit_that_nobody_fills_is_late(admin_client):
+    start()
+    many(push, "a")
+    six_hours_old()
+
+    assert said(admin_client) == LATE
+
+
+@pytest.mark.parametrize(
+    ("task", "tenants", "gate"),
+    [(single, "aa", "single"), (export, "aa", "export/tenant:a"), (both, "abcdef", "in all")],
+    ids=["shared", "each", "second of a list"],
+)
+def test_jobs_behind_a_hung_holder_ask_for_no_workers(admin_client, task, tenants, gate):
+    many(task, tenants)
+    start()
+    six_hours_old()
+
+    assert said(admin_client) == behind(gate)
+    assert "behind its limit" in run("status")[1]
+    assert re.search("default behind its limit", text_of(admin_client.get(PAGE).text))
+
+
+def test_the_moment_between_two_holders_asks_for_no_workers(admin_client):
+    many(single, "aa")
+    end(start()[0])
+    six_hours_old()
+
+    assert said(admin_client) == behind("single") | {"overview": ["behind limit-turn"]}
+
+
+def test_a_backlog_in_old_lanes_is_judged_by_its_new_limit(admin_client):
+    many(resize, "ab")
+    Hand([changed(resize, limit=Limit("new", at_once=1))]).start()
+    six_hours_old()
+
+    assert said(admin_client) == behind("new")
+
+
+def test_a_hung_holder_is_found_among_many_lanes(admin_client):
+    many(export, "00")
+    start()
+    Job.objects.update(started_at=after(-HOURS))
+    six_hours_old()
+    many(export, range(1, 450))
+    many(resize, range(450))
+
+    assert said(admin_client) == behind("export/tenant:0")
+
+
+def test_a_stop_is_shown_like_a_pause(admin_client):
+    many(both, "a")
+    start(queue="other")
+    operations.set_limit("in all", at_once=0)
+    six_hours_old()
+
+    expected = on_purpose(
+        series("in all", "stopped"), overview=["paused limit-stopped"], doctor=["stopped-lanes"]
+    )
+    assert said(admin_client) == expected
+    assert json.loads(run("status", "--json")[1])["lanes"][0]["limit"] == "in all"
+
+
+def test_a_pace_is_no_alarm(admin_client):
+    enqueue_many(text, [((), {})] * 9)
+    start()
+    six_hours_old()
+
+    assert said(admin_client) == on_purpose(series("sms", "pace"))
+
+
+def test_a_closing_is_no_alarm(admin_client):
+    many(single, "aa")
+    end(start()[0], Snoozed(30, closes=True))
+    Job.objects.filter(attempt=1).delete()
+    six_hours_old()
+
+    assert said(admin_client) == on_purpose(series("single", "closed"))
+
+
+@pytest.mark.parametrize("what", [{"queue": "default"}, {"name": "resize"}], ids=["queue", "name"])
+def test_paused_jobs_do_not_count(admin_client, what):
+    start()
+    many(resize, "a")
+    operations.pause(**what)
+    six_hours_old()
+
+    assert said(admin_client) == on_purpose()
