@@ -35,7 +35,7 @@ def run(plan: Plan, database: Database) -> Result:
     """Carry out a plan."""
     world = World(plan, database)
     database.reset(world.clock)
-    with database.patched():
+    with database.patched(), world.limits.lingering():
         _Course(world).begin()
         world.run()
     return Result(

@@ -5,27 +5,52 @@ from collections import Counter
 
 import pytest
 
+from django_backwave.store.limits.take import Taker
+from django_backwave.store.postgres import lanes as postgres
 from tests.simulation.faults import Plan
 from tests.simulation.graph import READY, RUNNING, WAITING
+from tests.simulation.limits import RELEASES
 from tests.simulation.runs import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres")]
 
 
 def test_no_limit_is_passed_and_no_place_lost(database):
-    edges = Counter()
+    edges, seen = Counter(), set()
     for seed in range(int(os.environ.get("BACKWAVE_TEST_SEEDS", "8"))):
         result = run(Plan(seed, database.name, graphs=bool(seed % 2), limits=True), database)
         assert result.violation is None, (seed, result.violation, result.trace[-30:])
-        edges += result.edges
+        edges, seen = edges + Counter(result.edges), seen | result.situations.keys()
 
     assert {(WAITING, RUNNING), (READY, WAITING), (RUNNING, WAITING)} <= edges.keys()
+    assert {
+        f"limit {each.name} full" for release in RELEASES for its in release.values() for each in its
+    } <= seen
+
+
+def first_violation(database, seeds):
+    plans = (Plan(seed, database.name, graphs=bool(seed % 2), limits=True) for seed in seeds)
+    return next(filter(None, (run(plan, database).violation for plan in plans))).oracle
+
+
+@pytest.mark.only_on("postgres")  # on SQLite nobody comes between the statements of a claim
+def test_the_oracle_notices_a_place_without_its_guard(database, monkeypatch):
+    guarded = postgres._start_sql
+    monkeypatch.setattr(
+        postgres,
+        "_start_sql",
+        lambda *args, **kwargs: guarded(*args, **kwargs).replace("AND p.fence = g.seen", ""),
+    )
+
+    assert first_violation(database, range(1, 60)) == "places"
 
 
 @pytest.mark.extra
 @pytest.mark.only_on("sqlite")
-def test_the_oracle_notices(database, monkeypatch):
-    monkeypatch.setattr("django_backwave.store.portable.lanes.RUNNING", -1)
-    violations = (run(Plan(seed, database.name, limits=True), database).violation for seed in range(60))
+def test_the_oracle_notices_a_start_whose_gates_are_not_checked(database, monkeypatch):
+    def unchecked(taker, started, routes):
+        return [job._replace(may_wait=False) for _, job in started if job], []
 
-    assert next(filter(None, violations)).oracle == "places"
+    monkeypatch.setattr(Taker, "_check", unchecked)
+
+    assert first_violation(database, range(8, 80)) == "places"

@@ -70,7 +70,7 @@ from django_backwave.worker.lanes import Lanes
 from tests.app.models import Entry
 from tests.simulation.clock import OwnClock
 from tests.simulation.database import ALIAS, Ended
-from tests.simulation.limits import TASKS
+from tests.simulation.limits import tasks
 from tests.simulation.workload import Spec, run_time
 from tests.simulation.world import Call, Expected, Refused, World
 
@@ -148,17 +148,22 @@ class Process:
         self._interval = self.driver.beat_every()
         self._told_to_stop = False
         self._latches = Sweeper()
-        self._lanes = Lanes(
-            TASKS if self.world.plan.limits else (),
-            worker=self.name,
-            using=ALIAS,
-            thorough=False,
-            random=self.world.streams.of("lanes", *self.place).unit,
-            monotonic=self.now,
-        )
+        self._limits = self.world.limits.release(*self.place)
+        self._lanes = self._new_lanes()
         self.world.note(f"{self.name} starts")
         self._plan_tick()
         self._beat()
+
+    def _new_lanes(self) -> Lanes:
+        random = self.world.streams.of("lanes", *self.place).unit
+        return Lanes(
+            tasks(self._limits),
+            worker=self.name,
+            using=ALIAS,
+            thorough=False,
+            random=random,
+            monotonic=self.now,
+        )
 
     # What holds it together.
 
@@ -293,7 +298,7 @@ class Process:
     def _run(self, execution: Execution) -> None:
         spec, attempt = execution.spec, execution.job.attempt
         place = (spec.number, attempt)
-        seconds = run_time(*place, self.world.streams)
+        seconds = run_time(*place, self.world.streams) + 0.5 * self.world.plan.limits  # so that limits bind
         if (slow := self.world.faults.happens("slow", *place)) is not None:
             seconds += slow.between(2.0, 9.0)
         if spec.job.timeout_seconds is not None and self.world.faults.happens("deaf", *place) is not None:
@@ -480,7 +485,7 @@ class Process:
             case Scan(queues):
                 return "scan", lambda _: claim.scan(queues, using=ALIAS)
             case Claim() as command:
-                return "claim", lambda _: self._claim(command)
+                return "claim", partial(self._claim, command)
             case Settle(reports):
                 return self._settling(reports, commands[1:])
             case ReleaseUnknown(known):
@@ -503,15 +508,22 @@ class Process:
 
         def both(_: Call) -> Any:
             verdicts, taken = settle.settle_and_take(reports, order, **given)
-            return verdicts, self._lanes.line_up(taken)
+            return verdicts, self.world.limits.given(self._limits, self._lanes.line_up(taken, order))
 
         return "settle+claim", both
 
-    def _claim(self, command: Claim) -> claim.Taken:
+    def _claim(self, command: Claim, call: Call) -> claim.Taken:
+        self.world.limits.claiming.call = call
         order = claim.Order.of(command, lease=self.options.lease)
         if is_lanes(command.queue):
-            return self._lanes.take(order)
-        return self._lanes.line_up(claim.take(order, worker=self.name, using=ALIAS))
+            # A real worker that has given a claim up runs no more of its code, and meanwhile makes others.
+            lanes = self._new_lanes() if call.given_up else self._lanes
+            if call.given_up:
+                lanes.scan([order.queue])
+            taken = lanes.take(order)
+        else:
+            taken = self._lanes.line_up(claim.take(order, worker=self.name, using=ALIAS), order)
+        return self.world.limits.given(self._limits, taken)
 
     def _release(self, known: frozenset[AttemptKey]) -> bool:
         release.release_unknown(known, worker=self.name, using=ALIAS)
