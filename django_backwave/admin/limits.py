@@ -126,11 +126,7 @@ class LimitAdmin(ReadOnlyAdmin):
             (_("Numbers"), _set_by(rows.get(key), rule)),
             (_("Code says"), _in_words(Numbers(rule.at_once, rule.starts, rule.per))),
         ]
-        by_job = limits.limits_of_jobs(using=using).values()
-        if others := sorted({name for its in by_job if rule.key in its for name in its} - {rule.key}):
-            facts.append(
-                (_("Together with"), format_html_join(", ", "{}", ([self._link(each)] for each in others)))
-            )
+        facts += self._together_with(gate)
         tables = [self._tenants(gate, lanes)] if gate.row.each else []
         if request.user.has_perm("django_backwave.view_job"):
             share = max(1, SHOWN // max(1, len(lanes)))
@@ -152,8 +148,20 @@ class LimitAdmin(ReadOnlyAdmin):
         return {
             "facts": facts,
             "tables": [table for table in tables if table["rows"]],
+            "doubts": [doubt.text for doubt in typed.if_unused(key, using)],
             "is_closed": store.closings(key, gate.at, using=using).exists(),
         }
+
+    def _together_with(self, gate: Gate) -> list[tuple[Any, Any]]:
+        """Return a fact with the other limits of its jobs, which may be what holds them."""
+        using, name = jobs_database(), limit_of(gate.row.key)
+        names = {each for its in limits.limits_of_jobs(using=using).values() if name in its for each in its}
+        others = limits.gates(sorted(names - {name}), gate.at, using=using)
+        shown = (
+            (self._link(each), "" if its.row.each or its.room(1) else display.badge(_("shut now"), "warn"))
+            for each, its in others.items()
+        )
+        return [(_("Together with"), format_html_join(", ", "{} {}", shown))] if others else []
 
     def _tenants(self, gate: Gate, lanes: list[tuple[str, str, int]]) -> dict[str, Any]:
         """Return the tenants with the most waiting jobs, and those that are closed or have own numbers."""
@@ -260,7 +268,9 @@ def _in_words(numbers: Numbers) -> Any:
 
 
 def _set_by(*rows: Limit | None) -> Any:
+    if rows[-1] and rows[-1].jobs == []:
+        return display.badge(_("no job passes it"), "quiet")
     for row in rows:
         if row and (row.set_at_once is not None or row.set_starts):
             return _("set by %(actor)s") % {"actor": row.set_by or _("the application")}
-    return _("in no code any more") if rows[-1] and rows[-1].jobs == [] else _("from code")
+    return _("from code")

@@ -1,6 +1,6 @@
 """Finds the limit, or the tenant of one, that an operator means."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from string import Formatter
 from typing import NamedTuple
 
@@ -11,9 +11,16 @@ from django_backwave.core.limits import lane_of, limit_of, tenant_of
 from django_backwave.core.routes import can_give
 from django_backwave.core.typed import cleaned, exact_name, read_name
 from django_backwave.exceptions import InvalidJob
+from django_backwave.logs import get_logger
+from django_backwave.store.database import clock
 from django_backwave.store.limits import declarations
 from django_backwave.store.reads import limits as reads
 from django_backwave.store.reads import tenants
+
+logger = get_logger("names")
+
+#: The old lanes of a limit whose jobs are looked at.
+MOST_LANES = 20
 
 
 def key_of(typed: str, each: str | None, using: str) -> str:
@@ -27,13 +34,28 @@ def key_of(typed: str, each: str | None, using: str) -> str:
         typed, each = limit_of(cleaned(typed)), cleaned(typed)
     name, known, nearest = read_name(str(typed), {*code, *stored})
     if not known:
-        advice = f"Did you mean {nearest!r}?" if nearest else "Give a job limit=Limit(...) first."
-        raise InvalidJob(f"There is no limit named {shown(typed)}. {advice}")
+        raise InvalidJob(
+            f"There is no limit named {shown(typed)}. {_advice(name, nearest, {*code, *stored})}"
+        )
     if each is not None and not (stored[name] if name in stored else code[name].each):
         raise InvalidJob(f"The limit {name!r} counts for all tenants together. Leave out each.")
     if name not in stored:
         declarations.declare({name: code[name]._replace(jobs=())}, using=using)
     return name if each is None else lane_of(name, _tenant(name, each, {*code, *stored}, using))
+
+
+def _advice(name: str, nearest: str | None, known: Collection[str]) -> str:
+    if (task := registry.resolve(name)) and limits.of(task):
+        return f"That job has: {_quoted(each.name or '' for each in limits.of(task))}."
+    if nearest and not task:  # a job's name is near that of another job's limit
+        return f"Did you mean {nearest!r}?"
+    return (
+        "The admin's page Limits lists them." if known and not task else "Give a job limit=Limit(...) first."
+    )
+
+
+def _quoted(names: Iterable[str]) -> str:
+    return ", ".join(map(repr, sorted(names)))
 
 
 def _tenant(name: str, typed: str, names: Collection[str], using: str) -> str:
@@ -53,19 +75,35 @@ class Doubt(NamedTuple):
     text: str
 
 
+def log(key: str, found: Iterable[Doubt]) -> None:
+    """Log doubts as warnings."""
+    for doubt in found:
+        logger.warning("action=%s limit=%s: %s", doubt.action, key, doubt.text)
+
+
 def doubts(key: str, using: str) -> Iterator[Doubt]:
     """Say why numbers for a key may do nothing. Raises InvalidJob for a tenant that no job can have."""
-    discovery.discover_if_possible()
     name, tenant = limit_of(key), tenant_of(key)
-    code, row = lanes.declared(registry.tasks()), reads.rules(using=using).filter(pk=name).first()
-    if name not in code and row and not row.job_names:
-        heir = next((each for each, rule in code.items() if name in rule.was), None)
-        advice = f" Its job was moved, and now has the limit {heir!r}." if heir else ""
-        yield Doubt("unused_limit", f"No job of this code has the limit {name!r}.{advice}")
+    yield from if_unused(key, using)
     if tenant and not tenants.is_seen(name, tenant, using=using):
         yield Doubt("unknown_tenant", _unseen(name, tenant, using))
-    if tenant and row and row.set_at_once == 0:
+    if tenant and reads.rules(using=using).filter(pk=name, set_at_once=0).exists():
         yield Doubt("stopped_limit", f"The whole limit {name!r} is stopped, so no tenant starts jobs.")
+
+
+def if_unused(key: str, using: str) -> Iterator[Doubt]:
+    """Say so if no job passes a key's limit any more, although old lanes may still have its name."""
+    discovery.discover_if_possible()
+    name, code, by_job = limit_of(key), lanes.declared(registry.tasks()), reads.limits_of_jobs(using=using)
+    jobs = code[name].jobs if name in code else ()
+    if any(name in its for its in by_job.values()) or any(job not in by_job for job in jobs):
+        return  # workers have it, or will when they get this code
+    old = [each for each in reads.waiting(using=using) if limit_of(each[0]) == name][:MOST_LANES]
+    passed = {each for its in reads.gates_of_lanes(old, clock.read(using), using=using) for each in its}
+    if name not in passed:
+        heirs = {*passed, *(each for job in (name, *jobs) for each in by_job.get(job, ()))}
+        advice = f" Its jobs now have: {_quoted(heirs)}." if heirs else ""
+        yield Doubt("unused_limit", f"No job passes the limit {name!r} any more.{advice}")
 
 
 def _unseen(name: str, tenant: str, using: str) -> str:
@@ -80,7 +118,8 @@ def _unseen(name: str, tenant: str, using: str) -> str:
     )
     seen = {each for each in tenants.some(name, using=using) if _fits(formats, each)}
     filled = [_filled(each, tenant) for each in formats]
-    nearest = next((each for each in filled if each in seen), None) or exact_name(tenant, seen).nearest
+    meant = (each for each in filled if each != tenant and tenants.is_seen(name, each, using=using))
+    nearest = next(meant, None) or exact_name(tenant, seen).nearest
     advice = f" Did you mean {lane_of(name, nearest)!r}?" if nearest else ""
     if not _fits(formats, tenant):
         raise InvalidJob(

@@ -37,6 +37,7 @@ class Head(NamedTuple):
     lane: str
     job_id: UUID
     name: str
+    due_at: datetime
 
 
 class Numbers(NamedTuple):

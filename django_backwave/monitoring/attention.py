@@ -28,7 +28,7 @@ WORDS = {
     "given-up": gettext_lazy("given up"),
     "failing": gettext_lazy("failing"),
     "late": gettext_lazy("late"),
-    "behind": gettext_lazy("behind its limit"),
+    "behind": gettext_lazy("behind"),
     "unserved": gettext_lazy("unserved"),
     "silent": gettext_lazy("silent"),
     "paused": gettext_lazy("paused"),

@@ -76,6 +76,8 @@ def report(tenant): ...
         (lambda: export.enqueue(None), "string or a number"),
         (lambda: many(push, ["a", "\0"]), "push"),
         (lambda: operations.set_limit("crn", at_once=1), "no limit named 'crn'"),
+        (lambda: operations.set_limit("push", at_once=1), "That job has: 'crm'."),
+        (lambda: operations.set_limit("zzz", at_once=1), "The admin's page Limits lists them."),
         (lambda: operations.set_limit("crm"), "needs at_once"),
         (lambda: operations.set_limit("crm", each="a", at_once=1), "all tenants together"),
     ],

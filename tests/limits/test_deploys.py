@@ -1,6 +1,7 @@
 """The worker's code decides which gates a job passes, whatever lane an earlier release has put it in."""
 
 from collections import Counter
+from functools import partial
 
 import pytest
 
@@ -121,14 +122,25 @@ def test_a_stop_follows_a_job_that_is_moved_back():
     assert Hand([changed(single, aliases=("moved",))]).start() == []
 
 
-def test_numbers_for_the_former_name_get_a_warning(monkeypatch, caplog):
+@pytest.mark.parametrize(
+    "operate",
+    [partial(operations.set_limit, at_once=0), operations.reset_limit, operations.open_limit],
+    ids=["set", "reset", "open"],
+)
+@pytest.mark.parametrize(
+    "new", [moved(single), changed(single, limit=Limit("moved", at_once=1))], ids=["moved", "renamed"]
+)
+@pytest.mark.parametrize("here", ["old", "new"])
+def test_the_former_name_of_a_limit_gets_a_warning(monkeypatch, caplog, operate, new, here):
+    monkeypatch.setattr(registry, "tasks", lambda: [single if here == "old" else new])
     Hand([single]).start()
-    Hand([moved(single)]).start()
-    monkeypatch.setattr(registry, "tasks", lambda: [moved(single)])
-    operations.set_limit("single", at_once=0)
+    many(single, "aa")
+    operate("single")
+    assert "unused_limit" not in caplog.text
+    Hand([new]).start()
+    operate("single")
 
-    assert "action=unused_limit limit=single" in caplog.text
-    assert "now has the limit 'moved'" in caplog.text
+    assert "No job passes the limit 'single' any more. Its jobs now have: 'moved'." in caplog.text
 
 
 def test_a_backlog_from_before_each_is_divided_without_attempts():

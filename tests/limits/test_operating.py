@@ -146,5 +146,10 @@ def test_the_admin_counts_jobs_under_each_limit_of_a_list(ana):
     assert "Running 2 of 5" in text_of(page)
     assert "Waiting 3" in text_of(page)
     assert "Together with per tenant" in text_of(page)
+    operations.set_limit("in all", at_once=2)
+    assert "Together with in all shut now" in text_of(
+        ana.get(url("limit", "change", quote("per tenant"))).text
+    )
+    operations.reset_limit("in all")
     assert waiter.id in page
     assert re.search(r"in all 2 of 5 \S \S 3 ", text_of(ana.get(url("limit", "changelist")).text))

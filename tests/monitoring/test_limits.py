@@ -6,10 +6,11 @@ import re
 import pytest
 from django.test import Client
 
-from django_backwave import Limit, enqueue_many, operations
+from django_backwave import JobState, Limit, enqueue_many, operations
 from django_backwave.core.outcome import Snoozed
 from django_backwave.models import Job
 from django_backwave.store.doctor import Severity, examine
+from django_backwave.store.reads import limits
 from tests.factories import after
 from tests.latches.support import end
 from tests.limits.handlers import both, export, push, resize, single, text
@@ -158,6 +159,51 @@ def test_a_pace_is_no_alarm(admin_client):
     six_hours_old()
 
     assert said(admin_client) == on_purpose(series("sms", "pace"))
+
+
+def test_a_quick_pace_does_not_hide_that_slots_are_lacking(admin_client):
+    enqueue_many(text, [((), {})] * 9)
+    start()
+    six_hours_old(concurrency=2)
+
+    assert said(admin_client) == LATE | {"overview": ["late limit-closed"]}
+
+
+def test_a_closing_that_has_ended_does_not_either(admin_client, clock):
+    many(push, "aaaa")
+    end(start(2)[0], Snoozed(1, closes=True))
+    Job.objects.filter(state=JobState.READY).delete()
+    clock.advance(seconds=1)
+    six_hours_old(concurrency=1)
+
+    assert said(admin_client)["scale by"] == HOURS + 1
+
+
+def test_a_full_limit_without_workers_asks_for_one():
+    many(single, "aa")
+    start()
+    Job.objects.update(due_at=after(-HOURS))
+
+    assert scrape()["queue_oldest_due_age_seconds default default"] == HOURS
+
+
+def test_a_first_job_that_starts_during_the_read_still_counts(monkeypatch):
+    many(single, "aaa")
+    start(queue="other")
+    six_hours_old()
+    read = limits.gates_of_jobs
+    monkeypatch.setattr(limits, "gates_of_jobs", lambda *args, **kwargs: start() and read(*args, **kwargs))
+
+    assert scrape()[series("single", "full")] == HOURS
+
+
+def test_a_stopped_tenant_is_found_among_many_lanes():
+    many(export, "0")
+    six_hours_old()
+    operations.set_limit("export", each="tenant:0", at_once=0)
+    many(export, range(1, 450))
+
+    assert scrape()[series("export", "stopped")] == HOURS
 
 
 def test_a_closing_is_no_alarm(admin_client):

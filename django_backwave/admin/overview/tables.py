@@ -153,7 +153,7 @@ def _condition(queue: str, figures: Figures) -> str:
     if figures.ages.get(queue, 0) > LATE:
         return display.badge(WORDS["late"], "bad")
     waits = (each for each in figures.lane_waits if each.queue == queue and each.cause is Cause.FULL)
-    return display.badge(WORDS["behind"], "bad") if any(each.age > LATE for each in waits) else ""
+    return display.badge(_("behind its limit"), "bad") if any(each.age > LATE for each in waits) else ""
 
 
 def _oldest(queue: str, figures: Figures) -> str:

@@ -2,8 +2,8 @@
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from datetime import datetime
-from itertools import batched
+from datetime import UTC, datetime
+from itertools import batched, starmap
 from uuid import UUID
 
 from django.db import connections
@@ -44,7 +44,7 @@ def read_heads(
     connection, heads = connections[using], list[Head]()
     at = InstantField().get_db_prep_value(clock.read(using, now), connection)
     head = f"""SELECT * FROM (
-        SELECT lane, id, name FROM {connection.ops.quote_name(Job._meta.db_table)}
+        SELECT lane, id, name, due_at FROM {connection.ops.quote_name(Job._meta.db_table)}
          WHERE state = {WAITING} AND queue = %s AND lane = %s AND due_at <= %s AND attempt < {LAST_ATTEMPT}
            AND (expires_at IS NULL OR expires_at > %s)
          ORDER BY priority DESC, due_at, id LIMIT 1) head"""
@@ -52,9 +52,13 @@ def read_heads(
         for batch in batched(lanes, HEADS):
             values = [value for lane in batch for value in (queue, lane, at, at)]
             cursor.execute(" UNION ALL ".join([head] * len(batch)), values)
-            heads += [Head(lane, UUID(str(job_id)), name) for lane, job_id, name in cursor.fetchall()]
-    require(all(isinstance(each.name, str) for each in heads))
+            heads += starmap(_head, cursor.fetchall())
     return heads
+
+
+def _head(lane: str, job_id: object, name: str, due_at: object) -> Head:
+    require(isinstance(name, str))
+    return Head(lane, UUID(str(job_id)), name, datetime.fromisoformat(str(due_at)).replace(tzinfo=UTC))
 
 
 def read_gates(keys: Collection[str], using: str, now: datetime | None) -> Sight:

@@ -40,11 +40,13 @@ def read_heads(
     queue: str, lanes: Sequence[str], past: Mapping[str, protocol.Place], *, using: str, now: datetime | None
 ) -> list[Head]:
     """Return the next job of each lane that has one. ``past``: where to begin in some of the lanes."""
-    first = _first_sql("j.id, j.name", "", "1", clock.statement_sql(now), past=bool(past))
+    columns = f"j.id, j.name, ({readable('j.due_at')}) AT TIME ZONE 'UTC'"
+    first = _first_sql(columns, "", "1", clock.statement_sql(now), past=bool(past))
     sql = f"""SELECT turn.lane, head.* FROM unnest(%(lanes)s::varchar[]) AS turn(lane) {_PAST if past else ""}
                CROSS JOIN LATERAL ({first}) head"""
     values = {"queue": queue, "lanes": arrays.texts(lanes), "now": now, **_past_values(past)}
-    return [Head(*row) for row in plans.fetch("heads", sql, values, using=using)]
+    rows = plans.fetch("heads", sql, values, using=using)
+    return [Head(lane, job_id, name, due_at.replace(tzinfo=UTC)) for lane, job_id, name, due_at in rows]
 
 
 def _first_sql(columns: str, condition: str, limit: str, statement: str, *, past: bool) -> str:

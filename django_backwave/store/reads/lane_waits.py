@@ -1,24 +1,23 @@
 """Reads how long the first jobs of lanes have waited, and for what. The cost does not grow with the jobs."""
 
+import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
 from functools import cache, partial
-from itertools import batched
 from uuid import UUID
 
 from django.db.models import Count
 
-from django_backwave.core.limits import Gate, Head, lane_of, limit_of
+from django_backwave.core.limits import Gate, lane_of, limit_of
 from django_backwave.durations import seconds_between
-from django_backwave.models import Lease
+from django_backwave.models import Lease, Limit
 from django_backwave.reasons import Reason, reason
 from django_backwave.store.engines import engine
 from django_backwave.store.limits.lanes import PAGE, queues_with_waiting
 from django_backwave.store.operate.pause import Pauses
-from django_backwave.store.orders import waiting_jobs
 from django_backwave.store.reads import limits, monitor
 
 #: The statements that list the lanes of one limit, and those of one queue.
@@ -27,8 +26,11 @@ PAGES_OF_A_LIMIT, PAGES_OF_A_QUEUE = 10, 50
 #: If not all lanes are listed, those of so many of the longest running jobs are added.
 HOLDERS = 20
 
-#: Seconds for which a closing, a spent pace or a taken place still explains a wait.
+#: Seconds for which a spent pace or a taken place still explains a wait.
 LATELY = 60.0
+
+#: A gate that opens within so many seconds, or has just opened, says little about a long wait.
+SOON = 2.0
 
 
 class Cause(StrEnum):
@@ -59,26 +61,25 @@ class Wait:
 
 def waits(at: datetime, paused: Pauses, *, using: str) -> list[Wait]:
     """Return the longest waits first. Paused jobs don't count."""
+    stopped = cache(partial(_stopped_lanes, using))
     heads = [
         (queue, head)
         for queue in queues_with_waiting(using)
         if queue not in paused.queues
-        for head in limits.heads(queue, _some_lanes(queue, using), at, using=using)
+        for head in limits.heads(queue, _some_lanes(queue, stopped, using), at, using=using)
         if head.name not in paused.names
     ]
     if not heads:
         return []
     gates = limits.gates_of_jobs([(head.lane, head.name) for _, head in heads], at, using=using)
-    due, free_slots = _due_times([head for _, head in heads], using), cache(partial(_free_slots, at, using))
     rooms = _rooms(gate for its in gates.values() for gate in its.values() if gate)
+    free_slots = _free_slots({queue for queue, _ in heads}, at, using)
     longest = dict[tuple[str, str, Cause], Wait]()
-    for queue, head in sorted(
-        (each for each in heads if each[1].job_id in due), key=lambda e: due[e[1].job_id]
-    ):
+    for queue, head in sorted(heads, key=lambda each: each[1].due_at):
         its = [gate for gate in gates[head.lane, head.name].values() if gate]
-        cause, gate = _cause(its, rooms, partial(free_slots, queue))
+        cause, gate = next(_causes(its, rooms, free_slots.get(queue)), (Cause.WORKERS, None))
         name = gate.name if gate else head.lane.removesuffix("/")
-        age = seconds_between(due[head.job_id], at)
+        age = seconds_between(head.due_at, at)
         wait = Wait(queue=queue, limit=limit_of(name), cause=cause, age=age, gate=name, job_id=head.job_id)
         longest.setdefault((queue, wait.limit, cause), wait)
     return list(longest.values())
@@ -93,8 +94,8 @@ def with_lanes(ages: dict[str, float], found: Iterable[Wait]) -> dict[str, float
     return ages
 
 
-def _some_lanes(queue: str, using: str) -> list[str]:
-    """Return a queue's lanes; of a limit with many, the last ones and those of long-running jobs."""
+def _some_lanes(queue: str, stopped: Callable[[], list[str]], using: str) -> list[str]:
+    """Return a queue's lanes; of many, the last ones, the stopped ones, and those of long-running jobs."""
     found, below, pages, is_all = list[str](), None, Counter[str](), True
     for _ in range(PAGES_OF_A_QUEUE):
         lanes, more = limits.unless_unreadable(
@@ -111,13 +112,13 @@ def _some_lanes(queue: str, using: str) -> list[str]:
     if not is_all:
         running = Lease.objects.using(using).filter(queue=queue, lane__gt="", started_at__isnull=False)
         found += running.order_by("started_at").values_list("lane", flat=True)[:HOLDERS]
+        found += stopped()
     return list(dict.fromkeys(found))
 
 
-def _due_times(heads: Sequence[Head], using: str) -> dict[UUID, datetime]:
-    jobs = waiting_jobs(using).only("due_at").readable().values_list("pk", "due_at")
-    batches = batched((head.job_id for head in heads), 500)
-    return {job_id: due_at for batch in batches for job_id, due_at in jobs.filter(pk__in=batch)}
+def _stopped_lanes(using: str) -> list[str]:
+    rows = Limit.objects.using(using).readable().filter(set_at_once=0, pk__contains="/")
+    return list(rows.values_list("pk", flat=True)[:PAGE])
 
 
 def _rooms(gates: Iterable[Gate]) -> Counter[str]:
@@ -128,24 +129,30 @@ def _rooms(gates: Iterable[Gate]) -> Counter[str]:
     return rooms
 
 
-def _free_slots(at: datetime, using: str, queue: str) -> int:
+def _free_slots(queues: set[str], at: datetime, using: str) -> dict[str, int]:
+    """Return the free slots of each queue that has live workers."""
+    workers = monitor.live_workers(using=using, now=at)
     held = dict(Lease.objects.using(using).order_by().values_list("worker").annotate(Count("pk")))
-    workers = (each for each in monitor.live_workers(using=using, now=at) if each.serves(queue))
-    return sum(max(0, each.concurrency - held.get(each.name, 0)) for each in workers)
-
-
-def _cause(
-    gates: list[Gate], rooms: Counter[str], free_slots: Callable[[], int]
-) -> tuple[Cause, Gate | None]:
-    """Return the strongest reason for a wait, and the gate that has it."""
-    tests: dict[Cause, Callable[[Gate], bool]] = {
-        Cause.STOPPED: lambda gate: gate.numbers.at_once == 0,
-        Cause.CLOSED: lambda gate: gate.closed_for > -LATELY,
-        Cause.PACE: _was_out_of_starts,
-        Cause.FULL: lambda gate: _is_full(gate, rooms[limit_of(gate.row.key)], free_slots),
+    return {
+        queue: sum(max(0, each.concurrency - held.get(each.name, 0)) for each in serving)
+        for queue in queues
+        if (serving := [each for each in workers if each.serves(queue)])
     }
-    found = ((cause, gate) for cause, applies in tests.items() for gate in gates if applies(gate))
-    return next(found, (Cause.WORKERS, None))
+
+
+def _causes(gates: list[Gate], rooms: Counter[str], free_slots: int | None) -> Iterator[tuple[Cause, Gate]]:
+    """Yield the limits' reasons for a wait, the strongest first. ``free_slots``: None without workers."""
+    yield from ((Cause.STOPPED, gate) for gate in gates if gate.numbers.at_once == 0)
+    yield from ((Cause.CLOSED, gate) for gate in gates if gate.closed_for > 0)
+    yield from ((Cause.PACE, gate) for gate in gates if gate.opens_in > SOON)
+    if free_slots is not None:  # else nobody would sweep a dead holder, or use its place
+        yield from ((Cause.FULL, gate) for gate in gates if gate.held >= (gate.numbers.at_once or math.inf))
+    # A busy gate is open for a moment between two starts. It is to blame if workers have slots to spare.
+    if free_slots:
+        yield from ((Cause.CLOSED, gate) for gate in gates if gate.closed_for > -SOON)
+        yield from ((Cause.PACE, gate) for gate in gates if _was_out_of_starts(gate))
+        in_use = (gate for gate in gates if _has_places_in_use(gate))
+        yield from ((Cause.FULL, gate) for gate in in_use if rooms[limit_of(gate.row.key)] <= free_slots)
 
 
 def _was_out_of_starts(gate: Gate) -> bool:
@@ -154,10 +161,6 @@ def _was_out_of_starts(gate: Gate) -> bool:
     return bool(rate) and gate.row.spent > gate.numbers.burst - 1 + max(0.0, idle - LATELY) * rate
 
 
-def _is_full(gate: Gate, room: int, free_slots: Callable[[], int]) -> bool:
-    """Whether all places are held, or are free only for the moment between two jobs."""
-    if gate.numbers.at_once is None:
-        return False
+def _has_places_in_use(gate: Gate) -> bool:
     since = gate.at.timestamp() - LATELY
-    is_in_use = any(place.held or place.fence / 1e6 > since for place in gate.places)
-    return gate.held >= gate.numbers.at_once or (is_in_use and room <= free_slots())
+    return bool(gate.numbers.at_once) and any(each.held or each.fence / 1e6 > since for each in gate.places)
