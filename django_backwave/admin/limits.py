@@ -269,7 +269,7 @@ def _in_words(numbers: Numbers) -> Any:
 
 def _set_by(*rows: Limit | None) -> Any:
     if rows[-1] and rows[-1].jobs == []:
-        return display.badge(_("no job passes it"), "quiet")
+        return display.badge(_("in no code any more"), "quiet")
     for row in rows:
         if row and (row.set_at_once is not None or row.set_starts):
             return _("set by %(actor)s") % {"actor": row.set_by or _("the application")}

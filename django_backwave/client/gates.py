@@ -7,7 +7,7 @@ from typing import NamedTuple
 from django_backwave.client import discovery, lanes, limits, registry
 from django_backwave.client.payload import checked_word, shown
 from django_backwave.core.bounds import LANE_LENGTH
-from django_backwave.core.limits import lane_of, limit_of, tenant_of
+from django_backwave.core.limits import Numbers, Rule, lane_of, limit_of, tenant_of
 from django_backwave.core.routes import can_give
 from django_backwave.core.typed import cleaned, exact_name, read_name
 from django_backwave.exceptions import InvalidJob
@@ -33,6 +33,8 @@ def key_of(typed: str, each: str | None, using: str) -> str:
     if each is None and tenant_of(cleaned(str(typed))):
         typed, each = limit_of(cleaned(typed)), cleaned(typed)
     name, known, nearest = read_name(str(typed), {*code, *stored})
+    if not known and any(limit_of(lane) == name for lane, _, _ in reads.waiting(using=using)):
+        code[name], known = Rule(False, Numbers()), True  # the code has dropped it before any worker saw it
     if not known:
         raise InvalidJob(
             f"There is no limit named {shown(typed)}. {_advice(name, nearest, {*code, *stored})}"
@@ -40,7 +42,7 @@ def key_of(typed: str, each: str | None, using: str) -> str:
     if each is not None and not (stored[name] if name in stored else code[name].each):
         raise InvalidJob(f"The limit {name!r} counts for all tenants together. Leave out each.")
     if name not in stored:
-        declarations.declare({name: code[name]._replace(jobs=())}, using=using)
+        declarations.declare({name: code[name]}, set(), using=using)
     return name if each is None else lane_of(name, _tenant(name, each, {*code, *stored}, using))
 
 

@@ -94,7 +94,11 @@ def declared(tasks: Iterable[BackWaveTask]) -> dict[str, Rule]:
             was = (
                 tuple(each for each in task.aliases if "/" not in each) if name == task.job_name else rule.was
             )
-            found[name] = rule._replace(jobs=(*rule.jobs, task.job_name, *task.aliases), was=was)
+            found[name] = rule._replace(
+                jobs=(*rule.jobs, task.job_name, *task.aliases),
+                was=was,
+                formats=(*rule.formats, *filter(None, [limit.each])),
+            )
     _check_lists(limited)
     return found
 

@@ -65,6 +65,7 @@ class Rule(NamedTuple):
     numbers: Numbers
     jobs: tuple[str, ...] = ()
     was: tuple[str, ...] = ()
+    formats: tuple[str, ...] = ()  # of its tenants
 
 
 class LimitRow(NamedTuple):
@@ -85,6 +86,11 @@ class LimitRow(NamedTuple):
     turn: str | None = None
     turn_since: int | None = None
     turn_until: int | None = None
+
+    @property
+    def next_takes(self) -> int:
+        """The value of ``takes`` after one more write."""
+        return self.takes % LAST_COUNT + 1
 
     def over(self, numbers: Numbers) -> Numbers:
         """Return numbers with those that an operator has set here. No tenant's number lifts a stop."""
@@ -123,7 +129,7 @@ class Gate:
         self.row, self.numbers, self.places, self.at = row, numbers, places, at
         self.shared, self.has_row = shared, has_row
         self.held = sum(place.held for place in places)
-        self.kept = 0  # starts that are left to another queue
+        self.kept = 0  # starts that are left to others, who have asked for their turn
         self.closed_for = (row.closed_until - at).total_seconds() if row.closed_until else -math.inf
         self.level = 0.0
         if rate := numbers.rate:

@@ -1,7 +1,8 @@
-"""Lets queues take turns at a gate that they share, when different workers serve them.
+"""Lets the lanes of different queues and limits take turns at a gate that they share.
 
-The worker that frees a place fills it again before any other can look. So a limit's row names the queue that
-filled the gate last. Another queue that has waited asks for the turn, and the others leave it one start.
+The worker that frees a place fills it again before any other can look, and a job that needs two busy gates
+rarely finds both free. So a limit's row names who filled the gate last. Another that has waited asks for the
+turn, and all others leave it one start.
 
 A turn only ever lowers a gate's room. It is kept for a time that is short beside the wait before it, so the
 gate is rarely idle. All times are by the database's clock.
@@ -26,6 +27,10 @@ LONGEST_KEPT = 10.0
 #: Shares of the wait so far: the time to the next look, how late that look may come, and the time kept.
 LOOK, LATE, KEPT = 0.1, 0.125, 0.5
 
+#: A place is kept idle while its job waits at another gate, but only for so many seconds of each hour: the
+#: other gate's holder may hang.
+LONGEST_IDLE = 600.0
+
 _SECOND = 1_000_000
 
 
@@ -38,61 +43,69 @@ class Turn(NamedTuple):
 
 
 class Turns:
-    """One queue's part in this, in one worker."""
+    """The part of one limit's lanes in one queue, in one worker."""
 
-    def __init__(self, queue: str, *, asks: bool) -> None:
-        self._queue, self._asks = queue, asks
+    def __init__(self, name: str, *, asks: bool) -> None:
+        self._name, self._asks = name, asks
+        self._waits_since: float | None = None
         self._looks_at: float | None = None  # when the next take should come
         self.looks_in = math.inf
 
     def leave_kept(self, gates: Iterable[Gate]) -> None:
-        """Leave one start at each gate at which another queue has asked."""
+        """Leave one start at each gate at which another has asked."""
         for gate in gates:
-            gate.kept = int(gate.row.turn != self._queue and 0 < _kept_for(gate) <= LONGEST_KEPT)
+            gate.kept = int(gate.row.turn != self._name and 0 < _kept_for(gate) <= LONGEST_KEPT)
 
     def taken(self, starts: Counter[Gate]) -> Iterator[tuple[Gate, Turn]]:
         """Yield what to write for starts that are about to be made. With one queue that happens once."""
         for gate, count in starts.items():
-            if gate.row.turn == self._queue:
+            if gate.row.turn == self._name:
                 changes = gate.row.turn_until is not None
             else:
                 fills = gate.shared and gate.room(count + 1) == count
                 changes = fills and not gate.kept and _waited(gate) >= ASK_AFTER
             if changes:
-                yield gate, Turn(self._queue, fence_at(gate.at))
+                yield gate, Turn(self._name, fence_at(gate.at))
 
     def asked(self, routes: Iterable[Sequence[Gate]]) -> list[tuple[Gate, Turn]]:
-        """Return what to write for the lanes that only other queues hold up, and set ``looks_in``."""
+        """Return what to write for a lane that only others hold up, and set ``looks_in``."""
         wanted = self._wanted(routes) if self._asks else []
+        shut = [gate for gate in wanted if not gate.room(1)]
         looks_at, self._looks_at, self.looks_in = self._looks_at, None, math.inf
-        if not wanted:
+        if not shut:
+            self._waits_since = None
             return []
-        now, waited = wanted[0].at.timestamp(), min(map(_waited, wanted))
+        now, waited = shut[0].at.timestamp(), min(map(_waited, shut))
         self.looks_in = min(max(SHORTEST_LOOK, ASK_AFTER - waited, LOOK * waited), LONGEST_LOOK)
-        self._looks_at = now + self.looks_in
-        # A worker that comes late has had no free slot. It would leave a kept place idle.
-        is_punctual = looks_at is not None and now - looks_at <= LATE * waited
+        self._looks_at, self._waits_since = now + self.looks_in, self._waits_since or now
         keep = min(KEPT * waited, LONGEST_KEPT)
-        opens_soon = all(gate.opens_in <= keep / 2 for gate in wanted)
-        if waited < ASK_AFTER or not is_punctual or not opens_soon:
+        may_ask = (
+            waited >= ASK_AFTER
+            # A worker that comes late has had no free slot. It would leave a kept place idle.
+            and looks_at is not None
+            and now - looks_at <= LATE * waited
+            # All gates or none, or two could each hold one that the other needs.
+            and all(not gate.kept and gate.opens_in <= keep / 2 for gate in wanted)
+        )
+        if not may_ask:
             return []
         return [
-            (gate, Turn(self._queue, gate.row.turn_since, fence_at(gate.at) + int(keep * _SECOND)))
-            for gate in wanted
-            if not gate.kept and not keep / 2 < _kept_for(gate) <= LONGEST_KEPT
+            (gate, Turn(self._name, gate.row.turn_since, fence_at(gate.at) + int(keep * _SECOND)))
+            for gate in (wanted if (now - self._waits_since) % 3600 < LONGEST_IDLE else shut)
+            if not keep / 2 < _kept_for(gate) <= LONGEST_KEPT
         ]
 
     def _wanted(self, routes: Iterable[Sequence[Gate]]) -> list[Gate]:
-        """Return the shut gates of the first lane that could start a job if it had the turn at them."""
+        """Return the contested gates of the first lane that could start a job if it had the turn at them."""
         for gates in routes:
             shut = [gate for gate in gates if not gate.room(1)]
             if shut and all(map(self._is_contested, shut)):
-                return shut
+                return list(filter(self._is_contested, gates))
         return []
 
     def _is_contested(self, gate: Gate) -> bool:
         has_asked = gate.row.turn_until is not None
-        is_of_others = has_asked or gate.row.turn not in (None, self._queue)
+        is_of_others = has_asked or gate.row.turn not in (None, self._name)
         return is_of_others and gate.shared and gate.numbers.at_once != 0 and gate.closed_for <= 0
 
 

@@ -222,6 +222,7 @@ class _Row(NamedTuple):
     may_wait: bool = True
     fence: int | None = None
     gate: str | None = None  # what a SlowDown closes
+    paces: tuple[tuple[str, int], ...] = ()  # the gates that counted its start, each with its ``takes`` since
 
 
 class Claimed(_Row):

@@ -22,7 +22,7 @@ class Migration(migrations.Migration):
             model_name="limit",
             name="turn",
             field=django_backwave.models.fields.ExactCharField(
-                max_length=100, null=True, verbose_name="turn"
+                max_length=255, null=True, verbose_name="turn"
             ),
         ),
         migrations.AddField(

@@ -3,7 +3,7 @@
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.core.bounds import ACTOR_LENGTH, LANE_LENGTH, QUEUE_LENGTH
+from django_backwave.core.bounds import ACTOR_LENGTH, LANE_LENGTH
 from django_backwave.models.fields import ExactCharField, InstantField, JSONTextField
 from django_backwave.models.readable import Readable
 
@@ -33,9 +33,9 @@ class Limit(models.Model):
     takes = models.BigIntegerField(_("takes"), default=0)
     closed_until = InstantField(_("closed until"), null=True)
 
-    # The queue that filled it at turn_since. With turn_until: the queue for which one start is kept until
-    # then. Both are Unix times in microseconds.
-    turn = ExactCharField(_("turn"), max_length=QUEUE_LENGTH, null=True)
+    # Whose jobs filled it at turn_since, as "first limit/queue". With turn_until: for whom one start is kept
+    # until then. Both are Unix times in microseconds.
+    turn = ExactCharField(_("turn"), max_length=LANE_LENGTH, null=True)
     turn_since = models.BigIntegerField(_("turn since"), null=True)
     turn_until = models.BigIntegerField(_("turn until"), null=True)
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 from datetime import datetime
 from operator import attrgetter
 
-from django_backwave.core.outcome import REFUSED, InDoubt, Snoozed
+from django_backwave.core.outcome import REFUSED, InDoubt, Snoozed, Unroutable
 from django_backwave.core.protocol import Report, Verdict
 from django_backwave.core.states import GIVEN_UP, AttemptOutcome
 from django_backwave.core.work import AttemptKey
@@ -42,7 +42,7 @@ def settle(
     progress that no heartbeat has written, go with its outcome. One row that the database
     refuses is recorded as a failed attempt with that cause; the others are not delayed by it.
     """
-    _close_gates(reports, using, now)
+    _tell_gates(reports, using, now)
     ordered = _ordered(reports)
     verdicts = _resolved(ordered, worker=worker, using=using)
     entries = [
@@ -81,7 +81,7 @@ def settle_and_take(
     in_doubt = any(isinstance(report.outcome, InDoubt) for report in reports)
     entries = [entry_of(report, unroutable_grace=unroutable_grace) for report in _ordered(reports)]
     if together is not None and not in_doubt and not _may_be_followed(entries):
-        _close_gates(reports, using, now)
+        _tell_gates(reports, using, now)
         looked = look(order, using=using, now=now)
         try:
             verdicts, took = together(entries, looked, worker=worker, using=using, now=now)
@@ -96,14 +96,18 @@ def settle_and_take(
     return verdicts, take(order, worker=worker, using=using, now=now)
 
 
-def _close_gates(reports: Sequence[Report], using: str, now: datetime | None) -> None:
-    """Carry out ``SlowDown`` before the outcome frees its place, or the next job would meet the same 429."""
+def _tell_gates(reports: Sequence[Report], using: str, now: datetime | None) -> None:
+    """Carry out ``SlowDown`` before the outcome frees its place, or the next job would meet the same 429.
+
+    A job that this worker can't route has used no start.
+    """
     slowed = (
         (each.job.gate, each.outcome.seconds)
         for each in reports
         if each.job.gate and isinstance(each.outcome, Snoozed) and each.outcome.closes
     )
     gates.close(slowed, using=using, now=now)
+    gates.give_back((each.job for each in reports if isinstance(each.outcome, Unroutable)), using=using)
 
 
 def _may_be_followed(entries: Sequence[Entry]) -> bool:

@@ -5,7 +5,7 @@ It has no thread of its own, so ``run_jobs()`` and the simulator use it too.
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import datetime
 from itertools import groupby
 
@@ -13,7 +13,8 @@ from django_backwave.client import lanes as code
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.driver.dispatch import lanes_of
 from django_backwave.core.limits import limit_of
-from django_backwave.store.limits import declarations, lanes
+from django_backwave.core.work import AttemptKey, Claimed
+from django_backwave.store.limits import declarations, gates, lanes
 from django_backwave.store.limits.take import Setup, Taker
 from django_backwave.store.orders import Order, Taken
 from django_backwave.worker import clock
@@ -43,7 +44,9 @@ class Lanes:
         """``thorough``: every look is at all lanes, because the caller ends when it finds nothing."""
         tasks = list(tasks)
         self.declared = code.declared(tasks)
-        self._is_declared = not self.declared
+        self._names = {name for task in tasks for name in (task.job_name, *task.aliases)}
+        self._is_declared = False
+        self._last: list[Claimed] = []  # what the last take has started
         self._using, self._thorough, self._monotonic = using, thorough, monotonic
         asks = not (thorough or strict)  # a strict worker would ask for its later queues too
         self._setup = Setup(worker, code.routes(tasks), random, monotonic, paced, not thorough, asks)
@@ -54,7 +57,8 @@ class Lanes:
 
     def scan(self, queues: Sequence[str] | None) -> dict[str, float]:
         """Return the queues with lanes, as the driver names them, to add to a scan's answer."""
-        self._declare()
+        if self.declared:  # else a take does it, so that workers without lanes send nothing
+            self._declare()
         owed = self._monotonic() < self._list_at and not self._thorough
         if not owed:
             self._list(queues)
@@ -64,7 +68,8 @@ class Lanes:
         return due
 
     def _declare(self) -> None:
-        self._is_declared = self._is_declared or declarations.declare(self.declared, using=self._using)
+        if not self._is_declared:
+            self._is_declared = declarations.declare(self.declared, self._names, using=self._using)
 
     def _list(self, queues: Sequence[str] | None) -> None:
         began, listing = self._monotonic(), self._listing or lanes.listing(queues, using=self._using)
@@ -81,7 +86,7 @@ class Lanes:
     def _add(self, found: Iterable[tuple[str, str]]) -> None:
         for (queue, limit), group in groupby(sorted(found), lambda each: (each[0], limit_of(each[1]))):
             if limit not in self._takers[queue]:
-                self._takers[queue][limit] = Taker(queue, self._setup)
+                self._takers[queue][limit] = Taker(queue, limit, self._setup)
             self._takers[queue][limit].ring.add(lane for _, lane in group)
 
     def take(self, order: Order, *, now: datetime | None = None) -> Taken:
@@ -95,7 +100,7 @@ class Lanes:
             parts.append(self._take_from(limit, order._replace(limit=room), now))
             if not parts[-1].more:
                 dry.add(limit)
-        jobs = [job for part in parts for job in part.jobs]
+        jobs = self._last = [job for part in parts for job in part.jobs]
         lined = tuple(each for part in parts for each in part.lined)
         self._add(lined)
         more = bool(lined or takers.keys() - dry)
@@ -116,6 +121,10 @@ class Lanes:
         elif taken.jobs:  # else it keeps its turn, because other limits' lanes may wait at the same gate
             takers[limit] = takers.pop(limit)
         return taken
+
+    def handed_back(self, attempts: Collection[AttemptKey]) -> None:
+        """Give back the starts of a take that came too late for a worker that stops."""
+        gates.give_back((job for job in self._last if job.key in attempts), using=self._using)
 
     def line_up(self, taken: Taken, order: Order, *, now: datetime | None = None) -> Taken:
         """Return an ordinary claim without the limited jobs that it has brought, which go to their lanes.

@@ -191,6 +191,7 @@ class Pump:
                 return Settled(clock.monotonic(), verdicts)
             case ReleaseUnknown(known):
                 released = release_unknown(known, worker=worker.name, using=using)
+                self.lanes.handed_back(released)
                 more = holds_unknown(known, worker=worker.name, using=using)
                 if released:
                     worker.notifier.log(logging.WARNING, "action=released_unknown count=%s", len(released))

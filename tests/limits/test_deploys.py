@@ -7,11 +7,12 @@ import pytest
 
 from django_backwave import JobState, Limit, models, operations, why
 from django_backwave.client import registry
-from django_backwave.core.outcome import Snoozed
+from django_backwave.core.outcome import Snoozed, Unroutable
 from django_backwave.models import Job
+from django_backwave.store.release import release_unknown
 from django_backwave.testing import run_jobs
-from tests.factories import after
-from tests.latches.support import end
+from tests.factories import WORKER, after
+from tests.latches.support import end, now
 from tests.limits.handlers import export, free, push, resize, single
 from tests.limits.support import Hand, changed, many, start, tenants
 
@@ -176,6 +177,62 @@ def test_two_releases_with_other_limits_both_start_jobs_and_move_none():
         counts += [sum(bool(end(job)) for job in its) for its in jobs]
 
     assert (counts, dict(Job.objects.values_list("pk", "lane"))) == ([3, 1, 3, 1], lanes)
+
+
+daily = changed(export, limit=Limit("export", starts=1, per=86400, each="tenant:{tenant}"))
+
+
+def test_a_worker_that_lacks_the_job_gives_its_start_back():
+    Hand([daily]).start()
+    many(daily, "aa")
+    [job] = Hand([push]).start()
+    end(job, Unroutable("no handler"))
+    hand = Hand([daily])
+    assert len(hand.start()) == 1
+    end(job, Unroutable("no handler"))  # as after a lost reply
+
+    assert [hand.start() for _ in range(2)] == [[], []]
+    assert models.Limit.objects.get(pk="export/tenant:a").spent == 1
+
+
+def test_a_take_that_is_handed_back_at_a_stop_gives_its_starts_back():
+    many(daily, "aabb")
+    hand = Hand([daily])
+    running, late = hand.start(2)
+    hand.lanes.handed_back(release_unknown({running.key}, worker=WORKER, using="default", now=now()))
+
+    assert tenants(hand.start()) == tenants([late])
+
+
+def test_a_job_that_is_sent_to_another_lane_gives_its_start_back():
+    paced = changed(push, limit=Limit("crm", starts=1, per=86400))
+    many(changed(free, limit=paced.limit, turns="{tenant}"), "a")
+    many(paced, "a")
+
+    assert sorted(job.name for job in Hand([paced, changed(free, turns="{tenant}")]).start()) == [
+        "free",
+        "push",
+    ]
+
+
+def test_numbers_of_a_tenant_that_a_new_format_cannot_give_get_a_warning(caplog):
+    operations.set_limit("export", each="tenant:a", at_once=0)
+    Hand([export]).start()
+    assert "left_tenant" not in caplog.text
+    Hand([changed(export, limit=Limit(at_once=1, each="org:{tenant}"))]).start()
+
+    assert "action=left_tenant count=1 limits=export/tenant:a" in caplog.text
+
+
+def test_jobs_of_a_limit_that_no_worker_ever_had_are_explained_and_can_be_freed():
+    Hand([changed(free, limit=Limit("before", at_once=1))]).start()
+    result, _ = many(changed(free, limit=Limit("rolled back", at_once=1)), "ab")
+    hand = Hand([free])
+    assert hand.start() == []
+    assert "limit-unknown" in [each.code for each in why(result).reasons]
+    operations.set_limit("rolled back", at_once=5)
+
+    assert len(hand.start()) == 2
 
 
 def test_run_jobs_follows_the_code_too(monkeypatch):

@@ -1,6 +1,7 @@
 """Whose turn it is: of tenants whose jobs came due later, of limits, and of queues."""
 
 from collections import Counter
+from datetime import timedelta
 
 import pytest
 from django.db import transaction
@@ -193,10 +194,56 @@ def test_a_worker_that_rarely_has_a_free_slot_gets_turns_and_wastes_few(clock):
 
 def test_the_turn_of_a_worker_that_died_ends(clock):
     contest = Contest(clock).run(3, job_takes=5)
-    assert models.Limit.objects.get(pk="single").turn == "b"
+    assert models.Limit.objects.get(pk="single").turn == "single/b"
     del contest.looks_at["b"]
 
     assert contest.run(3).count["a"] > 1
+
+
+class TwoBusyLimits:
+    """One worker. A job needs two limits, each of which has a flood of its own."""
+
+    def __init__(self, clock):
+        crm, erp = Limit("crm", at_once=1), Limit("erp", at_once=1)
+        limits = {"a": crm, "b": erp, "ab": (Limit("sync", at_once=5), crm, erp)}
+        self.tasks = {name: changed(free, job_name=name, limit=its) for name, its in limits.items()}
+        self.clock, self.hand, self.count, self.running = clock, lasting(self.tasks.values()), Counter(), {}
+        many(self.tasks["a"], "x" * 200)
+        many(self.tasks["b"], "x" * 200)
+
+    def run(self, seconds, takes):
+        until = now() + timedelta(seconds=seconds)
+        while now() < until:
+            for job in [job for job, at in self.running.items() if at <= now()]:
+                end(job)
+                del self.running[job]
+            for job in self.hand.start():
+                self.running[job] = now() + timedelta(seconds=takes[job.name])
+                self.count[job.name] += 1
+            self.clock.advance(
+                min(
+                    min(self.running.values(), default=until) - now(),
+                    timedelta(seconds=min(1, self.hand.again_in)),
+                )
+            )
+        return self.count
+
+
+def test_a_job_that_needs_two_busy_limits_gets_its_turns(clock):
+    worker, takes = TwoBusyLimits(clock), {"a": 1.3, "b": 0.97, "ab": 1}
+    worker.run(0.5, takes)
+    many(worker.tasks["ab"], "xxx")
+
+    assert min(worker.run(11, takes).values()) >= 3
+
+
+def test_a_hung_holder_of_one_limit_does_not_keep_the_other_idle_for_ever(clock, monkeypatch):
+    monkeypatch.setattr(turns, "LONGEST_IDLE", 2)
+    worker, takes = TwoBusyLimits(clock), {"a": 50, "b": 1, "ab": 1}
+    worker.run(0.5, takes)
+    many(worker.tasks["ab"], "x")
+
+    assert 4 <= worker.run(10, takes)["b"] < 10
 
 
 def test_a_strict_worker_does_not_ask(clock):
@@ -207,7 +254,7 @@ def test_one_queue_writes_its_turn_once(clock):
     Contest(clock, "a").run(1, job_takes=0.2)
 
     assert models.Limit.objects.values_list("turn", "turn_since", "turn_until").get(pk="single") == (
-        "a",
+        "single/a",
         after(0).timestamp() * 10**6,
         None,
     )

@@ -1,11 +1,12 @@
 """Writes the limits of a worker's code to their rows. What operators have set there stays."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from datetime import datetime
 
 from django.db.models import Q
 
-from django_backwave.core.limits import Numbers, Rule
+from django_backwave.core.limits import Numbers, Rule, limit_of, tenant_of
+from django_backwave.core.routes import can_give
 from django_backwave.logs import get_logger
 from django_backwave.models import Limit
 from django_backwave.store.database import clock
@@ -18,12 +19,16 @@ _DECLARED = ("each", *Numbers._fields, "jobs")
 _INHERITED = ("set_at_once", "set_starts", "set_per", "set_by", "closed_until", "spent", "spent_at")
 
 
-def declare(declared: Mapping[str, Rule], *, using: str, now: datetime | None = None) -> bool:
-    """Write the limits of this code, and return whether they stand."""
+def declare(
+    declared: Mapping[str, Rule], job_names: Set[str], *, using: str, now: datetime | None = None
+) -> bool:
+    """Write the limits of this code, and return whether they stand. ``job_names``: all that it defines."""
     names = {*declared, *(name for rule in declared.values() for name in rule.was)}
     rows = Limit.objects.using(using).readable().filter(Q(pk__in=names) | Q(jobs__isnull=False))
     stored = {row.key: row for row in rows}
-    wanted = _as_declared(declared, stored)
+    if job_names:
+        _warn_of_tenants(declared, using)
+    wanted = _as_declared(declared, job_names, stored)
     changed = [row for row in wanted if row.key not in stored or _values(row) != _values(stored[row.key])]
     if not changed:
         return True
@@ -40,9 +45,9 @@ def declare(declared: Mapping[str, Rule], *, using: str, now: datetime | None = 
     return False
 
 
-def _as_declared(declared: Mapping[str, Rule], stored: Mapping[str, Limit]) -> list[Limit]:
+def _as_declared(declared: Mapping[str, Rule], own: Set[str], stored: Mapping[str, Limit]) -> list[Limit]:
     """Return the rows as they should be. Job names that only other workers know stay where they are."""
-    own, rows = {name for rule in declared.values() for name in rule.jobs}, []
+    rows = []
     for key in sorted({*declared, *stored}):
         old = stored.get(key) or Limit()
         rule = declared.get(key) or Rule(old.each, Numbers(old.at_once, old.starts, old.per))
@@ -74,3 +79,22 @@ def _warn_if_left(old: Limit | None, new: Limit, declared: Mapping[str, Rule]) -
     if left and not any(old.key in rule.was for rule in declared.values()):
         line = "action=left_limit limit=%s names=%s: the operator's numbers no longer hold for these jobs"
         logger.warning(line, old.key, ",".join(left))
+
+
+def _warn_of_tenants(declared: Mapping[str, Rule], using: str) -> None:
+    """Warn of an operator's numbers for tenants that the code's ``each`` can't give."""
+    operated = Q(set_at_once__isnull=False) | Q(set_starts__isnull=False)
+    keys = (
+        Limit.objects.using(using).readable().filter(operated, pk__contains="/").values_list("pk", flat=True)
+    )
+    left = [
+        key
+        for key in (keys.order_by("pk") if declared else ())
+        if (rule := declared.get(limit_of(key))) and tenant_of(key)
+        if not any(can_give(each, tenant_of(key)) for each in rule.formats)
+    ]
+    if left:
+        line = (
+            "action=left_tenant count=%s limits=%s: no job is of these tenants, so their numbers do nothing"
+        )
+        logger.warning(line, len(left), ",".join(left[:10]))

@@ -1,17 +1,19 @@
 """A worker's writes to the rows of limits and places, besides starting jobs."""
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import datetime
 from typing import Any
 
 from django.db import OperationalError
-from django.db.models import Q, QuerySet
+from django.db.models import F, Q, QuerySet
 
-from django_backwave.core.bounds import LONGEST_PERIOD
+from django_backwave.core.bounds import LAST_COUNT, LONGEST_PERIOD
 from django_backwave.core.limits import LimitRow, PlaceRow, fence_at, lane_of
 from django_backwave.core.states import RUNNING
 from django_backwave.core.turns import Turn
+from django_backwave.core.work import Claimed
 from django_backwave.models import Limit, Place
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, lost_deadlock
@@ -68,11 +70,23 @@ def close(gates: Iterable[tuple[str, float]], *, using: str, now: datetime | Non
 
 def pass_turn(seen: LimitRow, turn: Turn, *, using: str) -> None:
     """Write which queue has the turn, unless the row is locked or another worker was faster."""
-    row = Limit.objects.using(using).filter(pk=seen.key)
-    unchanged = row.filter(turn_since=seen.turn_since, turn_until=seen.turn_until)
+    _write_if(seen.key, Q(turn_since=seen.turn_since, turn_until=seen.turn_until), turn._asdict(), using)
+
+
+def give_back(unrun: Iterable[Claimed], *, using: str) -> None:
+    """Return the starts of jobs whose handlers were not called. With one start a day each is precious.
+
+    Only while no other start has followed: else the next could come too soon after that one.
+    """
+    for (key, takes), count in sorted(Counter(pace for job in unrun for pace in job.paces).items()):
+        _write_if(key, Q(takes=takes), {"spent": F("spent") - count, "takes": takes % LAST_COUNT + 1}, using)
+
+
+def _write_if(key: str, unchanged: Q, values: dict[str, Any], using: str) -> None:
+    row = Limit.objects.using(using).filter(pk=key)
     with writing(using):
-        if list(unlocked(unchanged, using=using).values_list("pk")):
-            row.update(**turn._asdict())
+        if list(unlocked(row.filter(unchanged), using=using).values_list("pk")):
+            row.update(**values)
 
 
 def prune(*, using: str, now: datetime | None = None) -> int:

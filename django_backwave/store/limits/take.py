@@ -55,11 +55,11 @@ class _Take(NamedTuple):
 class Taker:
     """Serves the lanes of one limit in one queue, in turn."""
 
-    def __init__(self, queue: str, setup: Setup) -> None:
+    def __init__(self, queue: str, limit: str, setup: Setup) -> None:
         self._setup = setup
         self.ring = Ring(setup.random, setup.monotonic, naps=setup.naps)
         self._hints = Hints()
-        self._turns = Turns(queue, asks=setup.asks)
+        self._turns = Turns(f"{limit}/{queue}", asks=setup.asks)
         self._all_flows = True  # the last take met no shut gate and no job of other code, and started jobs
         self._races = 0
         self.missing = set[str]()  # the limits that had no row at the last read
@@ -165,7 +165,7 @@ class Taker:
         ]
 
     def _pass_turns(self, grants: list[Grant], found: Gates, take: _Take) -> None:
-        """Tell other queues whose turn it is. Before the start, so that no claimed job waits for that."""
+        """Tell others whose turn it is. Before the start, so that no claimed job waits for that."""
         starts = Counter(gate for grant in grants for gate in grant.gates)
         for gate, turn in [*self._turns.taken(starts), *self._turns.asked(found.values())]:
             gates.pass_turn(gate.row, turn, using=take.using)
@@ -191,11 +191,12 @@ class Taker:
         """Return the jobs that came through their own gates, and the others."""
         jobs, wrong, code = list[Claimed](), list[Claimed](), self._setup.routes
         for grant, job in started:
-            if job and code.of_job(job) == routes[grant.lane]:
-                closes = grant.gates[0].row.key if code.may_close(job.name) else None
-                jobs.append(job._replace(may_wait=False, fence=grant.fence, gate=closes))
-            elif job:
-                wrong.append(job)
+            if job is None:
+                continue
+            paces = tuple((gate.row.key, gate.row.next_takes) for gate in grant.paces)
+            closes = grant.gates[0].row.key if code.may_close(job.name) else None
+            its = jobs if code.of_job(job) == routes[grant.lane] else wrong
+            its.append(job._replace(may_wait=False, fence=grant.fence, gate=closes, paces=paces))
         return jobs, wrong
 
     def _send_back(self, wrong: list[Claimed], take: _Take) -> bool:
@@ -206,6 +207,7 @@ class Taker:
         homes = [(job, code.own_lane(job.name, job.payload, job.lane)) for job in wrong]
         take.moved.extend(lane for _, lane in homes)
         went = lanes.line_up(homes, worker=self._setup.worker, using=take.using, now=take.now)
+        gates.give_back(wrong, using=take.using)
         mixed = {
             job.lane for job in wrong if job.lane and tenant_of(code.of_job(job)[0]) != tenant_of(job.lane)
         }

@@ -137,5 +137,5 @@ def _claimed(row: tuple[Any, ...], at: datetime) -> Claimed:
     require(_fit(*map(type, row)))
     *plain, due_at, enqueued_at, unroutable_since, expires_at = row
     since = None if unroutable_since is None else (at - to_utc(unroutable_since)).total_seconds()
-    job = Claimed._make((*plain, to_utc(due_at), to_utc(enqueued_at), at, since, True, None, None))
+    job = Claimed._make((*plain, to_utc(due_at), to_utc(enqueued_at), at, since, True, None, None, ()))
     return job._replace(may_wait=may_wait(job.failures, job.max_attempts, expires_at))

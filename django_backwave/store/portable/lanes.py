@@ -10,7 +10,7 @@ from django.db import connections
 from django.db.models import Q
 
 from django_backwave.core import protocol
-from django_backwave.core.bounds import LAST_ATTEMPT, LAST_COUNT
+from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.limits import Grant, Head, LimitRow, PlaceRow, Sight
 from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.core.work import Claimed
@@ -139,4 +139,4 @@ def _spend(started: Sequence[tuple[Grant, Claimed]], at: datetime, using: str) -
     for gate, count in Counter(gate for grant, _ in started for gate in grant.paces).items():
         level = max(0.0, gate.level - (at - gate.at).total_seconds() * gate.numbers.rate)
         rows = Limit.objects.using(using).filter(pk=gate.row.key)
-        rows.update(spent=level + count, spent_at=at, takes=gate.row.takes % LAST_COUNT + 1)
+        rows.update(spent=level + count, spent_at=at, takes=gate.row.next_takes)

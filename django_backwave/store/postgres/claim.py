@@ -164,7 +164,7 @@ def claimed_of(row: tuple[Any, ...], aware: Aware) -> Claimed:
     """Return the job in a row of a statement's answer."""
     due, enqueued, claimed, unroutable_for, may_wait = row[-5:]
     return Claimed._make(
-        (*row[1:-5], aware[due], aware[enqueued], aware[claimed], unroutable_for, may_wait, None, None)
+        (*row[1:-5], aware[due], aware[enqueued], aware[claimed], unroutable_for, may_wait, None, None, ())
     )
 
 
