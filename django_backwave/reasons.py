@@ -238,9 +238,7 @@ WORDINGS = {
     ),
     "limit-unknown": Wording(
         _("No worker has declared the limit %(limit)s."),
-        _(
-            "Start a worker whose code declares it. If no code has it any more, call set_limit()."
-        ),
+        _("Start a worker whose code declares it. If no code has it any more, call set_limit()."),
         act=True,
     ),
     "limit-stopped": Wording(

@@ -24,10 +24,11 @@ def declare(
 ) -> bool:
     """Write the limits of this code, and return whether they stand. ``job_names``: all that it defines."""
     names = {*declared, *(name for rule in declared.values() for name in rule.was)}
-    rows = Limit.objects.using(using).readable().filter(Q(pk__in=names) | Q(jobs__isnull=False))
-    stored = {row.key: row for row in rows}
+    operated = Q(set_at_once__isnull=False) | Q(set_starts__isnull=False)
+    rows = Limit.objects.using(using).readable().filter(Q(pk__in=names) | Q(jobs__isnull=False) | operated)
+    stored = {row.key: row for row in rows if "/" not in row.key}
     if job_names:
-        _warn_of_tenants(declared, using)
+        _warn_of_tenants(sorted(row.key for row in rows if tenant_of(row.key)), declared)
     wanted = _as_declared(declared, job_names, stored)
     changed = [row for row in wanted if row.key not in stored or _values(row) != _values(stored[row.key])]
     if not changed:
@@ -81,16 +82,12 @@ def _warn_if_left(old: Limit | None, new: Limit, declared: Mapping[str, Rule]) -
         logger.warning(line, old.key, ",".join(left))
 
 
-def _warn_of_tenants(declared: Mapping[str, Rule], using: str) -> None:
+def _warn_of_tenants(operated: list[str], declared: Mapping[str, Rule]) -> None:
     """Warn of an operator's numbers for tenants that the code's ``each`` can't give."""
-    operated = Q(set_at_once__isnull=False) | Q(set_starts__isnull=False)
-    keys = (
-        Limit.objects.using(using).readable().filter(operated, pk__contains="/").values_list("pk", flat=True)
-    )
     left = [
         key
-        for key in (keys.order_by("pk") if declared else ())
-        if (rule := declared.get(limit_of(key))) and tenant_of(key)
+        for key in operated
+        if (rule := declared.get(limit_of(key)))
         if not any(can_give(each, tenant_of(key)) for each in rule.formats)
     ]
     if left:
