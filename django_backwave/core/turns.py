@@ -10,7 +10,7 @@ gate is rarely idle. All times are by the database's clock.
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from django_backwave.core.limits import Gate, fence_at
@@ -67,17 +67,21 @@ class Turns:
             if changes:
                 yield gate, Turn(self._name, fence_at(gate.at))
 
-    def asked(self, routes: Iterable[Sequence[Gate]]) -> list[tuple[Gate, Turn]]:
+    def asked(self, routes: Collection[Sequence[Gate]]) -> list[tuple[Gate, Turn]]:
         """Return what to write for a lane that only others hold up, and set ``looks_in``."""
         wanted = self._wanted(routes) if self._asks else []
         shut = [gate for gate in wanted if not gate.room(1)]
-        looks_at, self._looks_at, self.looks_in = self._looks_at, None, math.inf
+        looks_at, self._looks_at = self._looks_at, None
         if not shut:
-            self._waits_since = None
+            # One that has just written its turn may have lost the start, and must notice who has won.
+            is_new = any(_waited(gate) < 2 * ASK_AFTER for gates in routes for gate in gates)
+            self._waits_since, self.looks_in = None, ASK_AFTER if is_new and self._asks else math.inf
             return []
-        now, waited = shut[0].at.timestamp(), min(map(_waited, shut))
+        now = shut[0].at.timestamp()
+        self._waits_since = self._waits_since or now
+        waited = min(now - self._waits_since + ASK_AFTER, *map(_waited, shut))
         self.looks_in = min(max(SHORTEST_LOOK, ASK_AFTER - waited, LOOK * waited), LONGEST_LOOK)
-        self._looks_at, self._waits_since = now + self.looks_in, self._waits_since or now
+        self._looks_at = now + self.looks_in
         keep = min(KEPT * waited, LONGEST_KEPT)
         may_ask = (
             waited >= ASK_AFTER

@@ -125,4 +125,4 @@ def test_what_turns_between_workers_cost():
     print(
         f"one place: {alone:.1f}/s alone, {shared / alone:.0%} of it in turns; fewest of 100: {shares[1::2]}"
     )
-    assert all(0 < share < count for share in shares[1::2])
+    assert 10 <= median(shares[1::2]) < count
