@@ -422,9 +422,14 @@ WORDINGS = {
     "schedule-late": Wording(
         _("The schedule %(name)s was due %(time)s ago, and no worker has dealt with it."),
         _(
-            "If workers run, look for action=schedules_unavailable in their logs, for an open transaction "
-            "that holds the schedule or its key, and for a key function or hook that hangs."
+            "If workers run, look for action=schedules_unavailable in their logs, and for an open "
+            "transaction that holds the schedule or its key."
         ),
+        act=True,
+    ),
+    "schedule-disputed": Wording(
+        _("Workers disagree about the schedule %(name)s. All follow %(rule)s, but some declare %(others)s."),
+        _("Give it the same time on every host. To spread times, write H instead of drawing a number."),
         act=True,
     ),
     "schedule-blocked": Wording(_("It makes no new job while its last one, %(job)s, is unfinished.")),

@@ -13,15 +13,24 @@ from datetime import datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Any
 
 from django_backwave.client import discovery
-from django_backwave.client.declarations import declared, declared_rules, find
+from django_backwave.client.declarations import declared_rules, declaring, find
 from django_backwave.client.lookup import backend_for
 from django_backwave.client.options import PER_ENQUEUE
 from django_backwave.client.payload import check_schedule_name
-from django_backwave.client.schedules import Schedule, checked, naming, next_times, storable, task_to_schedule
+from django_backwave.client.schedules import (
+    Schedule,
+    checked,
+    naming,
+    next_times,
+    repeated_key,
+    storable,
+    task_to_schedule,
+)
 from django_backwave.compat import AnyTask
 from django_backwave.conf import jobs_database
 from django_backwave.core.schedules import STORED
 from django_backwave.exceptions import InvalidSchedule, ScheduleNotFound
+from django_backwave.logs import get_logger
 from django_backwave.reasons import ScheduleAnswer, reason
 from django_backwave.rules import Cron, rule_of, stored_rule
 
@@ -66,7 +75,10 @@ def put(
             )
         )
     using = jobs_database()
-    return store.put(made.to_row(clock.read(using)), actor=actor, using=using)
+    changed = store.put(made.to_row(clock.read(using)), actor=actor, using=using)
+    if changed and (warning := repeated_key(made)):
+        get_logger("schedules").warning("action=schedule_key_repeats schedule=%s: %s", made.id, warning)
+    return changed
 
 
 def remove(name: str, *, actor: str = "") -> bool:
@@ -123,7 +135,7 @@ def run_now(name: str, *, actor: str = "") -> JobResult:
 
     status, using = find(name), jobs_database()
     row = status.row
-    schedule = Schedule.from_row(row) if row.is_stored else declared().get(row.id)
+    schedule = Schedule.from_row(row) if row.is_stored else declaring(row.id)
     if schedule is None:
         raise ScheduleNotFound(f"This code does not declare the schedule {row.name!r}, so it can't run it.")
     [job] = schedule.under(row).jobs_for([status.at], status.at).values()

@@ -123,7 +123,25 @@ def find(name: str, survey: Survey | None = None) -> Status:
                 f"Two schedules have this name. Write {CODE + text!r} or {STORED + text!r}."
             )
         if found:
-            return found[0]
+            return _until_moved(found[0], survey)
     nearest = exact_name(typed, [each.name for each in declared().values()]).nearest
     advice = f"Did you mean {nearest!r}?" if nearest else "manage.py backwave_status lists schedules."
     raise ScheduleNotFound(f"No schedule is declared or stored as {shown(name)}. {advice}")
+
+
+def _until_moved(status: Status, survey: Survey) -> Status:
+    """Return the schedule of a moved job under its former name, while workers still know it by that."""
+    from django_backwave.store.reads.schedules import Condition
+
+    if status.condition is not Condition.UNSEEN or status.row.id not in _declared:
+        return status
+    former = [id for id in _declared[status.row.id][0].former_ids if id not in _declared]
+    return max(survey.find(former), key=lambda each: each.row.done_until, default=status)
+
+
+def declaring(schedule_id: str) -> Schedule | None:
+    """Return this code's schedule that has an id, or had it."""
+    own = declared()
+    return own.get(schedule_id) or next(
+        (each for each in own.values() if schedule_id in each.former_ids), None
+    )

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from itertools import takewhile
 from typing import Any
 
 from django_backwave.client import discovery, hooks, keys, lanes, payload, registry
@@ -17,7 +18,7 @@ from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import MOST_OCCURRENCES, NAME_LENGTH
 from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.keys import OnConflict, Window
-from django_backwave.core.schedules import Row, Rule, key_of
+from django_backwave.core.schedules import CODE, Row, Rule, key_of
 from django_backwave.core.typed import exact_name
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob, InvalidSchedule
@@ -26,6 +27,9 @@ from django_backwave.rules import stored_rule
 
 #: Stands for an occurrence when a definition is checked.
 _SAMPLE = datetime(2000, 1, 1, tzinfo=UTC)
+
+#: The next instant with the same month, day, weekday and week.
+_SAME_CALENDAR = _SAMPLE.replace(year=2028)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,6 +55,11 @@ class Schedule:
         """Whether its jobs get the schedule's key. A job's own key takes that one's place."""
         return not self.overlap and self.task.key is None
 
+    @property
+    def former_ids(self) -> list[str]:
+        """The ids that it had before its job was moved, if it has its job's name."""
+        return [CODE + each for each in self.task.aliases] if self.id == CODE + self.task.job_name else []
+
     def upcoming(self, count: int = 5) -> list[datetime]:
         """Return the next occurrences in the schedule's zone, without regard to a pause or an override."""
         return next_times(self.rule, count)
@@ -63,7 +72,7 @@ class Schedule:
         """Return the job of each occurrence that has not expired. Calls the key function and the hooks."""
         task = self.task
         if self.one_at_a_time:
-            key, occurrences = keys.FixedKey(key_of(self.id)), occurrences[-1:]
+            key, occurrences = keys.FixedKey(self._own_key()), occurrences[-1:]
             task = task.with_checked(key=key, unique_for=Window.UNFINISHED, on_conflict=OnConflict.RETURN)
         jobs = {}
         for occurrence in occurrences:
@@ -80,6 +89,16 @@ class Schedule:
                     **lanes.fields_of(task, self.args, kwargs),
                 )._replace(expires=expires)
         return jobs
+
+    def _own_key(self) -> str:
+        """Return the key of its jobs. That of a former name counts while a job with it is unfinished."""
+        from django_backwave.store.reads import generations  # this module may load before the models
+
+        former = map(key_of, self.former_ids)
+        busy = (
+            key for key in former if generations.unfinished(self.task.queue_name, key, using=jobs_database())
+        )
+        return next(busy, key_of(self.id))
 
     def _kwargs(self, occurrence: datetime) -> Mapping[str, Any]:
         if self.occurrence is None:
@@ -235,3 +254,38 @@ def _check_key(schedule: Schedule) -> None:
             f"Every occurrence would have the key {shown(first.key)}, so the job would run only once. Make "
             'the occurrence a part of the key, or give the job unique_for="unfinished".'
         )
+
+
+def repeated_key(schedule: Schedule) -> str | None:
+    """Return a warning if a key comes back after others, when the job of its first time still has it."""
+    task, window = schedule.task, schedule.task.unique_for
+    if not (schedule.occurrence and isinstance(task.key, keys.KeyFormat)):
+        return None
+    if task.on_conflict is OnConflict.NEW_GENERATION or window in (Window.UNFINISHED, Window.PENDING):
+        return None
+    seen, last = dict[str, datetime](), None
+    for at in _sample_times(schedule.rule):
+        key = task.key(task, schedule.args, schedule._kwargs(at))
+        first = seen.setdefault(key, at)
+        if (
+            key != last
+            and first != at
+            and (isinstance(window, Window) or window > (at - first).total_seconds())
+        ):
+            return (
+                f"The key {shown(key)} of the schedule {schedule.name!r} comes again later, and from then on "
+                f"its occurrences get no jobs: {schedule.occurrence!r} does not tell them apart."
+            )
+        last = key
+    return None
+
+
+def _sample_times(rule: Rule) -> Iterator[datetime]:
+    """Yield a rule's first occurrences, and then some hours, days, months and years apart."""
+    steps = (
+        [timedelta()] * 100 + [timedelta(hours=1)] * 30 + [timedelta(days=1)] * 35 + [timedelta(days=29)] * 14
+    )
+    at = _SAMPLE
+    for step in takewhile(lambda _: at < _SAME_CALENDAR - timedelta(days=400), steps):
+        yield (at := rule.after(at + step))
+    yield rule.after(_SAME_CALENDAR)

@@ -14,6 +14,12 @@ LATE = timedelta(minutes=1)
 #: A rule whose occurrence nobody takes for this long belongs to code that no longer runs.
 ABANDONED = LATE / 2
 
+#: For so long workers that declare different times each follow their own. Then one time wins.
+DEPLOY = timedelta(minutes=15)
+
+#: A schedule is retired if an occurrence has waited this long, and workers live of which none declares it.
+RETIRED_AFTER = timedelta(hours=1)
+
 #: A clock that goes back by more than this was wrong, or is wrong now.
 CLOCK_ERROR = timedelta(days=1)
 
@@ -85,6 +91,8 @@ class Row(NamedTuple):
     call: str | None = None
     overlap: bool = False
     catch_up: int = 1
+    disputed_since: datetime | None = None
+    retired_at: datetime | None = None
 
     @classmethod
     def new(cls, id: str, rule: Rule, at: datetime) -> Self:
@@ -106,6 +114,20 @@ class Row(NamedTuple):
         """The text of the rule that applies."""
         return self.override or self.rule
 
+    @property
+    def is_retired(self) -> bool:
+        """Whether no code had it, and nothing has happened to it since: 0.2.0 leaves ``retired_at`` alone."""
+        last = max(filter(None, (self.done_until, self.paused_at, self.changed_at)))
+        return self.retired_at is not None and last <= self.retired_at
+
+    def is_disputed(self, at: datetime) -> bool:
+        """Whether workers have declared different times for longer than a deploy takes."""
+        return self.disputed_since is not None and at - self.disputed_since >= DEPLOY
+
+    def without_failure(self) -> Self:
+        """Return the row without what a failed enqueue writes."""
+        return self._replace(failed_at=None, error=None, next_at=NEVER)
+
     def restarted(self, rule: Rule, at: datetime) -> Self:
         """Return the row after a resume or a new time: nothing before it is made up for."""
         done = max(self.done_until, at)
@@ -119,10 +141,18 @@ class Row(NamedTuple):
 
 
 class Declared(NamedTuple):
-    """The rule in a worker's own code. ``seen_at``: that worker's last successful look, if any."""
+    """The rule in a worker's own code. ``seen_at``: that worker's last successful look, if any.
+
+    ``live``: the texts of the rules that live workers declare; None for a release that does not tell.
+    """
 
     rule: Rule
     seen_at: datetime | None
+    live: frozenset[str | None] = frozenset()
+
+    def yields_to(self, row: Row, at: datetime) -> bool:
+        """Whether the row's time has won over this one."""
+        return row.is_disputed(at) and self.rule.text != row.rule and bool(self.live & {row.rule, None})
 
 
 def advance(
@@ -131,33 +161,79 @@ def advance(
     """Return the occurrences to enqueue, and the row to commit with them.
 
     During a deploy each version of the code follows its own rule. They share ``done_until``, so no instant
-    gets two jobs.
+    gets two jobs. After that all follow the row's rule, as long as a worker lives that declares it.
     """
-    rule, start = _owing(row, in_force, own)
+    if own is None:
+        return _follow(row, in_force, row.done_until, catch_up, at)
+    if row.is_retired:
+        row = row._replace(done_until=max(row.done_until, at))  # no code had it, so nothing is owed
+    if row.override or own.yields_to(row, at):
+        start = row.done_until if row.override else max(row.done_until, row.since)
+        owed, after = _follow(row, in_force, start, catch_up, at)
+    else:
+        owed, after = _follow_own(row, in_force, own, catch_up, at)
+    if _takes_over(row, own, at):
+        after = after._replace(rule=own.rule.text, since=at)
+    if not row.override and after.rule == own.rule.text:
+        after = _looked(after, own.rule, at)
+    differ = len({after.rule, own.rule.text, *own.live} - {None}) > 1
+    return owed, after._replace(
+        disputed_since=(row.disputed_since or at) if differ else None, retired_at=None
+    )
+
+
+def _follow(row: Row, rule: Rule, start: datetime, catch_up: int, at: datetime) -> tuple[list[datetime], Row]:
+    owed, row = _enqueue(row, rule, start, catch_up, at)
+    return owed, _looked(row, rule, at)
+
+
+def _follow_own(
+    row: Row, stored: Rule, own: Declared, catch_up: int, at: datetime
+) -> tuple[list[datetime], Row]:
+    """Deal with what a worker's own rule owes. ``next_at`` is left to the version whose rule the row has."""
+    if own.seen_at is None or row.is_disputed(at):
+        # The stored rule first, even if ours is another: a deploy that moves a time must not lose the day.
+        owed, after = _enqueue(row, stored, max(row.done_until, row.since), catch_up, at)
+        if owed or own.seen_at is None:
+            return owed, after
+    known = min(row.since, own.seen_at) if own.rule.text == row.rule else own.seen_at
+    return _enqueue(row, own.rule, max(row.done_until, known), catch_up, at)
+
+
+def _takes_over(row: Row, own: Declared, at: datetime) -> bool:
+    """Whether a worker's rule replaces the row's: it has just started, or those with the other are gone."""
+    if own.rule.text == row.rule or own.yields_to(row, at):
+        return False
+    return own.seen_at is None or at - row.next_at >= ABANDONED or row.is_disputed(at)
+
+
+def _enqueue(
+    row: Row, rule: Rule, start: datetime, catch_up: int, at: datetime
+) -> tuple[list[datetime], Row]:
     if row.rewound_from and row.rewound_from <= at:
         start = max(start, row.rewound_from)  # the clock is right again
     owed = [] if row.paused_at else rule.owed(start, at, catch_up)
     if owed:
         row = row._replace(done_until=owed[-1], last_at=owed[-1], failed_at=None, error=None)
-    if own and own.rule.text != row.rule and (own.seen_at is None or at - row.next_at >= ABANDONED):
-        row = row._replace(rule=own.rule.text, since=at)
-    if own and not row.override:
-        if own.rule.text != row.rule:
-            return owed, row  # next_at belongs to the other version
-        rule = own.rule
+    return owed, row
+
+
+def _looked(row: Row, rule: Rule, at: datetime) -> Row:
     next_at = NEVER if row.paused_at else rule.after(max(at, row.done_until))
-    return owed, row._replace(next_at=next_at, failed_at=None, error=None)
+    return row._replace(next_at=next_at, failed_at=None, error=None)
 
 
-def _owing(row: Row, in_force: Rule, own: Declared | None) -> tuple[Rule, datetime]:
-    """Return the rule whose occurrences are owed, and the instant after which they are."""
-    if own is None or row.override:
-        return in_force, row.done_until
-    if own.seen_at is None:
-        # The stored rule first, even if ours is another: a deploy that moves a time must not lose the day.
-        return in_force, max(row.done_until, row.since)
-    known = min(row.since, own.seen_at) if own.rule.text == row.rule else own.seen_at
-    return own.rule, max(row.done_until, known)
+def inherited(former: Row, own: Row | None) -> Row:
+    """Return the row of a schedule whose job was moved. If it has one already, only newer changes follow."""
+    if own is None:
+        return former
+    if former.paused_at and former.paused_at > own.done_until:
+        own = own._replace(paused_at=former.paused_at, paused_by=former.paused_by, next_at=NEVER)
+    if former.changed_at and former.changed_at > own.done_until:
+        own = own._replace(
+            override=former.override, changed_at=former.changed_at, changed_by=former.changed_by
+        )
+    return own._replace(done_until=max(own.done_until, former.done_until))
 
 
 def key_of(schedule_id: str) -> str:

@@ -26,6 +26,10 @@ class Schedule(models.Model):
     # The value of done_until before the clock went back by more than a day.
     rewound_from = InstantField(_("rewound from"), null=True)
 
+    # Since when workers declare different times; and when it was found that no code has it any more.
+    disputed_since = InstantField(_("disputed since"), null=True)
+    retired_at = InstantField(_("retired at"), null=True)
+
     # Since when its enqueue fails, and the class of the last error.
     failed_at = InstantField(_("failed at"), null=True, db_index=True)
     error = ExactTextField(_("error"), null=True)

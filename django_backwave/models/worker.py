@@ -29,6 +29,8 @@ class Worker(models.Model):
     names = JSONTextField(_("job names served"))
     # The ids of the schedules that its code declares; null if it does not look at schedules.
     schedules = JSONTextField(_("schedules"), null=True)
+    # The time of each of those, by id; null for a release that does not tell.
+    rules = JSONTextField(_("times of schedules"), null=True)
     # The names of the limits that its code declares; null for a release without limits.
     limits = JSONTextField(_("limits"), null=True)
     link_away_since = InstantField(_("without RabbitMQ since"), null=True)
@@ -56,6 +58,11 @@ class Worker(models.Model):
             ):
                 setattr(worker, field, [])
         return worker
+
+    def rule_of(self, schedule_id: str) -> str | None:
+        """Return the time that its code gives a schedule, if it tells."""
+        rule = self.rules.get(schedule_id) if isinstance(self.rules, dict) else None
+        return rule if isinstance(rule, str) else None
 
     def serves(self, queue: str) -> bool:
         """Whether the worker takes jobs of this queue."""

@@ -48,6 +48,7 @@ def announce(
     excluded: Sequence[str] = (),
     names: Sequence[str],
     schedules: Sequence[str] | None = None,
+    rules: dict[str, str] | None = None,
     limits: Sequence[str] = (),
     link_away_for: float | None = None,
     concurrency: int,
@@ -64,6 +65,7 @@ def announce(
         "excluded_queues": list(excluded) or None,
         "names": list(names),
         "schedules": schedules,
+        "rules": rules,
         "limits": list(limits),
         "concurrency": concurrency,
     }

@@ -7,14 +7,14 @@ from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
-from django.db.models import F, Q, QuerySet, Value
+from django.db.models import F, OuterRef, Q, QuerySet, Subquery, Value
 
 from django_backwave.core.keys import Admission
 from django_backwave.core.schedules import CLOCK_ERROR, Row
-from django_backwave.core.states import JobState
+from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.core.work import NewJob
 from django_backwave.instants import to_utc
-from django_backwave.models import Job, Schedule
+from django_backwave.models import Attempt, Job, Schedule
 from django_backwave.models.fields import by_instant
 from django_backwave.store import enqueue, keys
 from django_backwave.store.database import clock, notify
@@ -103,8 +103,14 @@ def apply(moves: Sequence[Move], *, using: str) -> dict[str, list[Dealt]]:
     row or key somebody else has locked is left out.
     """
     with writing(using), patience(PATIENCE, using):
-        mine = set(rows_of(unlocked(by_ids((move.before.id for move in moves), using=using), using=using)))
-        moves = [move for move in moves if move.before in mine]
+        rows = rows_of(unlocked(by_ids((move.before.id for move in moves), using=using), using=using))
+        # Jobs that took so long to build that their schedule was found failing meanwhile still count.
+        mine = {*rows, *(row.without_failure() for row in rows if row.failed_at)}
+        moves = [
+            move
+            for move in moves
+            if move.before in mine or (move.jobs and move.before.without_failure() in mine)
+        ]
         held = keys.held_by_others([job for move in moves for job in move.jobs.values()], using=using)
         moves = [move for move in moves if held.isdisjoint(job.id for job in move.jobs.values())]
         landed = iter(land([job for move in moves for job in move.jobs.values()], using=using))
@@ -141,6 +147,13 @@ def _hurry(landed: Sequence[Landed], at: datetime, using: str) -> None:
     jobs = Job.objects.using(using)
     later = jobs.filter(Q(failures__gt=0) | Q(enqueued_at__gt=at), state=JobState.READY.value, due_at__gt=at)
     queues = dict(unlocked(later.filter(pk__in=met).order_by("pk"), using=using).values_list("pk", "queue"))
+    # A handler that has snoozed has said itself when it wants to run, whatever has failed before.
+    last = Attempt.objects.filter(job_id=OuterRef("pk")).order_by("-number").values("outcome")[:1]
+    snoozed = jobs.alias(last=Subquery(last)).filter(
+        pk__in=queues, last=AttemptOutcome.SNOOZED, enqueued_at__lte=at
+    )
+    for pk in snoozed.values_list("pk", flat=True):
+        del queues[pk]
     jobs.filter(pk__in=queues).update(due_at=at)
     notify.wake(set(queues.values()), using=using)
 

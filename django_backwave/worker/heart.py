@@ -178,6 +178,7 @@ class Heart:
                     excluded=sorted(worker.options.excluded),
                     names=registry.served_names(),
                     schedules=sorted(worker.timekeeper.declared) if worker.timekeeper else None,
+                    rules=worker.timekeeper.rules if worker.timekeeper else None,
                     limits=sorted(worker.pump.lanes.declared),
                     link_away_for=now - away_since if away_since else None,
                     concurrency=worker.options.concurrency,

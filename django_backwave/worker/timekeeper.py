@@ -1,14 +1,17 @@
 """The timekeeper: looks at the schedules in a thread and on a connection of its own.
 
-So a slow key function, a locked key or a missing table holds up neither claims nor leases.
+So a slow key function, a locked key or a missing table holds up neither claims nor leases. A thread that
+stays in a key function or a hook is left behind, so that it holds up no other schedule either.
 """
 
 from __future__ import annotations
 
 import logging
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.db import connections
@@ -22,6 +25,7 @@ from django_backwave.worker.database.connections import drop_connection, tidy
 from django_backwave.worker.database.courtesy import Courtesy
 from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.timetable import Look, Timetable
+from django_backwave.worker.untraced import own_thread
 
 if TYPE_CHECKING:
     from django_backwave.worker.worker import Worker
@@ -35,6 +39,12 @@ LONGEST_REST = 60.0
 #: After a look it rests this many times its processor time, so that jobs get the interpreter at midnight too.
 YIELD = 6.0
 
+#: Seconds in one build after which a thread is left behind, and the most that are.
+LEAVE_AFTER, MOST_LEFT = 1.0, 50
+
+#: Seconds between two searches for schedules that no code has. After an outage, others start meanwhile.
+RETIRE_EVERY = 600.0
+
 
 class Timekeeper:
     """Looks until the worker has ended."""
@@ -43,6 +53,8 @@ class Timekeeper:
         """Serve a worker; ``run`` is the body of the timekeeper's thread."""
         self._worker = worker
         self.declared = declared()
+        self.rules = {id: each.rule.text for id, each in self.declared.items()}
+        self._retire_at = clock.monotonic() + RETIRE_EVERY
         self._timetable = Timetable(self.declared, using=worker.using, writing=self._writing)
         self._courtesy = Courtesy(worker.using)
         self._backoff = 0.0
@@ -50,26 +62,47 @@ class Timekeeper:
         self.connection: Any = None  # the main thread cuts it if it hangs
 
     def run(self) -> None:
+        """Keep one thread looking. If that ends by itself, so does this one, and with it the worker."""
+        thread, builds = self._new_thread(), self._timetable.builds
+        while not self._worker.exited.wait(LEAVE_AFTER / 2):
+            if not thread.is_alive():
+                return
+            if builds.seconds_of(thread) >= LEAVE_AFTER and len(builds) <= MOST_LEFT:
+                self._timetable = self._timetable.successor()
+                thread = self._new_thread()
+        if not builds.seconds_of(thread):
+            thread.join()
+
+    def _new_thread(self) -> threading.Thread:
+        thread = own_thread("timetable", partial(self._look_on, self._timetable))
+        thread.start()
+        return thread
+
+    def _look_on(self, timetable: Timetable) -> None:
         """Look, and rest until the next occurrence."""
         worker = self._worker
         own_connection(worker.using, lease=worker.options.lease)
         try:
             while not worker.exited.is_set():
-                self.round_at, spent = clock.monotonic(), time.thread_time()
-                due = self.round_at + self._round()  # from before the look, or it would delay the next one
+                began, spent = clock.monotonic(), time.thread_time()
+                self.round_at = began
+                due = began + self._round(timetable)  # from before the look, or it would delay the next one
+                if timetable is not self._timetable:
+                    return
                 pause = min(1.0, YIELD * (time.thread_time() - spent))
                 self.round_at = max(due, clock.monotonic() + pause)
                 worker.exited.wait(self.round_at - clock.monotonic())
         finally:
             drop_connection(worker.using)
 
-    def _round(self) -> float:
+    def _round(self, timetable: Timetable) -> float:
         """Look once, and return the seconds from this look to the next."""
         worker = self._worker
         tidy(worker.using)
         self.connection = connections[worker.using]
         try:
-            look = self._timetable.look()
+            self._retire(timetable)
+            look = timetable.look()
         except Exception as error:
             trouble.met_by_handler(error, worker.using)
             self._close(own=True)
@@ -81,6 +114,15 @@ class Timekeeper:
         self._tell(look)
         self._close(own=look.rest is None)
         return LONGEST_REST if look.rest is None else min(look.rest, LOOK_EVERY)
+
+    def _retire(self, timetable: Timetable) -> None:
+        if clock.monotonic() >= self._retire_at:
+            self._retire_at = clock.monotonic() + RETIRE_EVERY
+            for schedule_id in timetable.retire():
+                line = (
+                    "action=schedule_retired schedule=%s: no worker declares it; nothing will be made up for"
+                )
+                self._worker.notifier.log(logging.WARNING, line, schedule_id)
 
     def _close(self, *, own: bool) -> None:
         """Close the connections that hooks have opened, and perhaps our own."""
@@ -102,6 +144,9 @@ class Timekeeper:
         for schedule_id, error in look.failures.items():
             line = "action=schedule_failed schedule=%s error=%s: its job is not enqueued; workers try again"
             worker.notifier.log(logging.ERROR, line, schedule_id, type(error).__name__, exc_info=error)
+        for schedule_id, rule in look.outvoted.items():
+            line = "action=schedule_disputed schedule=%s: this worker declares %r, but all follow %r"
+            worker.notifier.log(logging.WARNING, line, schedule_id, self.rules[schedule_id], rule)
         if look.rewound:
             worker.notifier.log(
                 logging.ERROR,

@@ -6,24 +6,33 @@ before the transaction, because a key function or a hook may be slow, or fail in
 
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
-from dataclasses import dataclass, field
+from copy import copy
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
+from typing import Self
 
 from django_backwave.client import registry
 from django_backwave.client.schedules import Schedule
 from django_backwave.core.schedules import CLOCK_ERROR, LAST_RETRY, NEVER, Declared, Row, Rule, advance
 from django_backwave.exceptions import InvalidSchedule
+from django_backwave.models import Worker
 from django_backwave.models.readable import is_unreadable
 from django_backwave.rules import stored_rule
+from django_backwave.store import schedule_moves
 from django_backwave.store import schedules as store
 from django_backwave.store.database import clock, errors
+from django_backwave.store.reads import monitor
 from django_backwave.store.schedules import Dealt, Move
+from django_backwave.worker.builds import Builds, StillBuilding
 
 #: A transaction takes this many schedules, and no further one once it has so many jobs or characters.
 SLICE, SLICE_JOBS, SLICE_TEXT = 100, 1000, 2**20
 
 #: The wait before a schedule is looked at again that somebody else held.
 AGAIN = timedelta(seconds=0.5)
+
+#: The same for one that workers disagree about, and for one that they still know by a former name.
+WHILE_DISPUTED, WHILE_MOVING = timedelta(minutes=1), timedelta(seconds=5)
 
 
 @dataclass
@@ -34,6 +43,7 @@ class Look:
     dealt: list[Dealt] = field(default_factory=list)
     failures: dict[str, Exception] = field(default_factory=dict)
     rewound: int = 0
+    outvoted: dict[str, str] = field(default_factory=dict)  # the other time that now counts, told once
 
 
 class Timetable:
@@ -56,6 +66,27 @@ class Timetable:
         self._seen: dict[str, datetime] = {}  # when each declared one last owed nothing more
         self._put_off: dict[str, datetime] = {}  # until when
         self._suspects: dict[str, datetime] = {}  # when their transaction failed; each now goes alone
+        self._outvoted: dict[str, str] = {}  # by which time
+        self._workers: list[Worker] | None = None  # the live ones, if this look has read them
+        self._is_replaced = False
+        self.builds = Builds()
+
+    def successor(self) -> Self:
+        """Return a timetable that goes on in another thread. This one only finishes its build."""
+        other = copy(self)
+        other._due, other._seen, other._put_off = dict(self._due), dict(self._seen), dict(self._put_off)
+        other._suspects = dict(self._suspects)
+        self._is_replaced = True
+        return other
+
+    def retire(self) -> list[str]:
+        """Note the schedules that no code has any more, and return those. Call it only after a while."""
+        self._workers = None
+        untaken = [id for id in schedule_moves.untaken(using=self._using) if id not in self._declared]
+        if not (gone := [id for id in untaken if not self._live(id)]):
+            return []
+        with self._writing():
+            return schedule_moves.retire(gone, using=self._using)
 
     def look(self) -> Look:
         """Deal with one slice of what is due. Raises only errors that concern the whole database."""
@@ -91,15 +122,19 @@ class Timetable:
         return sound[:SLICE] or [min(ids, key=self._suspects.__getitem__)]
 
     def _deal_with(self, ids: list[str]) -> Look:
-        look, moves, jobs, text = Look(), list[Move](), 0, 0
-        for row in self._read(ids):
+        look, moves, jobs, text, self._workers = Look(), list[Move](), 0, 0, None
+        for row in self._read([id for id in ids if self._has_moved(id)]):
+            own = self._own(row, look)
             try:
-                move = self._plan(row)
+                move = self._plan(row, own)
+            except StillBuilding:
+                self._put_off[row.id] = self._at + AGAIN
+                continue
             except Exception as error:  # no schedule may stop another
                 move = self._failure(row, error, look)
             moves.append(move)
             jobs, text = jobs + len(move.jobs), text + len(row.call or "")
-            if jobs >= SLICE_JOBS or text >= SLICE_TEXT:
+            if jobs >= SLICE_JOBS or text >= SLICE_TEXT or self._is_replaced:
                 break
         try:
             self._commit(moves, look)
@@ -120,14 +155,61 @@ class Timetable:
             self._due |= dict.fromkeys(unreadable, self._at + LAST_RETRY)
         return rows
 
-    def _plan(self, row: Row) -> Move:
-        if row.is_stored:
-            schedule, own = Schedule.from_row(row), None
-        else:
-            schedule = self._declared[row.id]
-            own = Declared(schedule.rule, self._seen.get(row.id))
-        owed, after = advance(row, _in_force(row, schedule), own, catch_up=schedule.catch_up, at=self._at)
-        return Move(row, after, schedule.under(row).jobs_for(owed, self._at) if owed else {})
+    def _live(self, schedule_id: str) -> frozenset[str | None]:
+        """Return the times that live workers declare for a schedule."""
+        if self._workers is None:
+            self._workers = monitor.live_workers(using=self._using)
+        declaring = (each for each in self._workers if schedule_id in (each.schedules or ()))
+        return frozenset(each.rule_of(schedule_id) for each in declaring)
+
+    def _has_moved(self, schedule_id: str) -> bool:
+        """Take over from a former name, if there is one; return False while that can't be done yet.
+
+        As long as workers declare the former name, they enqueue, or each occurrence would get two jobs.
+        """
+        schedule = self._declared.get(schedule_id)
+        former = [id for id in schedule.former_ids if id not in self._declared] if schedule else []
+        if not former or schedule_id in self._seen:
+            return True
+        rows = {row.id: row for row in store.rows_of(store.by_ids([schedule_id, *former], using=self._using))}
+        is_new = rows.pop(schedule_id, None) is None
+        left = [row for row in rows.values() if is_new or not row.is_retired]
+        if not left:
+            return True
+        if not any(self._live(row.id) for row in left):
+            latest = max(left, key=lambda row: (not row.is_retired, row.done_until))
+            with self._writing():
+                if schedule_moves.hand_over(latest, schedule_id, self._at, using=self._using):
+                    return True
+        self._put_off[schedule_id] = self._at + WHILE_MOVING
+        return False
+
+    def _own(self, row: Row, look: Look) -> Declared | None:
+        """Return what this worker's code says of a row."""
+        if row.id not in self._declared:
+            return None
+        own = Declared(self._declared[row.id].rule, self._seen.get(row.id))
+        if row.disputed_since or own.rule.text != row.rule:
+            own = own._replace(live=self._live(row.id))
+        if own.yields_to(row, self._at) and not row.override and self._outvoted.get(row.id) != row.rule:
+            look.outvoted[row.id] = self._outvoted[row.id] = row.rule
+        return own
+
+    def _plan(self, row: Row, own: Declared | None) -> Move:
+        schedule = self._declared[row.id] if own else Schedule.from_row(row)
+        in_force = _in_force(row, schedule)
+        if own and in_force.text != row.in_force:  # nobody can follow a rule that can't be read
+            own = own._replace(live=frozenset())
+        owed, after = advance(row, in_force, own, catch_up=schedule.catch_up, at=self._at)
+        if not owed:
+            return Move(row, after, {})
+        follows_row = own is None or row.override or own.yields_to(row, self._at)
+        with self.builds.of(row.id, schedule.task.job_name):
+            return Move(
+                row,
+                after,
+                (replace(schedule, rule=in_force) if follows_row else schedule).jobs_for(owed, self._at),
+            )
 
     def _failure(self, row: Row, error: Exception, look: Look) -> Move:
         look.failures[row.id] = error
@@ -152,6 +234,8 @@ class Timetable:
             self._due[row.id] = row.next_at
         elif row.id in self._declared:
             self._due[row.id], self._seen[row.id] = self._declared[row.id].rule.after(self._at), self._at
+            if row.disputed_since:
+                self._due[row.id] = min(self._due[row.id], self._at + WHILE_DISPUTED)
 
     def _recover(self, moves: list[Move], error: Exception, look: Look) -> None:
         """Narrow a failed transaction down to the schedule that causes it."""

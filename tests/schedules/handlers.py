@@ -1,6 +1,6 @@
 """Jobs that tests schedule."""
 
-from django_backwave import job
+from django_backwave import Snooze, job
 
 
 @job(name="tick")
@@ -15,6 +15,11 @@ def daily(day): ...
 @job(name="flaky")
 def flaky():
     raise OSError("the supplier is away")
+
+
+@job(name="dozing", takes_context=True)
+def dozing(context):
+    raise OSError("the supplier is away") if context.attempt == 1 else Snooze(3600)
 
 
 def broken_key(**_):

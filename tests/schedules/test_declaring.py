@@ -6,7 +6,7 @@ import sys
 import pytest
 from django.test import override_settings
 
-from django_backwave import schedule
+from django_backwave import schedule, schedules
 from django_backwave.checks import check_handlers
 from django_backwave.client.declarations import declared
 from django_backwave.exceptions import InvalidSchedule
@@ -98,3 +98,33 @@ def test_a_wrong_declaration_is_refused(task, options, said):
         declare(task, "@daily", **options)
 
     assert declared() == {}
+
+
+@pytest.mark.parametrize(
+    ("when", "pattern", "options", "warns"),
+    [
+        ("@monthly", "%B", {}, True),
+        ("@daily", "%m-%d", {}, True),
+        ("@daily", "%Y-%d", {}, True),
+        ("@hourly", "%Y-%m-%d %I", {}, True),
+        ("* * * * *", "%Y-%m-%d %M", {}, True),
+        ("@weekly", "%V", {"unique_for": 40 * 365 * 86400 // 2}, True),
+        ("@daily", "%a", {"unique_for": 86400}, False),
+        ("@monthly", "%B", {"unique_for": "unfinished"}, False),
+        ("@monthly", "%y-%B", {}, False),
+        ("@hourly", "%Y-%m-%d", {}, False),
+        ("0 0 29 2 *", "%Y", {}, False),
+    ],
+    ids=str,
+)
+def test_a_key_that_comes_again_gets_a_warning(when, pattern, options, warns):
+    declare(daily.using(**options), when, occurrence=f"day:{pattern}")
+
+    assert ("django_backwave.W017" in [each.id for each in check_handlers()]) == warns
+
+
+@pytest.mark.django_db
+def test_a_stored_schedule_gets_that_warning_in_the_log(caplog):
+    assert schedules.put("report", daily, "@monthly", occurrence="day:%B")
+
+    assert "action=schedule_key_repeats schedule=stored:report: The key 'report:February'" in caplog.text

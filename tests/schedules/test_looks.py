@@ -17,7 +17,7 @@ from django_backwave.store import enqueue, keys
 from django_backwave.store.database import failpoint
 from django_backwave.testing import run_jobs, virtual_clock
 from tests.factories import NOW, second_connection
-from tests.schedules.handlers import daily, flaky, tick, unkeyable
+from tests.schedules.handlers import daily, dozing, flaky, tick, unkeyable
 from tests.schedules.support import DAY, HOUR, SECOND, declare, keeper, live, look, made, ticking
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
@@ -126,6 +126,17 @@ def test_an_occurrence_brings_a_retry_forward(clock):
         run_jobs(raise_errors=False)
 
     assert Job.objects.get().failures == 3
+
+
+def test_an_occurrence_does_not_cut_a_snooze_short_after_a_failure(clock):
+    declare(dozing.using(backoff=Backoff(base=86_400, cap=86_400, jitter=0)), "*/5 * * * *")
+    worker = keeper()
+
+    for _ in range(8):
+        live(clock, 300 * SECOND, worker)
+        run_jobs(raise_errors=False)
+
+    assert Job.objects.values_list("attempt", "failures").get() == (2, 1)
 
 
 def test_expiry_counts_from_the_occurrence(clock):

@@ -40,6 +40,7 @@ def test_a_worker_enqueues_runs_logs_and_signals():
         process.wait_for("action=scheduled schedule=code:s", f"job={job.pk}")
         process.wait_for(f"heard of {job.pk}")
         assert "code:s0" in wait_until(Worker.objects.first).schedules
+        assert Worker.objects.get().rule_of("code:s0") == "every 1 s"
         process.send(signal.SIGTERM)
         assert process.wait() == 0
 
@@ -55,10 +56,14 @@ def test_workers_of_another_database_and_draining_ones_keep_no_time():
 
 
 @pytest.mark.process
-def test_a_hanging_key_function_holds_up_no_job(tmp_path):
-    with worker(BACKWAVE_TEST_HANG=str(tmp_path)):
+def test_a_hanging_key_function_holds_up_no_job_and_no_other_schedule(tmp_path):
+    with worker(BACKWAVE_TEST_HANG=str(tmp_path)) as process:
         wait_until((tmp_path / "hangs").exists)
         another_job_runs()
+        process.wait_for("action=schedule_failed schedule=code:hanging error=KeyOrHookHangs")
+        before = len(made(1))
+        wait_until(lambda: len(made(1)) > before)
+        assert Schedule.objects.get(failed_at__isnull=False).pk == "code:hanging"
         (tmp_path / "go").touch()
         wait_until(Job.objects.filter(key="late").exists)
 
@@ -83,9 +88,26 @@ def test_the_rests_between_looks():
         rests = []
         for _ in looks:
             connection.ensure_connection()
-            rests.append((idle.timekeeper._round(), connection.connection is not None))
+            rests.append(
+                (idle.timekeeper._round(idle.timekeeper._timetable), connection.connection is not None)
+            )
 
     assert rests == [(2, True), (5, True), *((rest, False) for rest in (1, 2, 4, 8, 16, 32, 60, 60, 60, 1))]
+
+
+def test_a_worker_retires_schedules_only_after_others_had_time_to_start():
+    long_ago = datetime(2020, 1, 1, tzinfo=UTC)
+    Schedule.objects.create(
+        id="code:gone", rule="@daily", since=long_ago, done_until=long_ago, next_at=long_ago
+    )
+    with idle_worker() as idle:
+        keeper, retired = idle.timekeeper, []
+        for _ in range(2):
+            keeper._round(keeper._timetable)
+            retired.append(Schedule.objects.get().retired_at is not None)
+            keeper._retire_at -= timekeeper.RETIRE_EVERY
+
+    assert retired == [False, True]
 
 
 @pytest.mark.process

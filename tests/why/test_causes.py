@@ -127,9 +127,8 @@ def test_the_remedy_works(code):
 def test_every_code_is_documented_and_tested():
     here = Path(__file__).parent
     page = (here.parents[1] / "docs" / "why.md").read_text().partition("## The causes")[2]
-    tests = "".join(
-        path.read_text() for path in (*here.glob("test_*.py"), *here.parent.glob("bridge/test_*.py"))
-    )
+    others = (*here.parent.glob("bridge/test_*.py"), here.parent / "schedules" / "test_deploys.py")
+    tests = "".join(path.read_text() for path in (*here.glob("test_*.py"), *others))
     by_code = {key.partition("/")[0]: wording for key, wording in WORDINGS.items()}
 
     assert set(re.findall(r"^\| `([a-z-]+)` \|", page, re.MULTILINE)) == set(by_code)

@@ -28,6 +28,7 @@ _BADGES = {
     Condition.FAILING: (_("failing"), "bad"),
     Condition.UNKNOWN_JOB: (_("no worker knows this job"), "bad"),
     Condition.LATE: (_("late"), "bad"),
+    Condition.DISPUTED: (_("workers disagree"), "warn"),
     Condition.ON_TIME: (_("on time"), "good"),
 }
 
@@ -108,6 +109,8 @@ class Shown:
         if self.own_rule != row.in_force:
             label = _("Stored time") if row.is_stored else _("Code now says")
             facts.append((label, format_html("<code>{}</code>", self.own_rule)))
+        if self.status.other_times:
+            facts.append((_("Other workers say"), ", ".join(self.status.other_times)))
         facts += [
             (_("Last time"), display.instant(row.last_at and to_rim(row.last_at))),
             (_("Last job"), self.last()),

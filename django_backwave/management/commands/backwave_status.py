@@ -96,7 +96,12 @@ class Command(AnsweringCommand):
         for part in filter(None, (_lane_table(found.lanes), _messages(found), _schedule_table(schedules))):
             self.stdout.write(f"\n{part}")
         behind = limit_problems(found.lane_waits, {"max_due_age": LATE})
-        for text in (*(each.text for each in all_paused(using=using)), *_unserved(found), *behind):
+        disputes = [each.dispute() for each in schedules if each.other_times]
+        for text in (
+            *(each.text for each in (*all_paused(using=using), *disputes)),
+            *_unserved(found),
+            *behind,
+        ):
             if text not in problems:
                 self.stdout.write(self.style.WARNING(text))
         for problem in problems:

@@ -91,6 +91,8 @@ def check_schedules(declared: Mapping[str, Rule], *, using: str, now: datetime |
             reasons.append(status.lateness())
         elif status.condition in (Condition.UNSEEN, Condition.UNKNOWN_JOB) and not status.served:
             reasons.append(status.unserved())
+        if status.other_times:
+            reasons.append(status.dispute())
     yield from warning("schedules", reasons)
 
 

@@ -38,6 +38,7 @@ class Condition(StrEnum):
     FAILING = "failing"
     UNKNOWN_JOB = "no worker knows this job"
     LATE = "late"
+    DISPUTED = "workers disagree"
     ON_TIME = "on time"
 
 
@@ -50,6 +51,7 @@ class Status:
     served: bool
     late_by: float
     at: datetime
+    other_times: tuple[str, ...] = ()  # that live workers declare, each with a host, if they disagree
 
     @property
     def is_active(self) -> bool:
@@ -75,6 +77,12 @@ class Status:
         if self.condition is Condition.FAILING:
             return reason("schedule-failing", name=self.row.name, error=self.row.error, seconds=self.late_by)
         return reason("schedule-late", name=self.row.name, seconds=self.late_by)
+
+    def dispute(self) -> Reason:
+        """Say that workers declare different times."""
+        return reason(
+            "schedule-disputed", name=self.row.name, rule=self.row.rule, others=list(self.other_times)
+        )
 
     def unserved(self) -> Reason:
         """Say that no live worker can enqueue it."""
@@ -128,6 +136,8 @@ class Survey:
             yield status.unserved()
         if status.condition is Condition.FAILING or status.late_by >= why.SOON:
             yield status.lateness()
+        if status.other_times:
+            yield status.dispute()
         yield from self._job_in_the_way(row)
         for occurrence in status.upcoming(1):
             yield reason("schedule-next", until=occurrence, seconds=seconds_between(self.at, occurrence))
@@ -169,6 +179,7 @@ class Survey:
         served = row.job_name in names if row.is_stored else row.id in ids
         retired = not (row.is_stored or served or row.id in self._declared)
         due_at = self.at if retired or row.paused_at else min(row.failed_at or row.next_at, self.at)
+        others = self._other_times(row)
         applies = {
             Condition.RETIRED: retired,
             Condition.UNSEEN: not seen,
@@ -176,7 +187,15 @@ class Survey:
             Condition.FAILING: row.failed_at,
             Condition.UNKNOWN_JOB: row.is_stored and names and not served,
             Condition.LATE: self.at - due_at >= LATE,
+            Condition.DISPUTED: others,
         }
         condition = next((each for each in applies if applies[each]), Condition.ON_TIME)
         late_by = seconds_between(due_at, self.at)
-        return Status(row=row, condition=condition, served=served, late_by=late_by, at=self.at)
+        return Status(
+            row=row, condition=condition, served=served, late_by=late_by, at=self.at, other_times=others
+        )
+
+    def _other_times(self, row: Row) -> tuple[str, ...]:
+        workers = self._workers if row.is_disputed(self.at) and not row.override else []
+        hosts = {rule: each.host for each in workers if (rule := each.rule_of(row.id)) and rule != row.rule}
+        return tuple(f"{rule} on {hosts[rule]}" for rule in sorted(hosts)[: why.MOST_NAMED])
