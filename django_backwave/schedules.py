@@ -28,17 +28,19 @@ from django_backwave.client.schedules import (
 )
 from django_backwave.compat import AnyTask
 from django_backwave.conf import jobs_database
-from django_backwave.core.schedules import STORED
+from django_backwave.core.schedules import STORED, Rule
 from django_backwave.exceptions import InvalidSchedule, ScheduleNotFound
-from django_backwave.logs import get_logger
+from django_backwave.logs import get_logger, warn_once
 from django_backwave.reasons import ScheduleAnswer, reason
-from django_backwave.rules import Cron, rule_of, stored_rule
+from django_backwave.rules import Cron, doubts, rule_of, stored_rule
 
 if TYPE_CHECKING:
     from django_backwave.client.jobs import BackWaveTask
     from django_backwave.client.results import JobResult
 
 __all__ = ["override", "pause", "put", "remove", "resume", "run_now", "take_back", "upcoming", "why"]
+
+_logger = get_logger("jobs")
 
 
 def put(
@@ -66,7 +68,7 @@ def put(
             Schedule(
                 id=STORED + check_schedule_name(name),
                 task=_registered(task),
-                rule=rule_of(when, tz),
+                rule=rule_of(when, tz, name=check_schedule_name(name)),
                 args=args,
                 kwargs={} if kwargs is None else kwargs,
                 occurrence=occurrence,
@@ -74,10 +76,11 @@ def put(
                 catch_up=catch_up,
             )
         )
+    _log_doubts(made.name, made.rule)
     using = jobs_database()
     changed = store.put(made.to_row(clock.read(using)), actor=actor, using=using)
     if changed and (warning := repeated_key(made)):
-        get_logger("schedules").warning("action=schedule_key_repeats schedule=%s: %s", made.id, warning)
+        _logger.warning("action=schedule_key_repeats schedule=%s: %s", made.id, warning)
     return changed
 
 
@@ -90,9 +93,16 @@ def remove(name: str, *, actor: str = "") -> bool:
     return store.remove(STORED + name, actor=actor, using=jobs_database())
 
 
-def upcoming(when: str | timedelta, *, tz: str | tzinfo | None = None, count: int = 5) -> list[datetime]:
-    """Return the next occurrences of a time, in its zone. Raises InvalidSchedule with a text for forms."""
-    return next_times(rule_of(when, tz), count)
+def upcoming(
+    when: str | timedelta, *, tz: str | tzinfo | None = None, count: int = 5, name: str | None = None
+) -> list[datetime]:
+    """Return the next occurrences of a time, in its zone. Raises InvalidSchedule with a text for forms.
+
+    A time with ``H`` needs the ``name`` of its schedule.
+    """
+    with naming(name):
+        name = None if name is None else check_schedule_name(name)
+    return next_times(rule_of(when, tz, name=name), count)
 
 
 def override(name: str, when: str | timedelta, *, tz: str | tzinfo | None = None, actor: str = "") -> bool:
@@ -103,7 +113,8 @@ def override(name: str, when: str | timedelta, *, tz: str | tzinfo | None = None
     with naming(name):
         if tz is None and isinstance(when, str) and isinstance(own := stored_rule(row.rule), Cron):
             tz = own.zone
-        rule = rule_of(when, tz)
+        rule = rule_of(when, tz, name=row.name)
+    _log_doubts(row.name, rule)
     return store.override(row, rule, actor=actor, using=jobs_database())
 
 
@@ -162,6 +173,11 @@ def why(name: str, *, using: str | None = None) -> ScheduleAnswer:
     # The job in the way may repeat what was said of the schedule, such as that no worker is alive.
     reasons = {each.text: each for each in found}
     return ScheduleAnswer(name=name, database=using, at=survey.at, reasons=tuple(reasons.values()))
+
+
+def _log_doubts(name: str, rule: Rule) -> None:
+    for doubt in doubts(rule):
+        warn_once(_logger, "action=doubtful_time schedule=%s: %s %s", name, doubt.text, doubt.advice)
 
 
 def _registered(task: AnyTask | str) -> BackWaveTask:

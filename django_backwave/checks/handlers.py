@@ -18,10 +18,10 @@ from django.urls import get_resolver
 
 from django_backwave.amqp import receivers
 from django_backwave.checks.rabbitmq import misfits
+from django_backwave.checks.schedule_times import doubtful_times
 from django_backwave.checks.settings import is_names
 from django_backwave.client import discovery, lanes, limits, registry
-from django_backwave.client.declarations import declared, declaring_modules
-from django_backwave.client.schedules import repeated_key
+from django_backwave.client.declarations import declaring_modules
 from django_backwave.exceptions import DuplicateJobName, InvalidJob
 
 
@@ -43,7 +43,7 @@ def check_handlers(**_: Any) -> list[CheckMessage]:
     if getattr(settings, "ROOT_URLCONF", None):
         with suppress(Exception):  # Django's own check reports it
             get_resolver().url_patterns  # noqa: B018 - reading it imports it
-    return [*_out_of_reach(found), *_accepted_twice(), *_doubtful_limits(), *_repeated_keys(), *misfits()]
+    return [*_out_of_reach(found), *_accepted_twice(), *_doubtful_limits(), *doubtful_times(), *misfits()]
 
 
 def _modules_can_be_read() -> bool:
@@ -114,12 +114,6 @@ def _doubtful_limits() -> Iterator[CheckMessage]:
                     hint='Give it numbers, as in Limit("crm", starts=10, per=60) or Limit("crm", at_once=5).',
                     id="django_backwave.W016",
                 )
-
-
-def _repeated_keys() -> Iterator[CheckMessage]:
-    for text in filter(None, map(repeated_key, declared().values())):
-        hint = 'Put the whole date into the format, as in "%Y-%m", or give the job a shorter unique_for.'
-        yield Warning(text, hint=hint, id="django_backwave.W017")
 
 
 def _schema(name: str | None) -> str:

@@ -59,7 +59,7 @@ def schedule(
             Schedule(
                 id=CODE + check_schedule_name(name),
                 task=own,
-                rule=rule_of(when, tz),
+                rule=rule_of(when, tz, name=check_schedule_name(name)),
                 args=args,
                 kwargs={} if kwargs is None else kwargs,
                 occurrence=occurrence,

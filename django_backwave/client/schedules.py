@@ -104,7 +104,7 @@ class Schedule:
         if self.occurrence is None:
             return self.kwargs
         parameter, _, pattern = self.occurrence.partition(":")
-        local = occurrence.astimezone(self.rule.zone)
+        local = self.rule.as_named(occurrence)
         return {**self.kwargs, parameter: local.strftime(pattern) if pattern else local.isoformat()}
 
     def to_row(self, at: datetime) -> Row:

@@ -51,6 +51,10 @@ class Rule(ABC):
     def explain(self) -> str:
         """Return the rule in English."""
 
+    def as_named(self, occurrence: datetime) -> datetime:
+        """Return an occurrence in the rule's zone, with the day and the time that the rule names."""
+        return occurrence.astimezone(self.zone)
+
     def upcoming(self, instant: datetime, count: int) -> list[datetime]:
         """Return the next occurrences, in the rule's zone."""
         return [(instant := self.after(instant)).astimezone(self.zone) for _ in range(count)]

@@ -1,5 +1,6 @@
 """The pages of schedules."""
 
+import re
 from html import unescape
 
 import pytest
@@ -14,7 +15,7 @@ from tests.schedules.support import HOUR, declare, keeper, live, made, ticking
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 FORM = {"name": "report", "job": "tick", "when": "0 7 * * mon", "tz": "europe/berlin", "catch_up": "1"}
-SAVE = {"_save": ""}
+SAVE = {"_save": "0 7 * * mon Europe/Berlin"}
 
 
 def at(page, schedule_id="stored:report"):
@@ -31,6 +32,17 @@ def opened(client, address):
     return {field.name: field.value() for field in client.get(address).context["form"] if field.value()}
 
 
+def previewed(client, address, form):
+    """Return what a browser would send with the Save button of a form's preview."""
+    return form | {
+        "_save": unescape(re.search('name="_save" value="(.*?)"', client.post(address, form).text)[1])
+    }
+
+
+def save(client, address, form, **options):
+    return client.post(address, previewed(client, address, form), **options)
+
+
 def test_the_next_times_come_before_saving(superuser):
     assert "_save" not in text(superuser.get(at("add")))
 
@@ -40,15 +52,45 @@ def test_the_next_times_come_before_saving(superuser):
     assert "<td>Mon</td><td>2026-03-30 07:00</td><td>+02:00</td><td>2026-03-30 05:00</td>" in page
     assert not Schedule.objects.exists()
     assert told(superuser.post(at("add"), FORM | SAVE, follow=True)) == ["The schedule is saved."]
-    assert "a schedule “report” already" in text(superuser.post(at("add"), FORM | SAVE | {"when": "@daily"}))
+    assert "a schedule “report” already" in text(save(superuser, at("add"), FORM | {"when": "@daily"}))
     assert Schedule.objects.get().rule == "0 7 * * mon Europe/Berlin"
+
+
+@pytest.mark.parametrize("edit", [{"when": "H 8 * * *"}, {"tz": "UTC"}, {"name": "other"}], ids=str)
+def test_a_time_that_was_edited_after_its_preview_is_previewed_again(superuser, edit):
+    form = previewed(superuser, at("add"), FORM | {"when": "H 7 * * *"}) | edit
+
+    assert "Not saved yet" in text(superuser.post(at("add"), form))
+    assert not Schedule.objects.exists()
+    assert save(superuser, at("add"), form).status_code == 302
+
+
+@pytest.mark.parametrize("page", ["edit", "time"])
+def test_the_form_takes_an_interval_and_h(superuser, page):
+    schedules.put("report", tick, "@daily", tz="UTC")
+
+    for typed, when in [("Every 90 minutes", 1.5 * HOUR), ("H H * * *", "H H * * *")]:
+        save(superuser, at(page), opened(superuser, at(page)) | {"when": typed})
+        assert [Schedule.objects.get().next_at] == schedules.upcoming(when, count=1, name="report")
+
+
+def test_a_misleading_step_and_zone_are_shown_and_can_be_saved(superuser):
+    form = FORM | {"when": "0 0 */90 * *", "tz": "EST"}
+
+    for page in (superuser.post(at("add"), form), save(superuser, at("add"), form, follow=True)):
+        assert "does not mean every 90 days" in text(page)
+        assert "'EST' has no summer time" in text(page)
+        assert "At 00:00 on day 1 of the month" in text(page)
+    assert Schedule.objects.get().rule == "0 0 */90 * * EST"
 
 
 @pytest.mark.parametrize(
     ("field", "typed", "said"),
     [
         ("when", "7:00", "0 7 * * *"),
-        ("when", "every 1 s", "needs 5 fields"),
+        ("when", "every 0 s", "must be 1 to"),
+        ("when", "every 9999999999 days", "must be 1 to"),
+        ("when", "every monday", "is no interval"),
         ("when", "100% * * * *", "must be 0 to 59"),
         ("tz", "Berlin", "Did you mean 'Europe/Berlin'"),
         ("job", "os.getcwd", "Select a valid choice"),
@@ -73,14 +115,14 @@ def test_an_untouched_form_changes_nothing(superuser, page):
     schedules.put("report", tick, HOUR, kwargs={"who": "Zoë"}, occurrence="at", overlap=True, catch_up=4)
     before = Schedule.objects.values().get()
 
-    assert superuser.post(at(page), opened(superuser, at(page)) | SAVE).status_code == 302
+    assert save(superuser, at(page), opened(superuser, at(page))).status_code == 302
     assert Schedule.objects.values().get() == before
 
 
 @pytest.mark.parametrize("page", ["edit", "time"])
 def test_somebody_elses_change_is_not_overwritten_unseen(superuser, clock, page):
     schedules.put("report", tick, "@daily")
-    form = opened(superuser, at(page)) | SAVE | {"when": "@yearly"}
+    form = previewed(superuser, at(page), opened(superuser, at(page)) | {"when": "@yearly"})
     clock.advance(HOUR)
     schedules.put("report", tick, "@hourly", actor="ben")
 
@@ -97,7 +139,7 @@ def test_an_operator_changes_codes_time_and_takes_it_back(clock):
     ticking()
     assert "seen by no worker" in text(ana.get(at("changelist")))
 
-    page = text(ana.post(at("time", "code:tick"), {"when": "15 * * * *", "tz": "UTC"} | SAVE, follow=True))
+    page = text(save(ana, at("time", "code:tick"), {"when": "15 * * * *", "tz": "UTC"}, follow=True))
     live(clock, HOUR, keeper())
     for verb in ("take_back", "pause", "run_now", "resume"):
         ana.post(at(verb, "code:tick"))

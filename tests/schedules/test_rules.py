@@ -1,16 +1,19 @@
 """What a rule may say, and which instants it names."""
 
 import random
+import re
 from bisect import bisect_left, bisect_right
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, timezone
+from unittest import mock
 from zoneinfo import ZoneInfo
 
 import pytest
+from cronsim import CronSim
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_backwave.exceptions import InvalidSchedule
-from django_backwave.rules import rule_of, stored_rule
+from django_backwave.rules import Cron, doubts, rule_of, stored_rule, typed_rule
 from tests.factories import NOW
 
 MINUTE = timedelta(minutes=1)
@@ -90,7 +93,24 @@ def test_times_as_people_type_them(when, tz, text):
         ("60 7 * * *", None, "is '60', and must be 0 to 59"),
         ("*/0 * * * *", None, "The minute"),
         ("*/90 * * * *", None, "timedelta(minutes=90)"),
-        ("0 22-2 * * *", None, "from low to high"),
+        ("0 22-24 * * *", None, "is '22-24'"),
+        ("0 22-2/0 * * *", None, "is '22-2/0'"),
+        ("0 7 * * fri-mon/14", None, "can be 7 at most"),
+        ("H/90 * * * *", None, "timedelta(minutes=90)"),
+        ("H(0-60) * * * *", None, "must be 0 to 59"),
+        ("H(0-9)/20 * * * *", None, "can be 10 at most"),
+        ("0 0 H(20-31) * *", None, "the days 1 to 28"),
+        pytest.param("H/2," * 99 + "0 * * * *", None, "written out this has", id="long when written out"),
+        ("0 0 12 * * ?", None, "Leave out seconds"),
+        ("0 0 12 ? * MON-FRI 2027", None, "a year at the end"),
+        ("0 7 * * * /usr/bin/backup --all", None, "no command, user or comment. Write only 0 7 * * *"),
+        ("0 7 * * Monday root run-parts", None, "with 'root run-parts'"),
+        ("0 0 7 * * mon /usr/bin/backup", None, "Leave out seconds"),
+        ("@daily ./backup.sh", None, "Write only @daily"),
+        ("0 7 * * * Europe/Berlin", None, "Give 'Europe/Berlin' as the zone (tz), and as the time only 0 7"),
+        ("@daily (utc)", None, "Give 'utc' as the zone"),
+        ("CRON_TZ=Asia/Tokyo 0 7 * * *", None, "Give 'Asia/Tokyo' as the zone"),
+        ("every 5 minutes", None, "give a timedelta"),
         ("0 7 ? * *", None, "The day of month"),
         ("0 7 * 13 *", None, "jan to dec"),
         ("0 7 * * moday", None, "is 'moday'"),
@@ -111,13 +131,148 @@ def test_times_as_people_type_them(when, tz, text):
 )
 def test_a_refusal_says_what_is_wrong(when, tz, said):
     with pytest.raises(InvalidSchedule) as refused:
-        rule_of(when, tz)
+        rule_of(when, tz, name="report")
 
     assert said in str(refused.value)
 
 
-FIELD = st.sampled_from(["*", "*/7", "1-5", "2", "3,6"]) | st.lists(
-    st.sampled_from([*"*,-/#0125L", "lw", "31", "sun", "feb", "²"]), min_size=1, max_size=4
+@pytest.mark.parametrize(
+    ("when", "plain"),
+    [
+        ("0 22-6 * * *", "0 22-23,0-6 * * *"),
+        ("0 22-6/3 * * *", "0 22,1-4/3 * * *"),
+        ("50-10/5,30 0 * * *", "50-55/5,0-10/5,30 0 * * *"),
+        ("0 0 28-3 nov-feb *", "0 0 28-31,1-3 nov-dec,jan-feb *"),
+        ("0 0 * * Friday-Monday", "0 0 * * fri-sat,sun-mon"),
+        ("0 0 * * fri-tue/2", "0 0 * * fri,sun-tue/2"),
+        ("0 0 * * 6-0", "0 0 * * sat,sun"),
+        ("0 0 * * 7-2", "0 0 * * sun-tue"),
+    ],
+)
+def test_a_range_wraps_and_its_step_goes_on_as_in_celery(when, plain):
+    assert rule_of(when).when == plain
+
+
+@pytest.mark.parametrize(
+    ("when", "plain"),
+    [
+        ("H H H H H", "29 21 2 jun sun"),
+        ("H/15 H(22-5) * * H(mon-fri)", "14-59/15 3 * * fri"),
+        ("h(0-29)/10,45 3 H/7 * *", "9-29/10,45 3 2-23/7 * *"),
+    ],
+)
+def test_the_values_of_h_never_change(when, plain):
+    assert rule_of(when, name="shop.jobs.send_usage").when == plain
+
+
+@pytest.mark.parametrize(
+    ("when", "field", "expected"),
+    [
+        ("H * * * *", "minutes", [{n} for n in range(60)]),
+        ("H(0-29) * * * *", "minutes", [{n} for n in range(30)]),
+        ("H/15 * * * *", "minutes", [{n, n + 15, n + 30, n + 45} for n in range(15)]),
+        ("H(0-29)/10 * * * *", "minutes", [{n, n + 10, n + 20} for n in range(10)]),
+        ("0 H(22-1) * * *", "hours", [{22}, {23}, {0}, {1}]),
+        ("0 H/24 * * *", "hours", [{n} for n in range(24)]),
+        ("0 0 H * *", "days", [{n} for n in range(1, 29)]),
+        ("0 0 H/14 * *", "days", [{n, n + 14} for n in range(1, 15)]),
+        ("0 0 1 H *", "months", [{n} for n in range(1, 13)]),
+        ("0 0 * * H", "weekdays", [{n} for n in range(7)]),
+        ("0 0 * * H(sat-sun)", "weekdays", [{6}, {0}]),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_h_spreads_names_over_all_its_values_and_no_others(when, field, expected):
+    lines = {rule_of(when, name=f"digest-{n}").when for n in range(8 * len(expected))}
+
+    assert {frozenset(getattr(CronSim(line, NOW), field)) for line in lines} == set(map(frozenset, expected))
+
+
+@pytest.mark.parametrize(
+    ("tz", "advised"),
+    [
+        ("GMT+8", ["Etc/GMT-8"]),
+        ("UTC -05:00", ["Etc/GMT+5"]),
+        (timezone(timedelta(hours=10)), ["Etc/GMT-10"]),
+        ("UTC+00:00", ["UTC"]),
+        ("CEST", ["Europe/Berlin"]),
+        ("Asia/Mumbai", ["Asia/Kolkata"]),
+        ("Europa/Berlin", ["Europe/Berlin"]),
+        ("America/NewYork", ["America/New_York"]),
+        ("Asia/Kolkatta", ["Asia/Kolkata"]),
+        ("Europe/Lodnon", ["Europe/London"]),
+        *((tz, []) for tz in ["UTC+5:30", "GMT+15", "Etc/GMT+08", "Etc/UTC+8", "EST5", "IST", "AEST", "PST"]),
+        *((tz, []) for tz in ["Asia/Ajman", "America/London", "Europe/Cordoba", "Ireland", "India", "East"]),
+    ],
+    ids=str,
+)
+def test_advice_names_no_zone_with_another_time(tz, advised):
+    with pytest.raises(InvalidSchedule) as refused:
+        rule_of("@daily", tz)
+
+    assert re.findall(r"'(.+?)'", str(refused.value).partition(". ")[2]) == advised
+
+
+@pytest.mark.parametrize(
+    ("when", "tz", "said"),
+    [
+        ("0 0 */90 * *", "UTC", "does not mean every 90 days"),
+        ("0 9 * * */14", "UTC", "can be 7 at most"),
+        ("0 9 1 1/24 *", "UTC", "does not mean every 24 months"),
+        ("0 9 * * *", "EST", "has no summer time"),
+        ("0 9 * * *", "Etc/GMT+8", "is UTC-8"),
+        ("0 9 * * *", "Etc/GMT-10", "is UTC+10"),
+    ],
+)
+def test_what_misleads_still_loads_and_is_doubted(when, tz, said):
+    rule = stored_rule(f"{when} {tz}")
+    [doubt] = doubts(rule)
+
+    assert (rule.when, rule.zone.key) == (when, tz)
+    assert said in doubt.text
+
+
+def test_the_hosts_own_zone_is_doubted():
+    zone = mock.Mock(key="localtime", __str__=lambda self: self.key)  # not every host has it
+
+    assert "each host's own" in doubts(Cron("0 9 * * *", zone))[0].text
+
+
+@pytest.mark.parametrize("tz", ["UTC", "Etc/GMT+0", "CET", "EST5EDT", "America/Panama"])
+def test_a_step_of_a_whole_field_and_an_honest_zone_are_not_doubted(tz):
+    assert doubts(rule_of("*/60 */24 */31 */12 */7", tz)) == []
+
+
+@pytest.mark.parametrize(
+    ("when", "tz", "instant", "named"),
+    [
+        ("30 23 * * *", "America/Nuuk", "2027-03-28T01:30Z", "2027-03-27T23:30:00-02:00"),
+        ("0 23 * * *", "America/Nuuk", "2027-03-28T01:00Z", "2027-03-27T23:00:00-02:00"),
+        ("30 23 * * *", "America/Nuuk", "2027-03-29T00:30Z", "2027-03-28T23:30:00-01:00"),
+        ("30 2 * * *", "Europe/Berlin", "2027-03-28T01:30Z", "2027-03-28T02:30:00+01:00"),
+        ("30 2,3 * * *", "Europe/Berlin", "2027-03-28T01:30Z", "2027-03-28T03:30:00+02:00"),
+        ("30 * * * *", "Europe/Berlin", "2027-03-28T01:30Z", "2027-03-28T03:30:00+02:00"),
+        ("30 * * * *", "Europe/Berlin", "2027-10-31T01:30Z", "2027-10-31T02:30:00+01:00"),
+        ("0 7 30 12 *", "Pacific/Apia", "2011-12-30T17:00Z", "2011-12-30T07:00:00-10:00"),
+        # These two come from run_now().
+        ("30 2 * * *", "Europe/Berlin", "2027-03-28T01:10Z", "2027-03-28T03:10:00+02:00"),
+        ("0 7 * * *", "Europe/Berlin", "2027-03-28T06:00Z", "2027-03-28T08:00:00+02:00"),
+    ],
+)
+def test_only_a_skipped_time_is_named_by_the_old_offset(when, tz, instant, named):
+    assert rule_of(when, tz).as_named(datetime.fromisoformat(instant)).isoformat() == named
+
+
+@pytest.mark.parametrize("seconds", [1, 1.5, 60, 5400, 3600, 86_400, 90 * 86_400])
+def test_a_form_takes_an_interval_in_both_ways_that_it_is_shown(seconds):
+    rule = rule_of(timedelta(seconds=seconds))
+
+    for shown in (rule.when, rule.explain()):
+        assert typed_rule(shown, "Asia/Tokyo", name="report").text == rule.text
+
+
+FIELD = st.sampled_from(["*", "*/7", "1-5", "2", "3,6", "5-2", "6-1/2", "H", "H/3", "H(5-2)"]) | st.lists(
+    st.sampled_from([*"*,-/#0125LH()", "lw", "31", "sun", "feb", "²"]), min_size=1, max_size=4
 ).map("".join)
 
 
@@ -130,7 +285,7 @@ FIELD = st.sampled_from(["*", "*/7", "1-5", "2", "3,6"]) | st.lists(
 )
 def test_any_time_is_refused_or_survives_being_stored(when, at):
     try:
-        rule = rule_of(when)
+        rule = rule_of(when, name="report")
     except InvalidSchedule:
         return
     first = stored_rule(rule.text).after(at)

@@ -22,7 +22,7 @@ from django_backwave.core.bounds import MOST_OCCURRENCES
 from django_backwave.core.schedules import STORED, Row, Rule
 from django_backwave.exceptions import InvalidJob
 from django_backwave.instants import to_rim
-from django_backwave.rules import Every, rule_of, stored_rule, zone_of
+from django_backwave.rules import stored_rule, typed_rule, zone_of
 from django_backwave.store.database import clock
 from django_backwave.store.operate import schedules as store
 
@@ -32,7 +32,10 @@ class TimeForm(forms.Form):
 
     when = forms.CharField(
         label=_("Time"),
-        help_text=_("Minute, hour, day of month, month, day of week. 0 7 * * mon-fri is 7:00 on weekdays."),
+        help_text=_(
+            "Minute, hour, day of month, month, day of week: 0 7 * * mon-fri is 7:00 on weekdays. "
+            "Or an interval, which counts in UTC: every 90 minutes."
+        ),
     )
     tz = forms.CharField(label=_("Time zone"), widget=forms.TextInput({"list": "bw-zones"}))
     version = forms.CharField(required=False, widget=forms.HiddenInput)
@@ -41,11 +44,11 @@ class TimeForm(forms.Form):
 
     def __init__(self, data: Any, row: Row | None) -> None:
         super().__init__(data, initial={"tz": settings.TIME_ZONE, "version": _version(row)})
-        self.row, self._before = row, None
+        self.row = row
         if row is not None:
             with suppress(InvalidJob):  # a damaged time can still be replaced
-                self._before = stored_rule(self._shown_rule(row))
-                self.initial = {**self.initial, "when": self._before.when, "tz": str(self._before.zone)}
+                before = stored_rule(self._shown_rule(row))
+                self.initial = {**self.initial, "when": before.when, "tz": str(before.zone)}
 
     def _shown_rule(self, row: Row) -> str:
         return row.in_force
@@ -56,13 +59,11 @@ class TimeForm(forms.Form):
             return zone_of(self.cleaned_data["tz"]).key
 
     def clean(self) -> None:
-        """Read the time. Only code can set an interval, but the form may keep one."""
-        when = self.cleaned_data.get("when")
-        if isinstance(self._before, Every) and when == self._before.when:
-            self.rule = self._before
-        elif when:
+        """Read the time."""
+        name = self.row.name if self.row else self.cleaned_data.get("name", "")
+        if when := self.cleaned_data.get("when"):
             with _as_validation_error("when"):
-                self.rule = rule_of(when, self.cleaned_data.get("tz"))
+                self.rule = typed_rule(when, self.cleaned_data.get("tz"), name=name)
 
     def write(self, actor: str) -> str:
         """Make the change, and return the schedule's id. Raises ValidationError if somebody came first."""

@@ -26,7 +26,7 @@ from django_backwave.core.typed import cleaned
 from django_backwave.durations import NOTHING
 from django_backwave.exceptions import InvalidJob, ScheduleNotFound
 from django_backwave.models import Schedule
-from django_backwave.rules import zone_names
+from django_backwave.rules import doubts, zone_names
 from django_backwave.store.operate import schedules as store
 from django_backwave.store.reads import generations, monitor
 from django_backwave.store.reads.schedules import Status, Survey
@@ -123,6 +123,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             arguments=arguments,
             reasons=page.for_user(schedules.why(row.id).reasons, may_operate=request.user.has_perm(OPERATE)),
             times=list(map(time_cells, status.upcoming(5))),
+            doubts=doubts(status.rule) if status.rule else [],
             actions=[
                 (display.instant(each.at), each.actor or NOTHING, page.verb(each), page.result(each))
                 for each in monitor.actions_on_schedule(row.id, using=jobs_database())
@@ -141,9 +142,17 @@ class ScheduleAdmin(ReadOnlyAdmin):
         return self._form(request, StoredForm(request.POST or None, row), title, status)
 
     def _form(self, request: HttpRequest, form: TimeForm, title: Any, status: Status | None) -> HttpResponse:
-        """Show a form, and with valid input the next times. Only the button below those saves."""
+        """Show a form, and with valid input the next times. Only the button below those saves.
+
+        That button sends the rule whose times stand above it, so no other rule is saved unseen.
+        """
         times = list(map(time_cells, next_times(form.rule, 5))) if form.is_valid() else []
-        if times and "_save" in request.POST:
+        saving = times and "_save" in request.POST
+        if saving and request.POST["_save"] != form.rule.text:
+            messages.warning(
+                request, _("Not saved yet: the time was edited. Check its next times, then save.")
+            )
+        elif saving:
             try:
                 schedule_id = form.write(actor_of(request))
             except ValidationError as error:
@@ -153,7 +162,14 @@ class ScheduleAdmin(ReadOnlyAdmin):
                 return HttpResponseRedirect(self._url(schedule_id))
         shown = self._shown(request, [status])[0] if status else None
         return self.render(
-            request, "schedule_form", title, form=form, times=times, schedule=shown, zones=zone_names()
+            request,
+            "schedule_form",
+            title,
+            form=form,
+            times=times,
+            doubts=doubts(form.rule) if times else [],
+            schedule=shown,
+            zones=zone_names(),
         )
 
     def _delete(self, request: HttpRequest, status: Status) -> HttpResponse:

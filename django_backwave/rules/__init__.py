@@ -1,0 +1,94 @@
+"""Reads the rules of schedules: from code, from forms and from rows."""
+
+import re
+from datetime import timedelta
+from functools import lru_cache
+from typing import Literal, NamedTuple
+from zoneinfo import ZoneInfo
+
+from django.conf import settings
+
+from django_backwave.core.bounds import LONGEST, RULE_LENGTH
+from django_backwave.core.schedules import Rule
+from django_backwave.core.typed import cleaned
+from django_backwave.exceptions import InvalidSchedule
+from django_backwave.rules.crontab import long_steps, plain_fields
+from django_backwave.rules.times import UNITS, Cron, Every
+from django_backwave.rules.zones import pitfalls, zone_names, zone_of
+
+__all__ = [
+    "Cron",
+    "Doubt",
+    "Every",
+    "doubts",
+    "rule_of",
+    "stored_rule",
+    "typed_rule",
+    "zone_names",
+    "zone_of",
+]
+
+_INTERVAL = re.compile(r"every (\d{1,10}(?:\.\d+)?)? ?(s|sec|second|min|minute|h|hour|d|day)s?")
+
+
+class Doubt(NamedTuple):
+    """A part of a rule that works, but hardly as its author meant."""
+
+    about: Literal["step", "zone"]
+    text: str
+    advice: str
+
+
+def rule_of(when: object, tz: object = None, *, name: str | None = None) -> Rule:
+    """Return the rule that a user gave. The schedule's ``name`` decides ``H``. Raises InvalidSchedule."""
+    if isinstance(when, str):
+        return _cron(when, zone_of(settings.TIME_ZONE if tz is None else tz), name)
+    if not isinstance(when, timedelta):
+        raise InvalidSchedule(
+            f'The time must be five crontab fields, such as "0 7 * * *", or a timedelta, got {when!r:.80}. '
+            "For a time that comes once, enqueue with using(run_after=...)."
+        )
+    if tz is not None:
+        raise InvalidSchedule("A timedelta counts in UTC, so it takes no tz. Leave it out, or use a crontab.")
+    return _every(when.total_seconds())
+
+
+def typed_rule(when: str, tz: object, *, name: str) -> Rule:
+    """Return the rule of a form, where an interval is text too, and has no use for the zone."""
+    text = " ".join(cleaned(when[:RULE_LENGTH]).lower().split())
+    if not text.startswith("every"):
+        return rule_of(when, tz, name=name)
+    if not (interval := _INTERVAL.fullmatch(text)):
+        raise InvalidSchedule(
+            f"{when!r:.80} is no interval. Write one in seconds, minutes, hours or days, such as "
+            "every 90 minutes. For 7:00 every day write 0 7 * * *"
+        )
+    unit = next(unit for unit in UNITS if unit.startswith(interval[2]))
+    return _every(float(interval[1] or 1) * UNITS[unit])
+
+
+def stored_rule(text: str) -> Rule:
+    """Return the rule with this ``text``. Raises InvalidSchedule."""
+    if interval := re.fullmatch(r"every (\d{1,10}(?:\.\d+)?) s", text):
+        return _every(float(interval[1]))
+    fields, _, zone = text.rpartition(" ")
+    return rule_of(fields, zone)
+
+
+def doubts(rule: Rule) -> list[Doubt]:
+    """Return what to warn of. None of it can be refused, because releases have accepted it."""
+    if not isinstance(rule, Cron):
+        return []
+    steps = [Doubt("step", *each) for each in long_steps(rule.when)]
+    return steps + [Doubt("zone", *each) for each in pitfalls(str(rule.zone))]
+
+
+def _every(seconds: float) -> Every:
+    if not 1 <= seconds <= LONGEST:
+        raise InvalidSchedule(f"An interval must be 1 to {LONGEST:,} seconds, got {seconds:g}.")
+    return Every(timedelta(seconds=seconds))
+
+
+@lru_cache(maxsize=4096)
+def _cron(typed: str, zone: ZoneInfo, name: str | None) -> Cron:
+    return Cron(plain_fields(typed, name), zone)
