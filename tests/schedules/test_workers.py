@@ -104,7 +104,7 @@ def test_a_worker_retires_schedules_only_after_others_had_time_to_start():
         keeper, retired = idle.timekeeper, []
         for _ in range(2):
             keeper._round(keeper._timetable)
-            retired.append(Schedule.objects.get().retired_at is not None)
+            retired.append(Schedule.objects.get(pk="code:gone").retired_at is not None)
             keeper._retire_at -= timekeeper.RETIRE_EVERY
 
     assert retired == [False, True]

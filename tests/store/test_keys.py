@@ -605,7 +605,7 @@ def test_workers_forget_by_themselves(monkeypatch):
         keep_received=None,
         name="w",
         grace=1.0,
-        options=SimpleNamespace(lease=60.0, drain=False),
+        options=SimpleNamespace(lease=60.0, drain=False, strict=False),
     )
     errands = pump.Pump(worker)
 

@@ -477,7 +477,7 @@ def test_a_workers_errand_forgets_a_slice_and_says_when_there_is_more(monkeypatc
         keep_dead=None,
         keep_received=None,
         name="w",
-        options=SimpleNamespace(lease=60.0, drain=False),
+        options=SimpleNamespace(lease=60.0, drain=False, strict=False),
     )
     errands = pump.Pump(worker)
     for _ in range(3):
