@@ -13,12 +13,15 @@ from django.db import connections
 from django_backwave.client import results
 from django_backwave.client.builtin import builtin, insert, new_job
 from django_backwave.client.context import JobContext
-from django_backwave.client.prepared import PreparedEnqueue
+from django_backwave.client.lookup import OURS
+from django_backwave.client.prepared import PreparedEnqueue, of_plain
 from django_backwave.client.receipts import Enqueuing
 from django_backwave.compat import AnyTask
 from django_backwave.conf import jobs_database
 from django_backwave.core.bridge import DELIVER, OUTBOX, snooze_after
-from django_backwave.core.keys import OnConflict
+from django_backwave.core.keys import Call, OnConflict
+from django_backwave.core.latches import Parent
+from django_backwave.core.states import JobState
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import (
     EnqueueOutcomeUnknown,
@@ -30,10 +33,13 @@ from django_backwave.exceptions import (
     Snooze,
 )
 from django_backwave.ids import made_at
+from django_backwave.instants import to_utc
 from django_backwave.logs import get_logger
+from django_backwave.store import outbox as store
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import is_outage, one_line
 from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.transactions import dropping_lost
 from django_backwave.store.enqueue import refuse_never_due
 from django_backwave.store.reads import outbox
 
@@ -59,28 +65,34 @@ def enqueue(
         )
     at = made_at(jobs[0].id)
     refuse_never_due(jobs, at)
-    written_at = insert([_carrier(job, at, backend) for job in jobs], told, using=using)
+    with dropping_lost(using):
+        ahead = outbox.outstanding([each.id for each in jobs[0].after], using=using)
+    after = tuple(map(Parent, ahead))
+    carriers = [_carrier(job, at, backend, after) for job in jobs]
+    if intent or after:
+        told.sends(using, lambda: [of_plain(each, OURS, database=using) for each in carriers])
+        written_at = store.insert(carriers, jobs, using=using)
+    else:
+        written_at = insert(carriers, told, using=using)
     return results.Enqueued(task, jobs, written_at, backend=backend, receipt=told.receipt(jobs[0].id))
 
 
-def _carrier(job: NewJob, at: datetime, backend: str) -> NewJob:
+def _carrier(job: NewJob, at: datetime, backend: str, after: tuple[Parent, ...]) -> NewJob:
+    """Return a job's delivery. It needs those of its parents to succeed, whatever the job's ``if_failed``."""
     job = job._replace(expires=job.expires_at(at))  # or its seconds would count from the delivery
     prepared = PreparedEnqueue(job=job, backend=backend, until=at + DELIVERABLE_FOR)
-    return new_job(deliver, prepared.dumps(), id=job.id, headers=job.headers)
+    return new_job(deliver, prepared.dumps(), id=job.id, headers=job.headers, after=after)
 
 
 @builtin(DELIVER, OUTBOX, give_up_on=(InvalidJob, KeyConflict, OperationMismatch))
 def deliver(context: JobContext, text: str) -> str:
     """Enqueue the job in the jobs' database, and return its id there."""
     prepared, home = PreparedEnqueue.loads(text), jobs_database()
-    parents = prepared.job.after
-    if outbox.any_undelivered([each.id for each in parents], using=context.database):
-        raise Snooze(1)
+    _wait_for_parents(prepared, context.database)
     try:
         if outbox.carrier(prepared.job.id, using=home) is not None:
             raise GiveUp(f"The outbox is in the jobs' own database, {home!r}. Enqueue without outbox=.")
-        parents = tuple(each._replace(id=outbox.led_to(each.id, using=home)) for each in parents)
-        result = replace(prepared, job=prepared.job._replace(after=parents)).enqueue()
+        result = replace(prepared, job=_arriving(prepared, context, home)).enqueue()
     except OperationExpired as error:
         raise GiveUp(
             f"{prepared.job_name} was not delivered by {prepared.until:%Y-%m-%d %H:%M} UTC. Enqueue it "
@@ -92,6 +104,31 @@ def deliver(context: JobContext, text: str) -> str:
         raise
     passing("deliver: enqueued")
     return result.id
+
+
+def _wait_for_parents(prepared: PreparedEnqueue, using: str) -> None:
+    """Hold back a delivery that no latch has held: 0.2.0 wrote it, or before it could see its parent's."""
+    ahead = outbox.outstanding([each.id for each in prepared.job.after], using=using)
+    if not ahead or clock.read(using) > prepared.until:
+        return
+    for id, state in ahead.items():
+        if state is JobState.CANCELLED:
+            raise GiveUp(f"The delivery of its parent {id} was cancelled. Requeue that one, and then this.")
+    raise Snooze(LONGEST_SNOOZE if any(state.is_terminal for state in ahead.values()) else 1)
+
+
+def _arriving(prepared: PreparedEnqueue, context: JobContext, home: str) -> NewJob:
+    """Return the job with the ids that its parents have got, and with the time of its call."""
+    job = prepared.job
+    ids = outbox.all_led_to([each.id for each in job.after], using=home)
+    job = job._replace(after=tuple(each._replace(id=ids[each.id]) for each in job.after))
+    if job.intent is None:
+        return job
+    # By its age, because the two databases' clocks may differ. In this order an error makes it seem later.
+    at = to_utc(context._claimed.enqueued_at)
+    age = clock.read(context.database) - at
+    call = Call(at, job.id, here=clock.read(home) - age, until=prepared.until)
+    return job._replace(intent=job.intent._replace(call=call))
 
 
 def _put_off(context: JobContext, home: str, error: Exception) -> NoReturn:

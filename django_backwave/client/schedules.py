@@ -80,10 +80,11 @@ class Schedule:
             expires = occurrence + timedelta(seconds=seconds) if isinstance(seconds, float | int) else None
             if expires is None or expires > at:
                 kwargs = self._kwargs(occurrence)
+                intent = keys.intent_of(task, self.args, kwargs)
                 jobs[occurrence] = NewJob(
                     id=new_id(),
                     payload=payload.encode_arguments(task.module_path, self.args, kwargs),
-                    intent=keys.intent_of(task, self.args, kwargs),
+                    intent=intent and intent._replace(occurrence=occurrence.astimezone(self.rule.zone)),
                     headers=hooks.headers_for(task),
                     **task.shared_fields(),
                     **lanes.fields_of(task, self.args, kwargs),

@@ -3,8 +3,15 @@
 A queue and a key name logical work. Each run of it is a generation, 1, 2, 3 …, and a job of its own.
 """
 
+from datetime import UTC, datetime, timedelta
 from enum import Enum, StrEnum
-from typing import NamedTuple
+from typing import Any, NamedTuple
+from uuid import UUID
+
+_DAY = timedelta(days=1)
+
+#: A time that the clocks skip comes at most this long after their jump.
+_LONGEST_JUMP = timedelta(hours=2)
 
 
 class OnConflict(StrEnum):
@@ -32,25 +39,50 @@ class Standing(Enum):
     SETTLED = "settled"  # it is finished, or its row is gone
 
 
+class Call(NamedTuple):
+    """When an enqueue was made that comes through an outbox, perhaps after a later one.
+
+    ``at`` is by the outbox's clock, and the id orders those of one instant. ``here`` is the same instant by
+    the clock of the jobs' database. ``until``: no earlier enqueue can arrive after that.
+    """
+
+    at: datetime
+    id: UUID
+    here: datetime
+    until: datetime
+
+
 class Intent(NamedTuple):
-    """An enqueue's key and its options. ``names``: the task's job name and aliases."""
+    """An enqueue's key and its options. ``names``: the task's job name and aliases.
+
+    ``occurrence``: of the schedule that enqueues, in its zone. It and ``call`` are never stored with a job.
+    """
 
     key: str
     on_conflict: OnConflict
     window: Window | float
     names: frozenset[str]
+    occurrence: datetime | None = None
+    call: Call | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the fields that every release has."""
+        return Intent, self[:4]
 
 
 class Current(NamedTuple):
     """The generation that a key leads to: the newest unfinished one, else the newest.
 
-    ``newest``: how far the newest generation has come; ``age``: seconds since its enqueue.
+    ``newest``: how far the newest generation has come; ``age``: seconds since its enqueue; ``occurrence``:
+    for which a schedule made it. ``overtaken``: an enqueue that was made after this one has written its work.
     """
 
     name: str
     standing: Standing
     newest: Standing
     age: float
+    occurrence: datetime | None = None
+    overtaken: bool = False
 
     @property
     def is_unfinished(self) -> bool:
@@ -72,7 +104,9 @@ class Admission(Enum):
 
 def decide(intent: Intent, current: Current | None) -> Admission:
     """Return what becomes of an enqueue; ``current`` is None where the key has no generation yet."""
-    if current is None or _is_over(intent.window, current):
+    if current is not None and current.overtaken and current.name in intent.names:
+        return Admission.RETURN
+    if current is None or is_over(intent, current):
         return Admission.NEW
     if current.name not in intent.names:
         return Admission.TAKEN
@@ -88,12 +122,24 @@ def decide(intent: Intent, current: Current | None) -> Admission:
     return Admission.BUSY if current.is_unfinished else Admission.DUPLICATE
 
 
-def _is_over(window: Window | float, current: Current) -> bool:
-    match window:
+def is_over(intent: Intent, current: Current) -> bool:
+    """Whether an enqueue finds the key's window over."""
+    match window := intent.window:
         case Window.FOREVER:
             return False
         case Window.UNFINISHED:
             return not current.is_unfinished
         case Window.PENDING:
             return current.newest is not Standing.PENDING
+    if intent.occurrence and current.occurrence:  # how late a worker came to either must not matter
+        return _is_apart(current.occurrence, intent.occurrence, timedelta(seconds=window))
     return current.age >= window
+
+
+def _is_apart(earlier: datetime, later: datetime, window: timedelta) -> bool:
+    """Whether a window fits between two occurrences. One of days does not miss an hour that clocks skip."""
+    before = (earlier - _LONGEST_JUMP).astimezone(later.tzinfo)
+    skipped = (later.utcoffset() or timedelta()) - (before.utcoffset() or timedelta())
+    if window >= _DAY and skipped > timedelta():
+        window -= skipped
+    return later.astimezone(UTC) - earlier >= window

@@ -18,7 +18,9 @@ class Key(models.Model):
     An enqueue locks this row first, and so enqueues of one key come one after the other. Its ``id`` is made
     of queue and key, so there is one row for both: byte for byte, on every database. ``forget_at``: when the
     key's window is over, None for never. ``settled_as``: how the last generation ended, once its job has been
-    pruned; until then the row stays, whatever its window.
+    pruned; until then the row stays, whatever its window. ``occurrence``: for which a schedule made the last
+    generation. ``written_at``: when the enqueue was made that last wrote work. If that came through an
+    outbox, it is by the outbox's clock, and ``written_by`` is its id.
     """
 
     id = models.UUIDField(_("id"), primary_key=True, editable=False)
@@ -31,6 +33,9 @@ class Key(models.Model):
     forget_at = InstantField(_("forget at"), null=True)
     used_at = InstantField(_("used at"))
     settled_as = models.SmallIntegerField(_("settled as"), null=True)
+    occurrence = InstantField(_("occurrence"), null=True)
+    written_at = InstantField(_("written at"), null=True)
+    written_by = models.UUIDField(_("written by"), null=True)
 
     objects = Readable.as_manager()
 

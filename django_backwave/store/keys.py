@@ -20,7 +20,18 @@ from uuid import UUID
 from django.db import OperationalError, connections, transaction
 from django.db.models import Exists, OuterRef, Q, QuerySet
 
-from django_backwave.core.keys import Admission, Current, Intent, OnConflict, Standing, Window, decide
+from django_backwave.core.bridge import DELIVER, OUTBOX
+from django_backwave.core.keys import (
+    Admission,
+    Call,
+    Current,
+    Intent,
+    OnConflict,
+    Standing,
+    Window,
+    decide,
+    is_over,
+)
 from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, AttemptOutcome, JobState
 from django_backwave.core.work import NewJob
 from django_backwave.instants import to_utc
@@ -95,13 +106,18 @@ class _Generation(NamedTuple):
 
 
 def enqueue(
-    jobs: Sequence[NewJob], *, skip_refused: bool = False, using: str, now: datetime | None = None
+    jobs: Sequence[NewJob],
+    *,
+    skip_refused: bool = False,
+    copies: bool = False,
+    using: str,
+    now: datetime | None = None,
 ) -> list[Landed]:
     """Enqueue jobs with keys, all or none, and return their results in order.
 
     Joins the caller's transaction, and leaves it usable whatever happens. Raises Refused for the first one
     that its key does not admit, unless ``skip_refused`` leaves such jobs out. Raises ForeignTransaction
-    before any SQL.
+    before any SQL. ``copies``: they repeat old work, and so overtake nothing that is still in an outbox.
     """
     refuse_foreign_transaction(using)
     with writing(using):
@@ -110,7 +126,7 @@ def enqueue(
         rows = _locked_rows(jobs, at, using)
         passing("key: row locked")
         while True:
-            plan = _Plan([copy(row) for row in rows], {job.id for job in jobs}, at, using)
+            plan = _Plan([copy(row) for row in rows], {job.id for job in jobs}, at, using, copies=copies)
             landed = [plan.add(number, job, skip_refused=skip_refused) for number, job in enumerate(jobs)]
             if _hold(plan.held, using):
                 break  # else one of them was claimed after it was read
@@ -162,7 +178,24 @@ def _first(job: NewJob, at: datetime) -> Key:
         enqueued_at=at,
         forget_at=_end(intent.window, at),
         used_at=at,
+        occurrence=_occurrence(intent),
+        written_at=at,
     )
+
+
+def _occurrence(intent: Intent) -> datetime | None:
+    return intent.occurrence and to_utc(intent.occurrence)
+
+
+def take_turn(jobs: Iterable[NewJob], at: datetime, *, using: str) -> None:
+    """Make other enqueues of these jobs' keys into an outbox wait until the open transaction ends.
+
+    The rows are only there to be locked, so they look like keys that a prune may delete at once.
+    """
+    names = {Key.id_of(job.queue, job.key).hex for job in jobs if job.key is not None}
+    over = {"enqueued_at": at, "used_at": at, "forget_at": at, "settled_as": JobState.SUCCEEDED.value}
+    same = {"queue": OUTBOX, "name": DELIVER, "generation": 1, "job_id": NOBODY, **over}
+    _lock([Key(id=Key.id_of(OUTBOX, name), key=name, **same) for name in names], using)
 
 
 def _lock(rows: Iterable[Key], using: str) -> None:
@@ -292,7 +325,7 @@ class _Known:
         pruned = JobState(row.settled_as) if row.settled_as in TERMINAL else None
         return cls(row, unfinished, ends.get(row.job_id, pruned), fresh)
 
-    def current(self, at: datetime) -> Current | None:
+    def current(self, at: datetime, *, overtaken: bool) -> Current | None:
         """Return the generation that the key leads to, None if there is none."""
         if self.fresh:
             return None
@@ -303,6 +336,8 @@ class _Known:
             standing=first.standing if first else Standing.SETTLED,
             newest=newest,
             age=(at - to_utc(row.enqueued_at)).total_seconds(),
+            occurrence=row.occurrence and to_utc(row.occurrence),
+            overtaken=overtaken,
         )
 
     def landed(self, verdict: Admission) -> Landed:
@@ -319,12 +354,33 @@ class _Known:
         self.fresh, self.changed = False, self.changed or not self.fresh
         row.generation, row.job_id, row.name, row.enqueued_at = number, job.id, job.name, at
         row.settled_as = self.ended = None
+        row.occurrence = _occurrence(_intent(job))
         self.unfinished.insert(0, _Generation(job.id, number, job.name, at, Standing.PENDING, new=place))
         return Landed(Admission.NEW, job.id, number, job.name, at)
 
+    def is_written_after(self, call: Call | None) -> bool:
+        """Whether an enqueue that was made after this one has written the work already."""
+        row = self.row
+        if call is None or self.fresh or row.written_at is None:
+            return False
+        if row.written_by is None:
+            return call.here < to_utc(row.written_at)
+        return (call.at, call.id) < (to_utc(row.written_at), row.written_by)
+
+    def sign(self, call: Call | None, at: datetime) -> None:
+        """Note which enqueue has written the work, for as long as an earlier one may still arrive."""
+        row, signature = self.row, (call.at, call.id) if call else (at, None)
+        if (row.written_at and to_utc(row.written_at), row.written_by) != signature:
+            (row.written_at, row.written_by), self.changed = signature, True
+        if call:
+            self._keep_until(call.until)
+
     def remember(self, window: Window | float) -> None:
         """Keep the key for the longest window that any enqueue has used."""
-        end, until = _end(window, to_utc(self.row.enqueued_at)), self.row.forget_at
+        self._keep_until(_end(window, to_utc(self.row.enqueued_at)))
+
+    def _keep_until(self, end: datetime | None) -> None:
+        until = self.row.forget_at
         if until is not None and (end is None or to_utc(until) < end):
             self.row.forget_at, self.changed = end, True
 
@@ -332,7 +388,9 @@ class _Known:
 class _Plan:
     """Decides a batch of enqueues one by one, and collects their writes."""
 
-    def __init__(self, rows: Sequence[Key], own: set[UUID], at: datetime, using: str) -> None:
+    def __init__(
+        self, rows: Sequence[Key], own: set[UUID], at: datetime, using: str, *, copies: bool
+    ) -> None:
         """Read the generations. ``own``: the ids of the batch's jobs, one of which a row made now carries."""
         # The instant tells it from one that an earlier call with the same ids has left.
         fresh = {row.pk for row in rows if row.job_id in own and to_utc(row.enqueued_at) == at}
@@ -341,7 +399,7 @@ class _Plan:
             (row.queue, row.key): _Known.of(row, found.get(row.pk, []), fresh=row.pk in fresh) for row in rows
         }
         self._begun: dict[UUID, int] = {}
-        self._at, self._using = at, using
+        self._at, self._using, self._copies = at, using, copies
         self.news: list[NewJob] = []
         self.replaced: dict[UUID, NewJob] = {}
         self.held: set[UUID] = set()
@@ -353,7 +411,9 @@ class _Plan:
         known = self._known[job.queue, intent.key]
         if intent.on_conflict is not OnConflict.REPLACE:  # which gives it new work, and new time
             self._end_late(known)
-        verdict = decide(intent, known.current(self._at))
+        is_behind = known.is_written_after(intent.call)
+        overtaken = is_behind and not self._repeats(job, known)
+        verdict = decide(intent, known.current(self._at, overtaken=overtaken))
         if verdict is Admission.NEW:
             landed = known.begin(job, self._at, len(self.news))
             self._begun[job.id] = number
@@ -365,8 +425,22 @@ class _Plan:
                     return landed
                 raise Refused(landed, number, self._begun.get(landed.job_id))
             self._meet(job, known, verdict)
+        if verdict is not Admission.RETURN and not is_behind and not self._copies:
+            known.sign(intent.call, self._at)
         known.remember(intent.window)
         return landed
+
+    def _repeats(self, job: NewJob, known: _Known) -> bool:
+        """Whether a job would be the next generation, with the arguments of a direct enqueue's.
+
+        That one did not wait for the outbox's transaction, and may have started before its commit. Another
+        run brings back nothing old, and sees what was written.
+        """
+        current = known.current(self._at, overtaken=False)
+        if known.row.written_by is not None or current is None or not is_over(_intent(job), current):
+            return False
+        last = Job.objects.using(self._using).filter(pk=known.row.job_id)
+        return job.payload in last.values_list(Job.as_stored("payload"), flat=True)
 
     def _end_late(self, known: _Known) -> None:
         """Cancel expired generations, so that an enqueue doesn't return a job that will never run."""
@@ -413,7 +487,17 @@ class _Plan:
 
 
 #: The columns of a key that an enqueue may change.
-_CHANGING = ("name", "generation", "job_id", "enqueued_at", "forget_at", "settled_as")
+_CHANGING = (
+    "name",
+    "generation",
+    "job_id",
+    "enqueued_at",
+    "forget_at",
+    "settled_as",
+    "occurrence",
+    "written_at",
+    "written_by",
+)
 
 
 def _intent(job: NewJob) -> Intent:

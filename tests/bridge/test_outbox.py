@@ -102,7 +102,7 @@ def test_a_child_waits_until_its_parent_is_delivered():
     via.using(after=parent).enqueue("child")
     Job.objects.using("default").filter(pk=parent.id).update(priority=-1)
 
-    assert [each.outcome for each in deliver(until=timedelta(seconds=5))] == ["snoozed", *["succeeded"] * 2]
+    assert [each.outcome for each in deliver(until=timedelta(seconds=5))] == ["succeeded"] * 2
     assert [each.result.output for each in run_jobs(until=timedelta(seconds=9))] == ["parent", "child"]
 
 

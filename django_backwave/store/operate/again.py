@@ -54,7 +54,7 @@ def run_again(
         results = {old.pk: _result(old, rows.get(_place(old)), busy, names) for old in olds}
         allowed = [old for old in olds if results[old.pk] is RunAgainResult.ENQUEUED]
         news = _copies(allowed, rows, using)
-        landed = keys.enqueue(news, using=using, now=now) if news else []
+        landed = keys.enqueue(news, copies=True, using=using, now=now) if news else []
         passing("run again: jobs written")
         begun = {
             old.pk: RunAgain(RunAgainResult.ENQUEUED, end.job_id, end.generation)

@@ -1,6 +1,6 @@
 """Follows a job from an outbox to the jobs' database."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from itertools import batched
 from uuid import UUID
@@ -8,7 +8,7 @@ from uuid import UUID
 from django.db import DatabaseError, InterfaceError
 
 from django_backwave.core.bridge import DELIVER
-from django_backwave.core.states import UNFINISHED, JobState
+from django_backwave.core.states import JobState
 from django_backwave.models import Job, Operation
 from django_backwave.models.job import JSON_COLUMNS
 from django_backwave.store.database.aliases import watched
@@ -16,6 +16,9 @@ from django_backwave.store.database.timeouts import time_limit
 
 #: Seconds that another database has for its answer.
 TIME_LIMIT = 2.0
+
+#: Ids per statement.
+BATCH = 500
 
 
 def carrier(job_id: UUID, *, using: str) -> Job | None:
@@ -36,12 +39,22 @@ def undelivered(job_id: UUID, *, to: str) -> tuple[str, Job] | None:
     return None
 
 
-def any_undelivered(job_ids: Iterable[UUID], *, using: str) -> bool:
-    """Whether the outbox of a database is still trying to deliver one of these jobs."""
-    jobs = Job.objects.using(using).filter(name=DELIVER, state__in=UNFINISHED)
-    return any(jobs.filter(pk__in=batch).exists() for batch in batched(job_ids, 500))
+def outstanding(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, JobState]:
+    """Return the state of each delivery of these jobs that an outbox has, unless it has succeeded."""
+    jobs = Job.objects.using(using).values_list("pk", "name", "state")
+    rows = (row for batch in batched(job_ids, BATCH) for row in jobs.filter(pk__in=batch))
+    return {
+        pk: JobState(state) for pk, name, state in rows if name == DELIVER and state != JobState.SUCCEEDED
+    }
 
 
 def led_to(job_id: UUID, *, using: str) -> UUID:
     """Return the job that a delivered enqueue has led to. That is another one if its key was taken."""
-    return Operation.objects.using(using).filter(pk=job_id).values_list("job_id", flat=True).first() or job_id
+    return all_led_to([job_id], using=using)[job_id]
+
+
+def all_led_to(job_ids: Collection[UUID], *, using: str) -> dict[UUID, UUID]:
+    """Return what ``led_to`` does for each of many."""
+    rows = Operation.objects.using(using).values_list("pk", "job_id")
+    found = dict(row for batch in batched(job_ids, BATCH) for row in rows.filter(pk__in=batch))
+    return {id: found.get(id) or id for id in job_ids}
