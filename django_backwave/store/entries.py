@@ -18,7 +18,7 @@ from django_backwave.models import Attempt
 from django_backwave.models.fields import EncodedJSON, InstantField
 from django_backwave.store import ends
 from django_backwave.store.database import clock
-from django_backwave.store.database.expressions import InstantByKey
+from django_backwave.store.database.expressions import ValueByKey
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.tags import insert_tags, trim_tags
 
@@ -94,20 +94,26 @@ def trim_attempts(keys: Collection[AttemptKey], *, using: str) -> None:
 
 
 def row_values(group: list[Entry], at: datetime, using: str) -> dict[str, Any]:
-    """Return what to write to the rows of a group; only their starts may differ."""
+    """Return what to write to the rows of a group; only their starts and outputs may differ."""
     decision = group[0].decision
     values = ends.decided(decision, at, using) | {
-        "output": None if decision.output is None else EncodedJSON(decision.output),
+        "output": _output(group[0]),
         "unroutable_since": Coalesce("unroutable_since", Value(at, output_field=InstantField()))
         if decision.unroutable
         else None,
     }
     starts = {entry.job_id: started for entry in group if (started := entry.started_at) is not None}
     if starts:
-        values["started_at"] = InstantByKey("started_at", starts)
+        values["started_at"] = ValueByKey("started_at", starts)
+    if any(entry.decision.output != decision.output for entry in group):
+        values["output"] = ValueByKey("output", {entry.job_id: _output(entry) for entry in group})
     if group[0].progress is not None:
         values["progress"] = EncodedJSON(group[0].progress)
     return values
+
+
+def _output(entry: Entry) -> EncodedJSON | None:
+    return None if entry.decision.output is None else EncodedJSON(entry.decision.output)
 
 
 def write_history(matched: Sequence[Entry], worker: str, at: datetime, *, door: str, using: str) -> None:

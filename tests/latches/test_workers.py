@@ -1,5 +1,6 @@
 """Real workers, and sizes. With -s and BACKWAVE_TEST_ROWS=10000 these print the figures of the docs."""
 
+import json
 import os
 import re
 import time
@@ -12,8 +13,10 @@ from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave import JobState
+from django_backwave.core.outcome import Succeeded
 from django_backwave.models import Job
 from django_backwave.store.database import clock
+from tests.factories import report, send
 from tests.latches.handlers import doomed, total
 from tests.latches.support import claim, end, many, one, states, sweep
 from tests.processes import wait_until
@@ -76,10 +79,11 @@ def test_six_workers_end_many_parents_of_one_child():
     with ExitStack() as stack:
         for _ in range(6):
             stack.enter_context(worker("--poll", "0.1"))
-        with transaction.atomic():
-            began = time.monotonic()
+        with transaction.atomic(), CaptureQueriesContext(connection) as statements:
+            began, processor = time.monotonic(), time.process_time()
             child = one(many(ROWS))
         enqueued, waits = time.monotonic(), []
+        print(f"the enqueue: {len(statements)} statements, {time.process_time() - processor:.1f} s of Python")
         while states(child) == "waiting" or not waits:
             other = wait_for_state(Job.objects.get(pk=one().id), JobState.SUCCEEDED)
             waits.append((other.started_at - other.enqueued_at).total_seconds())
@@ -89,6 +93,18 @@ def test_six_workers_end_many_parents_of_one_child():
     print(f"{ROWS} parents: enqueued in {enqueued - began:.1f} s, ended at {ROWS / took:.0f}/s")
     print(f"other jobs wait {median(waits):.2f} s, {max(waits):.2f} s at most")
     assert child.parents().counts() == {JobState.SUCCEEDED: ROWS}
+
+
+def test_parents_with_different_outputs_end_in_a_few_statements(django_assert_max_num_queries):
+    outputs = [*(f'"{number} \U0001f600 %s"' for number in range(60)), None, f'"{"x" * 5000}"']
+    child = one(many(len(outputs)))
+    jobs = sorted(claim("default", 99), key=lambda job: job.job_id)
+
+    with django_assert_max_num_queries(30):
+        send(*(report(job, Succeeded(text)) for job, text in zip(jobs, outputs, strict=True)), now=None)
+
+    assert [each.output for each in child.parents()] == [text and json.loads(text) for text in outputs]
+    assert states(child) == "ready"
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from django_backwave.models import Lease
 from django_backwave.models.fields import EncodedJSON
 from django_backwave.store import fence
 from django_backwave.store.database import clock
-from django_backwave.store.database.expressions import InstantByKey
+from django_backwave.store.database.expressions import ValueByKey
 from django_backwave.store.database.locking import unlocked, writing
 
 
@@ -66,7 +66,7 @@ def _renew_rows(
     values: dict[str, Any] = {"lease_expires_at": ends}
     starts = {key.job_id: at for key in keys if (at := held[key]) is not None}
     if starts:
-        values["started_at"] = Coalesce("started_at", InstantByKey("started_at", starts))
+        values["started_at"] = Coalesce("started_at", ValueByKey("started_at", starts))
     if progress is not None:
         values["progress"] = EncodedJSON(progress)
     job_ids = [key.job_id for key in keys]

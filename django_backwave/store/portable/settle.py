@@ -16,6 +16,9 @@ from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import unlocked, writing
 from django_backwave.store.entries import Entry, row_values, write_history
 
+#: Outputs of up to this many characters share an UPDATE. A batch of longer ones could exceed MySQL's packet.
+SHORT_OUTPUT = 4000
+
 
 def settle(
     entries: list[Entry], *, parents: bool = False, worker: str, using: str, now: datetime | None
@@ -78,6 +81,8 @@ def _free_entries(entries: list[Entry], parents: bool, using: str) -> list[Entry
 
 def _same_values(entry: Entry) -> Hashable:
     decision = entry.decision._replace(outcome=AttemptOutcome.SUCCEEDED, error=None)
+    if len(decision.output or "") <= SHORT_OUTPUT:
+        decision = decision._replace(output=None)
     return (entry.key.attempt, entry.progress, decision)
 
 
