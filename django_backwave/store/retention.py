@@ -22,6 +22,7 @@ from django_backwave.store.database.errors import lock_timed_out
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import has_row_locks, patience, unlocked, writing
 from django_backwave.store.keys import remember_outcomes
+from django_backwave.store.latches.pins import refuse_pinned
 from django_backwave.store.latches.rows import any_of, column_of
 from django_backwave.store.latches.sweep import give_up
 from django_backwave.store.unreadable import past_unreadable
@@ -269,6 +270,7 @@ def _delete_ended(
 
 
 def _delete_these(old: Q, ids: list[UUID], using: str) -> int:
+    refuse_pinned(ids, using=using)
     # State and age again: where rows cannot be locked, one may have been requeued meanwhile.
     jobs = Job.objects.using(using).filter(old, pk__in=ids).only("pk")
     count = jobs.delete()[1].get(Job._meta.label, 0)  # what hangs on them first

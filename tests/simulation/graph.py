@@ -18,6 +18,7 @@ class Graph:
         self.parents, self.policy = defaultdict(list), {}
         self.ends = defaultdict(set)  # every end that each job has ever had
         self.forced, self.requeued, self.pruning = set(), set(), False
+        self.started = set()
 
     def with_parents(self, spec):
         """Return a job that comes after some of those that exist."""
@@ -43,6 +44,19 @@ class Graph:
         for job, row in new.jobs.items():
             if self.parents[job] and (job not in old.jobs or old.jobs[job].state != row.state):
                 self._moved(call, job, row.state)
+        self._none_is_early(new)
+
+    def _none_is_early(self, new):
+        """A child that no claim has taken is never ready while a parent is unfinished, requeued or not."""
+        for job, row in new.jobs.items():
+            if row.state == RUNNING:
+                self.started.add(job)
+            elif row.state >= SUCCEEDED:
+                self.started.discard(job)
+            elif row.state == READY and job not in self.forced and job not in self.started:
+                for parent in self.parents[job]:
+                    if parent in new.jobs and new.jobs[parent].state < SUCCEEDED:
+                        self.world.violates("latch", f"{job[:8]} is ready while {parent[:8]} is unfinished")
 
     def _moved(self, call, job, state):
         if call.kind == "requeue":

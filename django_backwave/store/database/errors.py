@@ -11,6 +11,7 @@ _REFUSALS = (DataError, IntegrityError, ValueError, TypeError, OverflowError)
 _MYSQL_REFUSALS = frozenset({1366, 3140, 3141, 1264, 1406, 1153})
 
 _POSTGRES_LOCK_TIMEOUT, _MYSQL_LOCK_TIMEOUT, _SQLITE_BUSY = "55P03", 1205, 5
+_MYSQL_NOWAIT = 3572  # MariaDB reports a time-out instead
 
 #: A statement took longer than the project lets any: MariaDB's and MySQL's numbers.
 _POSTGRES_CANCELED, _MYSQL_OVERTIME = "57014", frozenset({1969, 3024})
@@ -46,7 +47,7 @@ def lock_timed_out(error: BaseException) -> bool:
     """Whether a statement gave up waiting for somebody else's lock; nothing is wrong with what it writes."""
     if sqlstate(error) == _POSTGRES_LOCK_TIMEOUT or _sqlite_code(error) == _SQLITE_BUSY:
         return True
-    return bool(error.args) and error.args[0] == _MYSQL_LOCK_TIMEOUT
+    return bool(error.args) and error.args[0] in (_MYSQL_LOCK_TIMEOUT, _MYSQL_NOWAIT)
 
 
 def took_too_long(error: BaseException) -> bool:

@@ -1,21 +1,24 @@
 """The callers' side of latches: an enqueue and a requeue shut them, and "run now" opens them."""
 
 from collections import defaultdict
-from collections.abc import Collection, Sequence
-from itertools import batched
+from collections.abc import Callable, Collection, Sequence
+from itertools import batched, product
 from uuid import UUID
 
 from django.db import connections, transaction
+from django.db.models import QuerySet
 
-from django_backwave.core.latches import ARMED, BY_HAND, HOLD, Parent, cancels, opens
-from django_backwave.core.states import CANCELLED, PENDING, READY, SUCCEEDED, UNFINISHED, WAITING
+from django_backwave.core.latches import ARMED, BY_HAND, HOLD, IfFailed, Parent, cancels, opens
+from django_backwave.core.states import CANCELLED, PENDING, READY, REQUEUEABLE, SUCCEEDED, UNFINISHED, WAITING
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob
-from django_backwave.models import Key, Latch
+from django_backwave.models import Job, Key, Latch
 from django_backwave.store.database.failpoint import passing
-from django_backwave.store.database.locking import NOBODY, unlocked
+from django_backwave.store.database.locking import NOBODY, unlocked, waiting
 from django_backwave.store.engines import engine
-from django_backwave.store.latches import rows
+from django_backwave.store.latches import pins, rows
+
+type Locking = Callable[..., QuerySet[Job]]
 
 
 def for_new(children: Sequence[NewJob], *, using: str) -> bool:
@@ -23,29 +26,38 @@ def for_new(children: Sequence[NewJob], *, using: str) -> bool:
 
     A parent that can't be flagged now gets fresh latches, which a worker's sweep announces to it.
     """
-    first = children[0]
-    states = _parent_states(first, using)
-    pending = sorted(id for id, state in states.items() if state in PENDING)
-    armed = {id for batch in batched(pending, rows.BATCH) for id in _arm(batch, using)}
+    first, child_ids = children[0], [child.id for child in children]
+    states = _parent_states(first.name, first.after, using)
+    armed = _arm([id for id, state in states.items() if state in PENDING], using)
+    if first.if_failed == IfFailed.RUN_ANYWAY:
+        states |= _still_failed([id for id, state in states.items() if state in REQUEUEABLE], using)
     parents = [
         (id, state, None) if opens(first.if_failed, state) else (id, None, id not in armed or None)
         for id, state in states.items()
     ]
-    engine(using).insert_latches(parents, [child.id for child in children], str(first.if_failed), using)
+    engine(using).insert_latches(parents, child_ids, str(first.if_failed), using)
+    pins.pin(states.keys() - armed, using=using)
     passing("enqueue: latches written")
-    return any(ended_as is None for _, ended_as, _ in parents)
+    # A parent that has succeeded since it was read may have met the pruner before it was pinned.
+    fresh = {id for id, _, is_fresh in parents if is_fresh}
+    later = _parent_states(first.name, [parent for parent in first.after if parent.id in fresh], using)
+    missed = {id for id, state in later.items() if state == SUCCEEDED}
+    for some, batch in product(batched(missed, rows.BATCH), batched(child_ids, rows.BATCH)):
+        _change(rows.shut(using).filter(parent_id__in=some, child_id__in=batch), using, ended_as=SUCCEEDED)
+    return any(ended_as is None and id not in missed for id, ended_as, _ in parents)
 
 
-def _parent_states(child: NewJob, using: str) -> dict[UUID, int]:
-    states = rows.states((parent.id for parent in child.after), using)
-    states |= _remembered([parent for parent in child.after if parent.id not in states], using)
-    for parent in child.after:
+def _parent_states(name: str, parents: Sequence[Parent], using: str) -> dict[UUID, int]:
+    """Return the state of each parent in the order given, which the ids of the latches then keep."""
+    states = rows.states((parent.id for parent in parents), using)
+    states |= _remembered([parent for parent in parents if parent.id not in states], using)
+    for parent in parents:
         if parent.id not in states:
             raise InvalidJob(
-                f"{child.name} can't come after the job {parent.id}, which the database {using!r} does not "
+                f"{name} can't come after the job {parent.id}, which the database {using!r} does not "
                 "have: it was pruned, rolled back, or not committed yet. Leave it out of after."
             )
-    return states
+    return {parent.id: states[parent.id] for parent in parents}
 
 
 def _remembered(pruned: Sequence[Parent], using: str) -> dict[UUID, int]:
@@ -59,21 +71,63 @@ def _remembered(pruned: Sequence[Parent], using: str) -> dict[UUID, int]:
 
 
 def _arm(ids: Collection[UUID], using: str) -> Collection[UUID]:
-    """Flag the jobs that are free and still wait to run, and return them. Keeps no lock on any other."""
+    """Flag the jobs that are free and still wait to run, and return them."""
+    mine = _lock_free_parents(ids, PENDING, using)
+    _flag(mine, using)
+    return mine
+
+
+def _flag(ids: Collection[UUID], using: str) -> None:
+    for batch in batched(ids, rows.BATCH):
+        rows.jobs(batch, using).filter(latching=None).update(latching=ARMED)
+
+
+def _still_failed(ids: Collection[UUID], using: str) -> dict[UUID, int]:
+    """Lock parents whose failure is to open a latch, so that their requeue waits and then sees that latch.
+
+    Return their states. One that somebody else holds may be on its way back, and counts as READY.
+    """
+    mine = _lock_free_parents(ids, REQUEUEABLE, using)
+    return dict.fromkeys(rows.states(set(ids) - mine.keys(), using), READY) | mine
+
+
+def _lock_free_parents(ids: Collection[UUID], among: Collection[int], using: str) -> dict[UUID, int]:
+    """Lock the jobs in these states that nobody holds, each after its key, and return their states.
+
+    With the job alone, the caller's next enqueue or cancel of it would wait for the key, while whoever holds
+    the key waits for the job.
+    """
+    mine: dict[UUID, int] = {}
+    for batch in batched(sorted(ids), rows.BATCH):
+        keyed = rows.jobs(batch, using).filter(key__isnull=False).values_list("pk", "queue", "key")
+        key_ids = {id: Key.id_of(queue, key or "") for id, queue, key in keyed}
+        keys = Key.objects.using(using).filter(pk__in=key_ids.values())
+        free = set(unlocked(keys, using=using).values_list("pk", flat=True))
+        wanted = [id for id in batch if id not in key_ids or key_ids[id] in free]
+        mine |= _lock(wanted, among, unlocked, using)
+    return mine
+
+
+def _lock(ids: Collection[UUID], among: Collection[int], how: Locking, using: str) -> dict[UUID, int]:
+    """Lock the jobs that are in these states, and return the state of each. Keeps no lock on any other."""
     if connections[using].vendor == "mysql":
-        pending = rows.jobs([*ids, NOBODY], using).filter(state__in=PENDING)
-        ids = list(unlocked(pending, using=using).values_list("pk", flat=True))
-    else:
-        # PostgreSQL keeps the lock of a job that was claimed just now, unless a savepoint is rolled back.
-        claimed = True
-        while claimed:
-            with transaction.atomic(using=using):
-                states = rows.lock_free(ids, using)
-                ids = [id for id, state in states.items() if state in PENDING]
-                claimed = len(ids) < len(states)
-                transaction.set_rollback(claimed, using=using)
-    rows.jobs(ids, using).filter(latching=None).update(latching=ARMED)
-    return ids
+        jobs = rows.jobs([*ids, NOBODY], using).filter(state__in=among)
+        return dict(how(jobs, using=using).values_list("pk", "state"))
+    # PostgreSQL keeps the lock of a job that was claimed just now, unless a savepoint is rolled back.
+    while True:
+        with transaction.atomic(using=using):
+            states = dict(how(rows.jobs(ids, using), using=using).values_list("pk", "state"))
+            ids = [id for id, state in states.items() if state in among]
+            claimed = len(ids) < len(states)
+            transaction.set_rollback(claimed, using=using)
+        if not claimed:
+            return states
+
+
+def _change(latches: QuerySet[Latch], using: str, *, ended_as: int | None) -> None:
+    """Open or shut latches, by their ids: MySQL would wait for other rows on its way."""
+    for batch in batched(latches.values_list("pk", flat=True), rows.BATCH):
+        Latch.objects.using(using).filter(pk__in=batch).update(ended_as=ended_as, fresh=None)
 
 
 def not_waiting_for(parents: Sequence[Parent], job_ids: Collection[UUID], *, using: str) -> set[UUID]:
@@ -93,28 +147,54 @@ def for_requeued(job_ids: Collection[UUID], *, using: str) -> None:
     """Make jobs that were just requeued, and are locked, wait again for parents that have not succeeded."""
     latches = Latch.objects.using(using)
     theirs = latches.filter(child_id__in=job_ids).exclude(ended_as__in=(SUCCEEDED, BY_HAND))
-    changes, waiting = defaultdict[tuple[int | None, str], list[int]](list), set[UUID]()
-    for pk, child, if_failed, found in theirs.values_list(
-        "pk", "child_id", "if_failed", rows.column_of("parent_id")
-    ):
-        state = CANCELLED if found is None else found
+    changes, held = defaultdict[tuple[int | None, str], list[int]](list), set[UUID]()
+    found = theirs.values_list("pk", "child_id", "parent_id", "if_failed", rows.column_of("parent_id"))
+    failed = {
+        parent for *_, parent, if_failed, state in found if state in REQUEUEABLE and opens(if_failed, state)
+    }
+    checked = _still_failed(failed, using)
+    for pk, child, parent, if_failed, read in found:
+        state = CANCELLED if read is None else read
+        if if_failed == IfFailed.RUN_ANYWAY:
+            state = checked.get(parent, state)
         if opens(if_failed, state):
             changes[state, if_failed].append(pk)
         else:
             changes[None, HOLD if cancels(if_failed, state) else if_failed].append(pk)
-            waiting.add(child)
+            held.add(child)
     for (ended_as, if_failed), pks in changes.items():
         for batch in batched(pks, rows.BATCH):
             # Fresh, because the parent may end before this commits, and see no child that waits.
             latches.filter(pk__in=batch).update(
                 ended_as=ended_as, if_failed=if_failed, fresh=ended_as is None or None
             )
-    rows.jobs(waiting, using).update(state=WAITING, lane=None)
+    rows.jobs(held, using).update(state=WAITING, lane=None)
+
+
+def let_go(parent_ids: Collection[UUID], *, using: str) -> list[UUID]:
+    """Return the children that wait to run, and that a failure of one of these jobs no longer holds."""
+    latches = _opened_by_failure(parent_ids, using).alias(state=rows.column_of("child_id"))
+    return sorted(set(latches.filter(state__in=PENDING).values_list("child_id", flat=True)))
+
+
+def call_back(parent_ids: Collection[UUID], child_ids: Collection[UUID], *, using: str) -> None:
+    """Make children wait again for parents that were just requeued, and are locked.
+
+    A child that a claim gets first has started, and goes on.
+    """
+    mine = _lock(child_ids, PENDING, waiting, using)
+    latches = _opened_by_failure(parent_ids, using).filter(child_id__in=mine)
+    pairs = list(latches.values_list("parent_id", "child_id"))
+    _change(latches, using, ended_as=None)
+    _flag({parent for parent, _ in pairs}, using)
+    rows.jobs({child for _, child in pairs}, using).update(state=WAITING, lane=None)
+
+
+def _opened_by_failure(parent_ids: Collection[UUID], using: str) -> QuerySet[Latch]:
+    return Latch.objects.using(using).filter(parent_id__in=parent_ids, ended_as__in=REQUEUEABLE)
 
 
 def open_by_hand(job_ids: Collection[UUID], *, using: str) -> None:
     """Let locked jobs run without waiting for their parents."""
-    pks = rows.shut(using).filter(child_id__in=job_ids).values_list("pk", flat=True)
-    for batch in batched(pks, rows.BATCH):
-        Latch.objects.using(using).filter(pk__in=batch).update(ended_as=BY_HAND, fresh=None)
+    _change(rows.shut(using).filter(child_id__in=job_ids), using, ended_as=BY_HAND)
     rows.jobs(job_ids, using).filter(rows.AFTER_OTHERS).update(state=READY)

@@ -84,7 +84,8 @@ def announce(fresh: dict[int, UUID], *, using: str, now: datetime | None = None)
         _flag(mine, using)
         others = parents - mine.keys()
         gone = dict.fromkeys(others - rows.states(others, using).keys(), CANCELLED)
-        return tell.open_latches(rows.shut(using).filter(parent_id__in=gone), gone, using=using, now=now)
+        orphaned = rows.shut(using).filter(parent_id__in=gone)
+        return tell.open_latches(orphaned, gone, gone=True, using=using, now=now)
 
 
 def pay(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) -> tell.Told:

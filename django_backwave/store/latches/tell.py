@@ -68,7 +68,7 @@ def flags(states: Mapping[UUID, int], using: str) -> dict[UUID, int | None]:
 
 
 def open_latches(
-    due: Readable[Latch], states: Mapping[UUID, int], *, using: str, now: datetime | None
+    due: Readable[Latch], states: Mapping[UUID, int], *, gone: bool = False, using: str, now: datetime | None
 ) -> Told:
     """Open a slice of latches whose parents have these states, and free or cancel the children."""
     latches = _with_locked_children(due, using)
@@ -82,7 +82,7 @@ def open_latches(
         each.child_id: each.parent_id for each in latches if not opens(each.if_failed, states[each.parent_id])
     }
     for parent, ids in grouped(doomed.items()).items():
-        cause = f"after {parent}, which was {JobState(states[parent]).label}"
+        cause = f"after {parent}, which " + ("is gone" if gone else f"was {JobState(states[parent]).label}")
         waiting = rows.jobs(ids, using).filter(rows.AFTER_OTHERS)
         cancelled += waiting.update(**ends.ended(JobState.CANCELLED, cause, at, using))
     _free({each.child_id for each in latches} - doomed.keys(), at, using)

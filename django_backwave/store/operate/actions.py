@@ -5,6 +5,7 @@
 
 from collections.abc import Iterable, Mapping
 from datetime import datetime
+from itertools import batched
 from typing import Any
 from uuid import UUID
 
@@ -20,7 +21,7 @@ from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import waiting, writing
 from django_backwave.store.ends import cancelling
-from django_backwave.store.latches import shut
+from django_backwave.store.latches import rows, shut
 
 _REQUEUEABLE = tuple(state.value for state in REQUEUEABLE)
 
@@ -74,12 +75,13 @@ def requeue(
     """Send dead-lettered, quarantined and cancelled jobs back, due now; return what that did to each.
 
     A job doesn't change if another generation of its key is unfinished, or if it is no longer ``matching``.
-    ``attempt`` is never reset, because the fence relies on it. Joins the caller's transaction, and records an
-    Action if ``actor`` is given.
+    ``attempt`` is never reset, because the fence relies on it. Children that wait to run wait for the job
+    again (G14). Joins the caller's transaction, and records an Action if ``actor`` is given.
     """
     with writing(using):
         ids = list(job_ids)
         busy = keys.hold(ids, among=_REQUEUEABLE, using=using, now=now)
+        _children_let_go(ids, using)  # for their keys, which come before all jobs
         states = locked_states(ids, using, matching)
         # The row that keeps an enqueue from being applied too late is no job, and no claim would take it.
         spent = Job.objects.using(using).filter(pk__in=states, attempt=LAST_ATTEMPT)
@@ -98,7 +100,10 @@ def requeue(
             due_at=at,
             state=JobState.READY.value,
         )
-        shut.for_requeued([job_id for job_id in going if states[job_id] in _REQUEUEABLE], using=using)
+        requeued = [job_id for job_id in going if states[job_id] in _REQUEUEABLE]
+        shut.for_requeued(requeued, using=using)
+        for children in _children_let_go(requeued, using):
+            shut.call_back(requeued, children, using=using)
         passing("requeue: rows written")
         results = {job_id: _requeue_result(state, job_id in busy) for job_id, state in states.items()}
         results |= dict.fromkeys(never, RequeueResult.NOT_REQUEUEABLE)
@@ -109,6 +114,14 @@ def requeue(
         if done:
             notify.wake({notify.ANYWHERE}, using=using)
     return results
+
+
+def _children_let_go(job_ids: list[UUID], using: str) -> list[tuple[UUID, ...]]:
+    """Lock the keys of the children that must wait again if these jobs are requeued; return slices."""
+    slices = list(batched(shut.let_go(job_ids, using=using), rows.BATCH))
+    for children in slices:
+        keys.lock_of_pending(children, using=using)
+    return slices
 
 
 def _requeue_result(state: int, busy: bool) -> RequeueResult:

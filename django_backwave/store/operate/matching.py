@@ -16,9 +16,10 @@ from uuid import UUID
 
 from django.db.models import Q, QuerySet
 
+from django_backwave.core.latches import IfFailed
 from django_backwave.core.states import REQUEUEABLE, UNFINISHED, JobState
 from django_backwave.instants import to_utc
-from django_backwave.models import Job
+from django_backwave.models import Job, Latch
 from django_backwave.models.fields import by_instant
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import writing
@@ -71,10 +72,35 @@ def requeue_step(
     if (full := _nth_end(parts, SLICE)) is not None:
         parts, end = [part.filter(finished_at__gte=full) for part in parts], full
     ids = sorted((pk for part in parts for pk in part.values_list("pk", flat=True)), reverse=True)
+    ids = list(dict.fromkeys([*_ancestors(ids, matching, state, _instant(before), using), *ids]))
     results: dict[UUID, Enum] = {}
     for batch in batched(ids, SLICE):
         results |= requeue(batch, matching=matching & REQUEUEABLES, actor=actor, using=using)
     return Step(results=results, before=None if end is None else _bookmark(end))
+
+
+def _ancestors(
+    ids: list[UUID], matching: Q, state: JobState | None, before: datetime | None, using: str
+) -> list[UUID]:
+    """Return the jobs that this walk has yet to requeue and that must go before these, the oldest first.
+
+    A child with "run_anyway" that went first would be free to start until its parent's slice.
+    """
+    jobs = Job.objects.using(using).filter(matching & REQUEUEABLES)
+    jobs = jobs if state is None else jobs.filter(state=state.value)
+    jobs = jobs if before is None else jobs.filter(finished_at__lt=before)
+    latches = Latch.objects.using(using).filter(if_failed=IfFailed.RUN_ANYWAY)
+    found, level = set[UUID](), set(ids)
+    while level:
+        theirs = (latches.filter(child_id__in=batch) for batch in batched(level, SLICE))
+        parents = {id for some in theirs for id in some.values_list("parent_id", flat=True)} - found
+        level = {
+            pk
+            for batch in batched(parents, SLICE)
+            for pk in jobs.filter(pk__in=batch).values_list("pk", flat=True)
+        }
+        found |= level
+    return sorted(found)
 
 
 def requeue_start(*, using: str) -> UUID:

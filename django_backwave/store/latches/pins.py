@@ -1,0 +1,39 @@
+"""Keeps the pruner from the parents of a child whose transaction is still open.
+
+The pruner can't read that child's latches, and a running parent must not be locked against its worker.
+PostgreSQL has a lock that stops only a delete. On MySQL a locking read meets rows that are not committed yet.
+SQLite has one writer at a time. The pruner gets a lock time-out, and leaves the job for later.
+"""
+
+from collections.abc import Collection
+from uuid import UUID
+
+from django.db import connections
+
+from django_backwave.models import Job, Latch
+from django_backwave.store.database.locking import is_postgres
+
+
+def pin(parent_ids: Collection[UUID], *, using: str) -> None:
+    """Keep jobs from being deleted until the open transaction ends, which has written latches to them."""
+    if not (parent_ids and is_postgres(using)):
+        return
+    table = connections[using].ops.quote_name(Job._meta.db_table)
+    with connections[using].cursor() as cursor:
+        cursor.execute(
+            f"SELECT 1 FROM {table} WHERE id = ANY(%s) FOR KEY SHARE SKIP LOCKED", [list(parent_ids)]
+        )
+
+
+def refuse_pinned(job_ids: Collection[UUID], *, using: str) -> None:
+    """Raise a lock time-out if one of these jobs is pinned, where its delete would not."""
+    connection = connections[using]
+    if connection.vendor != "mysql":
+        return
+    table = connection.ops.quote_name(Latch._meta.db_table)
+    with connection.cursor() as cursor:
+        cursor.execute(
+            f"SELECT count(*) FROM {table} FORCE INDEX (backwave_latch_parent)"
+            f" WHERE parent_id IN ({', '.join(['%s'] * len(job_ids))}) FOR UPDATE NOWAIT",
+            [Job._meta.pk.get_db_prep_value(id, connection) for id in job_ids],
+        )

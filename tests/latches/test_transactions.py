@@ -1,0 +1,161 @@
+"""Two open transactions that meet at a parent or a child."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from django.db import connections, transaction
+
+from django_backwave import JobState, operations
+from django_backwave.core.latches import IfFailed, Parent
+from django_backwave.models import Job
+from django_backwave.store.database import failpoint
+from django_backwave.store.enqueue import insert_children
+from django_backwave.store.keys import lock_of_pending
+from tests import factories
+from tests.factories import NOW, WORKER, new_job, second_connection
+from tests.latches.support import FATAL, claim, end, finish, now, one, prune, start, states, sweep
+from tests.processes import wait_until
+from tests.store.races import PATIENCE, behind, somebody_waits, together
+
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.only_on("postgres", "mysql"),
+    pytest.mark.usefixtures("clock"),
+]
+
+
+def keyed():
+    return one(key="k", queue_name="pay")
+
+
+def child_of(parent, using, if_failed=IfFailed.WAIT):
+    child = new_job(after=(Parent(Job.objects.get(pk=parent.id).pk),), if_failed=if_failed)
+    insert_children([child], using=using)
+    return child
+
+
+def state(job):
+    return Job.objects.get(pk=job.id).job_state.label
+
+
+def elsewhere(call):
+    try:
+        return call()
+    finally:
+        connections.close_all()
+
+
+LATER = {
+    "enqueue": lambda parent: keyed(),
+    "cancel": lambda parent: parent.cancel(),
+    "reschedule": lambda parent: operations.reschedule([parent.id], NOW),
+}
+
+
+@pytest.mark.parametrize("later", LATER)
+def test_a_child_of_a_keyed_parent_deadlocks_nobody(later):
+    parent = keyed()
+
+    with ThreadPoolExecutor(1) as pool, transaction.atomic():
+        child = one(parent)
+        other = pool.submit(elsewhere, keyed)
+        wait_until(lambda: somebody_else_waits() or other.done())
+        LATER[later](parent)
+    other.result(PATIENCE)
+
+    assert states(child) == "waiting"
+
+
+def somebody_else_waits():
+    """Look from another connection, because PostgreSQL shows a transaction the same activity throughout."""
+    return together(somebody_waits)[0]
+
+
+def test_a_parent_whose_key_is_held_is_neither_waited_for_nor_locked():
+    parent = keyed()
+
+    with second_connection() as other, transaction.atomic(using=other):
+        lock_of_pending([parent.id], using=other)
+        child = one(parent)
+    assert Job.objects.get(pk=parent.id).latching is None
+    finish(parent)
+    sweep()
+
+    assert states(child) == "ready"
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_parent_is_not_pruned_under_an_open_enqueue(clock, has_ended):
+    parent, others = one(), [one() for _ in range(3)]
+    job = start(parent)
+    for each in others:
+        finish(each)
+    if has_ended:
+        end(job)
+
+    with second_connection() as view, transaction.atomic(using=view):
+        child = child_of(parent, view)
+        end(job)
+        clock.advance(hours=1)
+        assert prune() == len(others)
+    prune(), sweep()
+
+    assert (state(parent), state(child)) == ("succeeded", "ready")
+
+
+def test_a_success_during_the_enqueue_is_noticed(monkeypatch):
+    job = start(parent := one())
+    monkeypatch.setitem(failpoint._armed, "enqueue: latches written", lambda: together(lambda: end(job)))
+
+    assert one(parent).state is JobState.READY
+
+
+def test_a_claim_that_comes_first_keeps_the_child():
+    child = one(parent := one(), if_failed="run_anyway")
+    finish(parent, FATAL)
+
+    behind(
+        lambda using: factories.claim(
+            child.task.queue_name, 1, worker=WORKER, lease=60, using=using, now=now()
+        ),
+        parent.requeue,
+    )
+
+    assert states(parent, child) == "ready running"
+
+
+def test_a_requeue_that_comes_first_keeps_the_child_from_a_claim():
+    child = one(parent := one(), if_failed="run_anyway")
+    finish(parent, FATAL)
+
+    with second_connection() as operator, transaction.atomic(using=operator):
+        operations.requeue([parent.id], using=operator)
+        assert claim(child.task.queue_name) == []
+
+    assert states(child) == "waiting"
+
+
+@pytest.mark.parametrize("how", ["enqueued", "requeued"])
+@pytest.mark.parametrize("first", ["parent", "child"])
+def test_a_child_that_comes_during_its_parents_requeue_waits(how, first):
+    old = one(parent := one(), if_failed="run_anyway")
+    old.cancel()
+    finish(parent, FATAL)
+
+    def add_child(using):
+        if how == "enqueued":
+            child_of(parent, using, IfFailed.RUN_ANYWAY)
+        else:
+            operations.requeue([old.id], using=using)
+
+    if first == "child":
+        behind(add_child, parent.requeue)
+    else:
+        with second_connection() as operator, transaction.atomic(using=operator):
+            operations.requeue([parent.id], using=operator)
+            add_child("default")
+    sweep()
+    assert Job.objects.filter(state=JobState.WAITING).count() == 1
+    finish(parent)
+
+    assert Job.objects.filter(state=JobState.READY).count() == 1
