@@ -214,6 +214,16 @@ WORDINGS = {
         _("Requeue the job %(job)s, and this one follows by itself. To start without it, use Run now."),
         act=True,
     ),
+    "after-dead/far": Wording(
+        _("The jobs before it are held up by %(name)s, which is %(state)s."),
+        _("Requeue the job %(job)s, and the others follow by themselves."),
+        act=True,
+    ),
+    "after-lost/far": Wording(
+        _("The jobs before it are held up by the job %(job)s, which is gone."),
+        _("Use Run now on the job %(child)s, or cancel it."),
+        act=True,
+    ),
     "after-lost": Wording(
         _("It comes after the job %(job)s, which is gone."), _("Use Run now, or cancel it."), act=True
     ),
@@ -224,6 +234,10 @@ WORDINGS = {
         _("A job before it ended %(time)s ago, and no worker has acted on that."),
         _("Start a worker of this release, and look for a transaction that locks this job."),
         act=True,
+    ),
+    "after-cancelled/gone": Wording(
+        _("It was cancelled because it comes after the job %(job)s, which is gone."),
+        _("Use Run again if the work is still wanted."),
     ),
     "after-cancelled": Wording(
         _("It was cancelled because it comes after the job %(job)s, which was %(state)s."),

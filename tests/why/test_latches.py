@@ -8,7 +8,7 @@ from django_backwave import operations, why
 from django_backwave.models import Job, Latch
 from django_backwave.store.doctor import Severity, examine, latches
 from tests.admin.conftest import staff, told, url
-from tests.latches.support import FATAL, finish, many, one, sweep
+from tests.latches.support import FATAL, finish, many, one, start, sweep
 from tests.why.support import serve
 from tests.why.test_schedules import run
 
@@ -47,6 +47,21 @@ def test_a_child_names_what_holds_it(clock):
     assert seen(child) == ["after-dead", "held-children"]
 
 
+def test_the_end_of_a_chain_names_the_job_that_holds_everything_up():
+    first = one()
+    second = one(first)
+    last = one(one([one(second), one(second)]), if_failed="run_anyway")
+    assert (seen(last), why(last).act) == (["after"], False)
+
+    finish(first, FATAL)
+    assert (seen(last), why(last).act) == (["after-dead", "after", "held-children"], True)
+    assert f"Requeue the job {first.id}" in run("why", last.id)[1]
+
+    Job.objects.filter(pk=first.id).delete()
+    assert seen(last) == ["after-lost", "after", "stranded-children"]
+    assert f"Use Run now on the job {second.id}" in run("why", last.id)[1]
+
+
 def test_a_child_whose_parent_or_latch_was_deleted():
     child = one(parent := one())
 
@@ -57,6 +72,17 @@ def test_a_child_whose_parent_or_latch_was_deleted():
 
     operations.run_now([child.id])
     assert seen(child) == ["any-moment"]
+
+
+def test_a_parent_that_is_gone_is_not_said_to_be_cancelled():
+    start(parent := one())
+    child = one(parent)
+    Job.objects.filter(pk=parent.id).delete()
+
+    sweep()
+
+    assert Job.objects.get(pk=child.id).cause == f"after {parent.id}, which is gone"
+    assert "which is gone" in why(child).reasons[0].text
 
 
 def test_the_admin_lists_relatives_with_the_failed_one_first():

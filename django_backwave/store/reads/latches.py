@@ -2,13 +2,14 @@
 
 from collections import Counter
 from datetime import datetime
+from itertools import batched
 from typing import Any
 from uuid import UUID
 
 from django.db.models import QuerySet
 
 from django_backwave.core.latches import ARMED, IfFailed, Side, concerned
-from django_backwave.core.states import CANCELLED, REQUEUEABLE, TERMINAL, UNFINISHED, JobState
+from django_backwave.core.states import CANCELLED, REQUEUEABLE, TERMINAL, UNFINISHED, WAITING, JobState
 from django_backwave.durations import seconds_between
 from django_backwave.instants import to_utc
 from django_backwave.models import Job, Latch
@@ -18,6 +19,9 @@ from django_backwave.store.latches import rows
 
 #: Seconds after which a sweep should have told a child.
 UNTOLD = 60.0
+
+#: How far up a chain the job is looked for that holds everything up.
+MOST_LEVELS = 1000
 
 
 def of(job_id: UUID, side: Side, *, using: str) -> QuerySet[Any]:
@@ -66,7 +70,7 @@ def why_waiting(job: Job, at: datetime, *, using: str) -> list[Reason]:
     columns = [rows.column_of("parent_id", name) for name in ("name", "finished_at")]
     shut = of(job.pk, Side.PARENTS, using=using).filter(ended_as=None)
     groups: dict[str, list[dict[str, Any]]] = {"after-lost": [], "after-dead": [], "after": []}
-    untold = []
+    untold, behind = [], set[UUID]()
     for parent, if_failed, fresh, state, name, end in sorted(
         shut.values_list("parent_id", "if_failed", "fresh", "state", *columns)
     ):
@@ -78,11 +82,48 @@ def why_waiting(job: Job, at: datetime, *, using: str) -> list[Reason]:
         else:
             values = {"job": str(parent), "name": name, "state": JobState(state).label}
             groups["after" if state in UNFINISHED else "after-dead"].append(values)
+            if state == WAITING:
+                behind.add(parent)
     found = [reason(code, count=len(parents), **parents[0]) for code, parents in groups.items() if parents]
+    if not (groups["after-lost"] or groups["after-dead"]):
+        found[:0] = _further_up(behind, using)
     if untold and (not found or max(untold) >= UNTOLD):
         seconds = max(0.0, *untold)
         found.append(reason("after-untold/late" if seconds >= UNTOLD else "after-untold", seconds=seconds))
     return found
+
+
+def _further_up(level: set[UUID], using: str) -> list[Reason]:
+    """Name the nearest job before these waiting ones that has failed or is gone, and so holds them all."""
+    shut, seen = rows.shut(using).readable().annotate(state=rows.column_of("parent_id")), set(level)
+    for _ in range(MOST_LEVELS):
+        latches = [
+            latch
+            for batch in batched(level, rows.BATCH)
+            for latch in shut.filter(child_id__in=batch).values_list(
+                "parent_id", "child_id", "if_failed", "fresh", "state"
+            )
+        ]
+        lost = {(parent, child) for parent, child, _, fresh, state in latches if state is None and not fresh}
+        if lost:
+            parent, child = min(lost)
+            count = len({parent for parent, _ in lost})
+            return [reason("after-lost/far", count=count, job=str(parent), child=str(child))]
+        dead = {
+            parent: state
+            for parent, _, if_failed, _, state in latches
+            if state in REQUEUEABLE and if_failed not in concerned(state)
+        }
+        if dead:
+            parent = min(dead)
+            name = rows.jobs([parent], using).values_list("name", flat=True).first()
+            state = JobState(dead[parent]).label
+            return [reason("after-dead/far", count=len(dead), job=str(parent), name=name, state=state)]
+        level = {parent for parent, *_, state in latches if state == WAITING} - seen
+        seen |= level
+        if not level:
+            break
+    return []
 
 
 def why_cancelled(job: Job, *, using: str) -> Reason | None:
@@ -91,5 +132,7 @@ def why_cancelled(job: Job, *, using: str) -> Reason | None:
     for parent, state in failed.exclude(if_failed=IfFailed.RUN_ANYWAY).values_list("parent_id", "ended_as")[
         :1
     ]:
+        if not rows.jobs([parent], using).exists():
+            return reason("after-cancelled/gone", job=str(parent), state=None)
         return reason("after-cancelled", job=str(parent), state=JobState(state or CANCELLED).label)
     return None
