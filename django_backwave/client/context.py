@@ -209,11 +209,14 @@ class JobContext(AnyContext):
             raise NotLimited(f"{self._claimed.name} holds no place. Give it limit=Limit(at_once=1).")
         return self._claimed.fence
 
-    def parents(self) -> Relatives:
-        """Return the results of the jobs that this one came after. A coroutine uses ``async for``."""
+    def parents(self, *, as_given: bool = False) -> Relatives:
+        """Return the results of the jobs that this one came after. A coroutine uses ``async for``.
+
+        The oldest comes first; ``as_given`` keeps the order of ``after`` instead.
+        """
         from django_backwave.client import results
 
-        return results.relatives(self.job_id, Side.PARENTS, self._using)
+        return results.relatives(self.job_id, Side.PARENTS, self._using, as_given=as_given)
 
     def idempotency_key(self, name: str = "") -> str:
         """Return a key for an outside effect: the same in every attempt of this job.

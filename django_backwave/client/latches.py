@@ -1,7 +1,8 @@
 """Checks the options ``after`` and ``if_failed``."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from datetime import date, timedelta
 from itertools import islice
 from typing import Any
 from uuid import UUID
@@ -22,10 +23,10 @@ def as_parents(value: Any, what: str) -> tuple[Parent, ...]:
             f"{what} takes {MOST_PARENTS:,} jobs at most, and got more. Let jobs in between wait for a part "
             "of them each."
         )
-    return tuple({parent.id: parent for parent in (_parent(each, what) for each in given)}.values())
+    return tuple({parent.id: parent for parent in (_parent(each, value, what) for each in given)}.values())
 
 
-def _parent(given: Any, what: str) -> Parent:
+def _parent(given: Any, whole: Any, what: str) -> Parent:
     if isinstance(given, Parent):
         return given
     with suppress(AttributeError, TypeError, ValueError):
@@ -33,14 +34,27 @@ def _parent(given: Any, what: str) -> Parent:
             return Parent(UUID(str(given).strip()))
         job = getattr(given, "handle", given)
         return Parent(UUID(str(job.id)), *((job.queue, job.key) if job.key else ()))
-    advice = (
-        "Enqueue that job first, and pass its result."
-        if isinstance(given, Task)
-        else "For a time use run_after."
-    )
     raise InvalidJob(
-        f"{what} takes results, handles or ids of this package's jobs, got {shown(given)}. {advice}"
+        f"{what} takes results, handles or ids of this package's jobs, got {shown(given)}. "
+        + _advice(given, whole)
     )
+
+
+def _advice(given: Any, whole: Any) -> str:
+    if isinstance(whole, Mapping) or isinstance(given, Mapping):
+        return "Of a dict, pass the values: after=results.values()."
+    match given:
+        case Task():
+            return "Enqueue that job first, and pass its result."
+        case None:
+            return "Leave None out of the list, and see whether a function forgot to return its result."
+        case date() | timedelta() | int() | float():
+            return "For a time use run_after."
+        case str() | bytes():
+            return "An id is a UUID, such as result.id; a job's name or key is none."
+        case Iterable():
+            return "Make one flat list of nested ones: after=[*pages, cover]."
+    return "Pass what enqueue() returned."
 
 
 def as_if_failed(value: Any, what: str) -> IfFailed:

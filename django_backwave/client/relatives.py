@@ -24,10 +24,19 @@ SLICE = 100
 
 
 class Relatives(Sequence["JobResult"]):
-    """Results in the order of their enqueues. They are read on demand, and not kept."""
+    """Results in the order of their enqueues, or of ``after``. They are read on demand, and not kept."""
 
-    def __init__(self, job_id: UUID, side: Side, build: Callable[[Job], JobResult], *, using: str) -> None:
+    def __init__(
+        self,
+        job_id: UUID,
+        side: Side,
+        build: Callable[[Job], JobResult],
+        *,
+        as_given: bool = False,
+        using: str,
+    ) -> None:
         self._job_id, self._side, self._build, self._using = job_id, side, build, using
+        self._as_given = as_given
 
     def __repr__(self) -> str:
         return f"<{self._side.name.lower()} of {self._job_id}>"
@@ -66,9 +75,10 @@ class Relatives(Sequence["JobResult"]):
     def _ids(self) -> list[UUID]:
         from django_backwave.store.reads import latches
 
-        return sorted(
-            latches.of(self._job_id, self._side, using=self._using).values_list(self._side.value, flat=True)
-        )
+        found = latches.of(self._job_id, self._side, using=self._using)
+        pairs = sorted(found.values_list("pk", self._side.value))  # latches are written in the order of after
+        ids = [id for _, id in pairs]
+        return ids if self._as_given else sorted(ids)
 
     def _read(self, ids: Sequence[UUID]) -> list[JobResult]:
         from django_backwave.store.reads import monitor

@@ -103,9 +103,9 @@ class JobResult(AnyResult):  # type: ignore[misc] # frozen at run time, not in t
             schema=self.schema,
         )
 
-    def parents(self) -> Relatives:
-        """Return the jobs that this one comes after."""
-        return relatives(UUID(self.id), Side.PARENTS)
+    def parents(self, *, as_given: bool = False) -> Relatives:
+        """Return the jobs that this one comes after: the oldest first, or ``as_given`` in ``after``."""
+        return relatives(UUID(self.id), Side.PARENTS, as_given=as_given)
 
     def children(self) -> Relatives:
         """Return the jobs that come directly after this one."""
@@ -218,13 +218,13 @@ class Enqueued(Sequence[JobResult]):
         return self._built[place]
 
 
-def relatives(job_id: UUID, side: Side, using: str | None = None) -> Relatives:
+def relatives(job_id: UUID, side: Side, using: str | None = None, *, as_given: bool = False) -> Relatives:
     """Return a job's parents or children."""
 
     def build(row: Job) -> JobResult:
         return of_row(row, backend_for(task_of(row.name), row.queue))
 
-    return Relatives(job_id, side, build, using=using or jobs_database())
+    return Relatives(job_id, side, build, as_given=as_given, using=using or jobs_database())
 
 
 def give_receipt(result: JobResult, receipt: Receipt | None) -> None:

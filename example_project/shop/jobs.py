@@ -73,7 +73,7 @@ def pack_parcel(context: JobContext, order_id: int, steps: int = STEPS) -> dict[
 @job(queue_name="parcels", takes_context=True)
 def tell_customer(context: JobContext, order_id: int) -> str:
     """Write to the customer. It comes after the payment and the packing, and reads their outputs (G14)."""
-    paid, _packed = context.parents()
+    paid, _packed = context.parents(as_given=True)
     return f"Order {order_id} is on its way. Your receipt is {paid.output['receipt']}."
 
 

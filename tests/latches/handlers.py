@@ -23,6 +23,16 @@ async def atotal(context):
     return [parent.output async for parent in context.parents()]
 
 
+@job(name="render", key="page:{page}")
+def render(page):
+    return page
+
+
+@job(name="joined", takes_context=True)
+def joined(context):
+    return [parent.output for parent in context.parents(as_given=True)]
+
+
 @job(name="alert", queue_name="alarms", priority=50)
 def alert(job_id):
     return job_id

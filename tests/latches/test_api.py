@@ -3,16 +3,17 @@
 import pickle
 from datetime import timedelta
 from itertools import permutations, repeat
+from random import Random
 from uuid import UUID, uuid4
 
 import pytest
 from django.db import transaction
 
-from django_backwave import JobState, PreparedEnqueue, job, operations
+from django_backwave import JobState, PreparedEnqueue, enqueue_many, job, operations
 from django_backwave.exceptions import DuplicateKey, InvalidJob, ParentPruned
 from django_backwave.models import Job, Latch
 from django_backwave.testing import run_jobs
-from tests.latches.handlers import atotal, step, total
+from tests.latches.handlers import atotal, joined, render, step, total
 from tests.latches.support import FATAL, finish, many, one, prune, states, sweep
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
@@ -36,10 +37,28 @@ def test_a_callback_reads_the_outputs_in_order(task, monkeypatch):
     assert run_jobs()[-1].result.output == [0, 1, 2, 3, 4]
 
 
+def test_parents_come_as_given_if_asked():
+    render.enqueue(3)
+    pages = enqueue_many(render, [((page,), {}) for page in (1, 2, 3, 4)])
+    text = joined.using(after=pages).prepare().dumps()
+    callbacks = [total.using(after=pages).enqueue(), PreparedEnqueue.loads(text).enqueue()]
+    run_jobs()
+
+    assert [each.wait(0) for each in callbacks] == [[3, 1, 2, 4], [1, 2, 3, 4]]
+
+
+def test_the_given_order_holds_for_each_child_at_any_size():
+    ids = [each.id for each in many(1100)]
+    Random(13).shuffle(ids)
+
+    for child in many(2, [*ids, ids[0]]):
+        assert [str(id) for id in child.parents(as_given=True)._ids] == ids
+
+
 def test_what_after_takes():
     parent = one()
 
-    for given in (parent.handle, UUID(parent.id), f" {parent.id.upper()}\n", iter([parent]), {parent.id}):
+    for given in (parent.handle, UUID(parent.id), f" {parent.id.upper()}\n", iter([parent]), {parent.id: 1}):
         assert [each.id for each in one(given).parents()] == [parent.id]
     assert pickle.loads(pickle.dumps(step.using(after=parent))).enqueue().state is JobState.WAITING  # noqa: S301
     finish(parent)
@@ -51,8 +70,12 @@ def test_refusals_come_before_any_sql(django_assert_num_queries):
     refused = {
         "Enqueue that job first": lambda: one(step),
         "use run_after": lambda: one(timedelta(hours=1)),
-        "got None": lambda: one([None]),
-        "got 'charge'": lambda: one("charge"),
+        "got None. Leave None out": lambda: one([None]),
+        "got 'charge'. An id is a UUID": lambda: one("charge"),
+        "one flat list": lambda: one([ids[:2], ids[2]]),
+        "got 'cover'. Of a dict, pass the values": lambda: one({"cover": ids[0]}),
+        "Of a dict": lambda: one([{"cover": ids[0]}]),
+        "Pass what enqueue": lambda: one(object()),
         "10,000 jobs at most": lambda: one(repeat(ids[0])),
         "1,000,000 pairs": lambda: many(2000, ids),
         "'run_anyway', got 'run'": lambda: one(ids, if_failed="run"),

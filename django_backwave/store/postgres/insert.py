@@ -46,13 +46,16 @@ def insert(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
 
 
 def insert_latches(parents: Sequence[NewLatch], children: Sequence[UUID], if_failed: str, using: str) -> None:
-    """Insert a latch for each pair of a parent and a child, with one statement."""
+    """Insert a latch for each pair of a parent and a child, with one statement. Ids rise as parents come."""
     ids, ends, fresh = zip(*parents, strict=True)
     sql = f"""
         INSERT INTO {connections[using].ops.quote_name(Latch._meta.db_table)}
                (if_failed, child_id, parent_id, ended_as, fresh)
-        SELECT %s::varchar, child, parent.*
-          FROM unnest(%s::uuid[]) AS child, unnest(%s::uuid[], %s::smallint[], %s::bool[]) AS parent"""
+        SELECT %s::varchar, child, parent, ended_as, fresh
+          FROM unnest(%s::uuid[]) AS child,
+               unnest(%s::uuid[], %s::smallint[], %s::bool[])
+               WITH ORDINALITY AS given(parent, ended_as, fresh, place)
+         ORDER BY place"""
     with connections[using].cursor() as cursor:
         cursor.execute(
             sql,
