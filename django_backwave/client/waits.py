@@ -34,6 +34,7 @@ from django_backwave.store.reads import outbox
 if TYPE_CHECKING:
     from django_backwave.client.handles import JobHandle
     from django_backwave.client.results import JobResult
+    from django_backwave.models import Job
 
 logger = get_logger("waiting")
 
@@ -138,8 +139,15 @@ class _Wait:
             return JobState.READY
         self._id = UUID(self._handle._arrived().id)
         if (state := waits.stand(self._id, using=self._using)) is None:
-            raise self._pruned()
+            raise self._undelivered(*found) if found else self._pruned()
         return state
+
+    def _undelivered(self, database: str, delivery: Job) -> JobPruned:
+        told = (
+            f"There is no job {self._handle}: its delivery from the outbox in {database!r} was "
+            f"{delivery.job_state.label}. Ask why(), and requeue that delivery if the job is still wanted."
+        )
+        return JobPruned(told, self._handle, None, None)
 
     def _ended(self) -> JobResult | None:
         try:

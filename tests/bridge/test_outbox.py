@@ -11,10 +11,18 @@ from django.core.management import CommandError
 from django.db import OperationalError, connections, transaction
 from django.db.migrations.recorder import MigrationRecorder
 
-from django_backwave import EnqueueOutcomeUnknown, PreparedEnqueue, Resolution, enqueue_many, job, why
+from django_backwave import (
+    EnqueueOutcomeUnknown,
+    PreparedEnqueue,
+    Resolution,
+    enqueue_many,
+    job,
+    operations,
+    why,
+)
 from django_backwave.compat import TaskResultDoesNotExist
 from django_backwave.core.states import JobState
-from django_backwave.exceptions import ForeignTransaction, InvalidJob, WaitTimeout
+from django_backwave.exceptions import ForeignTransaction, InvalidJob, JobPruned, WaitTimeout
 from django_backwave.management.database import usable_database
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
@@ -62,6 +70,14 @@ def test_a_wait_lasts_through_the_delivery():
     helper.start()
     assert result.wait(90) == 7
     helper.join()
+
+
+def test_a_wait_names_a_delivery_that_was_cancelled():
+    result = via.enqueue(7)
+    operations.cancel([result.id], using="default")
+
+    with pytest.raises(JobPruned, match="its delivery from the outbox in 'default' was cancelled"):
+        result.wait(1)
 
 
 def test_a_key_that_is_taken_leads_to_its_job():

@@ -4,6 +4,7 @@ import pytest
 
 from django_backwave import JobState, operations
 from django_backwave.models import Job, Latch
+from django_backwave.store.latches.sweep import Sweeper
 from django_backwave.store.operate import matching
 from tests.latches.support import FATAL, end, finish, many, one, start, states, sweep
 
@@ -99,3 +100,29 @@ def test_no_child_is_free_between_two_slices(clock, monkeypatch):
 
     assert free == {chain[0].id}
     assert states(outsider, *chain) == "cancelled ready" + 6 * " waiting"
+
+
+@pytest.mark.parametrize("shape", ["chain", "fan"])
+def test_an_undo_catches_up_with_a_cancel_that_still_spreads(monkeypatch, clock, shape):
+    last = first = one(queue_name="book")
+    if shape == "fan":
+        one(many(600, first, queue_name="book"), queue_name="book")
+    for _ in range(30 * (shape == "chain")):
+        last = one(last, queue_name="book")
+    first.cancel()
+    sweeper, requeue, races = Sweeper(), matching.actions.requeue, [None] * 3
+    sweeper.sweep(using="default")
+
+    def after_a_sweep(*args, **options):
+        if races:
+            races.pop()
+            clock.advance(seconds=1)
+            sweeper.sweep(using="default")
+        return requeue(*args, **options)
+
+    monkeypatch.setattr(matching.actions, "requeue", after_a_sweep)
+    operations.requeue_matching(queue="book")
+    sweep()
+
+    assert not Job.objects.filter(state=JobState.CANCELLED).exists()
+    assert [str(job.pk) for job in Job.objects.filter(state=JobState.READY)] == [first.id]

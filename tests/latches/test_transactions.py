@@ -8,6 +8,7 @@ from django.db import connections, transaction
 from django_backwave import JobState, operations
 from django_backwave.core.latches import IfFailed, Parent
 from django_backwave.models import Job
+from django_backwave.store import retention
 from django_backwave.store.database import failpoint
 from django_backwave.store.enqueue import insert_children
 from django_backwave.store.keys import lock_of_pending
@@ -99,6 +100,21 @@ def test_a_parent_is_not_pruned_under_an_open_enqueue(clock, has_ended):
         clock.advance(hours=1)
         assert prune() == len(others)
     prune(), sweep()
+
+    assert (state(parent), state(child)) == ("succeeded", "ready")
+
+
+def test_the_pruner_does_not_wait_for_an_enqueue_and_then_miss_its_latch(clock, monkeypatch):
+    monkeypatch.setattr(retention, "PATIENCE", 60)
+    finish(parent := one())
+    clock.advance(hours=1)
+
+    with ThreadPoolExecutor(1) as thread, second_connection() as view:
+        with transaction.atomic(using=view):
+            child = child_of(parent, view)
+            pruned = thread.submit(together, prune)
+            wait_until(lambda: pruned.done() or somebody_waits())
+        pruned.result()
 
     assert (state(parent), state(child)) == ("succeeded", "ready")
 

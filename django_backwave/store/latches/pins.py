@@ -26,8 +26,13 @@ def pin(parent_ids: Collection[UUID], *, using: str) -> None:
 
 
 def refuse_pinned(job_ids: Collection[UUID], *, using: str) -> None:
-    """Raise a lock time-out if one of these jobs is pinned, where its delete would not."""
+    """Raise a lock time-out if one of these jobs is pinned.
+
+    A delete that waited for the pin instead would go on without seeing the latches that commit meanwhile.
+    """
     connection = connections[using]
+    if is_postgres(using):
+        list(Job.objects.using(using).filter(pk__in=job_ids).select_for_update(nowait=True).values_list("pk"))
     if connection.vendor != "mysql":
         return
     table = connection.ops.quote_name(Latch._meta.db_table)

@@ -6,7 +6,7 @@ or ends meanwhile. Each step looks at a bounded number of rows. Each transaction
 jobs, and checks the filter again under their locks.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import Enum
@@ -17,7 +17,7 @@ from uuid import UUID
 from django.db.models import Q, QuerySet
 
 from django_backwave.core.latches import IfFailed
-from django_backwave.core.states import REQUEUEABLE, UNFINISHED, JobState
+from django_backwave.core.states import CANCELLED, REQUEUEABLE, UNFINISHED, JobState
 from django_backwave.instants import to_utc
 from django_backwave.models import Job, Latch
 from django_backwave.models.fields import by_instant
@@ -74,9 +74,41 @@ def requeue_step(
     ids = sorted((pk for part in parts for pk in part.values_list("pk", flat=True)), reverse=True)
     ids = list(dict.fromkeys([*_ancestors(ids, matching, state, _instant(before), using), *ids]))
     results: dict[UUID, Enum] = {}
-    for batch in batched(ids, SLICE):
-        results |= requeue(batch, matching=matching & REQUEUEABLES, actor=actor, using=using)
+    while ids:
+        for batch in batched(ids, SLICE):
+            results |= requeue(batch, matching=matching & REQUEUEABLES, actor=actor, using=using)
+        ids = (
+            [] if state not in (None, JobState.CANCELLED) else _cancelled_with(ids, matching, results, using)
+        )
     return Step(results=results, before=None if end is None else _bookmark(end))
+
+
+def _cancelled_with(ids: list[UUID], matching: Q, tried: Container[UUID], using: str) -> list[UUID]:
+    """Return the matching jobs to which the end of these has spread, the last first.
+
+    Sweeps cancel children level by level, also after a walk has begun, so its bookmark would miss them.
+    """
+    jobs = Job.objects.using(using).filter(matching, state=CANCELLED)
+    latches = (
+        Latch.objects.using(using).filter(ended_as__in=REQUEUEABLE).exclude(if_failed=IfFailed.RUN_ANYWAY)
+    )
+    found, level = dict[UUID, None](), ids
+    while level:
+        children = _related(latches, level, "parent_id", "child_id")
+        level = _among(jobs, [id for id in children if id not in found and id not in tried])
+        found |= dict.fromkeys(level)
+    return list(reversed(found))
+
+
+def _related(latches: QuerySet[Latch], ids: Iterable[UUID], side: str, other: str) -> set[UUID]:
+    theirs = (latches.filter(**{f"{side}__in": batch}) for batch in batched(ids, SLICE))
+    return {id for some in theirs for id in some.values_list(other, flat=True)}
+
+
+def _among(jobs: QuerySet[Job], ids: Iterable[UUID]) -> list[UUID]:
+    return [
+        pk for batch in batched(ids, SLICE) for pk in jobs.filter(pk__in=batch).values_list("pk", flat=True)
+    ]
 
 
 def _ancestors(
@@ -92,13 +124,7 @@ def _ancestors(
     latches = Latch.objects.using(using).filter(if_failed=IfFailed.RUN_ANYWAY)
     found, level = set[UUID](), set(ids)
     while level:
-        theirs = (latches.filter(child_id__in=batch) for batch in batched(level, SLICE))
-        parents = {id for some in theirs for id in some.values_list("parent_id", flat=True)} - found
-        level = {
-            pk
-            for batch in batched(parents, SLICE)
-            for pk in jobs.filter(pk__in=batch).values_list("pk", flat=True)
-        }
+        level = set(_among(jobs, _related(latches, level, "child_id", "parent_id") - found))
         found |= level
     return sorted(found)
 
