@@ -130,10 +130,14 @@ def find(name: str, survey: Survey | None = None) -> Status:
 
 
 def _until_moved(status: Status, survey: Survey) -> Status:
-    """Return the schedule of a moved job under its former name, while workers still know it by that."""
+    """Return the schedule of a moved job under its other name, while workers still run it by that."""
     from django_backwave.store.reads.schedules import Condition
 
-    if status.condition is not Condition.UNSEEN or status.row.id not in _declared:
+    if status.row.id not in _declared:
+        return status
+    if status.row.has_moved:
+        return next(iter(survey.find([status.row.moved_to or ""])), status)
+    if status.condition is not Condition.UNSEEN:
         return status
     former = [id for id in _declared[status.row.id][0].former_ids if id not in _declared]
     return max(survey.find(former), key=lambda each: each.row.done_until, default=status)

@@ -97,6 +97,7 @@ class Row(NamedTuple):
     catch_up: int = 1
     disputed_since: datetime | None = None
     retired_at: datetime | None = None
+    moved_to: str | None = None
 
     @classmethod
     def new(cls, id: str, rule: Rule, at: datetime) -> Self:
@@ -119,10 +120,19 @@ class Row(NamedTuple):
         return self.override or self.rule
 
     @property
+    def last_change(self) -> datetime:
+        """When it last got a job, or an operator changed it."""
+        return max(filter(None, (self.done_until, self.paused_at, self.changed_at)))
+
+    @property
     def is_retired(self) -> bool:
         """Whether no code had it, and nothing has happened to it since: 0.2.0 leaves ``retired_at`` alone."""
-        last = max(filter(None, (self.done_until, self.paused_at, self.changed_at)))
-        return self.retired_at is not None and last <= self.retired_at
+        return self.retired_at is not None and self.last_change <= self.retired_at
+
+    @property
+    def has_moved(self) -> bool:
+        """Whether the row ``moved_to`` has taken over from it."""
+        return self.is_retired and self.moved_to is not None
 
     def is_disputed(self, at: datetime) -> bool:
         """Whether workers have declared different times for longer than a deploy takes."""
@@ -182,7 +192,7 @@ def advance(
         after = _looked(after, own.rule, at)
     differ = len({after.rule, own.rule.text, *own.live} - {None}) > 1
     return owed, after._replace(
-        disputed_since=(row.disputed_since or at) if differ else None, retired_at=None
+        disputed_since=(row.disputed_since or at) if differ else None, retired_at=None, moved_to=None
     )
 
 
@@ -228,8 +238,8 @@ def _looked(row: Row, rule: Rule, at: datetime) -> Row:
 
 
 def inherited(former: Row, own: Row | None) -> Row:
-    """Return the row of a schedule whose job was moved. If it has one already, only newer changes follow."""
-    if own is None:
+    """Return the row of a schedule whose job was moved. To one in use, only newer changes follow."""
+    if own is None or own.has_moved:
         return former
     if former.paused_at and former.paused_at > own.done_until:
         own = own._replace(paused_at=former.paused_at, paused_by=former.paused_by, next_at=NEVER)

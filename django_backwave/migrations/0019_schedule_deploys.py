@@ -1,4 +1,4 @@
-"""Lets workers see that they disagree about a schedule's time, and that no code has a schedule any more."""
+"""Lets workers see that they disagree about a schedule's time, and what has become of one."""
 
 from django.db import migrations
 
@@ -6,7 +6,7 @@ import django_backwave.models.fields
 
 
 class Migration(migrations.Migration):
-    """Adds three nullable columns to small tables, which older workers ignore."""
+    """Adds four nullable columns to small tables, which older workers ignore."""
 
     dependencies = [
         ("django_backwave", "0018_limit_turns"),
@@ -22,6 +22,13 @@ class Migration(migrations.Migration):
             model_name="schedule",
             name="retired_at",
             field=django_backwave.models.fields.InstantField(null=True, verbose_name="retired at"),
+        ),
+        migrations.AddField(
+            model_name="schedule",
+            name="moved_to",
+            field=django_backwave.models.fields.ExactCharField(
+                max_length=210, null=True, verbose_name="moved to"
+            ),
         ),
         migrations.AddField(
             model_name="worker",

@@ -29,6 +29,8 @@ class Schedule(models.Model):
     # Since when workers declare different times; and when it was found that no code has it any more.
     disputed_since = InstantField(_("disputed since"), null=True)
     retired_at = InstantField(_("retired at"), null=True)
+    # The id that took over from it then, because its job was moved.
+    moved_to = ExactCharField(_("moved to"), max_length=SCHEDULE_ID_LENGTH, null=True)
 
     # Since when its enqueue fails, and the class of the last error.
     failed_at = InstantField(_("failed at"), null=True, db_index=True)

@@ -141,7 +141,9 @@ def _shortened(text: str) -> str:
 
 
 def _is_like_a_field(word: str) -> bool:
-    return bool(re.fullmatch(rf"(?:[\d*?,/#()hlw-]|{_SHORT_NAME})+", _shortened(word)))
+    return not word.startswith("#") and bool(
+        re.fullmatch(rf"(?:[\d*?,/#()hlw-]|{_SHORT_NAME})+", _shortened(word))
+    )
 
 
 def _refuse_additions(typed: str, words: list[str]) -> None:

@@ -29,16 +29,34 @@ def retire(ids: Collection[str], *, using: str) -> list[str]:
     return mine
 
 
-def hand_over(former: Row, schedule_id: str, at: datetime, *, using: str) -> bool:
-    """Let a schedule go on from the row of its former name, and retire that; return whether it could.
+def predecessor(own: Row | None, former_ids: Collection[str], *, using: str) -> Row | None:
+    """Return the row under which a schedule has run later than under its own, if any.
 
-    The former row stays, so that a roll-back finds its pause and its override.
+    That is one of a former name, or after a roll-back the one that took over from it.
+    """
+    if own and own.has_moved:
+        later, seen = own, {own.id}
+        while later.has_moved and later.moved_to and later.moved_to not in seen:
+            seen.add(later.moved_to)
+            later = next(iter(schedules.rows_of(schedules.by_ids([later.moved_to], using=using))), later)
+        if not later.has_moved:
+            return later
+    rows = schedules.rows_of(schedules.by_ids(former_ids, using=using))
+    left = [row for row in rows if own is None or not row.is_retired]
+    return max(left, key=lambda row: (not row.has_moved, row.done_until), default=None)
+
+
+def hand_over(former: Row, schedule_id: str, at: datetime, *, using: str) -> bool:
+    """Let a schedule go on from its predecessor's row, and retire that; return whether it could.
+
+    The retired row names the new one, so that a roll-back can take over in turn.
     """
     with writing(using), patience(schedules.PATIENCE, using):
         both = schedules.by_ids([former.id, schedule_id], using=using)
         rows = {row.id: row for row in schedules.rows_of(unlocked(both, using=using))}
         if rows.get(former.id) != former or len(rows) < both.count():
             return False
-        heir = inherited(former, rows.get(schedule_id))._replace(id=schedule_id)
-        schedules.overwrite([heir, former._replace(retired_at=at)], using=using)
+        heir = inherited(former, rows.get(schedule_id))._replace(id=schedule_id, moved_to=None)
+        retired_at = max(at, former.last_change)
+        schedules.overwrite([heir, former._replace(retired_at=retired_at, moved_to=schedule_id)], using=using)
     return True

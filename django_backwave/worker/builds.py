@@ -10,13 +10,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from django_backwave.worker import clock
-
 #: Seconds after which a build that has not ended makes its schedule fail.
 HANGS_AFTER = 30.0
 
-#: The builds of one job name that may be left behind. Its other schedules then wait, or fail with them.
-MOST_OF_A_NAME = 8
+#: Each build that is left behind keeps a thread and a connection. These many may be of one job name; from
+#: the second number in all, only one; and at the third, no job is built any more.
+MOST_OF_A_NAME, MANY, MOST = 4, 16, 50
+
+#: Seconds from which a job name's builds count as slow.
+SLOW = 0.05
 
 
 class StillBuilding(Exception):
@@ -36,33 +38,40 @@ class _Build(NamedTuple):
 class Builds:
     """The builds under way in one worker, by the schedule's id. Safe from any thread."""
 
-    def __init__(self, monotonic: Callable[[], float] = clock.monotonic) -> None:
-        self._monotonic = monotonic
+    def __init__(self, monotonic: Callable[[], float] = float) -> None:
+        """By default no time passes, so that tests don't depend on the machine."""
+        self.monotonic = monotonic
         self._running: dict[str, _Build] = {}
+        self._took: dict[str, float] = {}  # the last build of each job name
 
-    def __len__(self) -> int:
-        return len(self._running)
+    def is_slow(self, job_name: str) -> bool:
+        """Whether a job name's last build was slow, or one is still under way."""
+        return self._took.get(job_name, 0.0) >= SLOW or bool(self._alike(job_name))
+
+    def _alike(self, job_name: str) -> list[_Build]:
+        return [each for each in list(self._running.values()) if each.job_name == job_name]
 
     def seconds_of(self, thread: threading.Thread) -> float:
         """Return for how long a thread has been in a build; 0 if it is in none."""
         began = (each.began for each in list(self._running.values()) if each.thread == thread.ident)
-        return self._monotonic() - min(began, default=self._monotonic())
+        return self.monotonic() - min(began, default=self.monotonic())
 
     @contextmanager
     def of(self, schedule_id: str, job_name: str) -> Iterator[None]:
         """Note a build during the block. Raises StillBuilding or KeyOrHookHangs if one is in the way."""
-        alike = [each for each in list(self._running.values()) if each.job_name == job_name]
-        own = self._running.get(schedule_id)
-        if own or len(alike) >= MOST_OF_A_NAME:
+        own, running, began = self._running.get(schedule_id), list(self._running.values()), self.monotonic()
+        alike = running if len(running) >= MOST else self._alike(job_name)
+        if own or len(alike) >= (MOST_OF_A_NAME if len(running) < MANY else 1):
             raise self._refusal(own or max(alike, key=lambda each: each.began))
-        self._running[schedule_id] = _Build(job_name, self._monotonic(), threading.get_ident())
+        self._running[schedule_id] = _Build(job_name, began, threading.get_ident())
         try:
             yield
         finally:
+            self._took[job_name] = self.monotonic() - began
             self._running.pop(schedule_id, None)
 
     def _refusal(self, build: _Build) -> Exception:
-        seconds, frame = self._monotonic() - build.began, sys._current_frames().get(build.thread)
+        seconds, frame = self.monotonic() - build.began, sys._current_frames().get(build.thread)
         if seconds < HANGS_AFTER:
             return StillBuilding()
         where = "".join(traceback.format_stack(frame, limit=10)) if frame else ""

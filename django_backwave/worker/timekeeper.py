@@ -20,6 +20,7 @@ from django_backwave.client.declarations import declared
 from django_backwave.core.protocol import Woken
 from django_backwave.store.database.errors import one_line
 from django_backwave.worker import clock
+from django_backwave.worker.builds import Builds
 from django_backwave.worker.database import trouble
 from django_backwave.worker.database.connections import drop_connection, tidy
 from django_backwave.worker.database.courtesy import Courtesy
@@ -39,8 +40,8 @@ LONGEST_REST = 60.0
 #: After a look it rests this many times its processor time, so that jobs get the interpreter at midnight too.
 YIELD = 6.0
 
-#: Seconds in one build after which a thread is left behind, and the most that are.
-LEAVE_AFTER, MOST_LEFT = 1.0, 50
+#: Seconds in one build after which a thread is left behind.
+LEAVE_AFTER = 1.0
 
 #: Seconds between two searches for schedules that no code has. After an outage, others start meanwhile.
 RETIRE_EVERY = 600.0
@@ -55,7 +56,10 @@ class Timekeeper:
         self.declared = declared()
         self.rules = {id: each.rule.text for id, each in self.declared.items()}
         self._retire_at = clock.monotonic() + RETIRE_EVERY
-        self._timetable = Timetable(self.declared, using=worker.using, writing=self._writing)
+        self._builds = Builds(clock.monotonic)
+        self._timetable = Timetable(
+            self.declared, using=worker.using, writing=self._writing, builds=self._builds
+        )
         self._courtesy = Courtesy(worker.using)
         self._backoff = 0.0
         self.round_at = clock.monotonic()
@@ -63,11 +67,11 @@ class Timekeeper:
 
     def run(self) -> None:
         """Keep one thread looking. If that ends by itself, so does this one, and with it the worker."""
-        thread, builds = self._new_thread(), self._timetable.builds
+        thread, builds = self._new_thread(), self._builds
         while not self._worker.exited.wait(LEAVE_AFTER / 2):
             if not thread.is_alive():
                 return
-            if builds.seconds_of(thread) >= LEAVE_AFTER and len(builds) <= MOST_LEFT:
+            if builds.seconds_of(thread) >= LEAVE_AFTER:
                 self._timetable = self._timetable.successor()
                 thread = self._new_thread()
         if not builds.seconds_of(thread):

@@ -25,8 +25,8 @@ from django_backwave.store.reads import monitor
 from django_backwave.store.schedules import Dealt, Move
 from django_backwave.worker.builds import Builds, StillBuilding
 
-#: A transaction takes this many schedules, and no further one once it has so many jobs or characters.
-SLICE, SLICE_JOBS, SLICE_TEXT = 100, 1000, 2**20
+#: A transaction takes this many schedules, and no further one after so many jobs, characters or seconds.
+SLICE, SLICE_JOBS, SLICE_TEXT, SLICE_SECONDS = 100, 1000, 2**20, 0.5
 
 #: The wait before a schedule is looked at again that somebody else held.
 AGAIN = timedelta(seconds=0.5)
@@ -41,7 +41,7 @@ class Look:
 
     rest: float | None = 0.0
     dealt: list[Dealt] = field(default_factory=list)
-    failures: dict[str, Exception] = field(default_factory=dict)
+    failures: dict[str, BaseException] = field(default_factory=dict)
     rewound: int = 0
     outvoted: dict[str, str] = field(default_factory=dict)  # the other time that now counts, told once
 
@@ -57,6 +57,7 @@ class Timetable:
         only: Collection[str] | None = None,
         random: Callable[[], float] = clock.chance,
         writing: Callable[[], AbstractContextManager[object]] = nullcontext,
+        builds: Builds | None = None,
     ) -> None:
         """Serve the declared schedules and the stored ones of registered jobs, or ``only`` some ids."""
         self._declared = {id: each for id, each in declared.items() if only is None or id in only}
@@ -68,15 +69,13 @@ class Timetable:
         self._suspects: dict[str, datetime] = {}  # when their transaction failed; each now goes alone
         self._outvoted: dict[str, str] = {}  # by which time
         self._workers: list[Worker] | None = None  # the live ones, if this look has read them
-        self._is_replaced = False
-        self.builds = Builds()
+        self._builds = builds or Builds()
 
     def successor(self) -> Self:
-        """Return a timetable that goes on in another thread. This one only finishes its build."""
+        """Return a timetable that goes on in another thread. This one must make no further look."""
         other = copy(self)
         other._due, other._seen, other._put_off = dict(self._due), dict(self._seen), dict(self._put_off)
         other._suspects = dict(self._suspects)
-        self._is_replaced = True
         return other
 
     def retire(self) -> list[str]:
@@ -116,25 +115,28 @@ class Timetable:
         return Look(rewound=rewound)
 
     def _slice(self, ready: set[str]) -> list[str]:
-        """Choose at random, so that workers share the work."""
-        ids = sorted(sorted(ready), key=lambda _: self._random())
+        """Choose at random, so that workers share the work. Code's come before the many stored ones."""
+        ids = sorted(sorted(ready), key=lambda id: (id not in self._declared, self._random()))
         sound = [id for id in ids if id not in self._suspects]
         return sound[:SLICE] or [min(ids, key=self._suspects.__getitem__)]
 
     def _deal_with(self, ids: list[str]) -> Look:
         look, moves, jobs, text, self._workers = Look(), list[Move](), 0, 0, None
-        for row in self._read([id for id in ids if self._has_moved(id)]):
+        until = self._builds.monotonic() + SLICE_SECONDS
+        for row in sorted(self._read(ids), key=self._is_slow):
+            if moves and self._is_slow(row):
+                break  # what is built must not wait for a build that may hang
             own = self._own(row, look)
             try:
                 move = self._plan(row, own)
             except StillBuilding:
                 self._put_off[row.id] = self._at + AGAIN
                 continue
-            except Exception as error:  # no schedule may stop another
+            except BaseException as error:  # no schedule may stop another, not even by sys.exit()
                 move = self._failure(row, error, look)
             moves.append(move)
             jobs, text = jobs + len(move.jobs), text + len(row.call or "")
-            if jobs >= SLICE_JOBS or text >= SLICE_TEXT or self._is_replaced:
+            if jobs >= SLICE_JOBS or text >= SLICE_TEXT or self._builds.monotonic() >= until:
                 break
         try:
             self._commit(moves, look)
@@ -142,10 +144,16 @@ class Timetable:
             self._recover(moves, error, look)
         return look
 
+    def _is_slow(self, row: Row) -> bool:
+        declared = self._declared.get(row.id)
+        return self._builds.is_slow(declared.task.job_name if declared else row.job_name or "")
+
     def _read(self, ids: list[str]) -> list[Row]:
-        """Read rows, and insert those of declared schedules that are new or were deleted."""
-        rows = store.rows_of(store.by_ids(ids, using=self._using))
-        if new := (self._declared.keys() & ids) - {row.id for row in rows}:
+        """Read rows in this order, and insert those of declared schedules that are new or were deleted."""
+        found = {row.id: row for row in store.rows_of(store.by_ids(ids, using=self._using))}
+        ids = [id for id in ids if not self._is_moving(id, found.get(id))]
+        rows = [found[id] for id in ids if id in found]
+        if new := (self._declared.keys() & ids) - found.keys():
             with self._writing():
                 store.insert(
                     [Row.new(id, self._declared[id].rule, self._at) for id in new], using=self._using
@@ -162,27 +170,23 @@ class Timetable:
         declaring = (each for each in self._workers if schedule_id in (each.schedules or ()))
         return frozenset(each.rule_of(schedule_id) for each in declaring)
 
-    def _has_moved(self, schedule_id: str) -> bool:
-        """Take over from a former name, if there is one; return False while that can't be done yet.
+    def _is_moving(self, schedule_id: str, own: Row | None) -> bool:
+        """Whether a declared schedule has last run under another name. If so, take over for the next look.
 
-        As long as workers declare the former name, they enqueue, or each occurrence would get two jobs.
+        As long as workers declare that name, they enqueue, or each occurrence would get two jobs.
         """
-        schedule = self._declared.get(schedule_id)
-        former = [id for id in schedule.former_ids if id not in self._declared] if schedule else []
-        if not former or schedule_id in self._seen:
-            return True
-        rows = {row.id: row for row in store.rows_of(store.by_ids([schedule_id, *former], using=self._using))}
-        is_new = rows.pop(schedule_id, None) is None
-        left = [row for row in rows.values() if is_new or not row.is_retired]
-        if not left:
-            return True
-        if not any(self._live(row.id) for row in left):
-            latest = max(left, key=lambda row: (not row.is_retired, row.done_until))
+        if schedule_id not in self._declared:
+            return False
+        former = [id for id in self._declared[schedule_id].former_ids if id not in self._declared]
+        other = schedule_moves.predecessor(own, former, using=self._using)
+        if other is None or other.id in self._declared:
+            return False
+        if not self._live(other.id):
             with self._writing():
-                if schedule_moves.hand_over(latest, schedule_id, self._at, using=self._using):
+                if schedule_moves.hand_over(other, schedule_id, self._at, using=self._using):
                     return True
         self._put_off[schedule_id] = self._at + WHILE_MOVING
-        return False
+        return True
 
     def _own(self, row: Row, look: Look) -> Declared | None:
         """Return what this worker's code says of a row."""
@@ -204,14 +208,14 @@ class Timetable:
         if not owed:
             return Move(row, after, {})
         follows_row = own is None or row.override or own.yields_to(row, self._at)
-        with self.builds.of(row.id, schedule.task.job_name):
+        with self._builds.of(row.id, schedule.task.job_name):
             return Move(
                 row,
                 after,
                 (replace(schedule, rule=in_force) if follows_row else schedule).jobs_for(owed, self._at),
             )
 
-    def _failure(self, row: Row, error: Exception, look: Look) -> Move:
+    def _failure(self, row: Row, error: BaseException, look: Look) -> Move:
         look.failures[row.id] = error
         return Move(row, row.failed(type(error.__cause__ or error).__name__, self._at), {})
 

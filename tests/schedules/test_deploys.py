@@ -256,6 +256,42 @@ def test_a_roll_back_and_a_second_deploy_repeat_nothing(clock):
     assert made() == [f"01 {hour}:00" for hour in range(13, 17)]
 
 
+def test_a_roll_back_beside_new_workers_makes_one_job_for_each_occurrence(clock):
+    host("old", "@hourly").stop()
+    new = after_the_move()
+    live(clock, HOUR, new)
+    old = host("rolled back", "@hourly")
+    live(clock, HOUR, old, new)
+    new.stop()
+    live(clock, HOUR, old)
+
+    assert made() == ["01 13:00", "01 14:00", "01 15:00"]
+
+
+def test_pauses_and_resumes_follow_a_roll_back_and_a_second_deploy(clock):
+    host("old", "@hourly").stop()
+    after_the_move().stop()
+    schedules.pause("moved")
+    old = host("rolled back", "@hourly")
+    live(clock, HOUR, old)
+    schedules.resume("tick")
+    old.stop()
+    live(clock, HOUR, after_the_move())
+
+    assert made() == ["01 14:00"]
+
+
+def test_new_workers_give_way_when_the_release_before_comes_back(clock):
+    host("old", "@hourly").stop()
+    new = after_the_move()
+    clock.advance(HOUR)
+    Schedule.objects.filter(pk="code:tick").update(done_until=clock.now)  # it has enqueued for 13:00
+    serve("0.2.0", schedules=["code:tick"], now=None)
+    new.look()
+
+    assert made() == []
+
+
 def test_a_pause_from_a_move_under_the_release_before_does_not_come_back(clock):
     host("old", "@hourly").stop()
     schedules.pause("tick")

@@ -1,15 +1,20 @@
 """A key function or a hook that hangs makes its own schedule fail, and no other."""
 
+import sys
 import threading
-from contextlib import ExitStack
+from collections import Counter
+from contextlib import ExitStack, suppress
+from itertools import product
 
 import pytest
 
-from django_backwave.models import Schedule
+from django_backwave import schedules
+from django_backwave.client import hooks
+from django_backwave.models import Job, Schedule
 from django_backwave.worker import builds
 from django_backwave.worker.builds import Builds, KeyOrHookHangs, StillBuilding
-from tests.schedules.handlers import tick
-from tests.schedules.support import HOUR, SECOND, keeper, live, made, ticking
+from tests.schedules.handlers import daily, tick
+from tests.schedules.support import HOUR, SECOND, keeper, live, look, made, ticking
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
@@ -25,8 +30,7 @@ def slow_key(at, who):
 def test_a_build_that_ends_after_its_schedule_was_found_failing_still_counts(clock):
     ticking(task=tick.using(key=slow_key), name="slow")
     ticking()
-    first, seen = keeper(random=lambda: 0.0), []
-    first.builds = Builds(lambda: clock.now.timestamp())
+    first, seen = keeper(random=lambda: 0.0, builds=Builds(lambda: clock.now.timestamp())), []
 
     def others_go_on():
         second = first.successor()
@@ -57,4 +61,43 @@ def test_the_error_says_where_it_hangs_and_one_job_takes_few_threads():
         with under_way.of("other", "report"):
             assert under_way.seconds_of(threading.current_thread()) == 30
 
-    assert len(under_way) == 0
+
+def test_hanging_jobs_of_many_names_take_a_bounded_number_of_threads():
+    under_way, admitted = Builds(), Counter()
+    with ExitStack() as stack:
+        for name, number in product(range(100), range(9)):
+            with suppress(StillBuilding):
+                stack.enter_context(under_way.of(f"{name}:{number}", str(name)))
+                admitted[name] += 1
+
+    assert (admitted.total(), admitted[0], admitted[20]) == (builds.MOST, builds.MOST_OF_A_NAME, 1)
+
+
+def test_slow_builds_are_committed_one_by_one_after_the_others(clock, monkeypatch):
+    def slowly(task):
+        if task.job_name == "daily":
+            clock.advance(0.8 * SECOND)
+
+    for number in range(30):
+        schedules.put(f"s{number}", daily, "@hourly", occurrence=f"day:{number}-%H")
+    ticking(2 * SECOND, occurrence="at:%M:%S")
+    worker = keeper(builds=Builds(lambda: clock.now.timestamp()))
+    clock.advance(HOUR)
+    monkeypatch.setattr(hooks, "headers_for", slowly)
+    looks = look(worker)
+
+    assert Job.objects.filter(name="daily").count() == 30
+    assert max(sum(each.job.name == "daily" for each in one.dealt) for one in looks) == 1
+    assert max(sum(each.job.name == "tick" for each in one.dealt) for one in looks) == 1
+
+
+def leaving(**_):
+    sys.exit()
+
+
+def test_a_key_function_that_exits_fails_only_its_schedule(clock):
+    ticking(task=tick.using(key=leaving), name="leaving")
+    ticking()
+    live(clock, HOUR, keeper())
+
+    assert (made(), Schedule.objects.get(pk="code:leaving").error) == (["01 13:00"], "SystemExit")

@@ -104,6 +104,7 @@ def test_times_as_people_type_them(when, tz, text):
         ("0 0 12 * * ?", None, "Leave out seconds"),
         ("0 0 12 ? * MON-FRI 2027", None, "a year at the end"),
         ("0 7 * * * /usr/bin/backup --all", None, "no command, user or comment. Write only 0 7 * * *"),
+        ("0 3 * * * # night", None, "no command, user or comment. Write only 0 3 * * *"),
         ("0 7 * * Monday root run-parts", None, "with 'root run-parts'"),
         ("0 0 7 * * mon /usr/bin/backup", None, "Leave out seconds"),
         ("@daily ./backup.sh", None, "Write only @daily"),
