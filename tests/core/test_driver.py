@@ -6,8 +6,9 @@ import pytest
 
 from django_backwave.core.driver import driver as module
 from django_backwave.core.driver.chores import PRUNE, SWEEP
+from django_backwave.core.driver.dispatch import Rotation
 from django_backwave.core.driver.driver import LINGER, LOCKED_RETRY, MORE_QUEUES, Driver, Options
-from django_backwave.core.driver.lookout import SCAN_CAP, SCAN_SHARE
+from django_backwave.core.driver.lookout import SCAN_CAP, SCAN_SHARE, Lookout
 from django_backwave.core.driver.pauses import LOOK_AGAIN, LOOK_CAP, LOOK_SHARE, Pauses
 from django_backwave.core.outcome import Released
 from django_backwave.core.protocol import (
@@ -107,6 +108,23 @@ def test_the_longer_a_scan_takes_the_more_rarely_a_busy_worker_looks(took, rest)
     bench.feed(Scanned(bench.now, {"mail": 0}, bench.now - took))
 
     assert bench.driver._lookout.next_at == pytest.approx(bench.now + rest)
+
+
+@pytest.mark.parametrize(("due", "took", "rest"), [({"mail": 0}, [0.001, 0.2], 0.1), ({}, [0.06], 0.3)])
+def test_one_slow_scan_delays_no_busy_worker_but_an_idle_one_rests(due, took, rest):
+    lookout = Lookout(0.0, poll=0.1, random=lambda: 0.5)
+    for seconds in took:
+        lookout.answered(Scanned(9.0, due, 9.0 - seconds), closed=(), busy=False)
+
+    assert lookout.next_at == pytest.approx(9.0 + rest)
+
+
+def test_a_queue_that_a_scan_has_found_comes_before_those_in_the_round():
+    rotation = Rotation()
+    rotation.add(["flood", "other"])
+    rotation.add_first(["other", "new", "newer"])
+
+    assert [rotation.next() for _ in range(5)] == ["new", "newer", "flood", "other", "new"]
 
 
 def test_a_job_that_comes_due_before_the_next_poll_is_looked_for_then():

@@ -43,6 +43,12 @@ class Rotation:
         for name in names:
             self._turns.setdefault(name)
 
+    def add_first(self, names: Sequence[str]) -> None:
+        """Take up queues before those that have been served: they have waited for a scan already."""
+        for name in reversed([name for name in names if name not in self._turns]):
+            self._turns[name] = None
+            self._turns.move_to_end(name, last=False)
+
     def _in_order(self) -> Iterator[str]:
         if not self._ranks:
             return iter(self._turns)

@@ -382,7 +382,7 @@ class Driver:
             # Workers that see the same queues begin at different ones, or each would meet the others' locks.
             start = int(self._random() * len(due))
             due = due[start:] + due[:start]
-        self._rotation.add(name for name in due if not is_lanes(name))
+        self._rotation.add_first([name for name in due if not is_lanes(name)])
         self._add_lanes(self._with_lanes)  # the one that has waited longest first: they may share a gate
 
     def _woken(self, queue: str | None, now: float) -> None:

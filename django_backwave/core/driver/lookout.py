@@ -1,5 +1,6 @@
 """When to look which queues have due jobs: soon after work, and more and more rarely after none."""
 
+import math
 from collections.abc import Callable, Collection
 
 from django_backwave.core.protocol import Scanned
@@ -9,6 +10,9 @@ EAGER = 0.025
 
 #: While there is work a scan is followed by this many times as long without one, up to this many seconds.
 SCAN_SHARE, SCAN_CAP = 20, 10.0
+
+#: The same for an idle worker, whose scans are slow beside a large enqueue that has not committed yet.
+IDLE_SHARE, IDLE_CAP = 5, 0.5
 
 
 class Lookout:
@@ -23,6 +27,7 @@ class Lookout:
         self._poll = poll
         self._random = random
         self._idle = 0
+        self._took = math.inf  # seconds of the latest scan
         self._told: set[str] = set()  # queues of which a wake-up has told
         self._calm = False  # no job has come up since the latest scan was sent …
         self.fresh = False  # … and this is what it was when that scan was answered
@@ -51,7 +56,12 @@ class Lookout:
         wait = min(self._poll, EAGER * 2.0 ** min(self._idle, 32))
         wait = self._poll if due else wait * (0.75 + 0.5 * self._random())
         # Behind an old snapshot a scan may be slow; then it must not take most of the time.
-        rest = min(SCAN_SHARE * (event.now - event.sent_at), SCAN_CAP) if due or busy else 0.0
+        # That lasts, so the quicker of two counts: a single slow scan has only lacked the processor.
+        took, before = event.now - event.sent_at, self._took
+        self._took = took
+        rest = (
+            min(SCAN_SHARE * min(took, before), SCAN_CAP) if due or busy else min(IDLE_SHARE * took, IDLE_CAP)
+        )
         soonest = min([wait, *(later for later in seconds.values() if later > 0)])
         self.next_at = event.now + max(rest, soonest)
         return due
