@@ -16,6 +16,8 @@ from django_backwave.exceptions import InvalidJob
 
 def as_parents(value: Any, what: str) -> tuple[Parent, ...]:
     """Return the jobs that ``after`` names, each once. Raises InvalidJob."""
+    if hasattr(value, "as_parents"):  # what enqueue_many returns, without building each result
+        value = value.as_parents()
     is_many = isinstance(value, Iterable) and not isinstance(value, str | bytes)
     given = list(islice(value, MOST_PARENTS + 1)) if is_many else [value]
     if len(given) > MOST_PARENTS:

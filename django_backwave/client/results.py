@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, fields
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, cast, overload
@@ -22,7 +22,7 @@ from django_backwave.conf import jobs_database
 from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.keys import Admission
-from django_backwave.core.latches import Side
+from django_backwave.core.latches import Parent, Side
 from django_backwave.core.outcome import CANCEL_CAUSE, ErrorInfo
 from django_backwave.core.states import FAILURES, AttemptOutcome, JobState
 from django_backwave.core.work import OPTIONS, Claimed, NewJob
@@ -209,6 +209,11 @@ class Enqueued(Sequence[JobResult]):
 
     def __repr__(self) -> str:
         return repr(list(self))
+
+    def as_parents(self) -> Iterator[JobResult | Parent]:
+        """Yield the jobs as ``after`` takes them. A result that exists may have learnt another id."""
+        for place, job in enumerate(self._new):
+            yield self._result(place) if place in self._built or job.key else Parent(job.id)
 
     def _result(self, place: int) -> JobResult:
         if place not in self._built:

@@ -143,7 +143,7 @@ def test_an_open_enqueue_does_not_lock_a_running_parent(monkeypatch, just_claime
     job = start(one())
     child = new_job(after=(Parent(job.job_id),))
     if just_claimed:
-        monkeypatch.setattr(shut, "_parent_states", lambda *_: {job.job_id: JobState.READY})
+        monkeypatch.setattr(shut, "_read_parents", lambda *_: ({job.job_id: JobState.READY}, {}))
 
     with second_connection() as view, transaction.atomic(using=view):
         insert_children([child], using=view)

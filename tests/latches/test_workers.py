@@ -14,7 +14,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_backwave import JobState
 from django_backwave.core.outcome import Succeeded
-from django_backwave.models import Job
+from django_backwave.models import Job, Worker
 from django_backwave.store.database import clock
 from tests.factories import report, send
 from tests.latches.handlers import doomed, total
@@ -79,6 +79,7 @@ def test_six_workers_end_many_parents_of_one_child():
     with ExitStack() as stack:
         for _ in range(6):
             stack.enter_context(worker("--poll", "0.1"))
+        wait_until(lambda: Worker.objects.count() == 6)
         with transaction.atomic(), CaptureQueriesContext(connection) as statements:
             began, processor = time.monotonic(), time.process_time()
             child = one(many(ROWS))

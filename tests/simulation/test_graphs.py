@@ -35,7 +35,7 @@ def free_all(ids, at, using):
         ("latch", "tell._free", free_all),
         ("latch", "shut.for_requeued", lambda *_, **__: None),
         ("latch", "shut.call_back", lambda *_, **__: None),
-        ("liveness", "shut._arm", lambda ids, using: ids),
+        ("liveness", "shut._arm", lambda ids, key_ids, using: ids),
         ("liveness", "sweep._flag", lambda *_: None),
         ("cancel", "tell.opens", lambda *_: False),
     ],

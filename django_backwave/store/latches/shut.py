@@ -20,6 +20,9 @@ from django_backwave.store.latches import pins, rows
 
 type Locking = Callable[..., QuerySet[Job]]
 
+#: The id of the key of each job that has one.
+type KeyIds = dict[UUID, UUID]
+
 
 def for_new(children: Sequence[NewJob], *, using: str) -> bool:
     """Write the latches of new jobs that share their parents, and return whether the jobs must wait.
@@ -27,8 +30,8 @@ def for_new(children: Sequence[NewJob], *, using: str) -> bool:
     A parent that can't be flagged now gets fresh latches, which a worker's sweep announces to it.
     """
     first, child_ids = children[0], [child.id for child in children]
-    states = _parent_states(first.name, first.after, using)
-    armed = _arm([id for id, state in states.items() if state in PENDING], using)
+    states, key_ids = _read_parents(first.name, first.after, using)
+    armed = _arm([id for id, state in states.items() if state in PENDING], key_ids, using)
     if first.if_failed == IfFailed.RUN_ANYWAY:
         states |= _still_failed([id for id, state in states.items() if state in REQUEUEABLE], using)
     parents = [
@@ -40,16 +43,16 @@ def for_new(children: Sequence[NewJob], *, using: str) -> bool:
     passing("enqueue: latches written")
     # A parent that has succeeded since it was read may have met the pruner before it was pinned.
     fresh = {id for id, _, is_fresh in parents if is_fresh}
-    later = _parent_states(first.name, [parent for parent in first.after if parent.id in fresh], using)
+    later, _ = _read_parents(first.name, [parent for parent in first.after if parent.id in fresh], using)
     missed = {id for id, state in later.items() if state == SUCCEEDED}
     for some, batch in product(batched(missed, rows.BATCH), batched(child_ids, rows.BATCH)):
         _change(rows.shut(using).filter(parent_id__in=some, child_id__in=batch), using, ended_as=SUCCEEDED)
     return any(ended_as is None and id not in missed for id, ended_as, _ in parents)
 
 
-def _parent_states(name: str, parents: Sequence[Parent], using: str) -> dict[UUID, int]:
-    """Return the state of each parent in the order given, which the ids of the latches then keep."""
-    states = rows.states((parent.id for parent in parents), using)
+def _read_parents(name: str, parents: Sequence[Parent], using: str) -> tuple[dict[UUID, int], KeyIds]:
+    """Return each parent's state in the order given, which the ids of the latches then keep, and its key."""
+    states, key_ids = _read([parent.id for parent in parents], using)
     states |= _remembered([parent for parent in parents if parent.id not in states], using)
     for parent in parents:
         if parent.id not in states:
@@ -57,7 +60,14 @@ def _parent_states(name: str, parents: Sequence[Parent], using: str) -> dict[UUI
                 f"{name} can't come after the job {parent.id}, which the database {using!r} does not "
                 "have: it was pruned, rolled back, or not committed yet. Leave it out of after."
             )
-    return {parent.id: states[parent.id] for parent in parents}
+    return {parent.id: states[parent.id] for parent in parents}, key_ids
+
+
+def _read(ids: Collection[UUID], using: str) -> tuple[dict[UUID, int], KeyIds]:
+    batches = (rows.jobs(batch, using) for batch in batched(ids, rows.BATCH))
+    found = [row for jobs in batches for row in jobs.values_list("pk", "state", "queue", "key")]
+    key_ids = {id: Key.id_of(queue, key) for id, _, queue, key in found if key is not None}
+    return {id: state for id, state, _, _ in found}, key_ids
 
 
 def _remembered(pruned: Sequence[Parent], using: str) -> dict[UUID, int]:
@@ -70,9 +80,9 @@ def _remembered(pruned: Sequence[Parent], using: str) -> dict[UUID, int]:
     return states
 
 
-def _arm(ids: Collection[UUID], using: str) -> Collection[UUID]:
+def _arm(ids: Collection[UUID], key_ids: KeyIds, using: str) -> Collection[UUID]:
     """Flag the jobs that are free and still wait to run, and return them."""
-    mine = _lock_free_parents(ids, PENDING, using)
+    mine = _lock_free_parents(ids, PENDING, key_ids, using)
     _flag(mine, using)
     return mine
 
@@ -87,11 +97,13 @@ def _still_failed(ids: Collection[UUID], using: str) -> dict[UUID, int]:
 
     Return their states. One that somebody else holds may be on its way back, and counts as READY.
     """
-    mine = _lock_free_parents(ids, REQUEUEABLE, using)
+    mine = _lock_free_parents(ids, REQUEUEABLE, _read(ids, using)[1], using)
     return dict.fromkeys(rows.states(set(ids) - mine.keys(), using), READY) | mine
 
 
-def _lock_free_parents(ids: Collection[UUID], among: Collection[int], using: str) -> dict[UUID, int]:
+def _lock_free_parents(
+    ids: Collection[UUID], among: Collection[int], key_ids: KeyIds, using: str
+) -> dict[UUID, int]:
     """Lock the jobs in these states that nobody holds, each after its key, and return their states.
 
     With the job alone, the caller's next enqueue or cancel of it would wait for the key, while whoever holds
@@ -99,9 +111,7 @@ def _lock_free_parents(ids: Collection[UUID], among: Collection[int], using: str
     """
     mine: dict[UUID, int] = {}
     for batch in batched(sorted(ids), rows.BATCH):
-        keyed = rows.jobs(batch, using).filter(key__isnull=False).values_list("pk", "queue", "key")
-        key_ids = {id: Key.id_of(queue, key or "") for id, queue, key in keyed}
-        keys = Key.objects.using(using).filter(pk__in=key_ids.values())
+        keys = Key.objects.using(using).filter(pk__in=[key_ids[id] for id in batch if id in key_ids])
         free = set(unlocked(keys, using=using).values_list("pk", flat=True))
         wanted = [id for id in batch if id not in key_ids or key_ids[id] in free]
         mine |= _lock(wanted, among, unlocked, using)
