@@ -63,7 +63,9 @@ def test_lanes_that_have_emptied_are_forgotten_together():
 @pytest.mark.only_on("postgres")
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize(
-    "task", [roomy, resize, changed(export, limit=Limit(at_once=50, each="{tenant}"))], ids=str
+    "task",
+    [roomy, resize, changed(export, limit=Limit(at_once=50, each="{tenant}"))],
+    ids=["limit and turns", "turns", "each"],
 )
 def test_a_limit_that_never_binds_costs_one_read_and_one_start(task):
     many(task, "abc" * 20)
