@@ -218,8 +218,12 @@ def _found(request: HttpRequest, limit: str, tenant: str) -> str | None:
 
 
 def _warn(request: HttpRequest, key: str) -> None:
-    for doubt in list(typed.doubts(key, jobs_database())):
-        messages.warning(request, doubt.text)
+    """Show the doubts about a key. Raises InvalidJob for a tenant that no job can have."""
+    doubts = dict(typed.doubts(key, jobs_database()))
+    if typed.IMPOSSIBLE in doubts:
+        raise InvalidJob(doubts[typed.IMPOSSIBLE])
+    for text in doubts.values():
+        messages.warning(request, text)
 
 
 def _operate(request: HttpRequest, key: str, form: NumbersForm) -> bool | None:

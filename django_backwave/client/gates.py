@@ -22,6 +22,9 @@ logger = get_logger("names")
 #: The old lanes of a limit whose jobs are looked at.
 MOST_LANES = 20
 
+#: The doubt about a tenant that no job can have. The admin refuses it. 0.2.0 took it, so the function warns.
+IMPOSSIBLE = "impossible_tenant"
+
 
 def key_of(typed: str, each: str | None, using: str) -> str:
     """Return the key of a limit's or a tenant's row. Either argument may be a pasted lane.
@@ -84,11 +87,11 @@ def log(key: str, found: Iterable[Doubt]) -> None:
 
 
 def doubts(key: str, using: str) -> Iterator[Doubt]:
-    """Say why numbers for a key may do nothing. Raises InvalidJob for a tenant that no job can have."""
+    """Say why numbers for a key may do nothing."""
     name, tenant = limit_of(key), tenant_of(key)
     yield from if_unused(key, using)
     if tenant and not tenants.is_seen(name, tenant, using=using):
-        yield Doubt("unknown_tenant", _unseen(name, tenant, using))
+        yield _unseen(name, tenant, using)
     if tenant and reads.rules(using=using).filter(pk=name, set_at_once=0).exists():
         yield Doubt("stopped_limit", f"The whole limit {name!r} is stopped, so no tenant starts jobs.")
 
@@ -108,8 +111,8 @@ def if_unused(key: str, using: str) -> Iterator[Doubt]:
         yield Doubt("unused_limit", f"No job passes the limit {name!r} any more.{advice}")
 
 
-def _unseen(name: str, tenant: str, using: str) -> str:
-    """Return the warning about a tenant without jobs. Raises InvalidJob if it can't have any."""
+def _unseen(name: str, tenant: str, using: str) -> Doubt:
+    """Return the warning about a tenant without jobs."""
     formats = sorted(
         {
             each.each
@@ -124,11 +127,12 @@ def _unseen(name: str, tenant: str, using: str) -> str:
     nearest = next(meant, None) or exact_name(tenant, seen).nearest
     advice = f" Did you mean {lane_of(name, nearest)!r}?" if nearest else ""
     if not _fits(formats, tenant):
-        raise InvalidJob(
+        return Doubt(
+            IMPOSSIBLE,
             f"The tenants of the limit {name!r} are written as {formats[0]!r}, with the job's arguments "
-            f"filled in, got {shown(tenant)}.{advice}"
+            f"filled in, got {shown(tenant)}.{advice}",
         )
-    return f"No job of {lane_of(name, tenant)!r} waits or has run lately.{advice}"
+    return Doubt("unknown_tenant", f"No job of {lane_of(name, tenant)!r} waits or has run lately.{advice}")
 
 
 def _fits(formats: list[str], tenant: str) -> bool:

@@ -7,7 +7,6 @@ from django.contrib.admin.utils import quote
 
 from django_backwave import models, operations, why
 from django_backwave.core.outcome import Snoozed
-from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Action
 from tests.admin.conftest import staff, told, url
 from tests.latches.support import end
@@ -92,13 +91,13 @@ def test_a_tenant_with_jobs_is_taken_as_typed(name):
     ("each", "advice"),
     [("7", " Did you mean 'export/tenant:7'?"), ("Tenant:7", " Did you mean 'export/tenant:7'?"), ("8", "")],
 )
-def test_a_tenant_that_the_format_cannot_give_is_refused(each, advice):
+def test_a_tenant_that_the_format_cannot_give_is_warned_of(each, advice, caplog):
     many(export, [7])
-    text = f"'tenant:{{tenant}}', with the job's arguments filled in, got {each!r}.{advice}"
-    with pytest.raises(InvalidJob, match=f"{re.escape(text)}$"):
-        operations.set_limit("export", each=each, at_once=0)
 
-    assert not Action.objects.exists()
+    assert operations.set_limit("export", each=each, at_once=0)
+    assert caplog.messages[-1].endswith(
+        f"'tenant:{{tenant}}', with the job's arguments filled in, got {each!r}.{advice}"
+    )
 
 
 def test_such_numbers_of_an_earlier_release_can_be_removed(clock):
