@@ -6,23 +6,44 @@ SQLite has one writer at a time. The pruner gets a lock time-out, and leaves the
 """
 
 from collections.abc import Collection
+from itertools import batched
 from uuid import UUID
 
 from django.db import connections
 
 from django_backwave.models import Job, Latch
-from django_backwave.store.database.locking import is_postgres
+from django_backwave.store.database.locking import NOBODY, is_postgres
 
 
-def pin(parent_ids: Collection[UUID], *, using: str) -> None:
+def pin(parent_ids: Collection[UUID], *, wait: bool = False, using: str) -> None:
     """Keep jobs from being deleted until the open transaction ends, which has written latches to them."""
     if not (parent_ids and is_postgres(using)):
         return
     table = connections[using].ops.quote_name(Job._meta.db_table)
     with connections[using].cursor() as cursor:
-        cursor.execute(
-            f"SELECT 1 FROM {table} WHERE id = ANY(%s) FOR KEY SHARE SKIP LOCKED", [list(parent_ids)]
-        )
+        lock = "FOR KEY SHARE" if wait else "FOR KEY SHARE SKIP LOCKED"
+        cursor.execute(f"SELECT 1 FROM {table} WHERE id = ANY(%s) {lock}", [list(parent_ids)])
+
+
+def wait_for_pruner(parent_ids: Collection[UUID], *, using: str) -> None:
+    """Wait for a pruner that had these ended jobs before their latches were written.
+
+    It waits for nobody itself. Afterwards each job is either gone or pinned.
+    """
+    connection = connections[using]
+    if is_postgres(using):
+        pin(parent_ids, wait=True, using=using)
+    elif connection.vendor == "mysql":
+        table = connection.ops.quote_name(Job._meta.db_table)
+        for batch in batched(parent_ids, 1000):
+            ids = [Job._meta.pk.get_db_prep_value(id, connection) for id in (*batch, NOBODY)]
+            with connection.cursor() as cursor:
+                # No row has that state, so no lock is kept.
+                cursor.execute(
+                    f"SELECT 1 FROM {table} FORCE INDEX (PRIMARY)"
+                    f" WHERE id IN ({', '.join(['%s'] * len(ids))}) AND state = -1 LOCK IN SHARE MODE",
+                    ids,
+                )
 
 
 def refuse_pinned(job_ids: Collection[UUID], *, using: str) -> None:

@@ -45,6 +45,10 @@ def for_new(children: Sequence[NewJob], *, using: str) -> bool:
     fresh = {id for id, _, is_fresh in parents if is_fresh}
     later, _ = _read_parents(first.name, [parent for parent in first.after if parent.id in fresh], using)
     missed = {id for id, state in later.items() if state == SUCCEEDED}
+    succeeded = missed | {id for id, state in states.items() if state == SUCCEEDED}
+    pins.wait_for_pruner(succeeded, using=using)
+    # This raises for one that has been pruned just now.
+    _read_parents(first.name, [parent for parent in first.after if parent.id in succeeded], using)
     for some, batch in product(batched(missed, rows.BATCH), batched(child_ids, rows.BATCH)):
         _change(rows.shut(using).filter(parent_id__in=some, child_id__in=batch), using, ended_as=SUCCEEDED)
     return any(ended_as is None and id not in missed for id, ended_as, _ in parents)
