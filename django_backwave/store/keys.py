@@ -20,7 +20,6 @@ from uuid import UUID
 from django.db import OperationalError, connections, transaction
 from django.db.models import Exists, OuterRef, Q, QuerySet
 
-from django_backwave.core.bridge import DELIVER, OUTBOX
 from django_backwave.core.keys import (
     Admission,
     Call,
@@ -159,7 +158,7 @@ def _locked_rows(jobs: Sequence[NewJob], at: datetime, using: str) -> list[Key]:
     for job in jobs:
         row = _first(job, at)
         made.setdefault(row.pk, row)
-    _lock(made.values(), using)
+    lock(made.values(), using)
     rows = [row for batch in batched(made, BATCH) for row in Key.objects.using(using).filter(pk__in=batch)]
     for row in rows:  # the id decides, whatever somebody has written into the texts
         row.queue, row.key = made[row.pk].queue, made[row.pk].key
@@ -187,18 +186,7 @@ def _occurrence(intent: Intent) -> datetime | None:
     return intent.occurrence and to_utc(intent.occurrence)
 
 
-def take_turn(jobs: Iterable[NewJob], at: datetime, *, using: str) -> None:
-    """Make other enqueues of these jobs' keys into an outbox wait until the open transaction ends.
-
-    The rows are only there to be locked, so they look like keys that a prune may delete at once.
-    """
-    names = {Key.id_of(job.queue, job.key).hex for job in jobs if job.key is not None}
-    over = {"enqueued_at": at, "used_at": at, "forget_at": at, "settled_as": JobState.SUCCEEDED.value}
-    same = {"queue": OUTBOX, "name": DELIVER, "generation": 1, "job_id": NOBODY, **over}
-    _lock([Key(id=Key.id_of(OUTBOX, name), key=name, **same) for name in names], using)
-
-
-def _lock(rows: Iterable[Key], using: str) -> None:
+def lock(rows: Iterable[Key], using: str) -> None:
     """Insert rows in the order of their ids; where there is one already, lock it and say that it was used.
 
     A concurrent insert of the same key makes this wait, not fail. Only the primary key is unique: with any
@@ -325,7 +313,7 @@ class _Known:
         pruned = JobState(row.settled_as) if row.settled_as in TERMINAL else None
         return cls(row, unfinished, ends.get(row.job_id, pruned), fresh)
 
-    def current(self, at: datetime, *, overtaken: bool) -> Current | None:
+    def current(self, at: datetime) -> Current | None:
         """Return the generation that the key leads to, None if there is none."""
         if self.fresh:
             return None
@@ -337,7 +325,7 @@ class _Known:
             newest=newest,
             age=(at - to_utc(row.enqueued_at)).total_seconds(),
             occurrence=row.occurrence and to_utc(row.occurrence),
-            overtaken=overtaken,
+            overtaken=False,
         )
 
     def landed(self, verdict: Admission) -> Landed:
@@ -412,8 +400,10 @@ class _Plan:
         if intent.on_conflict is not OnConflict.REPLACE:  # which gives it new work, and new time
             self._end_late(known)
         is_behind = known.is_written_after(intent.call)
-        overtaken = is_behind and not self._repeats(job, known)
-        verdict = decide(intent, known.current(self._at, overtaken=overtaken))
+        current = known.current(self._at)
+        if current and is_behind and not self._repeats(job, known.row, current):
+            current = current._replace(overtaken=True)
+        verdict = decide(intent, current)
         if verdict is Admission.NEW:
             landed = known.begin(job, self._at, len(self.news))
             self._begun[job.id] = number
@@ -430,16 +420,15 @@ class _Plan:
         known.remember(intent.window)
         return landed
 
-    def _repeats(self, job: NewJob, known: _Known) -> bool:
+    def _repeats(self, job: NewJob, row: Key, current: Current) -> bool:
         """Whether a job would be the next generation, with the arguments of a direct enqueue's.
 
         That one did not wait for the outbox's transaction, and may have started before its commit. Another
         run brings back nothing old, and sees what was written.
         """
-        current = known.current(self._at, overtaken=False)
-        if known.row.written_by is not None or current is None or not is_over(_intent(job), current):
+        if row.written_by is not None or not is_over(_intent(job), current):
             return False
-        last = Job.objects.using(self._using).filter(pk=known.row.job_id)
+        last = Job.objects.using(self._using).filter(pk=row.job_id)
         return job.payload in last.values_list(Job.as_stored("payload"), flat=True)
 
     def _end_late(self, known: _Known) -> None:
@@ -524,7 +513,7 @@ def hold(
     rows: dict[UUID, Key] = {}
     for job in keyed:
         rows.setdefault(job.key_id, job.row(at))
-    _lock(rows.values(), using)
+    lock(rows.values(), using)
     busy: set[UUID] = set()
     for batch in batched(rows.values(), BATCH):
         either = _either((row.queue, row.key) for row in batch)
@@ -539,13 +528,19 @@ def hold(
     return refused
 
 
+def ids_of(job_ids: Iterable[UUID], *, among: Collection[int] = tuple(JobState), using: str) -> set[UUID]:
+    """Return the ids of the keys of those jobs that are in these states."""
+    jobs = Job.objects.using(using).filter(state__in=among, key__isnull=False).values_list("queue", "key")
+    found = (row for batch in batched(job_ids, 5 * BATCH) for row in jobs.filter(pk__in=batch))
+    return {Key.id_of(queue, key or "") for queue, key in found}
+
+
 def lock_of_pending(job_ids: Iterable[UUID], *, using: str) -> None:
     """Lock the keys of jobs that wait to run. Call this before you lock the jobs.
 
     An enqueue locks both, the key first, and the caller's transaction may go on to enqueue that very work.
     """
-    jobs = Job.objects.using(using).filter(pk__in=list(job_ids), state__in=PENDING, key__isnull=False)
-    ids = {Key.id_of(queue, key or "") for queue, key in jobs.values_list("queue", "key")}
+    ids = ids_of(job_ids, among=PENDING, using=using)
     for batch in batched(sorted(ids, key=lambda key_id: rank(key_id, using)), BATCH):
         rows = Key.objects.using(using).filter(pk__in=batch).order_by("pk")
         list(waiting(rows, using=using).values_list("pk"))

@@ -7,6 +7,7 @@ from django.db import connections, transaction
 
 from django_backwave import JobState, operations
 from django_backwave.core.latches import IfFailed, Parent
+from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job
 from django_backwave.store import retention
 from django_backwave.store.database import failpoint
@@ -67,6 +68,43 @@ def test_a_child_of_a_keyed_parent_deadlocks_nobody(later):
     assert states(child) == "waiting"
 
 
+SEVERAL = {
+    "cancel": operations.cancel,
+    "cancel_matching": lambda ids: operations.cancel_matching(queue="pay"),
+    "reschedule": lambda ids: operations.reschedule(ids, NOW),
+    "requeue": operations.requeue,
+    "run_again": operations.run_again,
+}
+
+
+@pytest.mark.parametrize("operation", SEVERAL)
+@pytest.mark.parametrize("keys", ["ab", "ba"])
+def test_an_operation_on_several_jobs_deadlocks_no_enqueues(operation, keys):
+    ids = [one(key=key, queue_name="pay").id for key in "ab"]
+    if operation in ("requeue", "run_again"):
+        operations.cancel(ids)
+
+    with ThreadPoolExecutor(1) as pool, transaction.atomic():
+        one(key=keys[0], queue_name="pay")
+        other = pool.submit(elsewhere, lambda: SEVERAL[operation](ids))
+        wait_until(somebody_else_waits)
+        one(key=keys[1], queue_name="pay")
+
+    assert other.result(PATIENCE)
+
+
+def test_a_cancel_of_several_jobs_deadlocks_no_child_of_one():
+    ids = [keyed().id, one().id]
+
+    with ThreadPoolExecutor(1) as pool, transaction.atomic():
+        one(ids[1])
+        other = pool.submit(elsewhere, lambda: operations.cancel(ids))
+        wait_until(somebody_else_waits)
+        keyed()
+
+    assert [result.value for result in other.result(PATIENCE).values()] == ["cancelled"] * 2
+
+
 def somebody_else_waits():
     """Look from another connection, because PostgreSQL shows a transaction the same activity throughout."""
     return together(somebody_waits)[0]
@@ -117,6 +155,32 @@ def test_the_pruner_does_not_wait_for_an_enqueue_and_then_miss_its_latch(clock, 
         pruned.result()
 
     assert (state(parent), state(child)) == ("succeeded", "ready")
+
+
+def test_an_enqueue_that_meets_the_pruner_refuses_the_parent(clock, monkeypatch):
+    finish(parent := one())
+    clock.advance(hours=1)
+
+    def enqueue():
+        enqueued.append(thread.submit(elsewhere, lambda: one(parent)))
+        wait_until(lambda: enqueued[0].done() or somebody_else_waits())
+
+    enqueued = []
+    monkeypatch.setitem(failpoint._armed, "prune: jobs deleted", enqueue)
+    with ThreadPoolExecutor(1) as thread:
+        assert prune() == 1
+
+    with pytest.raises(InvalidJob, match="it was pruned"):
+        enqueued[0].result()
+    assert not Job.objects.exists()
+
+
+def test_a_child_keeps_no_lock_on_a_parent_that_has_succeeded():
+    finish(parent := one())
+
+    with transaction.atomic():
+        one(parent)
+        assert together(lambda: operations.cancel([parent.id]))
 
 
 def test_a_success_during_the_enqueue_is_noticed(monkeypatch):

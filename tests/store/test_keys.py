@@ -665,13 +665,13 @@ def test_of_two_that_are_sent_back_only_the_newest_goes_if_it_ends_meanwhile(mon
     first = land().job_id
     cancel([first], using="default", now=NOW)
     second = land(on_conflict="new_generation", max_attempts=1).job_id
-    taken, lock = take(), keys._lock
+    taken, lock = take(), keys.lock
 
     def lock_late(rows, using):
         lock(rows, using)
         send(report(taken, FAILED), now=NOW)
 
-    monkeypatch.setattr(keys, "_lock", lock_late)
+    monkeypatch.setattr(keys, "lock", lock_late)
     told = requeue([first, second], using="default", now=NOW)
 
     assert told == {first: RequeueResult.KEY_BUSY, second: RequeueResult.REQUEUED}

@@ -19,9 +19,10 @@ from django_backwave.models import Action, Job
 from django_backwave.store import keys
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
-from django_backwave.store.database.locking import waiting, writing
+from django_backwave.store.database.locking import waiting
 from django_backwave.store.ends import cancelling
 from django_backwave.store.latches import rows, shut
+from django_backwave.store.operate import locks
 
 _REQUEUEABLE = tuple(state.value for state in REQUEUEABLE)
 
@@ -40,8 +41,9 @@ def cancel(
     Jobs that have finished, or are no longer ``matching``, don't change. Joins the caller's transaction, and
     records an Action if ``actor`` is given.
     """
-    with writing(using):
-        states = locked_states(job_ids, using, matching)
+    ids = list(job_ids)
+    with locks.of_jobs(ids, using=using):
+        states = locked_states(ids, using, matching)
         pending = Q(state__in=PENDING)
         at = clock.instant(using, now)
         # One UPDATE that decides for each row: two would miss a job that moves between them.
@@ -78,8 +80,9 @@ def requeue(
     ``attempt`` is never reset, because the fence relies on it. Children that wait to run wait for the job
     again (G14). Joins the caller's transaction, and records an Action if ``actor`` is given.
     """
-    with writing(using):
-        ids = list(job_ids)
+    ids = list(job_ids)
+    of_children = keys.ids_of(shut.let_go(ids, using=using), using=using)
+    with locks.holding(keys.ids_of(ids, using=using) | of_children, ids, using=using):
         busy = keys.hold(ids, among=_REQUEUEABLE, using=using, now=now)
         _children_let_go(ids, using)  # for their keys, which come before all jobs
         states = locked_states(ids, using, matching)

@@ -12,8 +12,8 @@ from django_backwave.instants import to_utc
 from django_backwave.models import Job
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
-from django_backwave.store.database.locking import writing
 from django_backwave.store.latches import shut
+from django_backwave.store.operate import locks
 from django_backwave.store.operate.actions import locked_states, record
 
 
@@ -25,9 +25,10 @@ def reschedule(
     Joins the caller's transaction, and records an Action if ``actor`` is given.
     """
     when = f"rescheduled to {to_utc(due_at):%Y-%m-%d %H:%M:%S} UTC"
-    with writing(using):
+    ids = list(job_ids)
+    with locks.of_jobs(ids, using=using):
         values = {"due_at": to_utc(due_at)}
-        states = _adjust("reschedule", job_ids, values, when, actor=actor, using=using, now=now)
+        states = _adjust("reschedule", ids, values, when, actor=actor, using=using, now=now)
         waiting = [job_id for job_id, state in states.items() if state == WAITING]
         # Lanes hold only jobs that are due. A claim puts them back then.
         Job.objects.using(using).filter(pk__in=waiting, lane__isnull=False).update(state=READY)
@@ -38,9 +39,10 @@ def run_now(
     job_ids: Iterable[UUID], *, actor: str = "", using: str, now: datetime | None = None
 ) -> dict[UUID, RescheduleResult]:
     """Reschedule jobs to now. They no longer wait for their parents either."""
-    with writing(using):
+    ids = list(job_ids)
+    with locks.of_jobs(ids, using=using):
         values = {"due_at": clock.instant(using, now)}
-        states = _adjust("run_now", job_ids, values, "due now", actor=actor, using=using, now=now)
+        states = _adjust("run_now", ids, values, "due now", actor=actor, using=using, now=now)
         shut.open_by_hand([job_id for job_id, state in states.items() if state == WAITING], using=using)
     return {job_id: _result(RescheduleResult, "RESCHEDULED", state) for job_id, state in states.items()}
 
@@ -62,10 +64,10 @@ def change(
     values = {name: value for name, value in (("priority", priority), ("queue", queue)) if value is not None}
     if not values:
         raise ValueError("change() takes a priority, a queue, or both.")
-    with writing(using):
-        ids = list(job_ids)
-        keyed = set() if queue is None else _keyed(ids, queue, using)
-        free = [job_id for job_id in ids if job_id not in keyed]
+    ids = list(job_ids)
+    keyed = set() if queue is None else _keyed(ids, queue, using)
+    free = [job_id for job_id in ids if job_id not in keyed]
+    with locks.of_jobs(free, using=using):
         told = "changed" if priority is None else f"changed to priority {priority}"
         states = _adjust("change", free, values, told, queue=queue or "", actor=actor, using=using, now=now)
     results = {job_id: _result(ChangeResult, "CHANGED", state) for job_id, state in states.items()}

@@ -18,7 +18,7 @@ from django_backwave.models import Job, Key, Tag
 from django_backwave.store import keys
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import passing
-from django_backwave.store.database.locking import writing
+from django_backwave.store.operate import locks
 from django_backwave.store.operate.actions import record
 
 #: A queue and a key.
@@ -46,8 +46,8 @@ def run_again(
     one key, only the newest is copied. ``names`` returns a job name's aliases. Joins the caller's
     transaction, and records an Action for both jobs if ``actor`` is given.
     """
-    with writing(using):
-        ids = list(job_ids)
+    ids = list(job_ids)
+    with locks.holding(keys.ids_of(ids, using=using), using=using):
         busy = keys.hold(ids, using=using, now=now)
         olds = _jobs(ids, using)
         rows = _rows(olds, using)

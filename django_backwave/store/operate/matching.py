@@ -22,7 +22,6 @@ from django_backwave.instants import to_utc
 from django_backwave.models import Job, Latch
 from django_backwave.models.fields import by_instant
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import writing
 from django_backwave.store.operate import actions
 
 #: How many jobs one step changes, and how many rows it looks at, at most.
@@ -165,9 +164,8 @@ def _step(
     operation: Callable[..., Mapping[UUID, Enum]], matching: Q, before: UUID | None, *, actor: str, using: str
 ) -> Step:
     window, end = next(_windows(before, using))
-    with writing(using):
-        ids = list(window.filter(matching).order_by("-pk").values_list("pk", flat=True)[:SLICE])
-        results = operation(ids, matching=matching, actor=actor, using=using) if ids else {}
+    ids = list(window.filter(matching).order_by("-pk").values_list("pk", flat=True)[:SLICE])
+    results = operation(ids, matching=matching, actor=actor, using=using) if ids else {}
     return Step(results=results, before=ids[-1] if len(ids) == SLICE else end)
 
 

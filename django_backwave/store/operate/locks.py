@@ -1,0 +1,63 @@
+"""Locks all rows of an operation on several jobs, without waiting for one while it holds another.
+
+Applications enqueue in an order of their own. An operation that locked in any fixed order would deadlock with
+some of them, and the database might then fail the application's transaction.
+"""
+
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from itertools import batched
+from typing import Any
+from uuid import UUID
+
+from django.db import connections, transaction
+from django.db.models import QuerySet
+
+from django_backwave.core.states import PENDING
+from django_backwave.models import Job, Key
+from django_backwave.store import keys
+from django_backwave.store.database.locking import is_postgres, unlocked, waiting, writing
+from django_backwave.store.database.transactions import is_pending
+
+#: After this many tries an operation takes its locks one by one, so that busy rows can't starve it.
+TRIES = 20
+
+
+@contextmanager
+def of_jobs(job_ids: Collection[UUID], *, using: str) -> Iterator[None]:
+    """Open a transaction that holds jobs, and the keys of those that wait to run."""
+    key_ids = keys.ids_of(job_ids, among=PENDING, using=using) if len(job_ids) > 1 else set()
+    with holding(key_ids, job_ids, using=using):
+        yield
+
+
+@contextmanager
+def holding(key_ids: Collection[UUID], job_ids: Collection[UUID] = (), *, using: str) -> Iterator[None]:
+    """Open a transaction, or a savepoint, that holds these rows. The block must still lock what it needs.
+
+    It holds nothing where locks can't be given back: a rollback to a savepoint keeps them on MySQL.
+    """
+    connection = connections[using]
+    can_let_go = is_postgres(using) or (connection.vendor == "mysql" and not is_pending(connection))
+    in_the_way: QuerySet[Any] | None = None
+    for _ in range(TRIES if can_let_go and max(len(key_ids), len(job_ids)) > 1 else 0):
+        with writing(using):
+            if in_the_way is not None:
+                list(waiting(in_the_way, using=using).values_list("pk"))
+            in_the_way = _first_held(key_ids, job_ids, using)
+            if in_the_way is None:
+                yield
+                return
+            transaction.set_rollback(True, using=using)
+    with writing(using):
+        yield
+
+
+def _first_held(key_ids: Collection[UUID], job_ids: Collection[UUID], using: str) -> QuerySet[Any] | None:
+    """Lock the rows that are free, until one is not; return that one."""
+    for rows, ids in ((Key.objects.using(using), key_ids), (Job.objects.using(using), job_ids)):
+        for batch in batched(ids, keys.BATCH):
+            free = unlocked(rows.filter(pk__in=batch), using=using).values_list("pk", flat=True)
+            if held := list(rows.filter(pk__in=set(batch) - set(free)).values_list("pk", flat=True)[:1]):
+                return rows.filter(pk__in=held)
+    return None
