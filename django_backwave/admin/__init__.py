@@ -5,6 +5,7 @@ from django_backwave.admin.jobs import JobAdmin
 from django_backwave.admin.keys import KeyAdmin
 from django_backwave.admin.leases import LeaseAdmin
 from django_backwave.admin.limits import LimitAdmin
+from django_backwave.admin.overview.entry import OverviewAdmin
 from django_backwave.admin.queues import PauseAdmin
 from django_backwave.admin.schedules.views import ScheduleAdmin
 from django_backwave.admin.sequences import OutgoingAdmin
@@ -17,6 +18,7 @@ __all__ = [
     "LeaseAdmin",
     "LimitAdmin",
     "OutgoingAdmin",
+    "OverviewAdmin",
     "PauseAdmin",
     "ScheduleAdmin",
     "WorkerAdmin",

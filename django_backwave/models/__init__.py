@@ -10,6 +10,7 @@ from django_backwave.models.limit import Limit
 from django_backwave.models.mark import Mark
 from django_backwave.models.operation import Operation
 from django_backwave.models.outgoing import Outgoing
+from django_backwave.models.overview import Overview
 from django_backwave.models.pause import Pause
 from django_backwave.models.place import Place
 from django_backwave.models.received import Received
@@ -29,6 +30,7 @@ __all__ = [
     "Mark",
     "Operation",
     "Outgoing",
+    "Overview",
     "Pause",
     "Place",
     "Received",

@@ -194,6 +194,17 @@ def test_a_site_that_limits_its_jobs_shows_the_list_of_links(superuser, monkeypa
     html = superuser.get(PAGE).text
     assert "bw-verdict" not in html
     assert url("job", "changelist") in html.partition('id="content-main"')[2]
+    assert url("overview", "changelist") not in html
+
+
+def test_the_side_bar_leads_to_the_overview():
+    entry, ada, bob = url("overview", "changelist"), staff("ada", "view_job"), staff("bob", "view_worker")
+
+    assert f'<a href="{entry}">Overview</a>' in ada.get(url("job", "changelist")).text
+    assert ada.get(entry).url == PAGE
+    assert ada.get(f"{entry}1/change/").status_code == 404
+    assert entry not in bob.get(url("worker", "changelist")).text
+    assert bob.get(entry).status_code == 403
 
 
 def test_a_refresh_leaves_messages_for_the_next_page(superuser):

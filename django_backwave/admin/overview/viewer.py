@@ -21,9 +21,10 @@ class Viewer:
     jobs: JobAdmin
 
     @classmethod
-    def of(cls, request: HttpRequest) -> Self | None:
+    def of(cls, request: HttpRequest, *, site_name: str | None = None) -> Self | None:
         """Return None unless the user sees every job: the numbers can't be limited to one tenant's."""
-        name = getattr(request, "current_app", None) or getattr(request.resolver_match, "namespace", None)
+        name = site_name or getattr(request, "current_app", None)
+        name = name or getattr(request.resolver_match, "namespace", None)
         named = [site for site in all_sites if site.name == name] or [admin.site]
         # Several sites may share a name, and then each must agree.
         pages = [site.get_model_admin(Job) for site in named if site.is_registered(Job)]

@@ -1,0 +1,35 @@
+"""Puts the overview into the admin's side bar."""
+
+from typing import Any
+
+from django.contrib import admin
+from django.core.exceptions import PermissionDenied
+from django.db.models import Model
+from django.http import HttpRequest, HttpResponseRedirect
+from django.urls import path, reverse
+
+from django_backwave.admin.base import ReadOnlyAdmin
+from django_backwave.admin.overview.viewer import Viewer
+from django_backwave.models import Overview
+
+
+@admin.register(Overview)
+class OverviewAdmin(ReadOnlyAdmin):
+    """Leads to the app's own page, which shows the overview."""
+
+    def get_urls(self) -> list[Any]:
+        """Return only the address that the side bar links to: there are no rows to show."""
+        view = self.admin_site.admin_view(self.changelist_view)
+        return [path("", view, name="django_backwave_overview_changelist")]
+
+    def has_view_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
+        """Offer the entry to those who would find the overview there."""
+        return Viewer.of(request, site_name=self.admin_site.name) is not None
+
+    def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
+        """Lead to the overview."""
+        if not self.has_view_permission(request):
+            raise PermissionDenied
+        return HttpResponseRedirect(
+            reverse("admin:app_list", args=[self.opts.app_label], current_app=self.admin_site.name)
+        )
