@@ -91,6 +91,9 @@ class KeysetChangeList(ChangeList):
         values = {str(spec.parameter_name): spec.value() for spec in self.filter_specs}  # type: ignore[attr-defined]
         walk = self.model_admin.get_walk(values)
         walk = replace(walk, rest=walk.rest & search)
+        if walk.cut_at is not None:
+            text = _("Only %(most)s of these jobs are shown. Choose a queue or a lane to see others.")
+            messages.info(request, text % {"most": f"{walk.cut_at:,}"})
         forward = BEFORE not in self._positions
         rows = self._filtered(request)
         try:

@@ -224,6 +224,7 @@ def verb(action: Action) -> str:
     known = {
         "cancel": _("cancel"),
         "requeue": _("requeue"),
+        "discard": _("discard"),
         "reschedule": _("reschedule"),
         "run_now": _("run now"),
         "run_again": _("run again"),
@@ -248,6 +249,7 @@ def result(action: Action) -> str:
         "cancelled": _("cancelled"),
         "asked to stop": _("asked to stop"),
         "requeued": _("requeued"),
+        "discarded": _("discarded"),
         "due now": _("due now"),
         "changed": _("changed"),
         "paused": _("paused"),

@@ -55,13 +55,14 @@ class Walk:
 
     It goes by the instant ``key``, or else by the primary key alone. Each track is a condition behind which
     an index gives that order; several tracks are merged. ``rest`` is what no index serves: it is
-    looked for among the next ``WINDOW`` rows only.
+    looked for among the next ``WINDOW`` rows only. ``cut_at``: the tracks hold only so many of the rows.
     """
 
     key: str | None = None
     descending: bool = True
     tracks: tuple[Q, ...] = field(default_factory=lambda: (Q(),))
     rest: Q = field(default_factory=Q)
+    cut_at: int | None = None
 
     def order(self, *, forward: bool) -> list[Any]:
         """Return what to order by, along the walk or back."""

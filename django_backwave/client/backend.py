@@ -22,7 +22,7 @@ from django_backwave.client.discovery import task_of
 from django_backwave.client.jobs import BackWaveTask, adopt
 from django_backwave.client.keys import intent_of
 from django_backwave.client.lookup import Marked
-from django_backwave.client.payload import shown
+from django_backwave.client.payload import check_note, shown
 from django_backwave.client.prepared import PreparedEnqueue, of_plain
 from django_backwave.compat import (
     AnyTask,
@@ -32,7 +32,7 @@ from django_backwave.compat import (
     task_enqueued,
 )
 from django_backwave.conf import jobs_database
-from django_backwave.core.actions import CancelResult, RequeueResult
+from django_backwave.core.actions import CancelResult, DiscardResult, RequeueResult
 from django_backwave.core.operation import Resolution
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidArguments, InvalidJob
@@ -241,6 +241,21 @@ class BackWaveBackend(Marked, BaseTaskBackend):
         """The async version of ``requeue``."""
         requeue = sync_to_async(self.requeue)
         return await requeue(result_id, reset_failures=reset_failures)
+
+    def discard(self, result_id: str, *, note: str = "") -> DiscardResult:
+        """Close a job that was given up, and say what that did. Raises TaskResultDoesNotExist."""
+        from django_backwave.store.operate.discard import discard
+
+        job_id = _job_id(result_id)
+        done = discard([job_id], note=check_note(note), using=jobs_database())
+        if job_id not in done:
+            raise TaskResultDoesNotExist(result_id)
+        return done[job_id]
+
+    async def adiscard(self, result_id: str, *, note: str = "") -> DiscardResult:
+        """The async version of ``discard``."""
+        discard = sync_to_async(self.discard)
+        return await discard(result_id, note=note)
 
     def _enqueued(
         self, task: AnyTask, new: Sequence[NewJob], at: datetime, told: receipts.Enqueuing

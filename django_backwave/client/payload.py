@@ -21,6 +21,7 @@ from django_backwave.core.bounds import (
     KEY_LENGTH,
     MARK_LENGTH,
     NAME_LENGTH,
+    NOTE_LENGTH,
     QUEUE_LENGTH,
     SCHEDULE_NAME_LENGTH,
     SCHEMA_LENGTH,
@@ -162,6 +163,12 @@ def _converted_key(key: Any) -> str:
 def check_name(name: Any, where: str) -> str:
     """Return a job name that its column can hold; raise InvalidJob for any other."""
     return checked_word(name, f"The job name of {where}", NAME_LENGTH, "Choose one with @job(name=...).")
+
+
+def check_note(note: Any) -> str:
+    """Return an operator's note that its column can hold; raise InvalidJob for any other."""
+    remedy = "Write a sentence, or name a ticket."
+    return "" if note is None or note == "" else checked_word(note, "The note", NOTE_LENGTH, remedy)
 
 
 def check_mark(name: Any) -> str:

@@ -19,7 +19,7 @@ from django_backwave.client.notes import Progress, Tag, Word
 from django_backwave.client.relatives import Relatives
 from django_backwave.compat import AnyResult, AnyTask, TaskError, TaskResultStatus
 from django_backwave.conf import jobs_database
-from django_backwave.core.actions import CancelResult, RequeueResult
+from django_backwave.core.actions import CancelResult, DiscardResult, RequeueResult
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.keys import Admission
 from django_backwave.core.latches import Parent, Side
@@ -169,6 +169,19 @@ class JobResult(AnyResult):  # type: ignore[misc] # frozen at run time, not in t
     async def acancel(self) -> CancelResult:
         """The async version of ``cancel``."""
         return await sync_to_async(self.cancel)()
+
+    def discard(self, *, note: str = "") -> DiscardResult:
+        """Close a dead-lettered or quarantined job without running it; return what that did.
+
+        This result stays as it was read until ``refresh()``. Raises TaskResultDoesNotExist if the job has
+        been pruned.
+        """
+        return self._backend().discard(self.id, note=note)
+
+    async def adiscard(self, *, note: str = "") -> DiscardResult:
+        """The async version of ``discard``."""
+        discard = sync_to_async(self.discard)
+        return await discard(note=note)
 
     def _expect(self, schema: str | None) -> None:
         """Raise SchemaMismatch where the task has a schema and does not take this one."""

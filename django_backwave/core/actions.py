@@ -21,6 +21,13 @@ class RequeueResult(Enum):
     KEY_BUSY = "key busy"  # another generation of its key is unfinished: nothing was changed
 
 
+class DiscardResult(Enum):
+    """The result of a discard."""
+
+    DISCARDED = "discarded"  # it is cancelled now
+    NOT_DISCARDABLE = "not discardable"  # it is neither dead-lettered nor quarantined: nothing was changed
+
+
 class RunAgainResult(Enum):
     """The result of "run again"."""
 

@@ -13,6 +13,9 @@ CANCEL_CAUSE = "cancel requested"
 #: The cause written on every job that had not started when its time for that was over.
 EXPIRED_CAUSE = "expired"
 
+#: What a discard writes before the cause for which the job was given up.
+DISCARD_CAUSE = "discarded: "
+
 #: The error class that is stored for a time-out.
 TIMED_OUT_CLASS = "django_backwave.exceptions.TimedOut"
 

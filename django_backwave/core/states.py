@@ -21,7 +21,7 @@ class JobState(IntEnum):
 
     @property
     def is_terminal(self) -> bool:
-        """Whether only an operator's requeue can move the job again."""
+        """Whether only an operator can move the job again."""
         return self in TERMINAL
 
 
@@ -35,7 +35,7 @@ TERMINAL = frozenset({JobState.SUCCEEDED, JobState.CANCELLED, JobState.DEAD_LETT
 PENDING = frozenset({JobState.WAITING, JobState.READY})
 UNFINISHED = PENDING | {JobState.RUNNING}
 
-#: Terminal states that get a reaction.
+#: Terminal states that get a reaction, and that a discard may leave.
 GIVEN_UP = frozenset({JobState.DEAD_LETTERED, JobState.QUARANTINED})
 
 #: Terminal states that a requeue may leave.
@@ -48,8 +48,8 @@ MOVES: dict[JobState, frozenset[JobState]] = {
     JobState.RUNNING: PENDING | TERMINAL,
     JobState.SUCCEEDED: frozenset(),
     JobState.CANCELLED: PENDING,
-    JobState.DEAD_LETTERED: PENDING,
-    JobState.QUARANTINED: PENDING,
+    JobState.DEAD_LETTERED: PENDING | {JobState.CANCELLED},
+    JobState.QUARANTINED: PENDING | {JobState.CANCELLED},
 }
 
 

@@ -13,14 +13,18 @@ from uuid import UUID
 
 from django.db.models import BooleanField, Case, F, Q, SmallIntegerField, Value, When
 from django.db.models.expressions import RawSQL
+from django.db.models.functions import Concat
 
 from django_backwave.core.latches import OWED
-from django_backwave.core.outcome import CANCEL_CAUSE, EXPIRED_CAUSE, Decision
+from django_backwave.core.outcome import CANCEL_CAUSE, DISCARD_CAUSE, EXPIRED_CAUSE, Decision
 from django_backwave.core.states import CANCELLED, PENDING, JobState
 from django_backwave.models import Job
 from django_backwave.models.fields import ExactTextField
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.locking import is_postgres
+
+#: A job that an operator has discarded. A requeue clears the cause, and every other cancel writes its own.
+DISCARDED = Q(state=CANCELLED, cause__startswith=DISCARD_CAUSE)
 
 
 def following(using: str, where: Q | None = None) -> dict[str, Any]:
@@ -87,6 +91,17 @@ def cancelling(where: Q, at: Any, *, using: str) -> dict[str, Any]:
         "state": Case(
             When(where, then=Value(CANCELLED)), default=F("state"), output_field=SmallIntegerField()
         ),
+    }
+
+
+def discarding(at: Any, using: str) -> dict[str, Any]:
+    """Return the columns that discard a job. It ends anew, so that it is not pruned right away."""
+    return {
+        "state": CANCELLED,
+        "finished_at": at,
+        "started_at": None,  # or the time until the discard would count as its run time
+        "cause": Concat(Value(DISCARD_CAUSE), "cause", output_field=ExactTextField()),
+        **following(using),
     }
 
 

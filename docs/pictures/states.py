@@ -40,7 +40,7 @@ LINES: dict[tuple[JobState, JobState], tuple[str, str, tuple[int, int], str]] = 
     (G, S): ("M630 200 C670 200 665 103 708 103", "returned", (640, 128), "end"),
     (G, D): ("M630 207 C670 207 670 183 708 183", "", (0, 0), "middle"),
     (G, Q): ("M630 219 C670 219 670 263 708 263", "", (0, 0), "middle"),
-    (G, C): ("M600 236 C600 330 640 353 708 353", "cancelled while it ran", (630, 327), "start"),
+    (G, C): ("M600 236 C600 330 640 353 708 353", "cancelled while it ran", (630, 322), "start"),
     (R, C): ("M290 236 V366 H708", "cancelled before it ran", (306, 397), "start"),
     (W, C): ("M90 236 V379 H708", "", (0, 0), "middle"),
     (D, R): ("M870 183 H900 V30 H320 V188", "", (0, 0), "middle"),
@@ -48,6 +48,8 @@ LINES: dict[tuple[JobState, JobState], tuple[str, str, tuple[int, int], str]] = 
     (C, R): ("M870 363 H900 V30", "requeue, by an operator", (336, 22), "start"),
     (C, W): ("M320 30 H90 V188", "if a parent holds it", (106, 22), "start"),
     (D, W): ("M320 30 H90 V188", "", (0, 0), "middle"),
+    (D, C): ("M870 196 H885 V322 H840 V338", "discard", (832, 331), "end"),
+    (Q, C): ("M870 276 H885 V322 H840 V338", "", (0, 0), "middle"),
     (Q, W): ("M320 30 H90 V188", "", (0, 0), "middle"),
 }
 
@@ -56,8 +58,8 @@ NOTES = [
     ((425, 308), "middle", "to run again:"),
     ((425, 326), "middle", "failed with tries left, abandoned,"),
     ((425, 344), "middle", "released, snoozed, unroutable"),
-    ((790, 221), "middle", "failures used up, or gave up"),
-    ((790, 301), "middle", "unroutable beyond the grace"),
+    ((785, 221), "middle", "failures used up, or gave up"),
+    ((785, 301), "middle", "unroutable beyond the grace"),
 ]
 
 STYLE = """
@@ -105,9 +107,8 @@ def render() -> str:
 
 def _line(move: tuple[JobState, JobState]) -> str:
     path, label, place, anchor = LINES[move]
-    requeue = move[0] in TERMINAL
-    joins = requeue and not path.endswith("V188")  # it runs into another line, which has the tip
-    kind = ' class="requeue"' if requeue else ""
+    joins = path.endswith("V30")  # it runs into another line, which has the tip
+    kind = ' class="requeue"' if move[0] in TERMINAL else ""
     tip = "" if joins else ' marker-end="url(#bw-states-tip)"'
     line = f'<path{kind} d="{path}"{tip}/>'
     return f"{line}\n{_text(place, anchor, label, 'note')}" if label else line

@@ -395,11 +395,14 @@ def test_the_list_offers_what_fits_its_filters(superuser, canceller):
     assert offered(superuser, "?queue=mail") == {
         "Cancel all…": f"{cancel}?queue=mail",
         "Requeue all…": f"{requeue}?queue=mail",
+        "Discard all…": f"{url('job', 'matching_discard')}?queue=mail",
     }
     assert list(offered(superuser, "?state=ready")) == ["Cancel all…"]
-    assert list(offered(superuser, "?state=dead-lettered&name=x")) == ["Requeue all…"]
+    assert list(offered(superuser, "?state=dead-lettered&name=x")) == ["Requeue all…", "Discard all…"]
+    assert list(offered(superuser, "?state=cancelled")) == ["Requeue all…"]
+    assert list(offered(superuser, "?waits=held")) == ["Cancel all…"]
     assert list(offered(superuser, "?state=succeeded")) == []
-    assert list(offered(canceller)) == ["Cancel all…"]
+    assert list(offered(canceller)) == ["Cancel all…", "Discard all…"]
     assert offered(superuser, "?q=0190a0a0-0000-7000-8000-000000000000") == {}
 
 

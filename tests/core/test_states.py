@@ -2,7 +2,15 @@
 
 import pytest
 
-from django_backwave.core.states import FAILURES, MOVES, REQUEUEABLE, TERMINAL, AttemptOutcome, JobState
+from django_backwave.core.states import (
+    FAILURES,
+    GIVEN_UP,
+    MOVES,
+    REQUEUEABLE,
+    TERMINAL,
+    AttemptOutcome,
+    JobState,
+)
 
 WAITING, READY, RUNNING, SUCCEEDED, CANCELLED, DEAD_LETTERED, QUARANTINED = JobState
 
@@ -40,17 +48,18 @@ def test_the_stored_outcomes_never_change():
         (RUNNING, {WAITING, READY, SUCCEEDED, CANCELLED, DEAD_LETTERED, QUARANTINED}),
         (SUCCEEDED, set()),
         (CANCELLED, {READY, WAITING}),
-        (DEAD_LETTERED, {READY, WAITING}),
-        (QUARANTINED, {READY, WAITING}),
+        (DEAD_LETTERED, {READY, WAITING, CANCELLED}),
+        (QUARANTINED, {READY, WAITING, CANCELLED}),
     ],
 )
 def test_a_state_leads_to_these_and_no_others(state, next_states):
     assert MOVES[state] == next_states
 
 
-def test_terminal_states_are_left_by_a_requeue_only():
+def test_terminal_states_are_left_by_a_requeue_or_a_discard_only():
     assert {state for state in JobState if state.is_terminal} == TERMINAL
-    assert {state for state in TERMINAL if MOVES[state] == {READY, WAITING}} == REQUEUEABLE
+    assert {state for state in TERMINAL if MOVES[state] >= {READY, WAITING}} == REQUEUEABLE
+    assert {state for state in TERMINAL if CANCELLED in MOVES[state]} == GIVEN_UP
     assert {SUCCEEDED} == TERMINAL - REQUEUEABLE
 
 

@@ -19,6 +19,7 @@ from django_backwave.core.jsontext import encode_json
 from django_backwave.core.latches import Parent
 from django_backwave.core.outcome import Succeeded
 from django_backwave.core.schedules import Row
+from django_backwave.core.states import JobState
 from django_backwave.core.work import to_json
 from django_backwave.models import Attempt, Job, Pause
 from django_backwave.rules import rule_of
@@ -32,6 +33,7 @@ from django_backwave.store.operate import pause
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.operate.adjust import run_now
 from django_backwave.store.operate.again import run_again
+from django_backwave.store.operate.discard import discard
 from django_backwave.store.operate.schedules import set_paused
 from django_backwave.store.release import release_unknown
 from django_backwave.store.retention import prune
@@ -188,6 +190,10 @@ def transactions() -> dict[str, Transaction]:
         "requeue: rows written": Transaction(
             lambda: list(cancel([ready().pk, ready().pk], using="default", now=NOW)),
             lambda ids: requeue(ids, **by_operator),
+        ),
+        "discard: rows written": Transaction(
+            lambda: [ready(state=JobState.QUARANTINED, finished_at=NOW).pk],
+            lambda ids: discard(ids, **by_operator),
         ),
         "run again: jobs written": Transaction(one_to_send_back, lambda ids: run_again(ids, **by_operator)),
         "adjust: rows written": Transaction(

@@ -208,6 +208,17 @@ def _opened_by_failure(parent_ids: Collection[UUID], using: str) -> QuerySet[Lat
     return Latch.objects.using(using).filter(parent_id__in=parent_ids, ended_as__in=REQUEUEABLE)
 
 
+def end_holds(parent_ids: Collection[UUID], *, using: str) -> None:
+    """Let the discard of locked jobs also cancel the children that were requeued to wait for them.
+
+    A latch that somebody has locked belongs to a child that is being requeued, which may go on waiting.
+    """
+    held = rows.shut(using).filter(parent_id__in=parent_ids, if_failed=HOLD)
+    for batch in batched(held.values_list("pk", flat=True), rows.BATCH):
+        mine = list(unlocked(held.filter(pk__in=batch), using=using).values_list("pk", flat=True))
+        Latch.objects.using(using).filter(pk__in=mine).update(if_failed=IfFailed.WAIT)
+
+
 def open_by_hand(job_ids: Collection[UUID], *, using: str) -> None:
     """Let locked jobs run without waiting for their parents."""
     _change(rows.shut(using).filter(child_id__in=job_ids), using, ended_as=BY_HAND)

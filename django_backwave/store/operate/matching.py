@@ -1,13 +1,13 @@
-"""Cancel and requeue everything that a filter matches, a slice at a time.
+"""Cancel, requeue and discard everything that a filter matches, a slice at a time.
 
-A cancel walks from the newest job to the oldest by id. A requeue walks from the last end to the first, so
-unfinished and succeeded jobs are never in its way. Either meets a job once, and leaves alone what is enqueued
+A cancel walks from the newest job to the oldest by id. The others walk from the last end to the first, so
+unfinished and succeeded jobs are never in their way. Each meets a job once, and leaves alone what is enqueued
 or ends meanwhile. Each step looks at a bounded number of rows. Each transaction changes at most ``SLICE``
-jobs, and checks the filter again under their locks.
+jobs, and checks the filter again under their locks. A requeue never takes a job that was discarded.
 """
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from enum import Enum
 from functools import partial
@@ -17,18 +17,23 @@ from uuid import UUID
 from django.db.models import Q, QuerySet
 
 from django_backwave.core.latches import IfFailed
-from django_backwave.core.states import CANCELLED, REQUEUEABLE, UNFINISHED, JobState
+from django_backwave.core.states import CANCELLED, GIVEN_UP, REQUEUEABLE, UNFINISHED, JobState
 from django_backwave.instants import to_utc
 from django_backwave.models import Job, Latch
 from django_backwave.models.fields import by_instant
 from django_backwave.store.database import clock
+from django_backwave.store.ends import DISCARDED
 from django_backwave.store.operate import actions
+from django_backwave.store.operate.discard import discard
 
 #: How many jobs one step changes, and how many rows it looks at, at most.
 SLICE, WINDOW = 1000, 20_000
 
 #: How far a count goes: this many jobs, in so many windows.
 MOST_COUNTED, MOST_WINDOWS = 10_000, 25
+
+#: How many of the jobs a count names.
+EXAMPLES = 10
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,6 +50,7 @@ class Count:
 
     number: int
     exact: bool
+    examples: tuple[UUID, ...] = field(default=(), compare=False)
 
 
 def cancel_step(matching: Q, *, before: UUID | None = None, actor: str = "", using: str) -> Step:
@@ -63,14 +69,10 @@ def requeue_step(
 ) -> Step:
     """Requeue a slice of the jobs that match and may be requeued. ``state``: look only at this one."""
     requeue = partial(actions.requeue, reset_failures=reset_failures)
+    matching &= ~DISCARDED
     if before is not None and before.version is not None:  # a job's id, as release 0.1 returned
         return _step(requeue, matching & REQUEUEABLES, before, actor=actor, using=using)
-    parts, end = next(_ended_windows(state, _instant(before), using))
-    parts = [part.filter(matching) for part in parts]
-    # Jobs that ended at the same instant belong to one step: the bookmark could not tell them apart.
-    if (full := _nth_end(parts, SLICE)) is not None:
-        parts, end = [part.filter(finished_at__gte=full) for part in parts], full
-    ids = sorted((pk for part in parts for pk in part.values_list("pk", flat=True)), reverse=True)
+    ids, end = _last_ended(matching, _only(state, REQUEUEABLE), before, using)
     ids = list(dict.fromkeys([*_ancestors(ids, matching, state, _instant(before), using), *ids]))
     results: dict[UUID, Enum] = {}
     while ids:
@@ -79,7 +81,41 @@ def requeue_step(
         ids = (
             [] if state not in (None, JobState.CANCELLED) else _cancelled_with(ids, matching, results, using)
         )
-    return Step(results=results, before=None if end is None else _bookmark(end))
+    return Step(results=results, before=end)
+
+
+def discard_step(
+    matching: Q,
+    *,
+    state: JobState | None = None,
+    before: UUID | None = None,
+    note: str = "",
+    actor: str = "",
+    using: str,
+) -> Step:
+    """Discard a slice of the jobs that match and were given up. ``state``: look only at this one."""
+    ids, end = _last_ended(matching, _only(state, GIVEN_UP), before, using)
+    results: dict[UUID, Enum] = {}
+    for batch in batched(ids, SLICE):
+        results |= discard(batch, note=note, matching=matching, actor=actor, using=using)
+    return Step(results=results, before=end)
+
+
+def _only(state: JobState | None, among: Collection[JobState]) -> list[JobState]:
+    return [each for each in sorted(among) if state in (None, each)]
+
+
+def _last_ended(
+    matching: Q, states: list[JobState], before: UUID | None, using: str
+) -> tuple[list[UUID], UUID | None]:
+    """Return a slice of the matching jobs that ended before a bookmark, and the next bookmark."""
+    parts, end = next(_ended_windows(states, _instant(before), using))
+    parts = [part.filter(matching) for part in parts]
+    # Jobs that ended at the same instant belong to one step: the bookmark could not tell them apart.
+    if (full := _nth_end(parts, SLICE)) is not None:
+        parts, end = [part.filter(finished_at__gte=full) for part in parts], full
+    ids = sorted((pk for part in parts for pk in part.values_list("pk", flat=True)), reverse=True)
+    return ids, None if end is None else _bookmark(end)
 
 
 def _cancelled_with(ids: list[UUID], matching: Q, tried: Container[UUID], using: str) -> list[UUID]:
@@ -130,7 +166,7 @@ def _ancestors(
 
 def requeue_start(*, using: str) -> UUID:
     """Return the ``before`` that takes in all jobs that have ended by now, and no later ones."""
-    last = _nth_end(_ended(None, using), 1) or clock.read(using)
+    last = _nth_end(_ended(sorted(REQUEUEABLE), using), 1) or clock.read(using)
     return _bookmark(last + _MICROSECOND)
 
 
@@ -140,24 +176,32 @@ REQUEUEABLES = Q(state__in=sorted(state.value for state in REQUEUEABLE))
 
 def count(matching: Q, *, using: str) -> Count:
     """Count the jobs that match, from the newest on, as far as the bounds let it."""
-    return _count(matching, (([window], end) for window, end in _windows(None, using)))
+    return _count(matching, (([window.order_by("-pk")], end) for window, end in _windows(None, using)))
 
 
 def count_requeueable(matching: Q, *, state: JobState | None = None, using: str) -> Count:
     """Count the jobs that match and may be requeued, as far as the bounds let it."""
-    return _count(matching, _ended_windows(state, None, using))
+    return _count(matching & ~DISCARDED, _ended_windows(_only(state, REQUEUEABLE), None, using))
+
+
+def count_discardable(matching: Q, *, state: JobState | None = None, using: str) -> Count:
+    """Count the jobs that match and were given up, as far as the bounds let it."""
+    return _count(matching, _ended_windows(_only(state, GIVEN_UP), None, using))
 
 
 def _count(matching: Q, windows: Iterator[tuple[list[QuerySet[Job]], object]]) -> Count:
-    number = 0
+    number, examples = 0, list[UUID]()
     for seen, (parts, end) in enumerate(windows, start=1):
-        room = MOST_COUNTED + 1 - number
-        number += sum(part.filter(matching)[:room].count() for part in parts)
-        if number > MOST_COUNTED:
-            return Count(number=MOST_COUNTED, exact=False)
+        for part in (part.filter(matching) for part in parts):
+            found = part[: MOST_COUNTED + 1 - number].count()
+            if found and len(examples) < EXAMPLES:
+                examples += part.values_list("pk", flat=True)[: min(found, EXAMPLES - len(examples))]
+            number += found
+            if number > MOST_COUNTED:
+                return Count(number=MOST_COUNTED, exact=False, examples=tuple(examples))
         if seen == MOST_WINDOWS and end is not None:
-            return Count(number=number, exact=False)
-    return Count(number=number, exact=True)
+            return Count(number=number, exact=False, examples=tuple(examples))
+    return Count(number=number, exact=True, examples=tuple(examples))
 
 
 def _step(
@@ -182,17 +226,17 @@ def _windows(before: UUID | None, using: str) -> Iterator[tuple[QuerySet[Job], U
         before = end
 
 
-def _ended(state: JobState | None, using: str) -> list[QuerySet[Job]]:
-    """Return the jobs of each state that can be requeued, in the order of the index of finished jobs."""
+def _ended(states: list[JobState], using: str) -> list[QuerySet[Job]]:
+    """Return the jobs of each of these states, in the order of the index of finished jobs."""
     jobs = Job.objects.using(using).order_by(by_instant("finished_at", descending=True))
-    return [jobs.filter(state=each.value) for each in sorted(REQUEUEABLE) if state in (None, each)]
+    return [jobs.filter(state=each.value) for each in states]
 
 
 def _ended_windows(
-    state: JobState | None, before: datetime | None, using: str
+    states: list[JobState], before: datetime | None, using: str
 ) -> Iterator[tuple[list[QuerySet[Job]], datetime | None]]:
     """Yield the jobs that ended before an instant in windows, each with its earliest end if more follow."""
-    ended = _ended(state, using)
+    ended = _ended(states, using)
     while True:
         earlier = Q(finished_at__isnull=False) if before is None else Q(finished_at__lt=before)
         rest = [jobs.filter(earlier) for jobs in ended]

@@ -1,0 +1,81 @@
+"""The filters by what a job waits for, and by its lane."""
+
+from collections.abc import Collection
+from functools import cached_property
+
+from django.db.models import Q
+from django.utils.translation import gettext_lazy as _
+
+from django_backwave.admin.filters import MOST_SUGGESTIONS, TypedFilter
+from django_backwave.conf import jobs_database
+from django_backwave.core.bounds import LANE_LENGTH
+from django_backwave.core.states import READY, WAITING
+from django_backwave.core.typed import cleaned
+from django_backwave.store.database import clock
+from django_backwave.store.latches.rows import AFTER_OTHERS
+from django_backwave.store.reads import latches, limits
+from django_backwave.store.reads.listed import of_lane
+
+WAITS = {
+    "due": _("a worker"),
+    "later": _("its time"),
+    "limited": _("its turn in a lane"),
+    "after": _("other jobs"),
+    "held": _("a job that has failed"),
+}
+
+
+class WaitsFilter(TypedFilter):
+    """Jobs that wait for one kind of thing."""
+
+    title = _("what it waits for")
+    parameter_name = "waits"
+    options = list(WAITS.items())
+
+    def clean(self, typed: str) -> str:
+        """Ignore the case."""
+        return cleaned(typed).lower()
+
+    def broken_rule(self, value: str) -> str:
+        """Refuse any other word."""
+        return "" if value in WAITS else _("Choose one of: %(words)s.") % {"words": ", ".join(WAITS)}
+
+    def condition(self, value: str) -> Q:
+        """Keep the jobs that wait for that."""
+        return waiting_for(value)
+
+
+def waiting_for(waits: str) -> Q:
+    """Return the condition of one of ``WAITS``."""
+    using = jobs_database()
+    match waits:
+        case "due":
+            return Q(state=READY, due_at__lte=clock.read(using))
+        case "later":
+            return Q(state=READY, due_at__gt=clock.read(using))
+        case "limited":
+            return Q(state=WAITING, lane__isnull=False)
+        case "after":
+            return AFTER_OTHERS
+    return Q(pk__in=latches.held_by_failures(using=using).values("pk"))
+
+
+class LaneFilter(TypedFilter):
+    """Jobs of one lane, ``limit/tenant``, or of all lanes of a limit."""
+
+    title = _("lane")
+    parameter_name = "lane"
+    longest = LANE_LENGTH
+
+    def clean(self, typed: str) -> str:
+        """Keep quotes, which a tenant may have."""
+        return typed.strip()
+
+    @cached_property
+    def known(self) -> Collection[str]:
+        """The limits. Their tenants may be millions."""
+        return set(limits.rules(using=jobs_database()).values_list("pk", flat=True)[:MOST_SUGGESTIONS])
+
+    def condition(self, value: str) -> Q:
+        """Keep the jobs of that lane or limit."""
+        return of_lane(value)
