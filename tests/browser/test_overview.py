@@ -1,6 +1,8 @@
 """The overview and the progress tag, under the shop's strict content security policy."""
 
 import pytest
+from selenium.webdriver.common.actions.action_builder import ActionBuilder
+from selenium.webdriver.common.actions.mouse_button import MouseButton
 
 from tests.browser.test_schedules import shoot
 from tests.browser.test_shop import open_in_admin, place
@@ -11,7 +13,7 @@ pytestmark = [pytest.mark.browser, pytest.mark.process, pytest.mark.only_on("sql
 BY_HAND = """
 const later = window.setTimeout;
 window.setTimeout = (call, wait, ...rest) =>
-  call.name === "tick" ? window.due = { call, wait } : later(call, wait, ...rest);
+  ["tick", "overdue"].includes(call.name) ? window[call.name] = { call, wait } : later(call, wait, ...rest);
 """
 
 
@@ -27,7 +29,7 @@ def overview(browser, shop):
 def refreshes(browser):
     return browser.script("""
         const old = document.getElementById("bw-overview");
-        return window.due.call().then(() => !old.isConnected)""")
+        return window.tick.call().then(() => !old.isConnected)""")
 
 
 def test_failures_appear_without_a_reload_and_one_group_goes_back(overview, shop):
@@ -64,29 +66,84 @@ assert back == [("shop.charge", "shop.Order.DoesNotExist")] * 5, back
 """)
 
 
-def test_the_refresh_waits_while_the_page_is_in_use_or_stopped(overview):
-    for begin, end in (
-        ("document.querySelector('.bw-spans a').focus()", "document.activeElement.blur()"),
-        ("getSelection().selectAllChildren(document.querySelector('.bw-tiles'))", "getSelection().empty()"),
-        ("document.querySelector('.bw-numbers').toggleAttribute('open')",) * 2,
-        ("document.getElementById('bw-refresh').click()",) * 2,
-        ("const now = Date.now(); Date.now = () => now + 1e6", "dispatchEvent(new Event('keydown'))"),
+def state(browser):
+    return browser.one("#bw-refresh-note").get_attribute("data-state")
+
+
+def test_it_refreshes_after_a_middle_click_and_keeps_what_is_open_and_focused(overview):
+    overview.one(".bw-numbers summary").click()
+    overview.script("addEventListener('auxclick', (event) => event.preventDefault())")  # opens no tab
+    actions = ActionBuilder(overview.driver)
+    actions.pointer_action.click(overview.one('[href="?span=day"]'), button=MouseButton.MIDDLE)
+    actions.perform()
+
+    assert refreshes(overview)
+    assert overview.all(".bw-numbers[open]")
+    assert overview.driver.switch_to.active_element.text == "Last 24 hours"
+
+
+AWAY = "const now = Date.now(); Date.now = () => now + 1e6;"
+HIDDEN = "Object.defineProperty(document, 'hidden', { value: true, configurable: true })"
+PRESS = "document.getElementById('bw-refresh').click()"
+
+
+def test_it_says_why_it_waits_and_goes_on_afterwards(overview):
+    for why, begin, end in (
+        (
+            "selected",
+            "getSelection().selectAllChildren(document.querySelector('dl'))",
+            "getSelection().empty()",
+        ),
+        ("stopped", PRESS, PRESS),
+        ("hidden", HIDDEN, "delete document.hidden; document.dispatchEvent(new Event('visibilitychange'))"),
+        ("idle", AWAY, "dispatchEvent(new Event('keydown'))"),
     ):
         overview.script(begin)
-        assert not refreshes(overview), begin
+        assert (refreshes(overview), state(overview)) == (False, why)
+        assert "Refreshing" in overview.text("#bw-refresh-note")
         overview.script(end)
-        assert refreshes(overview), end
+        assert why != "selected" or refreshes(overview)  # the others end at once
+        overview.wait(lambda: state(overview) == "running", f"the end of {why}")
+
+    overview.click("#bw-unattended")
+    overview.script(AWAY)
+    assert refreshes(overview)
 
 
 def test_it_says_when_its_numbers_are_old(overview):
+    overview.script("window.realFetch = fetch")
+    for answer, expected, wait in (
+        ("Promise.reject()", "failed", 20),
+        ("new Response('', { status: 500 })", "failed", 40),
+        ("new Response('', { status: 429 })", "failed", 80),
+        ("new Response('', { status: 403 })", "login", 160),
+        ("new Response('<p>Who are you?')", "login", 300),
+        ("new Response('<div id=bw-overview data-cut><p id=bw-verdict>')", "slow", 300),
+        ("realFetch(...request)", "running", 10),
+    ):
+        overview.script(f"window.fetch = async (...request) => {answer}")
+        assert refreshes(overview) == (expected in ("slow", "running"))
+        assert (state(overview), overview.script("return window.tick.wait / 1000")) == (expected, wait)
+
     overview.driver.delete_cookie("sessionid")
     assert not refreshes(overview)
     assert "Log in again" in overview.text("#bw-refresh-note")
+    overview.script(f"window.fetch = () => new Promise(() => {{}}); {PRESS}; {PRESS}")
+    assert state(overview) != "running"
 
-    overview.script("window.fetch = () => Promise.reject()")
-    waits = [refreshes(overview) or overview.script("return window.due.wait / 1000") for _ in range(5)]
-    assert waits == [40, 80, 160, 300, 300]
+
+def test_a_request_that_hangs_is_told_and_given_up(overview):
+    overview.script("""
+        AbortSignal.timeout = () => (window.limit = new AbortController()).signal;
+        window.realFetch = fetch;
+        window.fetch = (url, { signal }) => new Promise((_, reject) => signal.onabort = reject);
+        window.asked = window.tick.call();
+        window.overdue.call()""")
     assert "does not answer" in overview.text("#bw-refresh-note")
+
+    overview.script("window.fetch = realFetch; window.limit.abort(); return window.asked")
+    assert refreshes(overview)
+    assert state(overview) == "running"
 
 
 def test_it_can_be_read_without_scripts(overview):

@@ -9,6 +9,7 @@ from django.db import connection
 
 from django_backwave import operations
 from django_backwave.admin import JobAdmin
+from django_backwave.admin.overview import choices
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Pause, Tally
 from django_backwave.store import tally
@@ -113,6 +114,35 @@ def test_neither_many_queues_nor_dead_letters_hide_a_stuck_queue(superuser):
 
     assert lines(superuser) == ["given-up given-up"] * 4 + ["late not-known"]
     assert re.search("Due later zz late 1 2 d .* and 350 more$", section(superuser, "queues"))
+
+
+def test_and_more_opens_the_rest_and_other_choices_stay(superuser, monkeypatch):
+    def follow(html, text):
+        return superuser.get(PAGE + unescape(re.search(f'href="([^"]*)">{text}<', html)[1])).text
+
+    def shown(html):
+        return html.count("<li data-word"), html.count("bw-below bw-error")
+
+    for number in range(12):
+        dead(f"Error{number}")
+    html = superuser.get(PAGE).text
+    assert shown(html) == (5, 10)
+
+    for text in ("and 7 more", "Last 7 days", "and 2 more"):
+        html = follow(html, text)
+    assert shown(html) == (12, 12)
+    assert "Done an hour" in html
+    assert shown(follow(html, "Show fewer")) == (5, 12)
+
+    monkeypatch.setattr(choices, "MOST_OPENED", 11)
+    assert section(superuser, "failures", "?more=failures").endswith("and 1 more · Show fewer")
+
+
+def test_a_job_and_its_error_have_one_row(superuser):
+    dead("Timeout"), dead("gateway.Timeout", queue="other")
+    counted(20, "Timeout"), counted(20, "Timeout", queue="other", ago=90)
+
+    assert superuser.get(PAGE).text.count("bw-below bw-error") == 1
 
 
 def test_reads_that_reach_their_bounds_say_so(superuser, monkeypatch):

@@ -13,6 +13,7 @@ from django.utils.translation import ngettext
 
 from django_backwave.admin import display
 from django_backwave.admin.overview import tables, work
+from django_backwave.admin.overview.choices import Part, address_with
 from django_backwave.admin.overview.viewer import Viewer
 from django_backwave.core.tally import OTHER, Span
 from django_backwave.monitoring.attention import WORDS, Concern, concerns
@@ -45,31 +46,38 @@ def render(request: HttpRequest, *, nonce: Any = None) -> str:
     gaps = [_gap(figures) for figures in databases if figures.failed]
     if gaps and not context["lines"]:
         context |= {"verdict": _("Nothing found in what was looked at"), "tone": "warn"}
-    return render_to_string("admin/django_backwave/overview.html", context | {"gaps": gaps, "nonce": nonce})
+    context |= {
+        "gaps": gaps,
+        "nonce": nonce,
+        "unattended": request.GET.get("screen") == "on",
+        "unattended_url": address_with(request, "screen", "on"),
+    }
+    return render_to_string("admin/django_backwave/overview.html", context)
 
 
 def _attention(databases: list[Figures], viewer: Viewer) -> dict[str, Any]:
     found: list[tuple[Concern, Figures]] = []
     for figures in databases:
         figures.read(partial(found.extend, ((each, figures) for each in concerns(figures))))
-    lines = [_line(concern, figures, viewer) for concern, figures in _worst(found)]
+    part = Part(viewer.request, "attention", MOST_LINES)
+    lines = [_line(concern, figures, viewer) for concern, figures in _worst(found, part.most)]
     text = ngettext("%(count)d thing needs attention", "%(count)d things need attention", len(found))
     return {
         "verdict": text % {"count": len(found)} if found else _("All is well"),
         "tone": _tone(lines[0].word) if lines else "good",
         "lines": lines,
-        "more": len(found) - len(lines),
+        "more": part.rest(len(found)),
     }
 
 
-def _worst(found: Iterable[tuple[Concern, Figures]]) -> list[tuple[Concern, Figures]]:
+def _worst(found: Iterable[tuple[Concern, Figures]], most: int) -> list[tuple[Concern, Figures]]:
     """Give each word one line before any gets a second, or old dead letters would hide a stuck queue."""
     seen: Counter[str] = Counter()
     ranked = {}
     for concern, figures in found:
         seen[concern.word] += 1
         ranked[seen[concern.word], list(WORDS).index(concern.word)] = concern, figures
-    return [ranked[rank] for rank in sorted(sorted(ranked)[:MOST_LINES], key=lambda rank: rank[1])]
+    return [ranked[rank] for rank in sorted(sorted(ranked)[:most], key=lambda rank: rank[1])]
 
 
 def _tone(word: str) -> str:
@@ -106,14 +114,13 @@ def _add_numbers(context: dict[str, Any], figures: Figures, viewer: Viewer) -> N
     context["workers"] = viewer.sees("worker") and tables.workers(figures, viewer)
     done = tally.by_queue(figures.last(60, Span.MINUTE), using=figures.using)
     queues = figures.queues(done.keys() - {OTHER})
-    backlogs = figures.backlogs(queues[: tables.MOST_ROWS])
-    context["queues"] = tables.queues(figures, viewer, backlogs, done)._replace(
-        more=len(queues) - len(backlogs)
-    )
+    part = Part(viewer.request, "queues", tables.MOST_ROWS)
+    backlogs = figures.backlogs(queues[: part.most])
+    context["queues"] = tables.queues(figures, viewer, backlogs, done)._replace(more=part.rest(len(queues)))
     context["failures"] = tables.failures(figures, viewer)
     hour = tally.over_time(figures.last(60, Span.MINUTE), using=figures.using)
     context["tiles"] = work.tiles(figures, hour, backlogs)
-    context["work"] = work.charts(figures, hour, viewer.request.GET.get("span", ""))
+    context["work"] = work.charts(figures, hour, viewer.request)
 
 
 def _gap(figures: Figures) -> str:

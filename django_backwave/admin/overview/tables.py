@@ -9,6 +9,7 @@ from django.utils.translation import gettext as _
 from django_backwave.admin import display
 from django_backwave.admin.links import linked
 from django_backwave.admin.overview import pictures
+from django_backwave.admin.overview.choices import Part
 from django_backwave.admin.overview.viewer import Viewer
 from django_backwave.admin.overview.work import percent
 from django_backwave.client.notes import Progress
@@ -25,7 +26,7 @@ from django_backwave.store.reads.figures import Figures
 from django_backwave.store.reads.lane_waits import Cause
 from django_backwave.store.reads.queues import Number
 
-#: The most rows of queues and of workers, of failure groups, and of running jobs.
+#: The usual rows of queues and of workers, of failure groups, and of running jobs.
 MOST_ROWS, MOST_GROUPS, MOST_RUNNING = 50, 10, 5
 
 #: The classes of columns.
@@ -33,13 +34,13 @@ TEXT, COUNT = "", "bw-count"
 
 
 class Table(NamedTuple):
-    """A table, the text that replaces an empty one, and the number of rows left out."""
+    """A table, the text that replaces an empty one, and the line about rows left out."""
 
     title: str
     columns: dict[str, str]
     rows: list[list[Any]]
     empty: str
-    more: int = 0
+    more: str = ""
 
     def labelled(self) -> Iterator[tuple[Any, list[tuple[str, str, Any]]]]:
         """Yield each row's head, and its cells with their columns: a narrow window shows rows as cards."""
@@ -56,6 +57,7 @@ def failures(figures: Figures, viewer: Viewer) -> Table:
         return bool(dead), figures.failures.get(group, ()), dead, day.get(group, ()), str(group)
 
     groups = sorted({*day, *figures.given_up}, key=weight, reverse=True)
+    part = Part(viewer.request, "failures", MOST_GROUPS)
     return Table(
         _("What fails"),
         {
@@ -66,9 +68,9 @@ def failures(figures: Figures, viewer: Viewer) -> Table:
             _("Given up"): COUNT,
             "": TEXT,
         },
-        [_failure(name, error, figures, viewer) for name, error in groups[:MOST_GROUPS]],
+        [_failure(name, error, figures, viewer) for name, error in groups[: part.most]],
         _("Nothing has failed in the last 24 hours."),
-        len(groups) - MOST_GROUPS,
+        part.rest(len(groups)),
     )
 
 
@@ -195,9 +197,10 @@ def running(figures: Figures, viewer: Viewer) -> Table:
 def workers(figures: Figures, viewer: Viewer) -> Table:
     """List the silent workers, and then the live ones."""
     found = [*figures.silent, *sorted(figures.workers, key=lambda worker: worker.name)]
-    rows = [_worker(worker, figures, viewer) for worker in found[:MOST_ROWS]]
+    part = Part(viewer.request, "workers", MOST_ROWS)
+    rows = [_worker(worker, figures, viewer) for worker in found[: part.most]]
     columns = {_("Worker"): TEXT, _("Slots in use"): "bw-done", _("Seen"): COUNT}
-    return Table(_("Workers"), columns, rows, reason("no-worker").remedy, len(found) - MOST_ROWS)
+    return Table(_("Workers"), columns, rows, reason("no-worker").remedy, part.rest(len(found)))
 
 
 def _worker(worker: Worker, figures: Figures, viewer: Viewer) -> list[Any]:

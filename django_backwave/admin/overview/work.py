@@ -3,12 +3,14 @@
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from django.http import HttpRequest
 from django.utils import dateformat, timezone
 from django.utils.html import format_html_join
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from django_backwave.admin.overview import pictures
+from django_backwave.admin.overview.choices import address_with
 from django_backwave.core.tally import Span, start_of
 from django_backwave.durations import NOTHING, duration
 from django_backwave.monitoring.attention import FAILURES, LATE, SHARE
@@ -92,9 +94,9 @@ def percent(share: float) -> str:
     return "< 0.1 %" if 0 < share < 0.001 else f"{rate(round(share * 100, 1))} %"
 
 
-def charts(figures: Figures, hour: Course, chosen: str) -> dict[str, Any]:
+def charts(figures: Figures, hour: Course, request: HttpRequest) -> dict[str, Any]:
     """Return two pictures, because a few failures would vanish beside many successes."""
-    period = PERIODS.get(chosen.strip().lower(), PERIODS["hour"])
+    period = PERIODS.get(request.GET.get("span", "").strip().lower(), PERIODS["hour"])
     steps, by_minute = figures.last(period.steps, period.span), period.span is Span.MINUTE
     course = hour if by_minute else tally.over_time(steps, using=figures.using)
     times = [timezone.localtime(start_of(step)) for step in steps]
@@ -118,4 +120,5 @@ def charts(figures: Figures, hour: Course, chosen: str) -> dict[str, Any]:
     rows = format_html_join(
         "", '<tr><th scope="row">{}</th><td>{}</td><td>{}</td></tr>', zip(labels, *course, strict=True)
     )
-    return {"periods": PERIODS, "period": period, "charts": drawn, "rows": rows}
+    periods = [(each, address_with(request, "span", key)) for key, each in PERIODS.items()]
+    return {"periods": periods, "period": period, "charts": drawn, "rows": rows}
