@@ -26,7 +26,7 @@ ORACLES = {
     "one-live-lease": "a live lease is ended by its holder alone, and renewed by nobody else (G3)",
     "belief": "no two workers run a job while each believes that its lease is live (G3, G10)",
     "legal-moves": "every change of state is in the one table of moves, and made by who may make it",
-    "terminal": "nothing changes a job that has ended, but for a requeue and the pruning (G8)",
+    "terminal": "nothing changes a job that has ended, but for a requeue, a discard and the pruning (G8)",
     "attempts": "the number rises by one with each claim, and never falls (G6)",
     "one-outcome": "each attempt ends once, with one row in the history, which nobody changes (G5)",
     "provenance": "what is written as an outcome was reported by who held the live lease (G4)",
@@ -139,7 +139,8 @@ class Oracles:
             self._edge(call, job, old, new)
         self._number(job, old, new)
         if old.state in ENDS:
-            if not (call.kind == "requeue" and new.state in PENDING):
+            discarded = call.kind == "discard" and old.state != CANCELLED and new.state == CANCELLED
+            if not (discarded or (call.kind == "requeue" and new.state in PENDING)):
                 self.says("terminal", f"{call.kind} has changed {self._told(job, old)}")
         elif old.state == RUNNING:
             same = new.state == RUNNING and (old.worker, old.attempt) == (new.worker, new.attempt)

@@ -12,7 +12,7 @@ from django.db import transaction
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Pause
 from django_backwave.store import enqueue
-from django_backwave.store.operate import actions, adjust, pause
+from django_backwave.store.operate import actions, adjust, discard, pause
 from tests.simulation.clock import SECOND, at
 from tests.simulation.database import ALIAS, Ended
 from tests.simulation.streams import Stream
@@ -114,6 +114,7 @@ class Operator(Person):
         acts: dict[str, Callable[[], Any]] = {
             "cancel": lambda: actions.cancel(ids, **given),
             "requeue": lambda: actions.requeue(ids, reset_failures=draw.chance(0.7), **given),
+            "discard": lambda: discard.discard(ids, **given),
             "reschedule": lambda: adjust.reschedule(ids, when, **given),
             "run-now": lambda: adjust.run_now(ids, **given),
             "change": lambda: adjust.change(ids, priority=7, queue=draw.pick(QUEUES), **given),

@@ -47,6 +47,7 @@ SITUATIONS = frozenset(
         "notification lost",
         "operator: cancel",
         "operator: change",
+        "operator: discard",
         "operator: pause",
         "operator: pause-name",
         "operator: requeue",

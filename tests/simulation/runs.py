@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from uuid import UUID
 
+from django_backwave.core.states import GIVEN_UP
 from tests.simulation.database import Database
 from tests.simulation.faults import Plan
 from tests.simulation.oracles import Violation
@@ -58,6 +60,7 @@ class _Course:
         self.world = world
         self.hosts: list[Host] = []
         self._ended_at: float | None = None
+        self._discarded = False
 
     def begin(self) -> None:
         count = self.world.streams.of("hosts").pick((1, 2, 3, 3, 4))
@@ -82,13 +85,24 @@ class _Course:
         processes = [host.process for host in self.hosts if host.process is not None and host.process.alive]
         idle = all(process.idle for process in processes) and not world.calls
         if idle and world.oracles.all_ended():
-            self._end(live=True)
+            self._clear_up()
         elif world.clock.seconds > HORIZON + (TO_END if lives else TO_EXIT):
             if lives and world.oracles.all_ended():
                 world.violates("liveness", "all jobs have ended, and a worker is not done")
             self._end(live=lives)
         else:
             world.at(1.0, self._look)
+
+    def _clear_up(self) -> None:
+        """Discard what was given up, and wait for what follows from that; the second time, end."""
+        world = self.world
+        dead = [UUID(job) for job, row in sorted(world.oracles.dump.jobs.items()) if row.state in GIVEN_UP]
+        if self._discarded or not dead:
+            self._end(live=True)
+            return
+        self._discarded = True
+        Operator(world, "tidy operator", self.hosts).do("discard", dead, world.streams.of("discard"))
+        world.at(1.0, self._look)
 
     def _end(self, *, live: bool) -> None:
         self.world.oracles.finish(live=live)
