@@ -59,8 +59,8 @@ class ScheduleAnswer:
 
 
 def reason(wording: str, /, *, until: datetime | None = None, **values: Any) -> Reason:
-    """Fill in one of ``WORDINGS``, in the active language. It shows the value ``seconds`` as ``time``."""
-    text, remedy, act, operation = WORDINGS[wording]
+    """Fill in a wording, in the active language. It shows the value ``seconds`` as ``time``."""
+    text, remedy, act, operation = WORDINGS.get(wording) or SUMMARIES[wording]
     until, seconds = until and to_utc(until), values.get("seconds")
     shown = {name: _shown(value) for name, value in values.items()}
     shown["time"] = _("an unknown time") if seconds is None else duration(seconds)
@@ -272,6 +272,7 @@ WORDINGS = {
     "limit-full/behind": Wording(
         _("The queue %(queue)s is behind its limit %(limit)s, which is full: a job has waited for %(time)s."),
         _("Look at the jobs that hold its places, or allow more at once. More workers won't help."),
+        act=True,
     ),
     "limit-turn": Wording(
         ngettext_lazy(
@@ -404,6 +405,21 @@ WORDINGS = {
         ),
         act=True,
     ),
+    "late": Wording(
+        _("The queue %(queue)s is late: a job has been due for %(time)s."),
+        _("Start more workers, unless something else holds that job."),
+        act=True,
+    ),
+    "unsent": Wording(
+        _("A message to RabbitMQ has been unsent for %(time)s."),
+        _("See to RabbitMQ, and to the workers of the queue messages."),
+        act=True,
+    ),
+    "undelivered": Wording(
+        _("A job in the outbox has been undelivered for %(time)s."),
+        _("Look for action=delivery_put_off in the logs of its workers, which need the jobs' database."),
+        act=True,
+    ),
     # Schedules.
     "no-schedule": Wording(
         _("No schedule named %(name)s is declared in this code or stored in the database %(database)s."),
@@ -447,8 +463,61 @@ WORDINGS = {
         act=True,
     ),
     "schedule-blocked": Wording(_("It makes no new job while its last one, %(job)s, is unfinished.")),
+    "schedule-blocked/long": Wording(
+        _("The schedule %(name)s has skipped its times for %(time)s, because its job %(job)s is unfinished."),
+        _("See to that job, or cancel it. If it always takes so long, give the schedule a longer interval."),
+        act=True,
+    ),
+    "schedule-given-up": Wording(_("Its last job, %(job)s, was given up.")),
     "schedule-blocked/key": Wording(
         _("Its last occurrence made no job, because the job %(job)s had the key.")
     ),
     "schedule-next": Wording(_("The schedule's next time is in %(time)s, at %(until)s.")),
+}
+
+#: The sentences that only monitoring has, because they are not about the job that somebody asks for.
+SUMMARIES = {
+    "stranded": Wording(
+        ngettext_lazy(
+            "%(count)s job waits for nothing, or for a job that is gone: %(job)s.",
+            "%(count)s jobs wait for nothing, or for a job that is gone. The first is %(job)s.",
+            "count",
+        ),
+        _("An older release has pruned the parent, or somebody has deleted rows. Use Run now, or cancel."),
+    ),
+    "untold": Wording(
+        _("The job %(job)s still waits for one that ended %(time)s ago."),
+        WORDINGS["after-untold/late"].remedy,
+    ),
+    "lapsed": Wording(
+        _("The lease of the job %(job)s ran out %(time)s ago, and no worker has swept it."),
+        _("Start a worker: any worker sweeps the leases of all queues. Look for a lock on the job's row."),
+    ),
+    "silent": Wording(
+        ngettext_lazy(
+            "The worker %(worker)s was last seen %(time)s ago, and holds %(count)s lease.",
+            "The worker %(worker)s was last seen %(time)s ago, and holds %(count)s leases.",
+            "count",
+        )
+    ),
+    "buried": Wording(
+        _("The queue %(queue)s has at least %(count)s due jobs of paused names."),
+        _("Resume those names, or cancel their jobs."),
+    ),
+    "no-consumer": Wording(
+        _("No live consumer is subscribed to the broker queue %(queue)s."),
+        _("Start manage.py backwave_consume. If it runs, look for action=broker_away in its log."),
+    ),
+    "consumer-busy": Wording(
+        _("A handler of the consumer %(consumer)s has been running for %(time)s, and messages wait for it."),
+        _("Restart the consumer, and give @on_message a timeout."),
+    ),
+    "consumer-unacked": Wording(
+        ngettext_lazy(
+            "The consumer %(consumer)s holds %(count)s message that it can neither apply nor store.",
+            "The consumer %(consumer)s holds %(count)s messages that it can neither apply nor store.",
+            "count",
+        ),
+        _("Look for action=message_left in its log. Remove the cause, and restart it."),
+    ),
 }

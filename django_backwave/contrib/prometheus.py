@@ -14,7 +14,9 @@ from django_backwave.amqp import receivers
 from django_backwave.client import discovery, registry
 from django_backwave.core.states import GIVEN_UP, AttemptOutcome
 from django_backwave.core.tally import DIFFERENT, MOST_QUEUES, SAME, UNTIMED, summed, upper_bound
-from django_backwave.monitoring.health import dead_jobs
+from django_backwave.monitoring import rules
+from django_backwave.monitoring.findings import consumers_of
+from django_backwave.monitoring.health import with_kept_dead
 from django_backwave.store.database.aliases import watched
 from django_backwave.store.reads import tally
 from django_backwave.store.reads.figures import Figures
@@ -23,10 +25,11 @@ from django_backwave.store.reads.lane_waits import Cause
 #: The type, the labels besides "database", and the help text of each metric.
 METRICS = {
     "up": ("gauge", (), "1 if the database answered in time."),
+    "needs_attention": ("gauge", ("rule",), "What each rule finds under the thresholds of the overview."),
     "queue_jobs": (
         "gauge",
         ("queue", "state"),
-        "Jobs. Counting ends at 100,000 due, or 10,000 later, limited or running.",
+        "Jobs. Counting ends at 100,000 due, or 10,000 of another unfinished kind.",
     ),
     "queue_oldest_due_age_seconds": (
         "gauge",
@@ -45,6 +48,12 @@ METRICS = {
         (),
         "The wait of the oldest message that RabbitMQ has not taken.",
     ),
+    "outbox_oldest_age_seconds": (
+        "gauge",
+        (),
+        "The wait of the oldest job that the outbox has not delivered.",
+    ),
+    "consumers": ("gauge", ("broker_queue",), "Live consumers that are subscribed to a broker queue."),
     "message_copies": (
         "counter",
         ("broker_queue", "content"),
@@ -88,7 +97,8 @@ class BackWaveCollector(Collector):
         return list(metrics.values())
 
     def _read(self, using: str) -> dict[Series, float]:
-        figures, was_closed = Figures(using), connections[using].connection is None
+        was_closed = connections[using].connection is None
+        figures = with_kept_dead(using)
         found = figures.read(lambda: dict(_gauges(figures)) | self._never_falling(figures))
         if was_closed:  # the library's own server has a thread for each scrape, and Django sees no request
             connections[using].close()
@@ -110,13 +120,18 @@ def _declared(figures: Figures) -> set[tuple[str, str]]:
 
 
 def _gauges(figures: Figures) -> Iterator[tuple[Series, float]]:
-    dead, unserved = dead_jobs(figures.using), {queue for queue, _ in figures.unserved}
-    others = {queue for queue, _ in (*_declared(figures), *(dead or ()))}
-    for queue in figures.queues(others)[:MOST_QUEUES]:
+    concerns = list(rules.judge(figures, rules.ATTENTION))
+    by_rule = Counter(each.rule for each in concerns)
+    yield from ((("needs_attention", "", rule), by_rule[rule]) for rule in rules.asked(rules.ATTENTION))
+    unserved = {each.queue for each in concerns if each.word == "unserved"}
+    is_counted = not any(counts.more for counts in figures.dead.values())
+    for queue in figures.queues(queue for queue, _ in _declared(figures))[:MOST_QUEUES]:
         backlog = figures.backlog(queue)
-        states = {name: getattr(backlog, name).value for name in ("due", "later", "limited")}
+        states = {name: getattr(backlog, name).value for name in ("due", "later", "limited", "after", "held")}
         states["running"] = figures.running[queue]
-        states |= {state.name.lower(): dead[queue, state] for state in GIVEN_UP if dead is not None}
+        states |= {
+            state.name.lower(): figures.dead_in(queue, state).value for state in GIVEN_UP if is_counted
+        }
         yield from ((("queue_jobs", "", queue, state), count) for state, count in states.items())
         yield ("queue_oldest_due_age_seconds", "", queue), figures.ages.get(queue, 0)
         yield ("queue_paused", "", queue), queue in figures.paused.queues
@@ -125,6 +140,8 @@ def _gauges(figures: Figures) -> Iterator[tuple[Series, float]]:
         if wait.cause is not Cause.WORKERS:
             yield ("limit_oldest_wait_seconds", "", wait.queue, wait.limit, wait.cause.value), wait.age
     yield ("messages_oldest_age_seconds", ""), figures.unsent.age if figures.unsent else 0
+    yield ("outbox_oldest_age_seconds", ""), figures.undelivered.age if figures.undelivered else 0
+    yield from ((("consumers", "", queue), count) for queue, count in consumers_of(figures).items())
     busy, slots = figures.slots
     yield ("workers", "", "alive"), len(figures.workers)
     yield ("workers", "", "silent"), len(figures.silent)

@@ -153,7 +153,7 @@ class Gate:
         if self.numbers.at_once is not None:
             most = min(most, self.numbers.at_once - self.held - self.kept)
         if self.numbers.rate:
-            most = min(most, math.floor(self.numbers.burst - self.level) - self.kept)
+            most = min(most, math.floor(max(0.0, self.numbers.burst - self.level)) - self.kept)
         return 0 if self.closed_for > 0 else max(0, most)
 
     def count_start(self) -> None:

@@ -2,6 +2,7 @@
 
 from django_backwave.models.action import Action
 from django_backwave.models.attempt import Attempt
+from django_backwave.models.consumer import Consumer
 from django_backwave.models.job import Job
 from django_backwave.models.key import Key
 from django_backwave.models.latch import Latch
@@ -22,6 +23,7 @@ from django_backwave.models.worker import Worker
 __all__ = [
     "Action",
     "Attempt",
+    "Consumer",
     "Job",
     "Key",
     "Latch",

@@ -16,8 +16,7 @@ from django_backwave.store.database.timeouts import time_limit
 from django_backwave.store.doctor import Limits, Result, Severity
 from django_backwave.store.doctor.results import counted
 from django_backwave.store.orders import ready_jobs
-from django_backwave.store.reads import monitor
-from django_backwave.store.reads.status import unserved_queues
+from django_backwave.store.reads.figures import Figures
 
 
 def examine_bridge(limits: Limits) -> Iterator[Result]:
@@ -64,7 +63,7 @@ def _of_the_workers(limits: Limits, *, has_broker: bool) -> Result:
     for using, queues in needed.items():
         with suppress(DatabaseError), time_limit(limits.timeout, using):  # it may lack our tables
             queues |= {queue for queue in QUEUES if ready_jobs(using).filter(queue=queue).exists()}
-            if unserved := unserved_queues(queues, monitor.live_workers(using=using)):
+            if unserved := Figures(using).without_workers(queues):
                 commands.append(f"--database {using} --queue {','.join(unserved)}")
     if not commands:
         return _result("bridge-workers", Severity.OK, "nothing found")

@@ -6,7 +6,7 @@ from typing import Any
 
 from django_backwave.core.protocol import Renewal
 from django_backwave.core.work import AttemptKey
-from django_backwave.models import Worker
+from django_backwave.models import Consumer, Worker
 from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.database.upsert import upsert
@@ -76,6 +76,21 @@ def announce(
 def withdraw(name: str, *, using: str) -> None:
     """Delete the row of a worker that ends cleanly."""
     Worker.objects.using(using).filter(name=name).delete()
+
+
+def announce_consumer(
+    name: str, *, queues: Sequence[str], busy_for: float | None, unacked: int, using: str
+) -> None:
+    """Write a consumer's row, which says that it lives and what it is subscribed to."""
+    at = clock.read(using)
+    busy_since = None if busy_for is None else clock.after(at, -busy_for)
+    values = {"seen_at": at, "queues": list(queues), "busy_since": busy_since, "unacked": unacked}
+    upsert(Consumer, [Consumer(name=name, **values)], list(values), using=using)
+
+
+def withdraw_consumer(name: str, *, using: str) -> None:
+    """Delete the row of a consumer that ends cleanly."""
+    Consumer.objects.using(using).filter(name=name).delete()
 
 
 def is_one_database(using: str, other: str, *, name: str) -> bool:

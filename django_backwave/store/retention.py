@@ -14,7 +14,7 @@ from django.db.models.lookups import Exact, IsNull
 from django_backwave.core.operation import REMEMBERED
 from django_backwave.core.states import REQUEUEABLE, TERMINAL, UNFINISHED, JobState
 from django_backwave.instants import to_utc
-from django_backwave.models import Job, Key, Latch, Operation, Worker
+from django_backwave.models import Consumer, Job, Key, Latch, Operation, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.models.readable import Readable
 from django_backwave.store.database import clock
@@ -279,9 +279,10 @@ def _delete_these(old: Q, ids: list[UUID], using: str) -> int:
 
 
 def prune_workers(*, using: str, now: datetime | None = None) -> int:
-    """Delete the rows of workers that have been silent for a day; return how many."""
+    """Delete the rows of workers and consumers that have been silent for a day; return how many."""
     silent = clock.after(clock.read(using, now), -WORKER_SILENCE)
-    return Worker.objects.using(using).filter(seen_at__lt=silent).delete()[0]
+    tables = (Worker.objects, Consumer.objects)
+    return sum(rows.using(using).filter(seen_at__lt=silent).delete()[0] for rows in tables)
 
 
 def prune_operations(*, limit: int = SLICE, using: str, now: datetime | None = None) -> int:

@@ -4,6 +4,7 @@ from functools import cache
 from typing import Any
 
 from django import forms
+from django.apps import apps
 from django.db import DatabaseError, InterfaceError
 from django.http import HttpRequest, HttpResponse
 from django.utils.crypto import constant_time_compare
@@ -13,6 +14,7 @@ from django_backwave.client.payload import shown
 from django_backwave.core.typed import misread_warning
 from django_backwave.logs import get_logger, warn_once
 from django_backwave.monitoring.health import problems
+from django_backwave.monitoring.rules import thresholds_of
 from django_backwave.views.endpoints import endpoint
 
 logger = get_logger("monitoring")
@@ -29,6 +31,7 @@ class _Flag(forms.CharField):
 class _Limits(forms.Form):
     max_due_age = forms.FloatField(min_value=0, required=False)
     max_dead = forms.IntegerField(min_value=0, required=False)
+    max_paused = forms.FloatField(min_value=0, required=False)
     require_served = _Flag(required=False)
 
 
@@ -68,10 +71,10 @@ def health(request: HttpRequest) -> HttpResponse:
             400,
             *(f"{name} can't be {shown(given[name])}. {errors[0]}" for name, errors in form.errors.items()),
         )
-    for name, unit in (("max_due_age", "seconds"), ("max_dead", "jobs")):
+    for name, unit in (("max_due_age", "seconds"), ("max_paused", "seconds"), ("max_dead", "jobs")):
         if warning := misread_warning(str(given.get(name)), unit):
             warn_once(logger, "action=doubtful_number parameter=%s: %s", name, warning)
-    if found := problems(form.cleaned_data):
+    if found := problems(thresholds_of(form.cleaned_data)):
         return _plain(503, "trouble", *(found if trusted else ()))
     return _plain(200, "ok")
 
@@ -83,15 +86,26 @@ def _is_trusted(request: HttpRequest) -> bool:
         return True
     user: Any = getattr(request, "user", None)
     try:
-        return bool(getattr(user, "is_staff", False) and user.has_perm("django_backwave.view_job"))
+        may_view = getattr(user, "is_staff", False) and user.has_perm("django_backwave.view_job")
+        return bool(may_view) and not _is_limited(request)
     except (DatabaseError, InterfaceError):  # the session is in a database that is away
         return False
+
+
+def _is_limited(request: HttpRequest) -> bool:
+    """Whether the admin hides jobs from this login. The numbers would include those."""
+    if not apps.is_installed("django.contrib.admin"):
+        return False
+    from django_backwave.admin.visibility import hides_jobs
+
+    return hides_jobs(request)
 
 
 def _refusal() -> HttpResponse:
     response = _plain(
         401,
-        "Send BACKWAVE['METRICS_TOKEN'] as 'Authorization: Bearer TOKEN', or log in as staff with view_job.",
+        "Send BACKWAVE['METRICS_TOKEN'] as 'Authorization: Bearer TOKEN', or log in as staff with view_job "
+        "who sees all jobs in the admin.",
     )
     response["WWW-Authenticate"] = "Bearer"
     return response

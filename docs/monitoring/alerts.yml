@@ -6,6 +6,8 @@ groups:
           max by (job, database, queue) (backwave_queue_oldest_due_age_seconds) > 300
           or label_replace(
             max by (job, database) (backwave_messages_oldest_age_seconds), "queue", "messages", "", "") > 300
+          or label_replace(
+            max by (job, database) (backwave_outbox_oldest_age_seconds), "queue", "outbox", "", "") > 300
         for: 5m
         annotations:
           summary: "A job of the queue {{ $labels.queue }} has been due for {{ $value | humanizeDuration }}."
@@ -34,6 +36,15 @@ groups:
         for: 5m
         annotations:
           summary: "The queue {{ $labels.queue }} has jobs that no live worker can run."
+
+      - alert: JobsNeedAttention
+        # All rules that no other alert has, also those of later releases.
+        expr: >
+          max by (job, database, rule) (backwave_needs_attention{
+            rule!~"late|unsent|undelivered|behind-limit|failing|unserved.*|undeclared-limit|silent"}) > 0
+        for: 15m
+        annotations:
+          summary: "The rule {{ $labels.rule }} has found something. The admin's overview says what."
 
       - alert: JobsSilent
         # Without the last two lines, all alerts would end when the database goes away.

@@ -6,6 +6,7 @@ import json
 import re
 from datetime import UTC, datetime, timedelta
 from io import StringIO
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,7 +16,6 @@ from django_backwave import operations
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.heartbeat import announce
-from django_backwave.store.reads.status import overview
 from tests.factories import claimed, ready
 from tests.processes import run_command
 
@@ -67,7 +67,7 @@ def test_each_queue_is_one_line():
     ended(JobState.DEAD_LETTERED, queue="mail")
     ended(JobState.SUCCEEDED, queue="mail")
 
-    found = {one.queue: one for one in overview(using="default").queues}
+    found = {one["queue"]: SimpleNamespace(**one) for one in json.loads(status("--json")[0])["queues"]}
 
     mail, reports = found["mail"], found["reports"]
     assert (mail.ready, mail.due, mail.running, mail.dead_lettered) == (2, 1, 0, 1)

@@ -12,7 +12,8 @@ from django.db import connection, transaction
 from django_backwave import JobState, first_time, operations, why
 from django_backwave.models import Job, Mark, Outgoing
 from django_backwave.models.readable import is_sound
-from django_backwave.store.doctor import Limits, Severity, examine
+from django_backwave.monitoring.doctor import examine
+from django_backwave.store.doctor import Limits, Severity
 from django_backwave.testing import run_jobs, run_schedules, virtual_clock
 from tests.docs.blocks import DOCS, blocks
 from tests.kept import rows, story

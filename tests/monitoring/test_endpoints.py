@@ -16,8 +16,8 @@ from django_backwave import operations
 from django_backwave.checks import check_settings
 from django_backwave.contrib.prometheus import BackWaveCollector
 from django_backwave.models import Job, Tally
+from django_backwave.monitoring import health
 from django_backwave.store import tally
-from django_backwave.store.reads import figures
 from django_backwave.views import progress
 from tests.admin.conftest import secretive, staff
 from tests.factories import NOW, after, claimed, ready
@@ -111,7 +111,7 @@ def test_a_total_falls_neither_by_a_prune_nor_by_a_failover():
 
 
 def test_too_many_dead_jobs_give_no_number_rather_than_a_wrong_one(monkeypatch, client):
-    monkeypatch.setattr(figures, "MOST", 1)
+    monkeypatch.setattr(health, "MOST", 1)
     serve(), dead(), dead()
     assert not [key for key in scrape() if "dead_lettered" in key]
     assert "too many" in client.get(f"{HEALTH}?max_dead=5", headers=BEARER).text

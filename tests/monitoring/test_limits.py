@@ -9,7 +9,8 @@ from django.test import Client
 from django_backwave import JobState, Limit, enqueue_many, operations
 from django_backwave.core.outcome import Snoozed
 from django_backwave.models import Job
-from django_backwave.store.doctor import Severity, examine
+from django_backwave.monitoring.doctor import examine
+from django_backwave.store.doctor import Severity
 from django_backwave.store.reads import limits
 from tests.factories import after
 from tests.latches.support import end
@@ -85,7 +86,7 @@ def test_jobs_that_lack_a_slot_are_late(admin_client, task):
     Job.objects.filter(lane__endswith="c").update(due_at=after(-HOURS - 0.001))
     found = said(admin_client)
 
-    assert (round(found["scale by"]), found["doctor"][-1]) == (HOURS, "late-jobs")
+    assert (round(found["scale by"]), found["doctor"][0]) == (HOURS, "late-jobs")
     assert (found["overview"][0], found["alarm"].startswith(LATE["alarm"])) == ("late limit-turn", True)
     assert "?state=waiting&amp;queue=default" in admin_client.get(PAGE).text
 

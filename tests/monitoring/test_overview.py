@@ -1,6 +1,7 @@
 """The overview's rules at their thresholds, its numbers, and who may see what."""
 
 import re
+from functools import partial
 from html import unescape
 
 import pytest
@@ -13,7 +14,7 @@ from django_backwave.admin.overview import choices
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Pause, Tally
 from django_backwave.store import tally
-from django_backwave.store.reads import backlog, figures
+from django_backwave.store.reads import figures
 from tests.admin.conftest import staff, url
 from tests.factories import FAILED, NOW, after, claimed, ready, report, send
 from tests.monitoring import handlers
@@ -63,8 +64,8 @@ def silent(seconds):
 CASES = {
     "nothing": (lambda: None, []),
     "no worker": (lambda: serve(now=after(-30)), ["unserved"]),
-    "given up today": (lambda: dead(now=after(-86399)), ["given-up given-up"]),
-    "given up yesterday": (lambda: dead(now=after(-86400)), []),
+    "given up last week": (lambda: dead(now=after(-7 * 86400)), ["given-up given-up"]),
+    "given up and failing": (lambda: (dead(), counted(10, "ValueError")), ["given-up given-up"]),
     "quarantined": (lambda: ready(state=6, finished_at=NOW), ["given-up set-aside"]),
     "a tenth fails": (lambda: failing(10, 90, ago=59), ["failing retry"]),
     "less than a tenth": (lambda: failing(10, 91), []),
@@ -101,7 +102,7 @@ def test_a_late_schedule_needs_attention(superuser, clock):
     declare(handlers.atomic, "* * * * *")
     keeper()
     clock.advance(seconds=900)
-    serve(now=after(900), names=[handlers.atomic.job_name])
+    serve(now=after(900), schedules=[f"code:{handlers.atomic.job_name}"])
     assert lines(superuser) == ["late"]
 
 
@@ -113,7 +114,7 @@ def test_neither_many_queues_nor_dead_letters_hide_a_stuck_queue(superuser):
     ready(queue="zz", now=after(-2 * 86400))
 
     assert lines(superuser) == ["given-up given-up"] * 4 + ["late not-known"]
-    assert re.search("Due later zz late 1 2 d .* and 350 more$", section(superuser, "queues"))
+    assert re.search("Due later zz late 1 2 d .* and 351 more$", section(superuser, "queues"))
 
 
 def test_and_more_opens_the_rest_and_other_choices_stay(superuser, monkeypatch):
@@ -148,7 +149,7 @@ def test_a_job_and_its_error_have_one_row(superuser):
 def test_reads_that_reach_their_bounds_say_so(superuser, monkeypatch):
     monkeypatch.setattr(figures, "MOST_READ", 2)
     monkeypatch.setattr(figures, "MOST", 2)
-    monkeypatch.setattr(backlog, "SAMPLE", 2)
+    monkeypatch.setattr(figures, "Bounds", partial(figures.Bounds, names=2))
     for _ in range(3):
         dead(queue="dead"), ready(now=after(-99))
     ready(queue="later", name="x")

@@ -9,7 +9,8 @@ from urllib.request import urlopen
 
 import pytest
 
-from django_backwave.models import Job
+from django_backwave import operations
+from django_backwave.models import Job, Pause
 from tests.docs.blocks import DOCS
 from tests.example.running import free_port
 from tests.factories import after, claimed, ready
@@ -72,11 +73,18 @@ def test_each_panel_has_data_and_each_alert_sees_its_trouble(ask):
         query = panel["targets"][0]["expr"].replace("$queue", ".*").replace("$database", ".*")
         return wait_until(lambda: max(ask(query), default=0) > 0 and max(ask(query)), what=query)
 
+    many(single, "aa"), start(), Job.objects.filter(name="single").update(due_at=after(-999))
+    operations.pause(name="old"), Pause.objects.update(at=after(-9999))
     dashboard = json.loads((DOCS / "monitoring" / "grafana.json").read_text())
     shown = {panel["title"]: highest(panel) for panel in dashboard["panels"]}
-    assert (len(shown), shown["Due jobs"], shown["Silent workers"], shown["Slots in use"]) == (10, 1, 1, 0.5)
-    many(single, "aa"), start(), Job.objects.filter(name="single").update(due_at=after(-999))
+    assert (len(shown), shown["Due jobs"], shown["Silent workers"], shown["Wait behind limits"]) == (
+        12,
+        1,
+        1,
+        999,
+    )
+    assert shown["Slots in use"] in (0.5, 1)  # before and after the scrape that sees the limit's job
     wait_until(
-        lambda: len(ask('count by (alertname) (ALERTS{database="default"})')) == 5,
+        lambda: len(ask('count by (alertname) (ALERTS{database="default"})')) == 6,
         what=lambda: ask("count by (alertname) (ALERTS)"),
     )

@@ -8,7 +8,7 @@ import pytest
 from django_backwave import JobState, schedules
 from django_backwave.client import declarations
 from django_backwave.models import Job, Schedule, Worker
-from django_backwave.store.doctor import examine
+from django_backwave.monitoring.doctor import examine
 from django_backwave.testing import run_jobs
 from django_backwave.worker.timetable import Timetable
 from tests.schedules.handlers import tick

@@ -127,7 +127,11 @@ def test_the_remedy_works(code):
 def test_every_code_is_documented_and_tested():
     here = Path(__file__).parent
     page = (here.parents[1] / "docs" / "why.md").read_text().partition("## The causes")[2]
-    others = (*here.parent.glob("bridge/test_*.py"), here.parent / "schedules" / "test_deploys.py")
+    others = (
+        *here.parent.glob("bridge/test_*.py"),
+        here.parent / "schedules" / "test_deploys.py",
+        here.parent / "monitoring" / "test_ways.py",
+    )
     tests = "".join(path.read_text() for path in (*here.glob("test_*.py"), *others))
     by_code = {key.partition("/")[0]: wording for key, wording in WORDINGS.items()}
 

@@ -6,7 +6,8 @@ import pytest
 
 from django_backwave import operations, why
 from django_backwave.models import Job, Latch
-from django_backwave.store.doctor import Severity, examine, latches
+from django_backwave.monitoring.doctor import examine
+from django_backwave.store.doctor import Severity
 from tests.admin.conftest import staff, told, url
 from tests.latches.support import FATAL, finish, many, one, start, sweep
 from tests.why.support import serve
@@ -18,7 +19,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 def seen(result):
     """Return the codes of why(), and the doctor's findings."""
     serve(names=["step"], now=None)
-    checks = [each for each in examine(known=["step"], using="default") if each.check in latches.CHECKS]
+    checks = [each for each in examine(known=["step"], using="default") if each.check.endswith("-children")]
     return [each.code for each in why(result).reasons] + [
         each.check for each in checks if each.severity is not Severity.OK
     ]

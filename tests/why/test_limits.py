@@ -8,7 +8,8 @@ from django.contrib.admin.utils import quote
 from django_backwave import operations, why
 from django_backwave.core.outcome import Snoozed
 from django_backwave.models import Action, Worker
-from django_backwave.store.doctor import Severity, examine
+from django_backwave.monitoring.doctor import examine
+from django_backwave.store.doctor import Severity
 from tests.admin.conftest import staff, told, url
 from tests.latches.support import end
 from tests.limits.handlers import export, push, text
@@ -32,14 +33,14 @@ def seen(result, **worker):
 
 def test_each_cause_is_named():
     last = many(push, "a" * 6)[-1]
-    assert seen(last) == ["limit-unknown", "limit-turn", "stopped-lanes"]
+    assert seen(last) == ["limit-unknown", "limit-turn"]
     jobs = start()
     assert seen(last) == ["limit-full", "limit-turn"]
     assert why(last).reasons[1].text == "2 jobs of the lane crm/a come first, and lanes take turns."
     operations.set_limit("crm", at_once=1)
     assert seen(last) == ["limit-full", "limit-turn", "full-lanes"]
     operations.set_limit("crm", at_once=0)
-    assert seen(last) == ["limit-stopped", "limit-turn", "stopped-lanes"]
+    assert seen(last) == ["limit-stopped", "limit-turn"]
     operations.reset_limit("crm")
     end(jobs[0], Snoozed(30, closes=True))
     assert seen(last) == ["limit-closed", "limit-turn"]

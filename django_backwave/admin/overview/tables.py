@@ -150,7 +150,7 @@ def queues(
 def _condition(queue: str, figures: Figures) -> str:
     if queue in figures.paused.queues:
         return display.badge(WORDS["paused"], "warn")
-    if (queue, None) in figures.unserved:
+    if queue in figures.ages and figures.without_workers([queue]):
         return display.badge(WORDS["unserved"], "bad")
     if figures.ages.get(queue, 0) > LATE:
         return display.badge(WORDS["late"], "bad")

@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 from functools import cached_property
 from typing import Any
 
+from django.utils import timezone
 from django.utils.dates import WEEKDAYS_ABBR
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString, mark_safe
@@ -19,6 +20,7 @@ from django_backwave.durations import NOTHING
 from django_backwave.exceptions import InvalidSchedule
 from django_backwave.instants import to_rim
 from django_backwave.models import Job
+from django_backwave.rules.times import Every
 from django_backwave.store.reads.schedules import Condition, Status
 
 _BADGES = {
@@ -28,7 +30,9 @@ _BADGES = {
     Condition.FAILING: (_("failing"), "bad"),
     Condition.UNKNOWN_JOB: (_("no worker knows this job"), "bad"),
     Condition.LATE: (_("late"), "bad"),
+    Condition.BLOCKED: (_("blocked"), "bad"),
     Condition.DISPUTED: (_("workers disagree"), "warn"),
+    Condition.GIVEN_UP: (_("last job given up"), "bad"),
     Condition.ON_TIME: (_("on time"), "good"),
 }
 
@@ -86,16 +90,23 @@ class Shown:
         """Return the time in force, with its zone and its sentence."""
         rule = self.status.rule
         code = format_html("<code>{}</code>", rule.when if rule else self.row.in_force)
-        return display.two_lines(code, f"{rule.explain()}, {rule.zone}") if rule else code
+        if rule is None:
+            return code
+        return display.two_lines(code, rule.explain() + ("" if isinstance(rule, Every) else f", {rule.zone}"))
 
     def upcoming(self) -> Any:
-        """Return the next three occurrences in its zone, with UTC as the tooltip."""
-        times = ((utc, day, local) for day, local, _offset, utc in map(time_cells, self.status.upcoming(3)))
+        """Return the next three occurrences, with UTC as the tooltip. An interval has no zone of its own."""
+        upcoming = self.status.upcoming(3)
+        if isinstance(self.status.rule, Every):
+            with suppress(OverflowError):
+                upcoming = [each.astimezone(timezone.get_current_timezone()) for each in upcoming]
+        times = ((utc, day, local) for day, local, _offset, utc in map(time_cells, upcoming))
         return format_html_join(mark_safe("<br>"), '<time title="{} UTC">{} {}</time>', times) or NOTHING
 
     def last(self) -> Any:
-        """Return its last job's state as a link, and how long ago the last occurrence was."""
-        job, at = self.last_job, self.row.last_at
+        """Return its last job's state as a link, and how long ago that was enqueued."""
+        job, at = self.last_job, self.status.last_at
+        at = self.status.last_job.enqueued_at if self.status.last_job else at
         ago = "" if at is None else display.relative(at, self.status.at)
         if job is None:
             return ago or NOTHING

@@ -45,6 +45,11 @@ class Subscription:
         # pika would reject a message whose headers it can't read, and RabbitMQ would drop that.
         self._channel.basic_reject = lambda *_, **__: self.leave("one whose headers are nested too deeply")
 
+    @property
+    def is_consuming(self) -> bool:
+        """Whether RabbitMQ is asked for messages."""
+        return self._wanted and self._consumer is not None and self.closed_at is None
+
     def ack(self, tags: Sequence[int]) -> None:
         """Ack each by itself: one ack for all would include those that were left."""
         if self._channel.is_open:

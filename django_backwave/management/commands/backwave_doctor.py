@@ -7,12 +7,12 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from django_backwave.client import discovery, registry
-from django_backwave.client.declarations import declared_rules
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.arguments import number, seconds, whole
-from django_backwave.management.database import usable_database
+from django_backwave.management.database import other_databases, usable_database
 from django_backwave.monitoring.bridge import examine_bridge
-from django_backwave.store.doctor import Limits, Result, Severity, examine
+from django_backwave.monitoring.doctor import examine
+from django_backwave.store.doctor import Limits, Result, Severity
 
 #: The exit codes of monitoring plugins, where 3 means unknown.
 EXIT_CODES = {Severity.WARNING: 1, Severity.ERROR: 2}
@@ -53,6 +53,20 @@ class Command(AnsweringCommand):
             help="Warn if a job has been due for longer. Default: %(default)s.",
         )
         add(
+            "--max-dead",
+            type=whole(0, 10**12),
+            default=_LIMITS.dead,
+            metavar="N",
+            help="Warn if a queue has more jobs that were given up, or that wait for such. Default: 0.",
+        )
+        add(
+            "--max-paused",
+            type=seconds(0),
+            default=_LIMITS.pause_age,
+            metavar="S",
+            help="Warn if something has been paused for longer. Default: %(default)s.",
+        )
+        add(
             "--max-transaction-age",
             type=seconds(0),
             default=_LIMITS.transaction_age,
@@ -70,9 +84,12 @@ class Command(AnsweringCommand):
             rows=options["rows"],
             timeout=options["timeout"],
             due_age=options["max_due_age"],
+            dead=options["max_dead"],
+            pause_age=options["max_paused"],
             transaction_age=options["max_transaction_age"],
         )
-        results = examine(known=_known_names(), declared=declared_rules(), limits=limits, using=using)
+        others = other_databases(options["database"])
+        results = examine(known=_known_names(), limits=limits, using=using, others=others)
         results += examine_bridge(limits)
         code = max(EXIT_CODES.get(result.severity, 0) for result in results)
         if options["json"]:

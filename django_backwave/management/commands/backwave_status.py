@@ -2,28 +2,31 @@
 
 import json
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict
+from functools import partial
 from typing import Any
 
 from django.core.management.base import CommandParser
 
-from django_backwave.client.declarations import declared_rules
 from django_backwave.core.tally import DIFFERENT
 from django_backwave.core.typed import without_lists
 from django_backwave.durations import duration
-from django_backwave.instants import to_utc
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.arguments import seconds, whole
-from django_backwave.management.database import usable_database
-from django_backwave.monitoring.attention import LATE
-from django_backwave.monitoring.health import exceeded, limit_problems, message_problems, schedule_problems
+from django_backwave.management.database import other_databases, usable_database
+from django_backwave.management.status import numbers
+from django_backwave.monitoring import rules
+from django_backwave.monitoring.findings import Concern
 from django_backwave.reasons import reason, visible
-from django_backwave.store.reads.limits import LaneStatus
-from django_backwave.store.reads.messages import MessagesStatus, stuck_reason
+from django_backwave.store.reads.figures import Bounds, Figures
+from django_backwave.store.reads.messages import Stuck, stuck_reason
 from django_backwave.store.reads.queues import MOST
-from django_backwave.store.reads.schedules import MOST_STORED, Status, Survey
-from django_backwave.store.reads.status import Overview, QueueStatus, WorkerStatus, overview
-from django_backwave.store.reads.why import all_paused
+from django_backwave.store.reads.schedules import MOST_STORED
+
+#: A bound that no count reaches.
+ALL = 10**15
+
+#: What is warned of without any option. The tables show dead jobs, and that no worker is alive.
+_WARNINGS = {**rules.ATTENTION, "max_paused": rules.ANY, "given-up": float("inf"), "no-worker": float("inf")}
 
 _COLUMNS = ("queue", "ready", "due", "oldest_due_age", "running", "waiting", "dead_lettered", "quarantined")
 
@@ -50,117 +53,126 @@ class Command(AnsweringCommand):
             "--max-dead",
             type=whole(0, 10**12),
             metavar="N",
-            help="Exit with 1 if a queue has more dead-lettered and quarantined jobs.",
+            help="Exit with 1 if a queue has more jobs that were given up, or more that wait for such.",
+        )
+        add(
+            "--max-paused",
+            type=seconds(0),
+            metavar="S",
+            help="Exit with 1 if something is paused for longer.",
         )
         add(
             "--require-served",
             action="store_true",
-            help="Exit with 1 if no live worker serves a schedule, or a queue or job name with ready jobs.",
+            help="Exit with 1 if nobody serves a schedule, a broker queue, or a queue or name with jobs.",
         )
 
     def handle(self, **options: Any) -> None:
         """Print, then judge."""
-        using = usable_database(options["database"])
-        # A bound must never hide an alarm, and programs get a number for every queue.
-        found = overview(
-            most=10**15 if options["exact"] else max(MOST, (options["max_due"] or 0) + 1),
-            all_dead=options["json"] or options["max_dead"] is not None,
-            all_names=options["require_served"],
-            using=using,
-        )
-        schedules = Survey(declared_rules(), using=using, now=found.at).most_urgent()
-        problems = [*_problems(found, options), *schedule_problems(schedules, options)]
+        thresholds, bounds = rules.thresholds_of(options), _bounds(options)
+        figures = Figures(usable_database(options["database"]), bounds, is_main=True)
+        found, (problems, warnings) = numbers(figures), _verdicts(figures, thresholds)
+        for using in other_databases(options["database"]):
+            other, away = Figures(using, bounds), ["The database does not answer."]
+            theirs = other.read(partial(_verdicts, other, thresholds))
+            if theirs is None and not other.absent:
+                theirs = (away, []) if thresholds else ([], away)
+            for ours, texts in zip((problems, warnings), theirs or (), strict=False):
+                ours += (f"{using}: {text}" for text in texts)
         if options["json"]:
-            content = {**asdict(found), "schedules": list(map(_schedule, schedules)), "problems": problems}
+            content = found | {"warnings": warnings, "problems": problems}
             self.stdout.write(json.dumps(content, default=str, indent=2))
         else:
-            self._show(found, schedules, problems, using)
+            self._show(found, warnings, problems)
         if problems:
             raise SystemExit(1)
 
-    def _show(self, found: Overview, schedules: list[Status], problems: list[str], using: str) -> None:
-        rows = [[_cell(status, column) for column in _COLUMNS] for status in found.queues]
-        empty = "No jobs." if found.dead_counted else "No unfinished jobs."
+    def _show(self, found: dict[str, Any], warnings: list[str], problems: list[str]) -> None:
+        rows = [[_cell(queue, column) for column in _COLUMNS] for queue in found["queues"]]
+        empty = "No jobs." if found["dead_counted"] else "No unfinished jobs."
         self.stdout.write(_table([column.replace("_", " ") for column in _COLUMNS], rows, empty))
-        if not found.dead_counted:
+        if not found["dead_counted"]:
             self.stdout.write(f"More than {MOST:,} jobs were given up. Use --exact to count them by queue.")
-        for status in (each for each in found.queues if each.held):
-            text = f"Queue {visible(status.queue)}: jobs that wait for a failed job: {status.held:,}."
-            self.stdout.write(self.style.WARNING(text))
         self.stdout.write("")
         rows = [
-            [worker.name, _served(worker), str(worker.concurrency), f"{worker.seen_ago:.0f} s ago"]
-            for worker in found.workers
+            [worker["name"], _served(worker), str(worker["concurrency"]), f"{worker['seen_ago']:.0f} s ago"]
+            for worker in found["workers"]
         ]
         self.stdout.write(_table(["worker", "queues", "concurrency", "seen"], rows, reason("no-worker").text))
-        for part in filter(None, (_lane_table(found.lanes), _messages(found), _schedule_table(schedules))):
+        parts = (
+            _consumer_table(found["consumers"]),
+            _lane_table(found["lanes"]),
+            "\n".join(_message_lines(found["messages"])),
+            _schedule_table(found["schedules"]),
+        )
+        for part in filter(None, parts):
             self.stdout.write(f"\n{part}")
-        behind = limit_problems(found.lane_waits, {"max_due_age": LATE})
-        disputes = [each.dispute() for each in schedules if each.other_times]
-        for text in (
-            *(each.text for each in (*all_paused(using=using), *disputes)),
-            *_unserved(found),
-            *behind,
-        ):
-            if text not in problems:
-                self.stdout.write(self.style.WARNING(text))
+        for text in warnings:
+            self.stdout.write(self.style.WARNING(text))
         for problem in problems:
             self.stderr.write(self.style.ERROR(problem))
 
 
-def _unserved(found: Overview) -> Iterator[str]:
-    yield from (reason("queue-unserved", queue=queue).text for queue in found.unserved_queues)
-    yield from (reason("name-unknown", name=name).text for name in found.unserved_names)
+def _bounds(options: dict[str, Any]) -> Bounds:
+    """Return where counts end. No bound may hide an alarm, and programs get a number for every queue."""
+    most = ALL if options["exact"] else max(MOST, (options["max_due"] or 0) + 1)
+    dead = ALL if options["json"] or options["max_dead"] is not None else most
+    names = None if options["require_served"] or options["exact"] else MOST
+    return Bounds(due=most, later=most, waiting=ALL, dead=dead, names=names)
 
 
-def _messages(found: Overview) -> str:
-    return "\n".join(_message_lines(found.messages))
+def _verdicts(figures: Figures, thresholds: rules.Thresholds) -> tuple[list[str], list[str]]:
+    """Return the problems, and what else needs attention. Jobs that are paused or due later count here."""
+    found = list(rules.found(figures, dict.fromkeys([*rules.asked(thresholds), *rules.asked(_WARNINGS)])))
+    problems = list(rules.beyond(found, thresholds, excuse=False))
+    told = {id(each) for each in problems}
+    others = [each for each in found if id(each) not in told and _is_warning(each)]
+    return _once(each.problem for each in _worst(problems)), _once(each.text for each in others)
 
 
-def _message_lines(found: MessagesStatus) -> Iterator[str]:
-    if found.oldest_age is not None:
-        yield f"The oldest unsent message has waited for {duration(found.oldest_age)}."
-    if found.in_sequences:
-        yield f"Messages in sequences: {found.in_sequences:,}{'+' * (found.in_sequences >= MOST)}."
-    if found.link_away_for is not None:
-        yield reason("link-away", seconds=found.link_away_for).text
-    yield from (stuck_reason(each).text for each in found.stuck)
-    for name, errors in found.dead_lettered.items():
+def _is_warning(concern: Concern) -> bool:
+    return any(rules.beyond([concern], _WARNINGS, excuse=concern.word != "unserved"))
+
+
+def _worst(concerns: list[Concern]) -> list[Concern]:
+    """Of a queue's oldest job and an older paused one, keep the latter."""
+    older = {each.queue for each in concerns if each.rule == "late" and each.excused}
+    return [each for each in concerns if each.rule != "late" or each.excused or each.queue not in older]
+
+
+def _once(texts: Iterator[str]) -> list[str]:
+    return list(dict.fromkeys(texts))
+
+
+def _message_lines(found: dict[str, Any]) -> Iterator[str]:
+    if found["oldest_age"] is not None:
+        yield f"The oldest unsent message has waited for {duration(found['oldest_age'])}."
+    if count := found["in_sequences"]:
+        yield f"Messages in sequences: {count:,}{'+' * (count >= MOST)}."
+    if found["link_away_for"] is not None:
+        yield reason("link-away", seconds=found["link_away_for"]).text
+    yield from (stuck_reason(Stuck(**each)).text for each in found["stuck"])
+    for name, errors in found["dead_lettered"].items():
         counts = ", ".join(f"{count:,} {visible(error)}" for error, count in errors.items())
         yield f"Dead-lettered of {visible(name)}: {counts}."
-    for queue, copies in found.copies.items():
+    for queue, copies in found["copies"].items():
         total, different = sum(copies.values()), copies[DIFFERENT]
         yield f"Copies left out of {visible(queue)}: {total:,}, of which with other content: {different:,}."
 
 
-def _problems(found: Overview, options: dict[str, Any]) -> Iterator[str]:
-    for status in found.queues:
-        age, dead = status.oldest_due_age or 0.0, (status.dead_lettered or 0) + (status.quarantined or 0)
-        yield from exceeded(options, status.queue, age=age, dead=dead)
-        if options["max_due"] is not None and status.due > options["max_due"]:
-            yield f"Queue {status.queue}: jobs due: {status.due:,}{'+' * ('due' in status.at_least)}."
-    yield from limit_problems(found.lane_waits, options)
-    yield from message_problems(found.messages.oldest_age, options)
-    if options["require_served"]:
-        yield from _unserved(found)
+def _consumer_table(consumers: list[dict[str, Any]]) -> str:
+    rows = [
+        [
+            visible(each["name"]),
+            ", ".join(map(visible, each["queues"])) or "none",
+            f"{each['seen_ago']:.0f} s ago",
+        ]
+        for each in consumers
+    ]
+    return _table(["consumer", "broker queues", "seen"], rows, "")
 
 
-def _schedule(status: Status) -> dict[str, Any]:
-    row = status.row
-    return {
-        "name": row.name,
-        "source": "stored" if row.is_stored else "code",
-        "rule": row.in_force,
-        "overridden": row.override is not None,
-        "last_at": row.last_at,
-        "next_at": next(map(to_utc, status.upcoming(1)), None),
-        "job_id": row.job_id,
-        "condition": status.condition,
-        "late_by": status.late_by,
-    }
-
-
-def _schedule_table(schedules: list[Status]) -> str:
+def _schedule_table(schedules: list[dict[str, Any]]) -> str:
     rows = [
         [
             visible(each["name"]),
@@ -169,39 +181,41 @@ def _schedule_table(schedules: list[Status]) -> str:
             *(f"{at:%Y-%m-%d %H:%M:%S}" if at else "-" for at in (each["last_at"], each["next_at"])),
             each["condition"],
         ]
-        for each in map(_schedule, schedules)
+        for each in schedules
     ]
     table = _table(["schedule", "source", "rule", "last (UTC)", "next (UTC)", "condition"], rows, "")
-    if sum(status.row.is_stored for status in schedules) >= MOST_STORED:
-        table += "\nThese are the stored schedules that fail or come due first. The admin lists all."
+    if sum(each["source"] == "stored" for each in schedules) >= MOST_STORED:
+        table += (
+            "\nThese are the stored schedules that are in trouble or come due first. The admin lists all."
+        )
     return table
 
 
-def _lane_table(lanes: list[LaneStatus]) -> str:
+def _lane_table(lanes: list[dict[str, Any]]) -> str:
     rows = [
         [
-            visible(each.lane.removesuffix("/")),
-            visible(each.queue),
-            str(each.waiting),
-            visible(each.limit or "-"),
-            "-" if each.at_once is None else f"{each.running} of {each.at_once}",
-            f"{each.starts} in {duration(each.per)}" if each.starts else "-",
-            f"{each.closed_until:%Y-%m-%d %H:%M:%S}" if each.closed_until else "-",
+            visible(each["lane"].removesuffix("/")),
+            visible(each["queue"]),
+            str(each["waiting"]),
+            visible(each["limit"] or "-"),
+            "-" if each["at_once"] is None else f"{each['running']} of {each['at_once']}",
+            f"{each['starts']} in {duration(each['per'])}" if each["starts"] else "-",
+            f"{each['closed_until']:%Y-%m-%d %H:%M:%S}" if each["closed_until"] else "-",
         ]
         for each in lanes
     ]
     return _table(["lane", "queue", "waiting", "limit", "running", "pace", "closed until (UTC)"], rows, "")
 
 
-def _served(worker: WorkerStatus) -> str:
-    if worker.excluded_queues:
-        return f"all except {', '.join(without_lists(worker.excluded_queues))}"
-    return "all" if worker.queues is None else ", ".join(without_lists(worker.queues))
+def _served(worker: dict[str, Any]) -> str:
+    if worker["excluded_queues"]:
+        return f"all except {', '.join(without_lists(worker['excluded_queues']))}"
+    return "all" if worker["queues"] is None else ", ".join(without_lists(worker["queues"]))
 
 
-def _cell(status: QueueStatus, column: str) -> str:
-    value = getattr(status, column)
-    if column in status.at_least:
+def _cell(queue: dict[str, Any], column: str) -> str:
+    value = queue[column]
+    if column in queue["at_least"]:
         return f"{value}+"
     if isinstance(value, float):
         return f"{value:.1f} s"

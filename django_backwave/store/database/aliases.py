@@ -11,8 +11,11 @@ def watched() -> list[str]:
     found: dict[str, str] = {}
     others = (each for each in conf.value("OTHER_DATABASES") if router.allow_migrate_model(each, Job))
     for alias in (conf.jobs_database(), *others):
-        connection = connections[alias]
-        if connection.vendor in ("postgresql", "mysql", "sqlite"):
-            where = repr([connection.settings_dict[key] for key in ("HOST", "PORT", "NAME", "OPTIONS")])
-            found.setdefault(where, alias)
+        if connections[alias].vendor in ("postgresql", "mysql", "sqlite"):
+            found.setdefault(address_of(alias), alias)
     return list(found.values())
+
+
+def address_of(alias: str) -> str:
+    """Return a text that is the same for two aliases of one database."""
+    return repr([connections[alias].settings_dict[key] for key in ("HOST", "PORT", "NAME", "OPTIONS")])

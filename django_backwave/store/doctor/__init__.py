@@ -1,10 +1,9 @@
-"""The doctor: reads that tell whether a database keeps what the package promises. Nothing here writes.
+"""The doctor's own checks: reads that tell whether a database keeps what the package promises.
 
-``examine`` runs all checks and returns ``results``. The checks are in ``rows`` (single jobs and their
-history), ``backlog`` (ready jobs), ``latches`` (waiting ones), ``server`` and ``schema``.
+``examine`` has their order and their bounds. They are in ``rows`` (single jobs and their history),
+``limits``, ``workers``, ``server`` and ``schema``. ``monitoring/doctor.py`` adds what is stuck.
 """
 
-from django_backwave.store.doctor.examine import examine
 from django_backwave.store.doctor.results import Limits, Result, Severity
 
-__all__ = ["Limits", "Result", "Severity", "examine"]
+__all__ = ["Limits", "Result", "Severity"]

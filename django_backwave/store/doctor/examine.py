@@ -1,6 +1,6 @@
 """Make all checks, each group of them within its bounds, and answer for each."""
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import datetime
 from functools import cache, partial
@@ -8,16 +8,12 @@ from typing import Any, NamedTuple
 
 from django.db import DatabaseError, connections
 
-from django_backwave.core.schedules import Rule
 from django_backwave.core.states import TERMINAL
 from django_backwave.models.readable import is_unreadable
-from django_backwave.store.database import clock
 from django_backwave.store.database.timeouts import time_limit
-from django_backwave.store.doctor import backlog, latches, rows, schema, server
-from django_backwave.store.doctor.limits import LANE_CHECKS, check_behind, check_lanes
+from django_backwave.store.doctor import rows, schema, server, workers
+from django_backwave.store.doctor.limits import check_lanes
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable
-from django_backwave.store.operate.pause import pauses
-from django_backwave.store.reads import lane_waits
 
 #: Steps of SQLite's machine that stand for one second there: it has no time-out for statements.
 STEPS = 20_000_000
@@ -26,38 +22,21 @@ STEPS = 20_000_000
 _NO_RIGHTS = {"42501", 1044, 1142, 1143, 1227}
 
 
-class _Group(NamedTuple):
+class Group(NamedTuple):
     """Checks that are made together, and their ids."""
 
     checks: tuple[str, ...]
     run: Callable[[], Iterator[Result]]
 
 
-def examine(
-    *,
-    known: Collection[str] | None,
-    declared: Mapping[str, Rule] | None = None,
-    limits: Limits | None = None,
-    using: str,
-    now: datetime | None = None,
-) -> list[Result]:
-    """Return the answer of every check, in a fixed order; writes nothing and holds no snapshot.
+def groups(
+    known: Collection[str] | None, judged: Iterable[Group], limits: Limits, using: str, now: datetime | None
+) -> Iterator[Group]:
+    """Yield all checks in their order, with the ``judged`` ones between those of rows and of the server.
 
-    ``known`` are the job names that this code defines, None if that cannot be said. Each statement has a
-    time-out. Rows are sampled, ``limits.rows`` of each state, so the cost does not grow with the history. A
-    check that cannot be made says so instead of ending the others. ``declared`` has this code's schedules.
+    Rows are sampled, ``limits.rows`` of each state, so the cost does not grow with the history.
     """
-    groups = _groups(known, declared or {}, limits or Limits(), using, now)
-    return [result for group in groups for result in _answers(group, limits or Limits(), using)]
 
-
-def _groups(
-    known: Collection[str] | None,
-    declared: Mapping[str, Rule],
-    limits: Limits,
-    using: str,
-    now: datetime | None,
-) -> Iterator[_Group]:
     # Read once, by the first check that needs it.
     @cache
     def ready() -> list[rows.Row]:
@@ -72,38 +51,26 @@ def _groups(
         finished = [rows.finished_rows(state, limits, using=using) for state in sorted(TERMINAL)]
         return running() + ready() + [row for each in finished for row in each]
 
-    def ages() -> dict[str, float]:
-        return backlog.oldest_due(ready(), using=using, now=now)
-
-    @cache
-    def waits() -> list[lane_waits.Wait]:
-        return lane_waits.waits(clock.read(using, now), pauses(using=using), using=using)
-
-    yield _Group(("migrations",), partial(schema.check_migrations, using=using))
-    yield _Group(("schema",), partial(schema.check_schema, using=using))
-    yield _Group(("unreadable-rows",), partial(rows.check_readable, limits, using=using))
-    yield _Group(("lapsed-leases",), partial(rows.check_lapsed, limits, using=using, now=now))
-    yield _Group(rows.ROW_CHECKS, lambda: rows.check_rows(sample()))
-    yield _Group(rows.HISTORY_CHECKS, lambda: rows.check_history(sample(), using=using))
-    yield _Group(latches.CHECKS, partial(latches.check_waiting, limits, using=using, now=now))
-    yield _Group(LANE_CHECKS, partial(check_lanes, limits, using=using, now=now))
-    yield _Group(("behind-limits",), lambda: check_behind(waits(), limits))
-    yield _Group(("late-jobs",), lambda: backlog.check_late(lane_waits.with_lanes(ages(), waits()), limits))
-    yield _Group(("unserved-queues",), lambda: backlog.check_served(ages(), limits, using=using, now=now))
-    yield _Group(
-        ("unknown-names",), lambda: backlog.check_names(running() + ready(), known, using=using, now=now)
+    yield Group(("migrations",), partial(schema.check_migrations, using=using))
+    yield Group(("schema",), partial(schema.check_schema, using=using))
+    yield Group(("unreadable-rows",), partial(rows.check_readable, limits, using=using))
+    yield Group(rows.ROW_CHECKS, lambda: rows.check_rows(sample()))
+    yield Group(rows.HISTORY_CHECKS, lambda: rows.check_history(sample(), using=using))
+    yield from judged
+    yield Group(("full-lanes",), partial(check_lanes, limits, using=using, now=now))
+    yield Group(
+        ("unknown-names",), lambda: workers.check_names(running() + ready(), known, using=using, now=now)
     )
-    yield _Group(("pauses",), partial(backlog.check_pauses, limits, using=using, now=now))
-    yield _Group(("schedules",), partial(backlog.check_schedules, declared, using=using, now=now))
-    yield _Group(("silent-workers",), partial(backlog.check_silent, limits, using=using, now=now))
-    yield _Group(("dead-rows",), partial(server.check_dead_rows, limits, using=using))
-    yield _Group(("open-transactions",), partial(server.check_transactions, limits, using=using))
-    yield _Group(("clock",), partial(server.check_clock, limits, using=using))
-    yield _Group(("notify-queue",), partial(server.check_notifications, limits, using=using))
-    yield _Group(("standbys",), partial(server.check_standbys, using=using))
+    yield Group(("silent-workers",), partial(workers.check_silent, limits, using=using, now=now))
+    yield Group(("dead-rows",), partial(server.check_dead_rows, limits, using=using))
+    yield Group(("open-transactions",), partial(server.check_transactions, limits, using=using))
+    yield Group(("clock",), partial(server.check_clock, limits, using=using))
+    yield Group(("notify-queue",), partial(server.check_notifications, limits, using=using))
+    yield Group(("standbys",), partial(server.check_standbys, using=using))
 
 
-def _answers(group: _Group, limits: Limits, using: str) -> Iterator[Result]:
+def answers(group: Group, limits: Limits, using: str) -> Iterator[Result]:
+    """Yield a result for each check of a group. Each statement has a time-out."""
     try:
         with _bounded(using, limits.timeout):
             found = {result.check: result for result in group.run()}

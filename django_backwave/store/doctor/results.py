@@ -30,8 +30,7 @@ class Limits:
 
     rows: int = 1000  # of each state
     timeout: float = 5.0  # of each statement
-    unswept: float = 60.0  # workers sweep every few seconds
-    unserved: float = 60.0  # a deploy may leave a queue alone for a moment
+    dead: int = 0  # of each queue
     due_age: float = 3600.0
     pause_age: float = 3600.0
     silent_age: float = 3600.0  # what died longer ago is history

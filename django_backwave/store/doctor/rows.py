@@ -22,7 +22,6 @@ from django_backwave.core.states import FAILURES, PENDING, TERMINAL, UNFINISHED,
 from django_backwave.models import Attempt, Job, Lease
 from django_backwave.models.fields import by_instant
 from django_backwave.store import unreadable
-from django_backwave.store.database import clock
 from django_backwave.store.doctor.results import Limits, Result, Severity, counted, listed
 from django_backwave.store.reads import monitor
 
@@ -126,25 +125,6 @@ def check_readable(limits: Limits, *, using: str) -> Iterator[Result]:
 
 
 # Leases.
-
-
-def check_lapsed(limits: Limits, *, using: str, now: datetime | None) -> Iterator[Result]:
-    """Report leases that were over long ago and that no worker has swept."""
-    at = clock.read(using, now)
-    over = (
-        Lease.objects.using(using)
-        .expired(clock.after(at, -limits.unswept))
-        .order_by(by_instant("lease_expires_at"))
-    )
-    rows = _read(over[: limits.rows + 1])
-    if rows:
-        number = counted(len(rows), "lease", most=limits.rows)
-        yield Result(
-            check="lapsed-leases",
-            severity=Severity.WARNING,
-            text=f"{number} over for more than {limits.unswept:g} s, and not swept: {_ids(rows)}.",
-            remedy="Start a worker: any worker sweeps the leases of all queues.",
-        )
 
 
 # Rows by themselves.

@@ -10,6 +10,7 @@ from django.db.models import Model
 from django_backwave.models import (
     Action,
     Attempt,
+    Consumer,
     Job,
     Key,
     Latch,
@@ -45,6 +46,7 @@ MODELS: tuple[type[Model], ...] = (
     Tally,
     Received,
     Outgoing,
+    Consumer,
 )
 
 # Finds indexes from a failed CREATE INDEX CONCURRENTLY, and constraints that were never validated.

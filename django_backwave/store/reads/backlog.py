@@ -1,6 +1,7 @@
 """Reads what waits in queues, at a cost that does not grow with the number of jobs."""
 
-from collections import defaultdict
+import math
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from functools import partial
@@ -13,52 +14,87 @@ from django_backwave.core.states import READY
 from django_backwave.durations import seconds_between
 from django_backwave.models import Job
 from django_backwave.models.fields import InstantField
+from django_backwave.models.readable import Readable
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.orders import ready_jobs
 from django_backwave.store.postgres.scan import scan
 from django_backwave.store.reads import monitor
+from django_backwave.store.reads.limits import unless_unreadable
 from django_backwave.store.reads.queues import MOST, Number
+from django_backwave.store.unreadable import require
 
-#: Where the counts of jobs end that can't start yet.
-MOST_LATER = 10_000
-
-#: The jobs that one look at names reads, and the most looks.
-SAMPLE, MOST_SAMPLES = 200, 50
+#: The most looks at names.
+MOST_SAMPLES = 50
 
 
 class Backlog(NamedTuple):
-    """A queue's waiting jobs. ``soon`` are those of the later ones that come due within an hour."""
+    """A queue's waiting jobs: ready ones, those in lanes, and those that come ``after`` others.
+
+    ``soon`` are those of the later ones that come due within an hour. ``held`` are those of the last kind
+    that wait for a failed job.
+    """
 
     due: Number = Number()
     later: Number = Number()
     soon: Number = Number()
     limited: Number = Number()
+    after: Number = Number()
+    held: Number = Number()
+
+
+class Counts(NamedTuple):
+    """Jobs by queue. ``more``: counting ended at its bound, so any queue may have more."""
+
+    by_queue: Counter[str]
+    more: bool = False
+
+    def of(self, queue: str) -> Number:
+        """Return the number of one queue."""
+        return Number(value=self.by_queue[queue], more=self.more)
+
+
+def by_queue(jobs: Readable[Job], most: int) -> Counts:
+    """Count the first jobs by queue, in the database."""
+    first = jobs.only("queue").readable().values("queue")[: most + 1]
+    sql, params = first.query.get_compiler(jobs.db).as_sql()
+    with connections[jobs.db].cursor() as cursor:
+        cursor.execute(f"SELECT queue, COUNT(*) FROM ({sql}) jobs GROUP BY queue", params)
+        counts = Counter[str](dict(cursor.fetchall()))
+    return Counts(counts, counts.total() > most)
 
 
 def heads(at: datetime, *, using: str) -> dict[str, tuple[float, list[int]]]:
     """Return all queues with ready jobs: the seconds since the first came due, and their priorities."""
+    if not is_postgres(using):
+        # Checking each row costs much more than reading it, so that is for after a failure.
+        jobs = ready_jobs(using).only("queue", "priority", "due_at")
+        found = unless_unreadable(partial(_grouped_heads, jobs, at), None)
+        return _grouped_heads(jobs.readable(), at) if found is None else found
     priorities: defaultdict[str, list[int]] = defaultdict(list)
-    if is_postgres(using):
-        ages = {queue: -due_in for queue, due_in in scan(None, using=using, now=at).items()}
-        for queue, priority in monitor.ready_tracks(limit=MOST, using=using):
-            priorities[queue].append(priority)
-    else:  # MySQL skips through the index by itself, and SQLite reads only the index
-        ages = {}
-        for queue, priority, first in (
-            ready_jobs(using).values_list("queue", "priority").annotate(Min("due_at"))
-        ):
-            age = seconds_between(first, at)
-            ages[queue] = max(age, ages.get(queue, age))
-            priorities[queue].append(priority)
-    return {queue: (age, priorities[queue]) for queue, age in ages.items() if priorities[queue]}
+    for queue, priority in monitor.ready_tracks(limit=MOST, using=using):
+        priorities[queue].append(priority)
+    waits = scan(None, using=using, now=at)
+    return {queue: (-due_in, priorities[queue]) for queue, due_in in waits.items() if priorities[queue]}
 
 
-def counted(queue: str, priorities: Sequence[int], at: datetime, *, most_due: int, using: str) -> Backlog:
+def _grouped_heads(jobs: QuerySet[Job], at: datetime) -> dict[str, tuple[float, list[int]]]:
+    """MySQL skips through the index by itself, and SQLite reads only the index."""
+    found: dict[str, tuple[float, list[int]]] = {}
+    for queue, priority, first in jobs.values_list("queue", "priority").annotate(Min("due_at")):
+        require(isinstance(queue, str) and isinstance(priority, int))
+        age, priorities = found.get(queue, (-math.inf, []))
+        found[queue] = max(age, seconds_between(first, at)), [*priorities, priority]
+    return found
+
+
+def counted(
+    queue: str, priorities: Sequence[int], at: datetime, *, most_due: int, most_later: int, using: str
+) -> Backlog:
     """Count a queue's ready jobs in one statement, with one index range for each priority."""
     connection = connections[using]
     table = connection.ops.quote_name(Job._meta.db_table)
-    bounds = {"<= %(at)s": most_due, "> %(at)s": MOST_LATER, "> %(at)s AND due_at <= %(soon)s": MOST_LATER}
+    bounds = {"<= %(at)s": most_due, "> %(at)s": most_later, "> %(at)s AND due_at <= %(soon)s": most_later}
 
     def count(due: str, most: int) -> str:
         ranges = " UNION ALL ".join(
@@ -80,13 +116,19 @@ def counted(queue: str, priorities: Sequence[int], at: datetime, *, most_due: in
     return Backlog(*(Number(value=min(number, most), more=number > most) for number, most in found))
 
 
-def samples(jobs: QuerySet[Job]) -> Iterator[tuple[str, str]]:
-    """Yield queue and name of the first jobs of each queue. ``jobs`` are in the order of their index."""
-    rest = jobs
+def names(jobs: Readable[Job], size: int | None) -> Iterator[tuple[str, str]]:
+    """Yield queue and name of so many first jobs of each queue, or of all.
+
+    ``jobs`` are in the order of their index.
+    """
+    jobs = rest = jobs.only("queue", "name").readable()
+    if size is None:
+        yield from jobs.order_by().values_list("queue", "name").distinct()
+        return
     for _ in range(MOST_SAMPLES):
-        rows = list(rest.values_list("queue", "name")[:SAMPLE])
+        rows = list(rest.values_list("queue", "name")[:size])
         yield from rows
-        if len(rows) < SAMPLE:
+        if len(rows) < size:
             return
         last = rows[-1][0]  # a queue that had only a part of this look gets a whole one
         rest = jobs.filter(queue__gt=last) if rows[0][0] == last else jobs.filter(queue__gte=last)

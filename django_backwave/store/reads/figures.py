@@ -1,38 +1,44 @@
-"""The present numbers of one database, for the overview, the metrics and the health check.
+"""The present numbers of one database, for every page, endpoint and command that sums them up.
 
 Every read is bounded, and ``Figures.read`` gives each a time limit.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from functools import cached_property
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple, cast
 from uuid import UUID
 
 from django.db import connections
-from django.db.models import Count, QuerySet
+from django.db.models import QuerySet
 
 from django_backwave import conf
-from django_backwave.core.bridge import MESSAGES
+from django_backwave.core.bridge import DELIVER, MESSAGES, OUTBOX
 from django_backwave.core.outcome import short_class
+from django_backwave.core.schedules import Rule
 from django_backwave.core.states import GIVEN_UP, JobState
 from django_backwave.core.tally import Span, minute_of
 from django_backwave.durations import seconds_between
 from django_backwave.logs import get_logger
-from django_backwave.models import Job, Lease, Tally, Worker
+from django_backwave.models import Consumer, Job, Lease, Tally, Worker
 from django_backwave.models.fields import by_instant
-from django_backwave.models.readable import is_unreadable
+from django_backwave.models.readable import Readable, is_unreadable
 from django_backwave.store.database import clock
+from django_backwave.store.database.aliases import address_of
 from django_backwave.store.database.errors import is_of_database, lock_timed_out, one_line, took_too_long
 from django_backwave.store.database.timeouts import time_limit
+from django_backwave.store.latches.rows import AFTER_OTHERS
+from django_backwave.store.limits.lanes import queues_with_waiting
 from django_backwave.store.operate.pause import Pauses, pauses
 from django_backwave.store.orders import ready_jobs, waiting_jobs
-from django_backwave.store.reads import backlog, lane_waits, messages, monitor, tally
+from django_backwave.store.reads import backlog, children, lane_waits, latches, messages, monitor, tally
+from django_backwave.store.reads.backlog import Backlog, Counts
 from django_backwave.store.reads.failures import last_error_path
 from django_backwave.store.reads.lane_waits import Wait
-from django_backwave.store.reads.queues import MOST, MOST_RUNNING, count
+from django_backwave.store.reads.queues import MOST, Number, count
+from django_backwave.store.reads.schedules import Status, Survey
 
 logger = get_logger("monitoring")
 
@@ -43,12 +49,28 @@ TIME_LIMIT = 2.0
 MOST_READ = 1_000
 
 
-class Figures:
-    """Reads each number when it is first asked for. Ask only inside ``read``."""
+class Bounds(NamedTuple):
+    """Where reads end. The defaults are for a page."""
 
-    def __init__(self, using: str) -> None:
-        self.using = using
-        self.is_main = using == conf.jobs_database()
+    due: int = MOST  # of each queue
+    later: int = 10_000  # of each queue
+    waiting: int = 10_000  # limited jobs and children of each queue; held and running jobs of all
+    dead: int = 10_000  # of each state
+    names: int | None = 200  # the jobs of each queue whose names are looked at; None for all
+    children: int = 1_000  # those whose latches are checked
+
+
+class Figures:
+    """Reads each number when it is first asked for. Ask inside ``read``, unless you may wait for ever."""
+
+    def __init__(
+        self, using: str, bounds: Bounds | None = None, *, is_main: bool = False, now: datetime | None = None
+    ) -> None:
+        """``is_main``: treat it as the jobs' database, whatever the settings say."""
+        self.using, self._bounds, self._now = using, bounds or Bounds(), now
+        self.is_main = is_main or using == conf.jobs_database()
+        self._backlogs: dict[str, Backlog] = {}
+        self._schedules: list[Status] | None = None
         self.absent = False  # another database that does not have our tables
         self.failed = False
         self.timed_out = False
@@ -73,7 +95,11 @@ class Figures:
     @cached_property
     def at(self) -> datetime:
         """The database's time."""
-        return clock.read(self.using)
+        return clock.read(self.using, self._now)
+
+    def is_database(self, alias: str) -> bool:
+        """Whether an alias names this database."""
+        return alias in connections and address_of(alias) == address_of(self.using)
 
     def last(self, number: int, span: Span) -> range:
         """Return the last minutes or hours, as the tally's reads take them."""
@@ -94,7 +120,12 @@ class Figures:
 
     @cached_property
     def _holders(self) -> list[tuple[str, str]]:
-        return list(self.leases.values_list("queue", "worker")[:MOST_RUNNING])
+        leases = Lease.objects.using(self.using).only("queue", "worker").readable()
+        return list(
+            leases.order_by(by_instant("lease_expires_at")).values_list("queue", "worker")[
+                : self._bounds.waiting
+            ]
+        )
 
     @cached_property
     def running(self) -> Counter[str]:
@@ -113,6 +144,10 @@ class Figures:
             self.held.keys() - {each.name for each in self.workers}, using=self.using
         )
         return [each for each in rows.values() if seconds_between(each.seen_at, self.at) >= monitor.SILENCE]
+
+    def without_workers(self, queues: Iterable[str]) -> list[str]:
+        """Return those of the queues that no live worker serves, in order."""
+        return sorted(queue for queue in queues if not any(each.serves(queue) for each in self.workers))
 
     def busy(self, worker: Worker) -> int:
         """Return a worker's slots in use. It may have claimed more jobs than that."""
@@ -167,9 +202,15 @@ class Figures:
         return lane_waits.with_lanes(ages, self.lane_waits)
 
     @cached_property
+    def ages_with_paused(self) -> dict[str, float]:
+        """The same with the ready jobs that a pause holds."""
+        ages = {queue: age for queue, (age, _) in self.heads.items() if age >= 0}
+        return lane_waits.with_lanes(ages, self.lane_waits)
+
+    @cached_property
     def lane_waits(self) -> list[Wait]:
         """The longest waits in lanes, for each queue, limit and cause."""
-        return lane_waits.waits(self.at, self.paused, using=self.using) if self._limited_queues else []
+        return lane_waits.waits(self.at, self.paused, using=self.using) if self.limited_queues else []
 
     @property
     def buried(self) -> list[str]:
@@ -178,68 +219,116 @@ class Figures:
 
     def first_jobs(self, queue: str, *, most: int = MOST_READ, backwards: bool = False) -> list[Any]:
         """Return the first jobs of each priority of a queue, oldest first."""
-        ready = (
-            ready_jobs(self.using).filter(queue=queue).order_by(by_instant("due_at", descending=backwards))
-        )
+        ready = ready_jobs(self.using).filter(queue=queue).only("name", "due_at", "failures").readable()
+        ready = ready.order_by(by_instant("due_at", descending=backwards))
         rows = ready.values_list("id", "name", "due_at", "failures", named=True)
         _, priorities = self.heads.get(queue, (0, []))
         tracks = (rows.filter(priority=each)[:most] for each in priorities)
         return sorted(chain.from_iterable(tracks), key=lambda job: job.due_at)
 
     @cached_property
-    def limited(self) -> QuerySet[Job]:
+    def limited(self) -> Readable[Job]:
         """The jobs that wait under a limit, in the order of their index."""
         return waiting_jobs(self.using).filter(lane__gt="").order_by("queue", "lane")
 
     @cached_property
     def _limited_names(self) -> set[tuple[str, str]]:
-        return set(backlog.samples(self.limited))
+        return set(backlog.names(self.limited, self._bounds.names))
 
     @cached_property
-    def _limited_queues(self) -> set[str]:
+    def limited_queues(self) -> set[str]:
+        """The queues with jobs under a limit."""
         return {queue for queue, _ in self._limited_names}
 
     @cached_property
     def waiting_names(self) -> set[tuple[str, str]]:
         """Queue and name of the first jobs of each queue."""
         ready = ready_jobs(self.using).order_by("queue", "priority", "due_at")
-        return {*backlog.samples(ready), *self._limited_names}
+        return {*backlog.names(ready, self._bounds.names), *self._limited_names}
 
     @cached_property
-    def unserved(self) -> list[tuple[str, str | None]]:
-        """Queues with due jobs and no worker, and with a name those whose workers don't know that name."""
-        due = (self.ages.keys() | self._limited_queues) - self.paused.queues
-        found: list[tuple[str, str | None]] = [
-            (queue, None) for queue in sorted(due) if not any(each.serves(queue) for each in self.workers)
-        ]
-        for queue, name in sorted(self.waiting_names):
-            serving = [each for each in self.workers if each.serves(queue)]
-            is_paused = queue in self.paused.queues or name in self.paused.names
-            if serving and not is_paused and not any(name in each.names for each in serving):
-                found.append((queue, name))
-        return found
+    def _waiting_queues(self) -> set[str]:
+        """The queues with jobs in lanes or after others."""
+        return set(queues_with_waiting(self.using))
 
     def queues(self, others: Iterable[str]) -> list[str]:
-        """Return the queues that have unfinished jobs or a pause, and these others; the latest first."""
-        known = {*self.heads, *self._limited_queues, *self.running, *self.paused.queues, *others}
+        """Return the queues that have unfinished or given-up jobs or a pause, and these; the latest first."""
+        dead = {queue for counts in self.dead.values() for queue in counts.by_queue}
+        known = {*self.heads, *self._waiting_queues, *self.running, *self.paused.queues, *dead, *others}
         return sorted(known, key=lambda queue: (-(self.ages.get(queue, -1) // 60), queue))
 
-    def backlogs(self, queues: Iterable[str]) -> dict[str, backlog.Backlog]:
+    def backlogs(self, queues: Iterable[str]) -> dict[str, Backlog]:
         """Count for a page. Once ``MOST`` due jobs are counted, the other queues get a tenth of that."""
         found, due = {}, 0
         for queue in queues:
-            found[queue] = self.backlog(queue, MOST if due < MOST else MOST // 10)
+            found[queue] = self._count(queue, MOST if due < MOST else MOST // 10)
             due += found[queue].due.value
         return found
 
-    def backlog(self, queue: str, most_due: int = MOST) -> backlog.Backlog:
+    def backlog(self, queue: str) -> Backlog:
         """Count a queue's waiting jobs."""
-        found = backlog.Backlog()
+        if queue not in self._backlogs:
+            self._backlogs[queue] = self._count(queue, self._bounds.due)
+        return self._backlogs[queue]
+
+    def _count(self, queue: str, most_due: int) -> Backlog:
+        found, bounds = Backlog(), self._bounds
         if queue in self.heads:
-            found = backlog.counted(queue, self.heads[queue][1], self.at, most_due=most_due, using=self.using)
-        if queue in self._limited_queues:
-            found = found._replace(limited=count(self.limited.filter(queue=queue), backlog.MOST_LATER))
+            priorities = self.heads[queue][1]
+            found = backlog.counted(
+                queue, priorities, self.at, most_due=most_due, most_later=bounds.later, using=self.using
+            )
+        if queue in self._waiting_queues:
+            after = count(waiting_jobs(self.using).filter(AFTER_OTHERS, queue=queue), bounds.waiting)
+            limited = count(self.limited.filter(queue=queue), bounds.waiting)
+            found = found._replace(
+                limited=limited, after=after, held=self.held_by_failures.of(queue) if after else Number()
+            )
         return found
+
+    # Jobs that come after others.
+
+    @cached_property
+    def held_by_failures(self) -> Counts:
+        """The jobs that wait for a failed parent."""
+        if not self._waiting_queues:
+            return Counts(Counter())
+        return backlog.by_queue(
+            cast("Readable[Job]", latches.held_by_failures(using=self.using)), self._bounds.waiting
+        )
+
+    def held_job(self, queue: str) -> UUID | None:
+        """Return one of those."""
+        jobs = latches.held_by_failures(using=self.using).filter(queue=queue)
+        return next(iter(jobs.values_list("pk", flat=True)[:1]), None)
+
+    @cached_property
+    def forgotten(self) -> children.Forgotten:
+        """The children that wait although no parent holds them."""
+        if not self._waiting_queues:
+            return children.Forgotten([], {})
+        return children.forgotten(self.at, most=self._bounds.children, using=self.using)
+
+    # Schedules, RabbitMQ and the outbox.
+
+    def schedules(self, declared: Mapping[str, Rule]) -> list[Status]:
+        """Return the schedules that matter most. ``declared``: the rules of this process's code."""
+        if self._schedules is None:
+            self._schedules = Survey(declared, using=self.using, now=self.at).most_urgent()
+        return self._schedules
+
+    @cached_property
+    def consumers(self) -> list[Consumer]:
+        """The live consumers."""
+        return [] if conf.value("RABBITMQ") is None else monitor.live_consumers(self.at, using=self.using)
+
+    @cached_property
+    def undelivered(self) -> messages.Unsent | None:
+        """The oldest job that this database's outbox has not delivered, unless that is paused."""
+        may_wait = (
+            OUTBOX in self.heads and OUTBOX not in self.paused.queues and DELIVER not in self.paused.names
+        )
+        return messages.oldest_job(OUTBOX, DELIVER, self.at, using=self.using) if may_wait else None
 
     @cached_property
     def unsent(self) -> messages.Unsent | None:
@@ -257,10 +346,10 @@ class Figures:
 
     @cached_property
     def given_up(self) -> dict[tuple[str, str | None], list[UUID]]:
-        """The newest jobs given up in the last 24 hours, by name and error; None stands for a quarantine."""
+        """The newest given-up jobs, by name and error; None stands for a quarantine."""
         found = defaultdict(list)
         for state in sorted(GIVEN_UP):
-            jobs = self._ended(state).filter(finished_at__gt=clock.after(self.at, -24 * 3600))
+            jobs = self._ended(state).only("name").readable()
             for job_id, name, path in jobs.values_list("pk", "name", last_error_path())[:MOST_READ]:
                 found[name, None if state is JobState.QUARANTINED else short_class(path or "")].append(job_id)
         return dict(found)
@@ -270,15 +359,14 @@ class Figures:
         """Whether ``given_up`` may lack some."""
         return sum(map(len, self.given_up.values())) >= MOST_READ
 
-    def dead(self) -> Counter[tuple[str, JobState]] | None:
-        """Count all given-up jobs by queue and state. None if there are too many: a part would mislead."""
-        if any(count(self._ended(state), MOST).more for state in GIVEN_UP):
-            return None
-        by_queue = {
-            state: self._ended(state).order_by().values_list("queue").annotate(all=Count("*"))
-            for state in GIVEN_UP
-        }
-        return Counter({(queue, state): number for state, rows in by_queue.items() for queue, number in rows})
+    @cached_property
+    def dead(self) -> dict[JobState, Counts]:
+        """The newest dead-lettered jobs by queue, and the newest quarantined ones."""
+        return {state: backlog.by_queue(self._ended(state), self._bounds.dead) for state in sorted(GIVEN_UP)}
 
-    def _ended(self, state: JobState) -> QuerySet[Job]:
+    def dead_in(self, queue: str, state: JobState) -> Number:
+        """Return one number of ``dead``."""
+        return self.dead[state].of(queue)
+
+    def _ended(self, state: JobState) -> Readable[Job]:
         return Job.objects.using(self.using).filter(state=state.value).order_by("-finished_at")

@@ -11,7 +11,7 @@ from uuid import UUID
 
 from django.db.models import Count
 
-from django_backwave.core.limits import Gate, lane_of, limit_of
+from django_backwave.core.limits import Gate, Head, lane_of, limit_of
 from django_backwave.durations import seconds_between
 from django_backwave.models import Lease, Limit
 from django_backwave.reasons import Reason, reason
@@ -53,6 +53,7 @@ class Wait:
     age: float
     gate: str
     job_id: UUID
+    closed_until: datetime | None = None
 
     def behind(self) -> Reason:
         """Return the sentence for a wait behind a full limit."""
@@ -69,6 +70,15 @@ def waits(at: datetime, paused: Pauses, *, using: str) -> list[Wait]:
         for head in limits.heads(queue, _some_lanes(queue, stopped, using), at, using=using)
         if head.name not in paused.names
     ]
+    return _longest(heads, at, using)
+
+
+def of_lane(queue: str, lane: str, at: datetime, *, using: str) -> list[Wait]:
+    """Return the wait of one lane's first job, if it has one."""
+    return _longest([(queue, head) for head in limits.heads(queue, [lane], at, using=using)], at, using)
+
+
+def _longest(heads: list[tuple[str, Head]], at: datetime, using: str) -> list[Wait]:
     if not heads:
         return []
     gates = limits.gates_of_jobs([(head.lane, head.name) for _, head in heads], at, using=using)
@@ -80,7 +90,15 @@ def waits(at: datetime, paused: Pauses, *, using: str) -> list[Wait]:
         cause, gate = next(_causes(its, rooms, free_slots.get(queue)), (Cause.WORKERS, None))
         name = gate.name if gate else head.lane.removesuffix("/")
         age = seconds_between(head.due_at, at)
-        wait = Wait(queue=queue, limit=limit_of(name), cause=cause, age=age, gate=name, job_id=head.job_id)
+        wait = Wait(
+            queue=queue,
+            limit=limit_of(name),
+            cause=cause,
+            age=age,
+            gate=name,
+            job_id=head.job_id,
+            closed_until=gate.row.closed_until if gate and gate.closed_for > 0 else None,
+        )
         longest.setdefault((queue, wait.limit, cause), wait)
     return list(longest.values())
 

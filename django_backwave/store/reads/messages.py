@@ -29,7 +29,7 @@ MOST_STUCK = 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unsent:
-    """The message that has waited longest, and the job that is to send it."""
+    """The message or delivery that has waited longest, and the job that is to send it."""
 
     age: float
     job_id: UUID | None
@@ -74,22 +74,27 @@ def status(workers: Sequence[Worker], at: datetime, *, any_dead: bool, using: st
     )
 
 
-def oldest(at: datetime, *, using: str) -> Unsent | None:
-    """Return the oldest unsent message. Those that RabbitMQ did not take are at the end of their queue."""
+def oldest_job(queue: str, name: str, at: datetime, *, using: str) -> Unsent | None:
+    """Return the first enqueued of the package's own ready jobs. Those that were put off are at the end."""
     found = []
-    ready = ready_jobs(using).filter(queue=MESSAGES, priority=0).only("name").readable()
+    ready = ready_jobs(using).filter(queue=queue, priority=0).only("name", "enqueued_at").readable()
     for descending in (False, True):
         jobs = ready.order_by(by_instant("due_at", descending=descending))
         rows = jobs.values_list("pk", "name", "enqueued_at")[:MOST_READ]
-        found += [(_age(since, at), pk) for pk, name, since in rows if name == PUBLISH]
+        found += [Unsent(age=_age(since, at), job_id=pk) for pk, its, since in rows if its == name]
         if len(rows) < MOST_READ:
             break
-    age, job_id = max(found, default=(-1.0, None))
+    return max(found, key=lambda each: each.age, default=None)
+
+
+def oldest(at: datetime, *, using: str) -> Unsent | None:
+    """Return the oldest unsent message."""
+    found = oldest_job(MESSAGES, PUBLISH, at, using=using)
     for row in _first_rows(using, 1):
-        if _age(row.created_at, at) > age:
+        if _age(row.created_at, at) > (found.age if found else -1):
             flush = generations.unfinished(MESSAGES, SEQUENCE + row.sequence, using=using)
             return Unsent(age=_age(row.created_at, at), job_id=flush.pk if flush else None)
-    return Unsent(age=age, job_id=job_id) if found else None
+    return found
 
 
 def away_for(workers: Sequence[Worker], at: datetime) -> float | None:

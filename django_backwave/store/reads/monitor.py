@@ -14,7 +14,7 @@ from django.db.models import Prefetch, Q
 from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.states import JobState
 from django_backwave.core.work import AttemptKey
-from django_backwave.models import Action, Attempt, Job, Pause, Tag, Worker
+from django_backwave.models import Action, Attempt, Consumer, Job, Pause, Tag, Worker
 from django_backwave.store.database import clock
 
 #: The most live workers that are read. Queues that only further workers serve count as unserved.
@@ -93,6 +93,12 @@ def live_workers(*, using: str, now: datetime | None = None) -> list[Worker]:
     since = clock.after(clock.read(using, now), -SILENCE)
     alive = Worker.objects.using(using).filter(seen_at__gt=since)
     return list(alive.order_by("-seen_at").readable()[:MOST_WORKERS])
+
+
+def live_consumers(at: datetime, *, using: str) -> list[Consumer]:
+    """Return the consumers that were heard of lately."""
+    alive = Consumer.objects.using(using).filter(seen_at__gt=clock.after(at, -SILENCE))
+    return list(alive.order_by("name").readable()[:MOST_WORKERS])
 
 
 def workers_named(names: Iterable[str], *, using: str) -> dict[str, Worker]:

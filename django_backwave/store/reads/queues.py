@@ -35,6 +35,9 @@ class Number:
     def __str__(self) -> str:
         return f"{self.value:,}{'+' if self.more else ''}"
 
+    def __bool__(self) -> bool:
+        return bool(self.value or self.more)
+
     def __add__(self, other: Number) -> Number:
         return Number(value=self.value + other.value, more=self.more or other.more)
 

@@ -2,19 +2,23 @@
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from enum import StrEnum
 from functools import cached_property
+from itertools import batched
+from typing import NamedTuple
+from uuid import UUID
 
-from django.db.models import Q
+from django.db.models import OuterRef, Q, QuerySet, Subquery
 from django.db.models.functions import Lower
 
 from django_backwave.conf import jobs_database
-from django_backwave.core.schedules import CODE, LATE, STORED, Row, Rule, key_of
-from django_backwave.core.states import UNFINISHED
+from django_backwave.core.schedules import CODE, LATE, NEVER, STORED, Row, Rule, key_of
+from django_backwave.core.states import GIVEN_UP, UNFINISHED
 from django_backwave.durations import seconds_between
 from django_backwave.exceptions import InvalidSchedule
+from django_backwave.ids import made_at
 from django_backwave.instants import to_utc
 from django_backwave.models import Job, Schedule, Worker
 from django_backwave.models.fields import by_instant
@@ -25,8 +29,8 @@ from django_backwave.store.database import clock
 from django_backwave.store.reads import monitor, why
 from django_backwave.store.schedules import by_ids, rows_of
 
-#: The most stored schedules that a status lists, besides as many failing ones.
-MOST_STORED = 100
+#: The most stored schedules that a status lists of each kind, and the most that are searched for some kinds.
+MOST_STORED, MOST_SEARCHED = 100, 10_000
 
 
 class Condition(StrEnum):
@@ -38,8 +42,20 @@ class Condition(StrEnum):
     FAILING = "failing"
     UNKNOWN_JOB = "no worker knows this job"
     LATE = "late"
+    BLOCKED = "blocked"
     DISPUTED = "workers disagree"
+    GIVEN_UP = "last job given up"
     ON_TIME = "on time"
+
+
+class LastJob(NamedTuple):
+    """The job that a schedule's last occurrence got, or that stood in its way."""
+
+    pk: UUID
+    state: int
+    queue: str
+    name: str
+    enqueued_at: datetime
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,6 +68,31 @@ class Status:
     late_by: float
     at: datetime
     other_times: tuple[str, ...] = ()  # that live workers declare, each with a host, if they disagree
+    last_job: LastJob | None = None
+
+    @property
+    def last_at(self) -> datetime | None:
+        """The last occurrence that got a job. For one that did not, when the job in its way was enqueued."""
+        row, job = self.row, self.last_job
+        if row.last_at is None or row.job_id is None:
+            return row.last_at
+        with suppress(OverflowError):
+            if job or row.job_id.version == 7:  # the id of a pruned job still says when it was made
+                return min(row.last_at, to_utc(job.enqueued_at) if job else made_at(row.job_id))
+        return row.last_at
+
+    @property
+    def blocked_for(self) -> float:
+        """The seconds since the first occurrence that was skipped for a job which is still unfinished."""
+        row, job = self.row, self.last_job
+        if not (self.is_active and job and job.state in UNFINISHED and row.last_at):
+            return 0.0
+        if (enqueued_at := to_utc(job.enqueued_at)) >= row.last_at:
+            return 0.0
+        first = row.last_at
+        with suppress(OverflowError, ValueError):
+            first = min(first, self.rule.after(max(enqueued_at, row.since))) if self.rule else first
+        return max(0.0, seconds_between(first, self.at))
 
     @property
     def is_active(self) -> bool:
@@ -77,6 +118,19 @@ class Status:
         if self.condition is Condition.FAILING:
             return reason("schedule-failing", name=self.row.name, error=self.row.error, seconds=self.late_by)
         return reason("schedule-late", name=self.row.name, seconds=self.late_by)
+
+    def blockage(self) -> Reason:
+        """Say for how long it has been skipping occurrences."""
+        return reason(
+            "schedule-blocked/long", name=self.row.name, job=str(self.row.job_id), seconds=self.blocked_for
+        )
+
+    def pause(self) -> Reason:
+        """Say for how long it has been paused."""
+        row = self.row
+        wording = "schedule-paused/by" if row.paused_by else "schedule-paused"
+        seconds = seconds_between(row.paused_at or self.at, self.at)
+        return reason(wording, name=row.name, actor=row.paused_by or None, seconds=seconds)
 
     def dispute(self) -> Reason:
         """Say that workers declare different times."""
@@ -110,26 +164,31 @@ class Survey:
         return self._statuses(rows_of(rows.filter(pk__gt=after)[:size]), ids)[:size]
 
     def most_urgent(self) -> list[Status]:
-        """Return all of code's schedules, and the stored ones that come due first or fail."""
-        stored = self._rows.filter(job_name__isnull=False)
-        rows = {
-            row.id: row
-            for part in (
-                self._rows.filter(pk__gte=CODE, pk__lt=STORED),
-                stored.order_by(by_instant("next_at"))[:MOST_STORED],
-                stored.filter(failed_at__isnull=False).order_by(by_instant("failed_at"))[:MOST_STORED],
-            )
-            for row in rows_of(part)
-        }
-        return self._statuses(list(rows.values()), list(self._declared))
+        """Return all of code's schedules, the stored ones that come due first, and those in trouble."""
+        stored = self._rows.filter(job_name__isnull=False).order_by(by_instant("next_at"))
+        rows = rows_of(stored[:MOST_STORED])
+        for part in self._in_trouble(stored) if len(rows) == MOST_STORED else ():
+            rows += rows_of(part[:MOST_STORED])
+        rows += rows_of(self._rows.filter(pk__gte=CODE, pk__lt=STORED))
+        return self._statuses(list({row.id: row for row in rows}.values()), list(self._declared))
+
+    def _in_trouble(self, stored: QuerySet[Schedule]) -> Iterator[QuerySet[Schedule]]:
+        """Yield failing ones, paused ones, and of those that come due first all whose job is in trouble."""
+        yield stored.filter(failed_at__isnull=False).order_by(by_instant("failed_at"))
+        yield stored.filter(next_at__gte=NEVER).order_by("paused_at")
+        ends = stored.values_list("next_at", flat=True)[MOST_SEARCHED : MOST_SEARCHED + 1]
+        first = stored.filter(next_at__lte=next(iter(ends), NEVER), paused_at=None)
+        if names := self._served[1]:
+            yield first.exclude(job_name__in=names)
+        blocking = Q(state__in=UNFINISHED, enqueued_at__lt=OuterRef("last_at"))
+        jobs = Job.objects.filter(blocking, pk=OuterRef("job_id")).values("state")
+        yield first.alias(blocker=Subquery(jobs)).filter(blocker__isnull=False)
 
     def reasons(self, status: Status) -> Iterator[Reason]:
         """Say why a schedule makes no job now."""
         row = status.row
         if row.paused_at:
-            wording = "schedule-paused/by" if row.paused_by else "schedule-paused"
-            seconds = seconds_between(row.paused_at, self.at)
-            yield reason(wording, name=row.name, actor=row.paused_by or None, seconds=seconds)
+            yield status.pause()
         if not self._workers and status.condition is not Condition.RETIRED:
             yield reason("no-worker")
         elif not status.served:
@@ -138,19 +197,26 @@ class Survey:
             yield status.lateness()
         if status.other_times:
             yield status.dispute()
-        yield from self._job_in_the_way(row)
+        yield from self._last_job(status)
         for occurrence in status.upcoming(1):
             yield reason("schedule-next", until=occurrence, seconds=seconds_between(self.at, occurrence))
 
-    def _job_in_the_way(self, row: Row) -> Iterator[Reason]:
-        jobs = Job.objects.using(self._using).filter(
-            pk__in=[row.job_id], key__isnull=False, state__in=STATE_LABELS
-        )
+    def _last_job(self, status: Status) -> Iterator[Reason]:
+        row = status.row
+        jobs = Job.objects.using(self._using).filter(pk__in=[row.job_id], state__in=STATE_LABELS)
         for job in jobs.defer("cause", *JSON_COLUMNS).readable():
-            if job.key != key_of(row.id) and row.last_at and to_utc(job.enqueued_at) < row.last_at:
+            if status.blocked_for > LATE.total_seconds():
+                yield status.blockage()
+            elif (
+                job.key not in (None, key_of(row.id))
+                and row.last_at
+                and to_utc(job.enqueued_at) < row.last_at
+            ):
                 yield reason("schedule-blocked/key", job=str(job.pk))
             elif job.key == key_of(row.id) and job.state in UNFINISHED:
                 yield reason("schedule-blocked", job=str(job.pk))
+            elif job.state in GIVEN_UP:
+                yield reason("schedule-given-up", job=str(job.pk))
             else:
                 continue
             yield from why.reasons_of(job, self.at, using=self._using)
@@ -168,18 +234,31 @@ class Survey:
 
     def _statuses(self, rows: list[Row], ids: list[str]) -> list[Status]:
         """Judge rows, and add the declared schedules among the ids that have none."""
-        found = {row.id: self._status(row, seen=True) for row in rows}
+        jobs = (
+            Job.objects.using(self._using).only(*LastJob._fields[1:]).readable().values_list(*LastJob._fields)
+        )
+        batches = batched(filter(None, (row.job_id for row in rows)), 1000)
+        last = {job[0]: LastJob(*job) for batch in batches for job in jobs.filter(pk__in=batch)}
+        found = {row.id: self._status(row, last.get(row.job_id), seen=True) for row in rows}
         if self._using == jobs_database():  # no other database ever gets their rows
             for id in (self._declared.keys() & ids) - found.keys():
-                found[id] = self._status(Row.new(id, self._declared[id], self.at), seen=False)
+                found[id] = self._status(Row.new(id, self._declared[id], self.at), None, seen=False)
         return [found[id] for id in sorted(found)]
 
-    def _status(self, row: Row, *, seen: bool) -> Status:
+    def _status(self, row: Row, job: LastJob | None, *, seen: bool) -> Status:
         ids, names = self._served
         served = row.job_name in names if row.is_stored else row.id in ids
         retired = not (row.is_stored or served or row.id in self._declared)
         due_at = self.at if retired or row.paused_at else min(row.failed_at or row.next_at, self.at)
-        others = self._other_times(row)
+        status = Status(
+            row=row,
+            condition=Condition.ON_TIME,
+            served=served,
+            late_by=seconds_between(due_at, self.at),
+            at=self.at,
+            other_times=self._other_times(row),
+            last_job=job,
+        )
         applies = {
             Condition.RETIRED: retired,
             Condition.UNSEEN: not seen,
@@ -187,13 +266,11 @@ class Survey:
             Condition.FAILING: row.failed_at,
             Condition.UNKNOWN_JOB: row.is_stored and names and not served,
             Condition.LATE: self.at - due_at >= LATE,
-            Condition.DISPUTED: others,
+            Condition.BLOCKED: status.blocked_for > LATE.total_seconds(),
+            Condition.DISPUTED: status.other_times,
+            Condition.GIVEN_UP: job and job.state in GIVEN_UP,
         }
-        condition = next((each for each in applies if applies[each]), Condition.ON_TIME)
-        late_by = seconds_between(due_at, self.at)
-        return Status(
-            row=row, condition=condition, served=served, late_by=late_by, at=self.at, other_times=others
-        )
+        return replace(status, condition=next((each for each in applies if applies[each]), Condition.ON_TIME))
 
     def _other_times(self, row: Row) -> tuple[str, ...]:
         workers = self._workers if row.is_disputed(self.at) and not row.override else []

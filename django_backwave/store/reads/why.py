@@ -6,6 +6,7 @@ It reads no arguments, causes or messages, so everybody who may see a job may se
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from datetime import datetime
 from functools import cached_property, partial
 from itertools import chain
@@ -28,8 +29,19 @@ from django_backwave.reasons import Answer, Reason, reason
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
 from django_backwave.store.database.timeouts import time_limit
-from django_backwave.store.reads import generations, latches, limits, messages, monitor, outbox, queues
+from django_backwave.store.reads import (
+    generations,
+    lane_waits,
+    latches,
+    limits,
+    messages,
+    monitor,
+    outbox,
+    queues,
+    verdicts,
+)
 from django_backwave.store.reads.failures import error_of
+from django_backwave.store.reads.lane_waits import Cause
 from django_backwave.store.reads.locks import lock_holder
 
 #: Seconds that one statement may take.
@@ -83,9 +95,9 @@ def paused(pause: Pause, at: datetime) -> Reason:
     return reason(f"name-paused{by}", until=None, name=pause.target, **values)
 
 
-def all_paused(*, using: str) -> list[Reason]:
+def all_paused(*, using: str, now: datetime | None = None) -> list[Reason]:
     """Return a reason for every pause, queues first."""
-    at = clock.read(using)
+    at = clock.read(using, now)
     return [paused(each, at) for each in Pause.objects.using(using).order_by("-kind", "target").readable()]
 
 
@@ -124,14 +136,39 @@ class _Inquiry:
             return [reason("expiring", seconds=self._since(job.expires_at))]
         match job.job_state:
             case JobState.WAITING:
-                return self._waiting() if job.lane is None else self._in_lane()
+                return self._waiting() if job.lane is None else self._with_verdict(self._in_lane())
             case JobState.READY:
-                return self._ready()
+                return self._with_verdict(self._ready())
             case JobState.RUNNING:
                 return self._lapsed() if self._is_past(job.lease_expires_at) else [self._running()]
             case JobState.SUCCEEDED:
                 return [reason("succeeded", seconds=self._since(job.finished_at))]
         return self._ended()
+
+    def _with_verdict(self, reasons: Iterable[Reason]) -> Iterator[Reason]:
+        """Add what monitoring says of a long wait, unless a reason already asks somebody to act."""
+        act = False
+        for each in reasons:
+            act |= each.act
+            yield each
+        if not act:
+            yield from self._verdict()
+
+    def _verdict(self) -> Iterator[Reason]:
+        job, seconds = self.job, seconds_between(self.job.due_at, self.at)
+        if (
+            job.name in verdicts.PUT_OFF
+            and (age := seconds_between(job.enqueued_at, self.at)) > verdicts.LATE
+        ):
+            yield reason(verdicts.PUT_OFF[job.name], seconds=age)
+        elif seconds > verdicts.LATE and job.state == JobState.READY:
+            yield reason("late", queue=job.queue, seconds=seconds)
+        elif seconds > verdicts.LATE:
+            for wait in lane_waits.of_lane(job.queue, job.lane or "", self.at, using=self.using):
+                if wait.cause is Cause.FULL:
+                    yield replace(wait, age=seconds).behind()
+                elif wait.cause is Cause.WORKERS:
+                    yield reason("late", queue=job.queue, seconds=seconds)
 
     def _since(self, instant: datetime | None) -> float | None:
         return _age(instant, self.at)
@@ -256,11 +293,8 @@ class _Inquiry:
         job, workers = self.job, self._workers
         if not workers:
             yield reason("no-worker")
-        elif not any(each.serves(job.queue) for each in workers):
-            yield reason("queue-unserved", queue=job.queue)
-        elif not self._able:
-            elsewhere = any(job.name in each.names for each in workers)
-            yield reason("name-unknown/here" if elsewhere else "name-unknown", queue=job.queue, name=job.name)
+        elif said := verdicts.unserved(workers, job.queue, job.name):
+            yield said
         if job.queue == MESSAGES:
             yield from messages.why_unsent(job, self._able, self.at, using=self.using)
         if (seconds := self._since(job.unroutable_since)) is not None:

@@ -101,6 +101,11 @@ class Applier[Delivery: Delivered]:
             self.size = max(1, min(fitting, 2 * self.size, self._most))
             self._calls, self._seconds = 0, 0.0
 
+    def busy_for(self) -> float | None:
+        """Return the seconds for which the handler has been running, if it is. This is for other threads."""
+        running = self._running
+        return running and clock.monotonic() - running[1]
+
     def overdue(self, grace: float) -> Callable[[], object] | None:
         """If the handler still runs ``grace`` seconds after its time-out, return what hands its message over.
 

@@ -1,4 +1,4 @@
-"""The consumer's threads: one talks to RabbitMQ, one applies messages, and the main one watches."""
+"""The consumer's threads: for RabbitMQ, for applying messages, for its row, and the main one to watch."""
 
 import math
 import os
@@ -18,10 +18,12 @@ from django_backwave.core.driver.driver import STOP_GRACE
 from django_backwave.store.doctor.results import listed
 from django_backwave.worker import clock
 from django_backwave.worker.consuming.applier import Applier
+from django_backwave.worker.consuming.presence import Doing, Presence
 from django_backwave.worker.database.connections import separate_at_forks
 from django_backwave.worker.processes import memory, signals
 from django_backwave.worker.processes.probe import HeartbeatFile
 from django_backwave.worker.running import leftovers
+from django_backwave.worker.worker import new_name
 
 #: Seconds between two looks at signals and threads, and for which an idle round waits.
 WATCH_EVERY, IDLE = 0.1, 0.5
@@ -65,10 +67,14 @@ class Consumer:
         applying = threading.Thread(
             target=leftovers.replacing_spoiled, args=[self._apply], name="backwave-applier", daemon=True
         )
+        name, databases = new_name(), {each.database for each in self._receivers.values()}
+        presences = [Presence(name, self._doing, using=using) for using in databases]
         separate_at_forks()
         with signals.caught(self._signals):
             self._intake.start()
             applying.start()
+            for each in presences:
+                each.thread.start()
             problem = None
             while not ((reason := self._reason_to_stop()) or (problem := self._problem(applying))):
                 applying.join(WATCH_EVERY)
@@ -78,6 +84,8 @@ class Consumer:
             self._stop_at = clock.monotonic() + (0 if self._is_stuck else self._shutdown_timeout)
             applying.join(0 if self._is_stuck else self._shutdown_timeout + GRACE)
             self._intake.stop()
+            for each in presences:
+                each.stop()
         logger.info("action=consumer_stopped stuck=%s", int(applying.is_alive()))
         self.exited.set()
         return problem
@@ -85,6 +93,16 @@ class Consumer:
     def stop(self) -> None:
         """Ask for a clean stop, as SIGTERM does."""
         self._signals.first = self._signals.first or signal.SIGTERM
+
+    def _doing(self, using: str) -> Doing:
+        ours = [
+            each for each in self._intake.subscriptions() if self._receivers[each.queue].database == using
+        ]
+        return Doing(
+            queues=sorted(each.queue for each in ours if each.is_consuming),
+            busy_for=max(filter(None, (each.busy_for() for each in self._appliers.values())), default=None),
+            unacked=sum(len(each.left) for each in ours),
+        )
 
     def _reason_to_stop(self) -> str | None:
         if self._parent is not None and os.getppid() != self._parent:

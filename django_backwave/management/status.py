@@ -1,0 +1,99 @@
+"""The numbers of ``backwave_status``, under the keys of its JSON."""
+
+from dataclasses import asdict
+from typing import Any
+
+from django_backwave.core import bridge
+from django_backwave.core.states import GIVEN_UP
+from django_backwave.durations import seconds_between
+from django_backwave.instants import to_utc
+from django_backwave.models import Worker
+from django_backwave.monitoring import rules
+from django_backwave.monitoring.findings import schedules_of
+from django_backwave.store.reads import limits, messages
+from django_backwave.store.reads.figures import Figures
+from django_backwave.store.reads.schedules import Status
+
+#: The longest lanes that are listed.
+MOST_LANES = 20
+
+
+def numbers(figures: Figures) -> dict[str, Any]:
+    """Return all but the problems. Jobs that succeeded or were cancelled are not counted."""
+    using, at = figures.using, figures.at
+    queues = [_queue(queue, figures) for queue in sorted(figures.queues(()))]
+    dead_counted = not any(counts.more for counts in figures.dead.values())
+    any_dead = any(figures.dead_in(queue, state) for queue in bridge.QUEUES for state in GIVEN_UP)
+    lanes = limits.waiting(using=using)[:MOST_LANES] if figures.limited_queues else []
+    return {
+        "at": at,
+        "queues": [each for each in queues if _has_jobs(each)],
+        "workers": [_worker(each, figures) for each in sorted(figures.workers, key=lambda each: each.name)],
+        "consumers": [
+            {"name": each.name, "queues": each.broker_queues, "seen_ago": _ago(each.seen_at, figures)}
+            for each in figures.consumers
+        ],
+        "unserved_queues": sorted(
+            str(each.queue) for each in rules.found(figures, ("unserved", "unserved-lane"))
+        ),
+        "unserved_names": sorted({each.subject for each in rules.found(figures, ["unserved-name"])}),
+        "paused_queues": sorted(figures.paused.queues),
+        "paused_names": sorted(figures.paused.names),
+        "dead_counted": dead_counted,
+        "lanes": [asdict(each) for each in limits.statuses(lanes, at, using=using)],
+        "lane_waits": [asdict(each) for each in figures.lane_waits],
+        "messages": asdict(messages.status(figures.workers, at, any_dead=any_dead, using=using)),
+        "schedules": [_schedule(each) for each in schedules_of(figures)],
+    }
+
+
+def _queue(queue: str, figures: Figures) -> dict[str, Any]:
+    backlog = figures.backlog(queue)
+    counts = {"ready": backlog.due + backlog.later, "due": backlog.due}
+    dead = {state.name.lower(): figures.dead_in(queue, state) for state in sorted(GIVEN_UP)}
+    return {
+        "queue": queue,
+        **{name: number.value for name, number in counts.items()},
+        "oldest_due_age": figures.ages_with_paused.get(queue),
+        "running": figures.running[queue],
+        "waiting": (backlog.limited + backlog.after).value,
+        "held": backlog.held.value,
+        # A part of them would show 0 for a queue that has thousands.
+        **{name: None if number.more else number.value for name, number in dead.items()},
+        "at_least": [name for name, number in counts.items() if number.more],
+    }
+
+
+def _has_jobs(queue: dict[str, Any]) -> bool:
+    return any(queue[name] for name in ("ready", "running", "waiting", "dead_lettered", "quarantined"))
+
+
+def _worker(worker: Worker, figures: Figures) -> dict[str, Any]:
+    return {
+        "name": worker.name,
+        "queues": worker.queues,
+        "excluded_queues": worker.excluded_queues or [],
+        "names": worker.names,
+        "concurrency": worker.concurrency,
+        "seen_ago": _ago(worker.seen_at, figures),
+    }
+
+
+def _ago(instant: Any, figures: Figures) -> float:
+    return max(0.0, seconds_between(instant, figures.at))
+
+
+def _schedule(status: Status) -> dict[str, Any]:
+    row = status.row
+    return {
+        "name": row.name,
+        "source": "stored" if row.is_stored else "code",
+        "rule": row.in_force,
+        "overridden": row.override is not None,
+        "last_at": status.last_at,
+        "next_at": next(map(to_utc, status.upcoming(1)), None),
+        "job_id": row.job_id,
+        "condition": status.condition,
+        "late_by": status.late_by,
+        "blocked_for": status.blocked_for,
+    }

@@ -1,0 +1,77 @@
+"""The doctor's answers: the store's own checks, and the rules' verdicts under the doctor's thresholds."""
+
+from collections.abc import Collection, Iterator, Sequence
+from datetime import datetime
+from functools import partial
+
+from django_backwave.monitoring import rules
+from django_backwave.monitoring.findings import Concern
+from django_backwave.store.doctor import Limits, Result, Severity
+from django_backwave.store.doctor.examine import Group, answers, groups
+from django_backwave.store.reads.figures import Bounds, Figures
+from django_backwave.store.reads.queues import MOST
+from django_backwave.store.reads.verdicts import LATE
+
+#: The most concerns that one check names.
+MOST_NAMED = 5
+
+#: The checks that find what this package never writes itself.
+ERRORS = {"stranded-children"}
+
+CHECKS = tuple(dict.fromkeys(rule.check for rule in rules.RULES.values() if rule.check))
+
+
+def examine(
+    *,
+    known: Collection[str] | None,
+    limits: Limits | None = None,
+    using: str,
+    others: Sequence[str] = (),
+    now: datetime | None = None,
+) -> list[Result]:
+    """Return the answer of every check, in a fixed order; writes nothing and holds no snapshot.
+
+    ``known`` are the job names that this code defines, None if that cannot be said. A check that cannot be
+    made says so instead of ending the others. The rules also judge the databases in ``others``.
+    """
+    limits = limits or Limits()
+    bounds = Bounds(dead=max(MOST, limits.dead + 1), waiting=max(MOST, limits.dead + 1), children=limits.rows)
+    figures, elsewhere = (
+        Figures(using, bounds, is_main=True, now=now),
+        [Figures(each, bounds) for each in others],
+    )
+    judged = [Group((check,), partial(_check, check, figures, elsewhere, limits)) for check in CHECKS]
+    all_groups = groups(known, judged, limits, using, now)
+    return [result for group in all_groups for result in answers(group, limits, using)]
+
+
+def _thresholds(limits: Limits) -> rules.Thresholds:
+    return {
+        **rules.ATTENTION,
+        "max_due_age": limits.due_age,
+        "max_dead": limits.dead,
+        "max_paused": limits.pause_age,
+        "require_served": LATE,  # a deploy may leave a queue alone for a moment
+        **dict.fromkeys(("lapsed", "untold", "schedule-late"), min(LATE, limits.due_age)),
+    }
+
+
+def _check(check: str, figures: Figures, elsewhere: Sequence[Figures], limits: Limits) -> Iterator[Result]:
+    def concerns(of: Figures) -> list[Concern]:
+        its = [name for name, rule in rules.RULES.items() if rule.check == check]
+        return list(rules.beyond(rules.found(of, its), _thresholds(limits)))
+
+    found = concerns(figures)
+    for other in (each for each in elsewhere if not (each.failed or each.absent)):
+        theirs = other.read(partial(concerns, other)) or []
+        found += [each._replace(text=f"{other.using}: {each.text}") for each in theirs]
+        if other.failed:
+            found.append(Concern(f"{other.using}: The database does not answer.", ""))
+    if named := found[:MOST_NAMED]:
+        more = " backwave_status lists the others." if named != found else ""
+        yield Result(
+            check=check,
+            severity=Severity.ERROR if check in ERRORS else Severity.WARNING,
+            text=" ".join(dict.fromkeys(each.text for each in named)) + more,
+            remedy=" ".join(dict.fromkeys(each.remedy for each in named)).strip(),
+        )

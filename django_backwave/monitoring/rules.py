@@ -1,0 +1,110 @@
+"""The one list of rules by which work counts as stuck. A feature that adds a way to wait adds its rule here.
+
+A rule yields what it finds, however small, and names the threshold that judges it. The overview, the health
+check, the metrics, ``backwave_status`` and the doctor differ only in their thresholds.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+from django_backwave.monitoring import findings
+from django_backwave.monitoring.findings import Concern
+from django_backwave.store.reads.figures import Figures
+from django_backwave.store.reads.verdicts import LATE
+
+#: The highest value that passes, by the name of a threshold or of one rule. A rule without one is not asked.
+type Thresholds = Mapping[str, float]
+
+#: The threshold that lets nothing pass.
+ANY = -math.inf
+
+#: Seconds after which a pause may have been forgotten.
+LONG_PAUSE = 3600.0
+
+
+class Rule(NamedTuple):
+    """``word`` is the overview's badge, and ``check`` the doctor's name for it, if the doctor asks it."""
+
+    word: str
+    threshold: str
+    check: str | None
+    find: Callable[[Figures], Iterable[Concern]]
+
+
+#: By the name that the metric ``backwave_needs_attention`` has for each.
+RULES = {
+    "given-up": Rule("given-up", "max_dead", "dead-letters", findings.given_up),
+    "held": Rule("held", "max_dead", "held-children", findings.held),
+    "failing": Rule("failing", "notice", None, findings.failing),
+    "late": Rule("late", "max_due_age", "late-jobs", findings.late),
+    "many-due": Rule("late", "max_due", None, findings.many_due),
+    "behind-limit": Rule("behind", "max_due_age", "behind-limits", findings.behind_limit),
+    "unsent": Rule("late", "max_due_age", "late-messages", findings.unsent),
+    "undelivered": Rule("late", "max_due_age", "late-deliveries", findings.undelivered),
+    "lapsed": Rule("late", "max_due_age", "lapsed-leases", findings.lapsed),
+    "stranded": Rule("held", "max_due_age", "stranded-children", findings.stranded),
+    "untold": Rule("late", "max_due_age", "untold-children", findings.untold),
+    "no-worker": Rule("unserved", "no_worker", None, findings.no_worker),
+    "unserved": Rule("unserved", "require_served", "unserved-queues", findings.unserved_queues),
+    "unserved-lane": Rule("unserved", "require_served", "unserved-lanes", findings.unserved_lanes),
+    "unserved-name": Rule("unserved", "require_served", "unserved-names", findings.unserved_names),
+    "undeclared-limit": Rule("unserved", "require_served", "stopped-lanes", findings.undeclared_limits),
+    "no-consumer": Rule("unserved", "require_served", "consumers", findings.no_consumer),
+    "consumer-stuck": Rule("blocked", "max_due_age", "consumers", findings.stuck_consumers),
+    "silent": Rule("silent", "notice", None, findings.silent),
+    "paused": Rule("paused", "max_paused", "pauses", findings.paused),
+    "limit-stopped": Rule("paused", "max_paused", "stopped-lanes", findings.stopped_limits),
+    "schedule-failing": Rule("failing", "max_due_age", "schedules", findings.failing_schedules),
+    "schedule-late": Rule("late", "max_due_age", "schedules", findings.late_schedules),
+    "schedule-blocked": Rule("blocked", "max_due_age", "schedules", findings.blocked_schedules),
+    "schedule-unserved": Rule("unserved", "require_served", "schedules", findings.unserved_schedules),
+    "schedule-paused": Rule("paused", "max_paused", "pauses", findings.paused_schedules),
+    "schedule-disputed": Rule("disputed", "notice", "schedules", findings.disputed_schedules),
+}
+
+#: What needs attention: on the overview, in the metrics, and in the warnings of ``backwave_status``.
+ATTENTION: Thresholds = {
+    "max_due_age": LATE,
+    "max_dead": 0,
+    "max_paused": LONG_PAUSE,
+    "require_served": ANY,
+    "no_worker": ANY,
+    "notice": ANY,
+    "schedule-failing": ANY,
+}
+
+
+def thresholds_of(options: Mapping[str, object]) -> dict[str, float]:
+    """Return the thresholds among the parameters of the health check, or the options of a command."""
+    numbers = {name: options.get(name) for name in ("max_due_age", "max_due", "max_dead", "max_paused")}
+    given = {name: value for name, value in numbers.items() if isinstance(value, int | float)}
+    return given | ({"require_served": ANY} if options.get("require_served") else {})
+
+
+def threshold_of(rule: str, thresholds: Thresholds) -> float:
+    """Return the highest value that passes a rule."""
+    return thresholds.get(rule, thresholds.get(RULES[rule].threshold, math.inf))
+
+
+def asked(thresholds: Thresholds) -> list[str]:
+    """Return the rules that have a threshold."""
+    return [name for name in RULES if threshold_of(name, thresholds) < math.inf]
+
+
+def found(figures: Figures, rules: Iterable[str]) -> Iterator[Concern]:
+    """Yield all that these rules find. Call it inside ``Figures.read``."""
+    for name in rules:
+        yield from (each._replace(rule=name, word=RULES[name].word) for each in RULES[name].find(figures))
+
+
+def beyond(concerns: Iterable[Concern], thresholds: Thresholds, *, excuse: bool = True) -> Iterator[Concern]:
+    """Yield what exceeds its threshold. Without ``excuse``, paused and later jobs count too."""
+    for each in concerns:
+        if each.value > threshold_of(each.rule, thresholds) and not (excuse and each.excused):
+            yield each
+
+
+def judge(figures: Figures, thresholds: Thresholds, *, excuse: bool = True) -> Iterator[Concern]:
+    """Yield what exceeds these thresholds, and read only what that takes."""
+    return beyond(found(figures, asked(thresholds)), thresholds, excuse=excuse)

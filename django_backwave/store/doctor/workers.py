@@ -1,0 +1,53 @@
+"""Checks for job names that nobody defines, and for workers that fell silent."""
+
+from collections import Counter
+from collections.abc import Collection, Iterator
+from datetime import datetime
+
+from django_backwave.models import Worker
+from django_backwave.reasons import WORDINGS
+from django_backwave.store.database import clock
+from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable, counted, listed
+from django_backwave.store.doctor.rows import Row
+from django_backwave.store.reads import monitor
+from django_backwave.store.reads.monitor import SILENCE
+
+#: Silent workers that are looked at.
+MOST = 100
+
+
+def check_names(
+    rows: list[Row], known: Collection[str] | None, *, using: str, now: datetime | None
+) -> Iterator[Result]:
+    """Report jobs, ready or running, whose names neither this code nor a live worker knows."""
+    if known is None:
+        raise Unavailable("the modules that define handlers cannot be imported; run manage.py check")
+    workers = monitor.live_workers(using=using, now=now)
+    served = {*known, *(name for worker in workers for name in worker.names)}
+    unknown = Counter(row.name for row in rows if row.name not in served)
+    if unknown:
+        names = [f"{name} ({count:,})" for name, count in unknown.most_common()]
+        yield Result(
+            check="unknown-names",
+            severity=Severity.WARNING,
+            text=f"{counted(len(unknown), 'job name')} that neither this code nor a live worker defines, "
+            f"in {unknown.total():,} of {counted(len(rows), 'job')} looked at: {listed(names)}.",
+            remedy=str(WORDINGS["name-unknown"].remedy),
+        )
+
+
+def check_silent(limits: Limits, *, using: str, now: datetime | None) -> Iterator[Result]:
+    """Report workers that lately fell silent and have not ended cleanly."""
+    at = clock.read(using, now)
+    lately = (clock.after(at, -limits.silent_age), clock.after(at, -SILENCE))
+    rows = Worker.objects.using(using).filter(seen_at__range=lately).order_by("-seen_at")
+    names = list(rows.values_list("name", flat=True)[: MOST + 1])
+    if names:
+        yield Result(
+            check="silent-workers",
+            severity=Severity.WARNING,
+            text=f"{counted(len(names), 'worker', most=MOST)} not seen for more than {SILENCE:g} s: "
+            f"{listed(names)}.",
+            remedy="Find out why they died or can't reach the database. This warning disappears after an "
+            "hour.",
+        )

@@ -1,0 +1,51 @@
+"""Finds the children that wait although no parent holds them any more."""
+
+from datetime import datetime
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.db.models import Q
+
+from django_backwave.core.latches import concerned
+from django_backwave.core.states import TERMINAL, WAITING
+from django_backwave.durations import seconds_between
+from django_backwave.models import Job
+from django_backwave.store.latches import rows
+
+
+class Forgotten(NamedTuple):
+    """``stranded``: their parent or latch is gone. ``untold``: the seconds since a parent of each ended."""
+
+    stranded: list[UUID]
+    untold: dict[UUID, float]
+
+
+def forgotten(at: datetime, *, most: int, using: str) -> Forgotten:
+    """Look at the first jobs that wait for others."""
+    waiting = Job.objects.using(using).filter(rows.AFTER_OTHERS).only("due_at").readable()
+    ids = list(waiting.order_by("queue").values_list("pk", flat=True)[:most])
+    if not ids:
+        return Forgotten([], {})
+    shut = rows.shut(using).alias(state=rows.column_of("parent_id"))
+    due = Q()
+    for state in sorted(TERMINAL):
+        due |= Q(state=state.value, if_failed__in=concerned(state))
+    # Each in one statement with the job's state, because a worker may be telling it just now.
+    sample: Any = waiting.filter(pk__in=ids).alias(
+        shut=rows.any_of(shut, "child_id"),
+        lost=rows.any_of(shut.filter(state=None, fresh=None), "child_id"),
+    )
+    stranded = sample.filter(Q(shut=None) | Q(lost__isnull=False)).values_list("pk", flat=True)
+    ends = shut.filter(due, child_id__in=ids).annotate(
+        end=rows.column_of("parent_id", "finished_at"),
+        child_due_at=rows.column_of("child_id", "due_at"),
+        child_state=rows.column_of("child_id"),
+    )
+    untold: dict[UUID, float] = {}
+    for child, end, due_at in ends.filter(child_state=WAITING).values_list("child_id", "end", "child_due_at")[
+        :most
+    ]:
+        # A child that was enqueued or requeued after the end has waited only since then.
+        seconds = min(seconds_between(end or due_at, at), seconds_between(due_at, at))
+        untold[child] = max(seconds, untold.get(child, seconds))
+    return Forgotten(sorted(stranded), untold)

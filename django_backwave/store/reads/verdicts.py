@@ -1,0 +1,24 @@
+"""What both ``why()`` and the rules of monitoring say of a wait, so that they can't disagree."""
+
+from collections.abc import Sequence
+
+from django_backwave.core.bridge import DELIVER, PUBLISH
+from django_backwave.models import Worker
+from django_backwave.reasons import Reason, reason
+
+#: Seconds after which a wait needs attention.
+LATE = 60.0
+
+#: The wording for each of the package's own jobs that is put off, and so never due for long, in an outage.
+PUT_OFF = {DELIVER: "undelivered", PUBLISH: "unsent"}
+
+
+def unserved(workers: Sequence[Worker], queue: str, name: str) -> Reason | None:
+    """Say why none of the live workers can run a job."""
+    serving = [each for each in workers if each.serves(queue)]
+    if not serving:
+        return reason("queue-unserved", queue=queue)
+    if any(name in each.names for each in serving):
+        return None
+    elsewhere = any(name in each.names for each in workers)
+    return reason("name-unknown/here" if elsewhere else "name-unknown", queue=queue, name=name)

@@ -1,0 +1,448 @@
+"""Every way in which work can wait or be stuck, against every tool, after six hours.
+
+A feature that adds a rule, or a cause to `why()`, adds a row to WAYS: the last tests fail without it.
+"""
+
+import json
+import re
+from collections.abc import Callable
+from datetime import timedelta
+from typing import NamedTuple
+from unittest import mock
+
+import pytest
+from django.conf import settings
+from django.db import OperationalError, connections
+from django.test import Client
+
+from django_backwave import enqueue_many, operations, schedules, why
+from django_backwave.amqp import publish, receivers
+from django_backwave.client import declarations, registry
+from django_backwave.core.bounds import LAST_ATTEMPT
+from django_backwave.core.bridge import DELIVER
+from django_backwave.core.outcome import Snoozed, Unroutable
+from django_backwave.exceptions import BrokerUnavailable
+from django_backwave.models import Job, Latch, Schedule
+from django_backwave.monitoring.rules import RULES
+from django_backwave.reasons import WORDINGS
+from django_backwave.store import heartbeat
+from django_backwave.store.database import clock as time
+from django_backwave.testing import run_jobs
+from tests.bridge.support import answers, echo  # noqa: F401
+from tests.docs.blocks import DOCS
+from tests.factories import FAILED, WORKER, claim
+from tests.latches.support import FATAL, end, finish, one, sweep
+from tests.limits import handlers as limited
+from tests.limits import support as lanes
+from tests.monitoring.support import BEARER, PAGE, counted, forget, scrape
+from tests.schedules.handlers import tick, unkeyable
+from tests.schedules.support import HOUR, declare, keeper, look, ticking
+from tests.why.support import serve
+from tests.why.test_schedules import run
+
+pytestmark = pytest.mark.django_db(databases=["default", "other"])
+
+TOOLS = ("overview", "health", "status", "doctor", "why")
+THRESHOLDS = {"max_due_age": 300, "max_dead": 0}
+LATER = timedelta(days=2)
+
+
+class Scene:
+    """What a row has to set itself up. A healthy worker is announced at the end, with the changes in `worker`."""
+
+    def __init__(self, clock, request):
+        self.clock, self.fixture, self.worker = clock, request.getfixturevalue, {}
+
+    def wait(self, about=None, **worker):
+        self.clock.advance(6 * HOUR)
+        self.worker = worker
+        return about
+
+    def announce(self):
+        healthy = {"names": registry.served_names(), "schedules": list(declarations.declared()), "now": None}
+        if not self.worker.get("none"):
+            serve(**healthy | self.worker)
+
+    def running(self, job, lease=10**6):
+        return claim(
+            job.task.queue_name, 1, worker=WORKER, lease=lease, using="default", now=time.read("default")
+        )[0]
+
+
+class Way(NamedTuple):
+    """`make` returns the job or the schedule's name to ask `why()` about. `clear` is what an operator does.
+
+    `meant` is the row of the docs' table of differences; without one, every tool must raise an alarm.
+    """
+
+    make: Callable
+    rules: str
+    codes: str = ""
+    meant: str = ""
+    clear: Callable | None = None
+
+
+QUIET = "A job is due later, follows a pace, runs, or comes after one that does"
+PAUSED, STOPPED = "A queue or a name is paused", "A schedule is paused, or a limit stopped"
+
+
+def ended(outcome, **options):
+    def make(scene):
+        finish(job := one(**options), outcome)
+        return scene.wait(job)
+
+    return make
+
+
+def paused(**what):
+    def make(scene):
+        job = one(queue_name="mail")
+        operations.pause(**what)
+        return scene.wait(job)
+
+    return make
+
+
+def slots_busy(scene):
+    scene.running(one(queue_name="mail")), one(queue_name="mail")
+    return scene.wait(one(queue_name="mail"), concurrency=1)
+
+
+def edited(**columns):
+    def make(scene):
+        Job.objects.filter(pk=(job := one()).id).update(**columns)
+        return scene.wait(job)
+
+    return make
+
+
+def running(lease=10**6, cancel=False, **worker):
+    def make(scene):
+        scene.running(job := one(), lease)
+        Job.objects.update(started_at=time.read("default"))
+        if cancel:
+            job.cancel()
+        return scene.wait(job, **worker)
+
+    return make
+
+
+def silent(scene):
+    job = running(worker="another")(scene)
+    serve(now=time.after(time.read("default"), -99))
+    return job
+
+
+def failing(scene):
+    finish(job := scene.wait() or one(), FAILED)
+    counted(10, "ValueError", name="step", now=time.read("default"))
+    return job
+
+
+def child(what):
+    def make(scene):
+        job = one(parent := one())
+        what(scene, parent)
+        return scene.wait(job)
+
+    return make
+
+
+def discard_all(_):
+    assert operations.discard_matching(name="step")
+    sweep()
+
+
+def in_lane(task, tenants, then=lambda started: None, *, start=True, **worker):
+    def make(scene):
+        *_, last = lanes.many(task, tenants)
+        then(lanes.start(lease=10**6, **({} if start else {"queue": "other"})))
+        return scene.wait(last, **worker)
+
+    return make
+
+
+def paced(scene):
+    *_, last = enqueue_many(limited.text, [((), {})] * 9)
+    scene.wait()
+    for job in lanes.start():
+        end(job)
+    return last
+
+
+def stopped(scene):
+    job = in_lane(limited.single, "a", start=False)(scene)
+    operations.set_limit("single", at_once=0)
+    return job
+
+
+def unsent(sequence=None, **worker):
+    def make(scene):
+        scene.fixture("answers")["paid"] = BrokerUnavailable("it is away")
+        publish("orders", "paid", 1, sequence=sequence)
+        scene.wait(**worker), run_jobs()
+        return Job.objects.get()
+
+    return make
+
+
+def undelivered(scene):
+    settings.BACKWAVE = settings.BACKWAVE | {"OTHER_DATABASES": ["other"]}
+    job = scene.wait(echo.using(outbox="other").enqueue(1))
+    with connections["default"].execute_wrapper(mock.Mock(side_effect=OperationalError("it is down"))):
+        assert [each.outcome for each in run_jobs(database="other")] == ["snoozed"]
+    serve(names=[DELIVER], using="other", now=None)
+    return job
+
+
+def consumer(**doing):
+    def make(scene):
+        settings.BACKWAVE = settings.BACKWAVE | {"RABBITMQ": {}}
+        monkeypatch = scene.fixture("monkeypatch")
+        monkeypatch.setattr(receivers, "_receivers", {"payments": mock.Mock(database="default")})
+        monkeypatch.setattr(
+            "django_backwave.management.commands.backwave_doctor.examine_bridge", lambda _: []
+        )
+        scene.wait()
+        if doing:
+            consume(None, **doing)
+
+    return make
+
+
+def consume(_, **doing):
+    healthy = {"queues": ["payments"], "busy_for": 1.0, "unacked": 0}
+    heartbeat.announce_consumer("host:2:c", using="default", **healthy | doing)
+
+
+def schedule(what=lambda scene: None, *, looks=True, **worker):
+    def make(scene):
+        ticking(overlap=False)
+        timetable = keeper()
+        scene.clock.advance(HOUR), look(timetable)
+        what(scene)
+        scene.wait(**worker)
+        if looks:
+            look(timetable)
+        return "tick"
+
+    return make
+
+
+def hangs(scene):
+    claim("default", 1, worker=WORKER, lease=10**6, using="default", now=time.read("default"))
+
+
+def dying(scene):
+    ticking(overlap=False)
+    timetable = keeper()
+    scene.wait(), look(timetable)
+    end(claim("default", 1, worker=WORKER, lease=60, using="default", now=time.read("default"))[0], FATAL)
+    return "tick"
+
+
+def failing_schedule(scene):
+    declare(unkeyable, "@hourly")
+    timetable = keeper()
+    scene.clock.advance(HOUR), look(timetable), scene.wait(), look(timetable)
+    return "unkeyable"
+
+
+def stored(scene):
+    schedules.put("tick", tick, "@yearly")
+    return scene.wait("tick", names=["other"])
+
+
+def disputed(scene):
+    ticking("@yearly"), keeper()
+    Schedule.objects.update(disputed_since=time.read("default"))
+    return scene.wait("tick", rules={"code:tick": "0 3 * * * UTC"})
+
+
+def cancel(job):
+    assert operations.cancel([job.id])
+
+
+WAYS = {
+    "nothing": Way(lambda scene: scene.wait(), "", meant=QUIET),
+    "no worker": Way(
+        lambda scene: scene.wait(none=True), "no-worker", meant="No worker is alive, and no job waits"
+    ),
+    # Ready.
+    "due later": Way(
+        lambda scene: scene.wait(one(run_after=time.read("default") + LATER)), "", "later", QUIET
+    ),
+    "snoozed": Way(ended(Snoozed(10**6)), "", "snoozed", QUIET),
+    "retried": Way(failing, "failing", "retry", "Many tries fail, and will be repeated"),
+    "due later, unserved": Way(
+        lambda scene: scene.wait(one(run_after=time.read("default") + LATER), queues=["other"]),
+        "",
+        "later queue-unserved",
+        "A job is due later, and nobody serves its queue",
+    ),
+    "no free slot": Way(slots_busy, "late", "slots-busy behind late"),
+    "not taken": Way(lambda scene: scene.wait(one()), "late", "not-known", clear=cancel),
+    "no worker for a job": Way(
+        lambda scene: scene.wait(one(), none=True), "late no-worker unserved", "no-worker"
+    ),
+    "unserved": Way(lambda scene: scene.wait(one(), queues=["other"]), "late unserved", "queue-unserved"),
+    "unknown name": Way(lambda scene: scene.wait(one(), names=[]), "late unserved-name", "name-unknown"),
+    "handed back": Way(ended(Unroutable("it does not fit")), "late", "no-route"),
+    "spent": Way(edited(attempt=LAST_ATTEMPT), "late", "spent", clear=cancel),
+    "paused queue": Way(paused(queue="mail"), "paused", "queue-paused", PAUSED),
+    "paused name": Way(paused(name="step"), "paused", "name-paused", PAUSED),
+    # Running.
+    "running": Way(running(), "", "running", QUIET),
+    "asked to stop": Way(running(cancel=True), "", "stopping", QUIET),
+    "silent": Way(silent, "silent", "worker-silent", "A worker is silent, and its leases last"),
+    "lapsed": Way(running(lease=60, none=True), "lapsed no-worker", "lease-lapsed"),
+    # Given up, and after others.
+    "dead-lettered": Way(ended(FATAL), "given-up", "given-up", clear=discard_all),
+    "quarantined": Way(
+        edited(state=6), "given-up", "set-aside", clear=lambda job: operations.discard([job.id])
+    ),
+    "after a running job": Way(child(Scene.running), "", "after", QUIET),
+    "after a dead job": Way(
+        child(lambda _, job: finish(job, FATAL)), "given-up held", "after-dead", clear=discard_all
+    ),
+    "after a deleted job": Way(
+        child(lambda _, job: Job.objects.filter(pk=job.id).delete()), "stranded", "after-lost", clear=cancel
+    ),
+    "after nothing": Way(
+        child(lambda _, job: (Latch.objects.all().delete(), finish(job))), "stranded", "waiting", clear=cancel
+    ),
+    "never told": Way(child(lambda _, job: job.cancel()), "untold", "after-untold", clear=lambda _: sweep()),
+    # Under a limit.
+    "turns": Way(in_lane(limited.resize, "a", start=False), "late", "limit-turn late"),
+    "hung holder": Way(
+        in_lane(limited.single, "aa"), "behind-limit", "limit-full limit-turn limit-full", clear=cancel
+    ),
+    "pace": Way(paced, "", "limit-closed limit-turn", QUIET),
+    "stopped": Way(stopped, "limit-stopped", "limit-stopped limit-turn", STOPPED),
+    "closed": Way(
+        in_lane(limited.single, "aa", lambda jobs: end(jobs[0], Snoozed(10**5, closes=True))),
+        "limit-stopped",
+        "limit-closed limit-turn",
+        "A limit is closed for over an hour",
+    ),
+    "undeclared": Way(
+        lambda scene: scene.wait(lanes.many(limited.single, "a")[0]),
+        "late undeclared-limit",
+        "limit-unknown limit-turn",
+    ),
+    "unserved lane": Way(
+        in_lane(limited.single, "a", start=False, queues=["other"]),
+        "late unserved-lane",
+        "queue-unserved limit-turn",
+    ),
+    # The bridge.
+    "unsent": Way(unsent(), "unsent", "snoozed unsent", clear=cancel),
+    "no link": Way(unsent(link_away_for=999), "unsent", "snoozed link-away"),
+    "stuck sequence": Way(unsent("order-1"), "unsent", "snoozed sequence-stuck"),
+    "undelivered": Way(undelivered, "undelivered", "on-its-way snoozed undelivered"),
+    "no consumer": Way(consumer(), "no-consumer", clear=consume),
+    "consumer without RabbitMQ": Way(consumer(queues=[]), "no-consumer"),
+    "hung consumer": Way(consumer(busy_for=6 * 3600), "consumer-stuck", clear=consume),
+    "unacked messages": Way(consumer(unacked=1), "consumer-stuck"),
+    # Schedules.
+    "blocked schedule": Way(schedule(hangs), "schedule-blocked", "schedule-blocked claimed schedule-next"),
+    "late schedule": Way(
+        schedule(lambda _: run_jobs(), looks=False), "schedule-late", "schedule-late schedule-next"
+    ),
+    "failing schedule": Way(failing_schedule, "schedule-failing", "schedule-failing schedule-next"),
+    "dying schedule": Way(dying, "given-up", "schedule-given-up given-up schedule-next"),
+    "unknown stored job": Way(
+        stored, "schedule-unserved", "schedule-unserved schedule-next", clear=schedules.delete
+    ),
+    "paused schedule": Way(
+        schedule(lambda _: (run_jobs(), schedules.pause("tick"))),
+        "schedule-paused",
+        "schedule-paused",
+        STOPPED,
+        schedules.resume,
+    ),
+    "disputed schedule": Way(
+        disputed, "schedule-disputed", "schedule-disputed schedule-next", "Workers disagree about a schedule"
+    ),
+}
+
+#: Causes that are no way to wait: the job has ended or is missing, or the cause lasts for a moment.
+NO_WAIT = {
+    *("succeeded", "cancelled", "discarded", "expired", "after-cancelled", "barrier", "key-busy"),
+    *(
+        "no-row",
+        "operated",
+        "unreadable",
+        "no-answer",
+        "no-schedule",
+        "any-moment",
+        "expiring",
+        "due-too-late",
+    ),
+}
+
+#: Causes of a job that is late, as in "not taken". They need another connection, or another release.
+ALSO_LATE = {"locked", "old-workers"}
+
+
+def table(heading):
+    """Return the rows of a table of docs/monitoring.md, by their first cell."""
+    text = (DOCS / "monitoring.md").read_text().partition(f"| {heading} |")[2].partition("\n\n")[0]
+    rows = (line.strip("| ").split(" | ") for line in text.splitlines()[2:])
+    return {first: others for first, *others in rows}
+
+
+def alarms(browser, about, **thresholds):
+    """Return which tools raise an alarm, the rules of the metric, and the codes of `why()`."""
+    forget()
+    thresholds |= THRESHOLDS
+    flags = [f"--{name.replace('_', '-')}={value}" for name, value in thresholds.items()]
+    metrics = {
+        key.split()[-1] for key, count in scrape().items() if key.startswith("needs_attention") and count
+    }
+    page = browser.get(PAGE).text
+    words = set(re.findall('<li data-word="(.*?)">', page))
+    health = Client().get("/backwave/health", {"require_served": 1, **thresholds}, headers=BEARER)
+    answer = about and (schedules.why(about) if isinstance(about, str) else why(about))
+    code, status = run("status", "--json", "--require-served", *flags)
+    assert "data-cut" not in page
+    assert words <= {RULES[rule].word for rule in metrics}
+    assert bool(words) == bool(metrics) == ("All is well" not in page)
+    assert metrics <= {"no-worker"} or json.loads(status)["warnings"] or json.loads(status)["problems"]
+    raised = (words, health.status_code == 503, code, run("doctor")[0], answer and answer.act)
+    codes = [each.code for each in answer.reasons] if answer else []
+    return {tool for tool, is_red in zip(TOOLS, raised, strict=True) if is_red}, metrics, codes
+
+
+@pytest.mark.parametrize("name", WAYS)
+def test_every_tool_says_what_it_should(name, superuser, clock, request):
+    way, scene = WAYS[name], Scene(clock, request)
+    about = way.make(scene)
+    scene.announce()
+    cells = dict(zip(TOOLS, table("Situation")[way.meant] if way.meant else ["yes"] * 5, strict=True))
+    expected = {tool for tool in TOOLS if cells[tool] == "yes" and (about or tool != "why")}
+
+    assert alarms(superuser, about) == (expected, set(way.rules.split()), way.codes.split())
+    if "max_paused" in cells["health"]:
+        assert alarms(superuser, about, max_paused=3600)[0] == expected | {"health", "status"}
+    if way.clear:
+        way.clear(about)
+        assert alarms(superuser, None) == (set(), set(), [])
+
+
+def test_every_rule_has_a_row_here_and_in_the_docs():
+    documented = {name: row for names, row in table("Rule").items() for name in re.findall("`(.*?)`", names)}
+
+    assert {rule for way in WAYS.values() for rule in way.rules.split()} == RULES.keys() - {"many-due"}
+    assert list(documented) == list(RULES)
+    for name, rule in RULES.items():
+        assert rule.threshold in ("notice", "no_worker") or rule.threshold in documented[name][1].replace(
+            "-", "_"
+        )
+
+
+def test_every_cause_and_every_difference_has_a_row():
+    tried = {code for way in WAYS.values() for code in way.codes.split()}
+
+    assert {wording.partition("/")[0] for wording in WORDINGS} - NO_WAIT - ALSO_LATE == tried
+    assert {way.meant for way in WAYS.values()} - {""} == set(table("Situation"))
