@@ -13,6 +13,9 @@ from django_backwave import Backoff, GiveUp, JobContext, Limit, job, schedule
 from shop import gateway, middle
 from shop.models import Entry, Order, Stock
 
+#: The queue that the worker of `manage.py shop` leaves alone, to show a job that nobody takes.
+UNSERVED = "abroad"
+
 
 @job(
     queue_name="receipts",
@@ -21,16 +24,20 @@ from shop.models import Entry, Order, Stock
     backoff=Backoff(base=2, cap=300),
     takes_context=True,
 )
-def send_receipt(context: JobContext, order_id: int) -> dict[str, str]:
+def send_receipt(context: JobContext, order_id: int, declined: bool = False) -> dict[str, str]:
     """Charge an order's amount and keep the receipt.
 
     It may run twice: a worker may die, or lose its lease, after the gateway was called. So the call
     carries a key that is the same in every attempt, and the gateway charges once for each key. The
     write to the order may be repeated as it is: it is the same value each time.
+
+    With ``declined`` the first attempt gives up, and leaves a dead letter that succeeds when it is requeued.
     """
     order = Order.objects.filter(pk=order_id).first()
     if order is None:
         raise GiveUp(f"order {order_id} has been deleted")
+    if declined and context.attempt == 1:
+        raise GiveUp(f"the card for order {order_id} was declined")
     receipt = gateway.charge(
         key=context.idempotency_key("charge"),
         order=order.pk,

@@ -18,7 +18,8 @@ from django.views.decorators.http import require_POST, require_safe
 
 from django_backwave.amqp import publish
 from django_backwave.models import Job
-from shop.jobs import pack_parcel, send_receipt, tell_customer
+from shop import gateway
+from shop.jobs import UNSERVED, pack_parcel, send_receipt, tell_customer
 from shop.lines import JobLine, OrderCard
 from shop.models import Order
 
@@ -26,6 +27,9 @@ PRICES = {"book": 1250, "lamp": 3900, "chair": 8900}  # in cents
 
 #: How many orders the page lists.
 NEWEST = 20
+
+#: The orders of a rush: more than the gateway's limit lets in at once.
+RUSH = 8
 
 
 class OutOfStock(Exception):
@@ -98,6 +102,48 @@ def place_order(request: HttpRequest) -> HttpResponse:
         return _page(request, form, failure=_what_is_left(order, error), status=409)
     messages.success(request, f"Order {order.pk} was placed.")
     return _to(order)
+
+
+@require_POST
+def decline(request: HttpRequest) -> HttpResponse:
+    """Place an order whose payment is given up, so that its parcel is held until an operator decides."""
+    with transaction.atomic():
+        order = _any_order()
+        paid = send_receipt.enqueue(order.pk, declined=True)
+        order.receipt_job, order.parcel_job = paid.id, pack_parcel.using(after=paid).enqueue(order.pk).id
+        order.save()
+    messages.warning(request, f"The card for order {order.pk} will be declined. See the admin's overview.")
+    return _to(order)
+
+
+@require_POST
+def misroute(request: HttpRequest) -> HttpResponse:
+    """Place an order whose payment goes to a queue that no worker serves."""
+    with transaction.atomic():
+        order = _any_order()
+        order.receipt_job = send_receipt.using(queue_name=UNSERVED).enqueue(order.pk).id
+        order.save()
+    messages.warning(
+        request, f"No worker will take the payment of order {order.pk}. See the admin's overview."
+    )
+    return _to(order)
+
+
+@require_POST
+def rush(request: HttpRequest) -> HttpResponse:
+    """Place many orders while the gateway hangs, so that some wait behind its limit."""
+    with transaction.atomic():
+        placed = [_any_order() for _ in range(RUSH)]
+        gateway.hold(*(order.pk for order in placed))
+        for order in placed:
+            order.receipt_job = send_receipt.enqueue(order.pk).id
+            order.save()
+    messages.warning(request, f"The gateway hangs for {RUSH} orders. See the admin's overview in a minute.")
+    return _to(placed[-1])
+
+
+def _any_order() -> Order:
+    return Order.objects.create(email="ada@example.com", item="book", amount=PRICES["book"])
 
 
 @require_POST

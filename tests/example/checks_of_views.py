@@ -14,7 +14,7 @@ from shop import views
 from shop.jobs import pack_parcel, send_receipt
 from shop.models import Order
 
-from django_backwave import JobState
+from django_backwave import JobState, operations
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 
@@ -72,6 +72,32 @@ def test_an_order_that_is_packed_too(client: Client) -> None:
         runs = run_jobs()
     assert [run.result.task.name for run in runs] == ["send_receipt", "pack_parcel", "tell_customer"]
     assert runs[0].result.output["receipt"] in runs[-1].result.output
+
+
+@pytest.mark.parametrize(
+    ("operate", "end"), [(operations.requeue, JobState.SUCCEEDED), (operations.discard, JobState.CANCELLED)]
+)
+def test_a_declined_card_holds_the_parcel_until_an_operator_decides(client, operate, end) -> None:
+    client.post(reverse("shop:decline"))
+    run_jobs(raise_errors=False)
+    order = Order.objects.get()
+    paid, packed = (Job.objects.get(pk=each) for each in (order.receipt_job, order.parcel_job))
+    assert (paid.job_state, packed.job_state) == (JobState.DEAD_LETTERED, JobState.WAITING)
+    assert "was declined" in newest(client)
+
+    operate([paid.pk])
+    with mock.patch("time.sleep"):
+        run_jobs()
+
+    assert [job.job_state for job in Job.objects.all()] == [end, end]
+
+
+def test_a_rush_is_more_than_the_limit_and_the_gateway_holds_all_of_it(client: Client) -> None:
+    with mock.patch.object(views.gateway, "hold") as hold:
+        client.post(reverse("shop:rush"))
+
+    hold.assert_called_once_with(*(job.payload["args"][0] for job in Job.objects.order_by("pk")))
+    assert Job.objects.count() > 5
 
 
 def test_a_failure_afterwards_leaves_neither(client: Client) -> None:

@@ -15,6 +15,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connection
 
 from django_backwave.management.arguments import whole
+from shop.jobs import UNSERVED
 from shop.serve import Together, stop_signals
 
 HOST = "127.0.0.1"
@@ -56,7 +57,9 @@ class Command(BaseCommand):
 
     def _run(self, together: Together, port: int, password: str) -> None:
         server = together.start("web server", "runserver", "--noreload", f"{HOST}:{port}", quiet=True)
-        worker = together.start("worker", "backwave_worker", "--shutdown-timeout", SHUTDOWN)
+        worker = together.start(
+            "worker", "backwave_worker", "--exclude-queue", UNSERVED, "--shutdown-timeout", SHUTDOWN
+        )
         if "RABBITMQ" in settings.BACKWAVE:
             together.start("consumer", "backwave_consume", "--declare", "--shutdown-timeout", SHUTDOWN)
         if together.wait_for(lambda: _answers(port), within=PATIENCE):
