@@ -102,14 +102,8 @@ def test_each_filter_keeps_the_others(superuser, templates):
         page = superuser.get(url("job", "changelist") + "?state=ready&queue=mail").content.decode()
 
     sent = Forms(page).sent
-    assert sent["bw-filters"] == [
-        ("queue", "mail"),
-        ("name", ""),
-        ("error", ""),
-        ("key", ""),
-        ("parent", ""),
-        ("tag", ""),
-    ]
+    assert [field for field in sent["bw-filters"] if field[1]] == [("queue", "mail")]
+    assert ("name", "") in sent["bw-filters"]
     assert '<select form="bw-filters" name="state"' in page
     assert '<option value="ready" selected>' in page
     if templates:

@@ -8,11 +8,12 @@ from django.db import transaction
 from django.utils import timezone
 from shop import jobs
 
-from django_backwave import operations
+from django_backwave import operations, schedules
 from django_backwave.core.outcome import ErrorInfo, Failed
 from django_backwave.core.tally import Kind, minute_of
+from django_backwave.models import Job, Outgoing
 from django_backwave.store import tally
-from tests.factories import claimed, report, send
+from tests.factories import claimed, ready, report, send
 from tests.why.support import serve
 
 
@@ -21,6 +22,21 @@ def give_up(name, error, count, queue="retired"):
     """Dead-letter jobs. The shop's worker sees nothing before the commit."""
     failed = Failed(ErrorInfo(class_path=f"shop.{error}", message="", traceback=""), final=True)
     send(*(report(claimed(name=name, queue=queue, now=None), failed) for _ in range(count)), now=None)
+
+
+def something_on_each_page():
+    """Dead letters, a waiting job, a stored schedule and a stuck sequence. The worker leaves them alone."""
+    give_up("shop.themed", "Rare", 1, jobs.UNSERVED)
+    give_up("shop.themed", "Common", 4, jobs.UNSERVED)
+    ready(name="shop.themed", queue=jobs.UNSERVED, now=timezone.now())
+    schedules.put("themed-report", jobs.take_once, "0 7 29 feb *", args=[1])
+    Outgoing.objects.create(sequence="themed", message={}, created_at=timezone.now())
+
+
+def clear_each_page():
+    Job.objects.filter(name="shop.themed").delete()
+    schedules.remove("themed-report")
+    Outgoing.objects.filter(sequence="themed").delete()
 
 
 def busy_week():
