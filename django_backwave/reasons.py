@@ -124,6 +124,7 @@ WORDINGS = {
         _("It is in the outbox of the database %(database)s. What follows is about its delivery from there.")
     ),
     "operated": Wording(_("%(actor)s acted on it %(time)s ago: %(result)s.")),
+    "operated/anonymous": Wording(_("Somebody acted on it %(time)s ago: %(result)s.")),
     "unreadable": Wording(
         _("Its row holds a value that does not fit its column."),
         _("Correct the row in the database."),
@@ -140,6 +141,16 @@ WORDINGS = {
         _("It was cancelled %(time)s ago; by whom is not recorded."), _REQUEUE, operation="requeue"
     ),
     "cancelled/by": Wording(_("It was cancelled %(time)s ago by %(actor)s."), _REQUEUE, operation="requeue"),
+    "discarded": Wording(
+        _("It was given up, and discarded %(time)s ago; by whom is not recorded."),
+        _("Requeue it only if the work was not done in another way."),
+        operation="requeue",
+    ),
+    "discarded/by": Wording(
+        _("It was given up, and discarded %(time)s ago by %(actor)s."),
+        _("Requeue it only if the work was not done in another way."),
+        operation="requeue",
+    ),
     "expired": Wording(
         _("It expired %(time)s ago while waiting to start, and was cancelled."),
         _REQUEUE,
@@ -219,6 +230,16 @@ WORDINGS = {
         _("Requeue the job %(job)s, and the others follow by themselves."),
         act=True,
     ),
+    "after-dead/discarded": Wording(
+        _("It comes after %(name)s, the job %(job)s, which was discarded."),
+        _("To start without it, use Run now. Otherwise cancel this job."),
+        act=True,
+    ),
+    "after-dead/far/discarded": Wording(
+        _("The jobs before it are held up by %(name)s, which was discarded."),
+        _("Use Run now on the jobs that wait for the job %(job)s, or cancel them."),
+        act=True,
+    ),
     "after-lost/far": Wording(
         _("The jobs before it are held up by the job %(job)s, which is gone."),
         _("Use Run now on the job %(child)s, or cancel it."),
@@ -238,6 +259,11 @@ WORDINGS = {
     "after-cancelled/gone": Wording(
         _("It was cancelled because it comes after the job %(job)s, which is gone."),
         _("Use Run again if the work is still wanted."),
+    ),
+    "after-cancelled/discarded": Wording(
+        _("It was cancelled because it comes after the job %(job)s, which was discarded."),
+        _("To run it without that job, requeue it and then use Run now."),
+        operation="requeue",
     ),
     "after-cancelled": Wording(
         _("It was cancelled because it comes after the job %(job)s, which was %(state)s."),

@@ -70,6 +70,7 @@ WHERE = {
 NOT_FIRST = (
     "admin/test_identity.py",
     "admin/test_paging.py",
+    "admin/test_rows.py",
     "admin/test_schedules.py",
     "bridge/test_operating.py",
     "core/test_driver_properties.py",

@@ -13,10 +13,8 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave.admin import display
 from django_backwave.admin.filters import TypedFilter
 from django_backwave.admin.paging import WINDOW, Page, Position, Walk, read_page
-from django_backwave.core.typed import read_name
 from django_backwave.models.readable import is_sound, is_unreadable
 from django_backwave.store.unreadable import require
 
@@ -80,11 +78,8 @@ class KeysetChangeList(ChangeList):
             return Page(rows=list(rows.readable()[: self.list_per_page]))
         page = self._page(request, search)
         for spec in () if page.rows else self._typed:
-            value = spec.value() or ""
-            if spec.lookup == "exact" or not any(value in each for each in spec.known):
-                name = read_name(value, spec.known)
-                if name.nearest:
-                    messages.warning(request, display.unknown(name))
+            if (value := spec.value()) and (hint := spec.hint(value, self.root_queryset)):
+                messages.warning(request, hint)
         return page
 
     def _page(self, request: HttpRequest, search: Q) -> Page:

@@ -14,7 +14,15 @@ from django_backwave.admin import display
 from django_backwave.admin.base import VIEW_PAYLOAD
 from django_backwave.admin.links import address, linked
 from django_backwave.client.notes import Progress, Word
-from django_backwave.core.states import FAILURES, PENDING, REQUEUEABLE, UNFINISHED, AttemptOutcome, JobState
+from django_backwave.core.states import (
+    FAILURES,
+    GIVEN_UP,
+    PENDING,
+    REQUEUEABLE,
+    UNFINISHED,
+    AttemptOutcome,
+    JobState,
+)
 from django_backwave.durations import NOTHING, duration, seconds_between
 from django_backwave.models import Attempt, Job, Worker
 from django_backwave.models.action import Action
@@ -45,6 +53,7 @@ class JobPage:
     reasons: list[Reason]
     may_cancel: bool
     may_requeue: bool
+    may_discard: bool
     may_operate: bool
     due_input: str
     time_zone: str
@@ -70,11 +79,14 @@ def job_page(
     """
     state = display.state_of(job)
     attempts = monitor.history(job.pk, secrets=secrets, using=using)
+    reasons = for_user(explain(job.pk, using=using, now=now).reasons, may_operate=may["operate"])
+    is_discarded = reasons[0].code == "discarded"
     return JobPage(
-        state=display.state_badge(job),
-        reasons=for_user(explain(job.pk, using=using, now=now).reasons, may_operate=may["operate"]),
+        state=display.badge(_("discarded"), "quiet") if is_discarded else display.state_badge(job),
+        reasons=reasons,
         may_cancel=may["cancel"] and state in UNFINISHED and job.cancel_requested_at is None,
         may_requeue=may["requeue"] and state in REQUEUEABLE,
+        may_discard=may["discard"] and state in GIVEN_UP,
         may_operate=may["operate"] and state in PENDING,
         due_input=display.for_input(job.due_at),
         time_zone=timezone.get_current_timezone_name(),
@@ -91,9 +103,9 @@ def job_page(
     )
 
 
-def took(job: Any, now: datetime) -> SafeString:
-    """Return how long the handler ran, or has been running; for a job that has not run, its age."""
-    if display.state_of(job) is JobState.RUNNING or job.finished_at:
+def took(job: Any, now: datetime, *, is_discarded: bool = False) -> SafeString:
+    """Return how long the handler ran, or has been running; the age of a waiting or discarded job."""
+    if (display.state_of(job) is JobState.RUNNING or job.finished_at) and not is_discarded:
         end = job.finished_at or now
         if job.started_at:
             ran = duration(seconds_between(job.started_at, end))

@@ -2,13 +2,15 @@
 
 from collections.abc import Collection
 from functools import cached_property
+from typing import Any
 
-from django.db.models import Q
+from django.db.models import Q, QuerySet
 from django.utils.translation import gettext_lazy as _
 
 from django_backwave.admin.filters import MOST_SUGGESTIONS, TypedFilter
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import LANE_LENGTH
+from django_backwave.core.limits import limit_of
 from django_backwave.core.states import READY, WAITING
 from django_backwave.core.typed import cleaned
 from django_backwave.store.database import clock
@@ -79,3 +81,7 @@ class LaneFilter(TypedFilter):
     def condition(self, value: str) -> Q:
         """Keep the jobs of that lane or limit."""
         return of_lane(value)
+
+    def hint(self, value: str, visible: QuerySet[Any]) -> str:
+        """Check the limit only: the nearest tenant would be another customer."""
+        return super().hint(limit_of(value), visible)

@@ -21,6 +21,7 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import has_row_locks, patience, unlocked, writing
+from django_backwave.store.ends import DISCARDED
 from django_backwave.store.keys import remember_outcomes
 from django_backwave.store.latches.pins import refuse_pinned
 from django_backwave.store.latches.rows import any_of, column_of
@@ -104,7 +105,7 @@ def prune(
     ``keep_done`` is for succeeded and cancelled jobs, ``keep_dead`` for dead-lettered and quarantined ones,
     in seconds; None keeps them forever. Their attempts go in the same transaction, and so does whatever
     another app's models hang on Job, by its own ``on_delete``; a job that it protects stays. Keys remember
-    how their last job ended.
+    how their last job ended. Discarded jobs are kept for the longer of both times.
 
     ``past`` is how far the prunes before have come, written here for the next one; behind the last old job it
     begins again. ``looks``: how many times to look for each state, None: until there are enough, or no more.
@@ -119,7 +120,8 @@ def prune(
                 using=using,
             )
         if count < limit and not failures.is_enough:
-            count += _prune_state(state, end, free, limit - count, past, looks, failures, using)
+            goes = free & _unless_discarded(state, keep_dead, at)
+            count += _prune_state(state, end, goes, limit - count, past, looks, failures, using)
     return count
 
 
@@ -187,7 +189,16 @@ def _old(keep_done: float | None, keep_dead: float | None, at: datetime, using: 
     """Yield what is old and can go, one state at a time."""
     free = _unprotected(at, using)
     for state, end in _ends(keep_done, keep_dead, at):
-        yield Q(state=state.value, finished_at__lt=end) & free
+        yield Q(state=state.value, finished_at__lt=end) & free & _unless_discarded(state, keep_dead, at)
+
+
+def _unless_discarded(state: JobState, keep_dead: float | None, at: datetime) -> Q:
+    """Return the condition that keeps a discard from shortening the time for which a dead letter is kept."""
+    if state is not JobState.CANCELLED:
+        return Q()
+    if keep_dead is None:
+        return ~DISCARDED
+    return ~DISCARDED | Q(finished_at__lt=clock.after(at, -min(keep_dead, LONGEST_KEEP)))
 
 
 def _ends(

@@ -89,3 +89,8 @@ def secretive(kind: str) -> Job:
 
 
 KINDS = ("ready", "running", "running again", "succeeded", "dead", "unroutable")
+
+
+def uncapped_counts(statements) -> list[str]:
+    """Return the statements that count rows, except for the capped counts of the states."""
+    return [sql for sql in statements if "COUNT(" in sql and not sql.endswith("LIMIT 1001) subquery")]

@@ -134,9 +134,3 @@ def test_a_tag_is_not_offered_to_who_may_not_see_payloads(viewer, tagged):
     assert viewer.get(url("job", "changelist"), {"tag": "vip"}).status_code in (302, 400)
     seer = staff("seer", "view_job", "view_payload")
     assert listed(seer, tag="vip") == [tagged[2], tagged[0]]
-
-
-def test_nothing_is_done_to_all_that_have_a_tag(superuser, tagged):
-    """The page for that knows no tags, and must not leave them out."""
-    text = superuser.get(url("job", "changelist"), {"tag": "vip"}).content.decode()
-    assert "bw-matching" not in text

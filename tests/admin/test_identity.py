@@ -16,7 +16,7 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Key, Operation
 from django_backwave.store import keys
 from django_backwave.store.operate import actions
-from tests.admin.conftest import SECRETS, VIEWS, staff, told, url
+from tests.admin.conftest import SECRETS, VIEWS, staff, told, uncapped_counts, url
 from tests.factories import LEASE, NOW, WORKER, after, claim, contents, ready, row
 from tests.store.test_again import keyed as generation
 
@@ -42,7 +42,7 @@ def press(client, job, verb="run_again", **form):
 
 def run_selected(client, *jobs, action="run_again_selected"):
     selected = [str(job.pk) for job in jobs]
-    post = {"action": action, "_selected_action": selected, "index": 0}
+    post = {"action": action, "_selected_action": selected, "index": 0, "confirmed": "yes"}
     return client.post(url("job", "changelist"), post, follow=True)
 
 
@@ -58,7 +58,7 @@ def page_of(client, job):
 
 
 def buttons(text):
-    return re.findall(r"<button[^>]*>([^<]+)</button>", text.partition("bw-head")[2])
+    return re.findall(r'<(?:button|a class="button")[^>]*>([^<…]+)', text.partition("bw-head")[2])
 
 
 # The filter.
@@ -130,7 +130,7 @@ def test_what_is_no_key_gives_a_message_and_no_job(superuser, key):
     assert not found.context["cl"].result_list
 
 
-def test_nothing_is_counted_and_each_page_is_as_dear(superuser):
+def test_no_count_is_full_and_each_page_is_as_dear(superuser):
     for number in range(60):
         generation(f"k:{number % 3}", state=JobState.SUCCEEDED)
 
@@ -139,8 +139,8 @@ def test_nothing_is_counted_and_each_page_is_as_dear(superuser):
     with CaptureQueriesContext(connections["default"]) as many:
         listed(superuser, key="k:1", queue="default")
 
-    assert not [each["sql"] for each in (*few, *many) if "COUNT(" in each["sql"]]
-    assert len(many) <= len(few) + 2, "the time, and the sessions' own"
+    assert not uncapped_counts(each["sql"] for each in (*few, *many))
+    assert len(many) <= len(few) + 3, "the time, the arguments, and the sessions' own"
 
 
 def test_a_bound_is_told(superuser, monkeypatch):
@@ -370,7 +370,7 @@ def test_the_list_runs_them_again_and_counts(superuser):
     [
         (JobState.READY, ["Cancel job"]),
         (JobState.SUCCEEDED, ["Run again as a new generation"]),
-        (JobState.DEAD_LETTERED, ["Run again as a new generation", "Requeue job"]),
+        (JobState.DEAD_LETTERED, ["Discard job", "Run again as a new generation", "Requeue job"]),
         (JobState.CANCELLED, ["Run again as a new generation", "Requeue job"]),
     ],
 )
@@ -388,7 +388,7 @@ def test_nothing_is_offered_while_another_generation_is_unfinished(superuser):
 
     text = page_of(superuser, old)[1]
 
-    assert buttons(text) == []
+    assert buttons(text) == ["Discard job"]
     assert "Generation 2 of its key is unfinished" in text
 
 
@@ -414,7 +414,9 @@ def test_looking_does_nothing_and_strangers_and_forgeries_are_refused(superuser)
     forger.force_login(User.objects.get())
     before = everything()
 
-    assert superuser.get(url("job", "run_again", old.pk)).url == url("job", "change", old.pk)
+    assert "charged once more" in superuser.get(url("job", "run_again", old.pk)).content.decode()
+    ticked = {"action": "run_again_selected", "index": 0, "_selected_action": [old.pk]}
+    assert "Run 1 job again?" in superuser.post(url("job", "changelist"), ticked).content.decode()
     assert forger.post(url("job", "run_again", old.pk)).status_code == 403
     assert Client().post(url("job", "run_again", old.pk)).url.startswith("/admin/login/")
     for unknown in ("0190a0a0-0000-7000-8000-000000000000", "nonsense", "a_00b"):

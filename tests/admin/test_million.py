@@ -11,7 +11,7 @@ from django.db import connection
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
-from tests.admin.conftest import url
+from tests.admin.conftest import uncapped_counts, url
 from tests.conformance.meter import work
 from tests.factories import after
 from tests.filled import TABLE, filled
@@ -85,6 +85,12 @@ LISTS = {
     "cancelled": "?state=cancelled",
     "waiting": "?state=waiting",
     "quarantined": "?state=quarantined",
+    "waiting in a lane": "?waits=limited&lane=mail",
+    "waiting for others": "?waits=after",
+    "due": "?waits=due&state=ready",
+    "ended before": "?state=succeeded&until={instant}",
+    "rare lane": "?lane=rare/a",
+    "rare error": "?state=dead-lettered&error=rare",
     "queue": "?queue=queue-2",
     "name": "?name=job_3",
     "rare queue": "?queue=rare",
@@ -131,11 +137,11 @@ def opened(client, page):
 
 
 def assert_bounded(sent, looked_at):
-    """Assert that nothing counts, and that nothing reads the whole table."""
+    """Assert that every count is capped, and that nothing reads the whole table."""
     if connection.vendor == "sqlite":
         assert looked_at <= MOST_WORK
     for sql, params in sent:
-        assert "COUNT(" not in sql or sql.endswith("LIMIT 10001) ahead")
+        assert not uncapped_counts([sql]) or sql.endswith("LIMIT 10001) ahead")
         if connection.vendor == "postgresql" and TABLE in sql:
             with connection.cursor() as cursor:
                 cursor.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {sql}", params)
@@ -162,8 +168,8 @@ class TestMillion:
         print(f"{connection.vendor} {query or 'all'}: {looked_at} steps, {len(sent)} queries")  # noqa: T201
         assert_bounded(sent, looked_at)
         tracks = 2 * 21 if connection.vendor == "sqlite" and "ready" in query else 0
-        assert len(sent) - tracks <= 16
-        if "rare" not in query and not re.search("waiting|quarantined|q=0190", query):
+        assert len(sent) - tracks <= 26
+        if "rare" not in query and not re.search("waiting|limited|=after|quarantined|q=0190", query):
             assert response.context["cl"].result_list
 
     def test_pages_follow_each_other_at_depth(self, superuser):

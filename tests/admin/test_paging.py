@@ -14,7 +14,7 @@ from django_backwave.admin import paging
 from django_backwave.admin.jobs import JobAdmin
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from tests.admin.conftest import told, url
+from tests.admin.conftest import told, uncapped_counts, url
 from tests.factories import NOW, after, claimed, ready
 
 pytestmark = pytest.mark.django_db
@@ -177,11 +177,11 @@ def test_a_short_page_says_that_it_goes_on(superuser, monkeypatch):
     assert flat(walk(superuser, "?name=rare")[0]) == [hit.pk]
 
 
-def test_nothing_is_counted(superuser, crowd, django_assert_max_num_queries):
+def test_no_count_is_full(superuser, crowd, django_assert_max_num_queries):
     for query in QUERIES:
-        with django_assert_max_num_queries(24) as queries:
+        with django_assert_max_num_queries(34) as queries:
             superuser.get(JOBS + query)
-        assert not [sql for sql in (each["sql"] for each in queries.captured_queries) if "COUNT(" in sql]
+        assert not uncapped_counts(each["sql"] for each in queries.captured_queries)
 
 
 def test_search_by_the_whole_id(superuser, crowd):

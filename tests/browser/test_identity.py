@@ -14,7 +14,12 @@ from tests.example.running import RunningShop
 # Once is enough: the shop has a database of its own.
 pytestmark = [pytest.mark.browser, pytest.mark.process, pytest.mark.only_on("sqlite")]
 
-RUN_AGAIN = "form[action*=run_again] button"
+
+def run_again(browser: Browser) -> None:
+    """Press the button on a job's page, and answer its question."""
+    for button in ("a[href*=run_again]", "#content-main form button"):
+        with browser.another_page():
+            browser.click(button)
 
 
 def finished_with_key(browser: Browser, shop: RunningShop, key: str) -> str:
@@ -38,8 +43,7 @@ def test_settled_work_is_run_again_from_its_page(browser: Browser, shop: Running
     assert "receipt:7" in browser.text("[aria-labelledby=bw-key]")
     browser.shoot("30-admin-job-with-key")
 
-    with browser.another_page():
-        browser.click(RUN_AGAIN)
+    run_again(browser)
 
     assert "enqueued as generation 2" in browser.text(".messagelist")
     assert "this job" in browser.text(".bw-here")
@@ -60,8 +64,7 @@ def test_settled_work_is_run_again_from_its_page(browser: Browser, shop: Running
 def test_generations_are_found_by_their_key(browser: Browser, shop: RunningShop) -> None:
     browser.open(finished_with_key(browser, shop, "receipt:<8> & Co"))
     log_in(browser, shop)
-    with browser.another_page():
-        browser.click(RUN_AGAIN)
+    run_again(browser)
 
     open_in_admin(browser, shop, "django_backwave/job/")
     browser.one(".bw-typed input[name=key]").send_keys("receipt:<8> & Co")
@@ -78,8 +81,7 @@ def test_the_keys(browser: Browser, shop: RunningShop) -> None:
     address = finished_with_key(browser, shop, "k" * 255)
     browser.open(address)
     log_in(browser, shop)
-    with browser.another_page():
-        browser.click(RUN_AGAIN)
+    run_again(browser)
     with browser.at_width(NARROWEST):
         assert browser.overflow() <= 0
 

@@ -13,15 +13,21 @@ from django_backwave.core.states import AttemptOutcome
 from django_backwave.core.tally import ABANDONED
 from django_backwave.models import Attempt, Job
 from django_backwave.models.fields import ExactTextField
+from django_backwave.models.readable import Readable
 
 
 def last_errors(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:
     """Return the short error class of each job's last attempt; empty if that had no error."""
+    attempts = last_attempts(jobs, using=using).only("job_id", "outcome", "error_class")
+    return {each.job_id: error_of(each) for each in attempts.readable()}
+
+
+def last_attempts(jobs: Sequence[Job], *, using: str) -> Readable[Attempt]:
+    """Return the record of each job's last attempt."""
     last = Q(pk__in=())
     for job in jobs:
         last |= Q(job_id=job.pk, number=job.attempt)
-    attempts = Attempt.objects.using(using).filter(last).only("job_id", "outcome", "error_class")
-    return {each.job_id: error_of(each) for each in attempts.readable()}
+    return Attempt.objects.using(using).filter(last)
 
 
 def error_of(attempt: Attempt) -> str:

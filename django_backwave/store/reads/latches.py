@@ -1,21 +1,31 @@
 """Reads a job's parents and children, and what holds a waiting job up."""
 
 from collections import Counter
+from collections.abc import Collection
 from datetime import datetime
 from itertools import batched
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.db.models import QuerySet
+from django.db.models import OuterRef, QuerySet, Subquery
 
-from django_backwave.core.latches import ARMED, IfFailed, Side, concerned
-from django_backwave.core.states import CANCELLED, REQUEUEABLE, TERMINAL, UNFINISHED, WAITING, JobState
+from django_backwave.core.latches import ARMED, HOLD, IfFailed, Side, concerned
+from django_backwave.core.states import (
+    CANCELLED,
+    GIVEN_UP,
+    REQUEUEABLE,
+    TERMINAL,
+    UNFINISHED,
+    WAITING,
+    JobState,
+)
 from django_backwave.durations import seconds_between
 from django_backwave.instants import to_utc
 from django_backwave.models import Job, Latch
 from django_backwave.models.job import STATE_LABELS
 from django_backwave.reasons import Reason, reason
 from django_backwave.store.latches import rows
+from django_backwave.store.reads import discarded
 
 #: Seconds after which a sweep should have told a child.
 UNTOLD = 60.0
@@ -57,12 +67,40 @@ def held_by_failures(*, using: str) -> QuerySet[Job]:
 
 def waiting_children(job_ids: list[UUID], *, most: int, using: str) -> int:
     """Count the children that a cancel of these jobs would cancel too."""
-    unfinished = [pk for pk, state in rows.states(job_ids, using).items() if state in UNFINISHED]
-    latches = rows.shut(using).filter(
-        parent_id__in=unfinished, if_failed__in=(IfFailed.WAIT, IfFailed.CANCEL)
-    )
+    return _children(job_ids, UNFINISHED, (IfFailed.WAIT, IfFailed.CANCEL), most, using)
+
+
+def held_children(job_ids: Collection[UUID], *, most: int, using: str) -> int:
+    """Count the children that a discard of these jobs would cancel."""
+    return _children(job_ids, GIVEN_UP, (IfFailed.WAIT, HOLD), most, using)
+
+
+def _children(
+    job_ids: Collection[UUID], among: Collection[int], if_failed: Collection[str], most: int, using: str
+) -> int:
+    parents = [pk for pk, state in rows.states(job_ids, using).items() if state in among]
+    latches = rows.shut(using).filter(parent_id__in=parents, if_failed__in=if_failed)
     waiting = latches.alias(state=rows.column_of("child_id")).filter(state=JobState.WAITING.value)
     return len(set(waiting.values_list("child_id", flat=True)[:most]))
+
+
+class Holder(NamedTuple):
+    """A job that another one waits for, and whether there are more."""
+
+    parent_id: UUID
+    has_others: bool
+
+
+def holders(child_ids: Collection[UUID], *, using: str) -> dict[UUID, Holder]:
+    """Return one parent that each job still waits for, a failed one if there is any, in one statement."""
+    shut = rows.shut(using).only("parent_id").readable().filter(child_id=OuterRef("pk")).values("parent_id")
+    failed = shut.alias(state=rows.column_of("parent_id")).filter(state__in=REQUEUEABLE)
+    columns = (Subquery(each) for each in (failed[:1], shut[:1], shut[1:2]))
+    return {
+        child: Holder(dead or first, second is not None)
+        for child, dead, first, second in rows.jobs(child_ids, using).values_list("pk", *columns)
+        if first is not None
+    }
 
 
 def why_waiting(job: Job, at: datetime, *, using: str) -> list[Reason]:
@@ -84,13 +122,22 @@ def why_waiting(job: Job, at: datetime, *, using: str) -> list[Reason]:
             groups["after" if state in UNFINISHED else "after-dead"].append(values)
             if state == WAITING:
                 behind.add(parent)
-    found = [reason(code, count=len(parents), **parents[0]) for code, parents in groups.items() if parents]
+    found = [_after(code, len(parents), parents[0], using) for code, parents in groups.items() if parents]
     if not (groups["after-lost"] or groups["after-dead"]):
         found[:0] = _further_up(behind, using)
     if untold and (not found or max(untold) >= UNTOLD):
         seconds = max(0.0, *untold)
         found.append(reason("after-untold/late" if seconds >= UNTOLD else "after-untold", seconds=seconds))
     return found
+
+
+def _after(wording: str, count: int, parent: dict[str, Any], using: str) -> Reason:
+    """Word a wait for a parent, and never advise to requeue one that was discarded."""
+    if parent.get("state") == JobState.CANCELLED.label and discarded.among(
+        [UUID(parent["job"])], using=using
+    ):
+        wording = f"{wording}/discarded"
+    return reason(wording, count=count, **parent)
 
 
 def _further_up(level: set[UUID], using: str) -> list[Reason]:
@@ -117,8 +164,8 @@ def _further_up(level: set[UUID], using: str) -> list[Reason]:
         if dead:
             parent = min(dead)
             name = rows.jobs([parent], using).values_list("name", flat=True).first()
-            state = JobState(dead[parent]).label
-            return [reason("after-dead/far", count=len(dead), job=str(parent), name=name, state=state)]
+            values = {"job": str(parent), "name": name, "state": JobState(dead[parent]).label}
+            return [_after("after-dead/far", len(dead), values, using)]
         level = {parent for parent, *_, state in latches if state == WAITING} - seen
         seen |= level
         if not level:
@@ -134,5 +181,6 @@ def why_cancelled(job: Job, *, using: str) -> Reason | None:
     ]:
         if not rows.jobs([parent], using).exists():
             return reason("after-cancelled/gone", job=str(parent), state=None)
-        return reason("after-cancelled", job=str(parent), state=JobState(state or CANCELLED).label)
+        wording = "after-cancelled/discarded" if discarded.among([parent], using=using) else "after-cancelled"
+        return reason(wording, job=str(parent), state=JobState(state or CANCELLED).label)
     return None

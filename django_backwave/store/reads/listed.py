@@ -1,11 +1,24 @@
 """Selects and counts jobs for the admin's list, at a cost that does not grow with their number."""
 
+from typing import Any
 from uuid import UUID
 
-from django.db.models import Q
+from django.db.models import Count, OuterRef, Q, QuerySet, Subquery
 
 from django_backwave.core.limits import lane_of
+from django_backwave.core.states import PENDING, JobState
+from django_backwave.models import Attempt, Job, Tag
+from django_backwave.models.fields import by_instant
 from django_backwave.store.orders import waiting_jobs
+from django_backwave.store.reads.failures import last_error_path
+from django_backwave.store.reads.queues import Number
+from django_backwave.store.tags import tagged
+
+#: Where the count of a state ends, and among how many jobs it looks for those of a user who sees only some.
+MOST_COUNTED, MOST_SEEN = 1_000, 5_000
+
+#: The newest rows in which errors and tags are looked up.
+RECENT = 1_000
 
 
 def of_lane(lane: str) -> Q:
@@ -20,3 +33,47 @@ def first_waiting(where: Q, *, most: int, using: str) -> list[UUID]:
     """Return the first waiting jobs in their index that meet a condition on queue and lane."""
     jobs = waiting_jobs(using).filter(where).only("pk").readable()
     return list(jobs.order_by("queue").values_list("pk", flat=True)[:most])
+
+
+def count(state: JobState, limited_to: QuerySet[Job] | None, *, using: str) -> Number:
+    """Count the jobs of a state, or those of them that are in ``limited_to``."""
+    jobs = _by_index(state, using)
+    if limited_to is None:
+        number, is_all = jobs[: MOST_COUNTED + 1].count(), True
+    else:
+        own = Subquery(limited_to.filter(pk=OuterRef("pk")).order_by().values("pk")[:1])
+        found = jobs.annotate(own=own)[: MOST_SEEN + 1].aggregate(seen=Count("pk"), number=Count("own"))
+        number, is_all = found["number"], found["seen"] <= MOST_SEEN
+    return Number(value=min(number, MOST_COUNTED), more=number > MOST_COUNTED or not is_all)
+
+
+def _by_index(state: JobState, using: str) -> QuerySet[Job]:
+    """Return a state's jobs in the order of its index. Without one, PostgreSQL may read the whole table."""
+    jobs = Job.objects.using(using).filter(state=state.value)
+    if state in PENDING:
+        return jobs.order_by("queue")
+    column = "finished_at" if state.is_terminal else "lease_expires_at"
+    return jobs.order_by(by_instant(column, descending=True))
+
+
+def recent_errors(visible: QuerySet[Job]) -> set[str]:
+    """Return the dotted error classes of the visible ones among the newest dead letters and attempts."""
+    dead: Any = _by_index(JobState.DEAD_LETTERED, visible.db)
+    attempts = Attempt.objects.using(visible.db).only("job_id", "error_class").readable().order_by("-pk")
+    ids = {*dead.only("pk").readable().values_list("pk", flat=True)[:RECENT]}
+    ids |= {pk for pk, error in attempts.values_list("job_id", "error_class")[:RECENT] if error}
+    paths = visible.filter(pk__in=ids).order_by().values_list(last_error_path(), flat=True)
+    return {path for path in paths if path and isinstance(path, str)}
+
+
+def recent_tags(visible: QuerySet[Job]) -> set[tuple[str, str]]:
+    """Return key and value of the newest tags, as far as their jobs are visible."""
+    tags = Tag.objects.using(visible.db).readable().order_by("-pk")
+    rows = list(tags.values_list("job_id", "key", "value")[:RECENT])
+    own = set(visible.filter(pk__in={row[0] for row in rows}).order_by().values_list("pk", flat=True))
+    return {(key, value) for job_id, key, value in rows if job_id in own}
+
+
+def has_tag(visible: QuerySet[Job], key: str, value: str) -> bool:
+    """Whether one of the newest jobs with a tag is visible."""
+    return visible.filter(pk__in=tagged(key, value, limit=RECENT, using=visible.db)).exists()

@@ -30,6 +30,7 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
 from django_backwave.store.database.timeouts import time_limit
 from django_backwave.store.reads import (
+    discarded,
     generations,
     lane_waits,
     latches,
@@ -119,9 +120,8 @@ def _missing(job_id: UUID, at: datetime, using: str) -> Iterator[Reason]:
             seconds = _age(made_at(job_id), at)
     yield reason("no-row" if seconds is None else "no-row/dated", database=using, seconds=seconds)
     for each in monitor.actions_on(job_id, limit=MOST_NAMED, using=using):
-        yield reason(
-            "operated", actor=each.actor, verb=each.verb, result=each.result, seconds=_age(each.at, at)
-        )
+        wording, actor = ("operated", each.actor) if each.actor else ("operated/anonymous", None)
+        yield reason(wording, actor=actor, verb=each.verb, result=each.result, seconds=_age(each.at, at))
 
 
 class _Inquiry:
@@ -193,15 +193,25 @@ class _Inquiry:
 
     def _ended(self) -> Iterator[Reason]:
         job = self.job
-        if job.attempt >= LAST_ATTEMPT:
+        is_discarded = job.state == JobState.CANCELLED and discarded.among([job.pk], using=self.using)
+        if job.attempt >= LAST_ATTEMPT and not is_discarded:
             is_barrier = job.state == JobState.CANCELLED and job.cancel_requested_at is None
             yield reason("barrier" if is_barrier else "spent")
             return
-        yield self._cancelled() if job.state == JobState.CANCELLED else self._dead()
+        if is_discarded:
+            yield self._discarded()
+        else:
+            yield self._cancelled() if job.state == JobState.CANCELLED else self._dead()
         if job.key is not None:
             other = generations.unfinished(job.queue, job.key, using=self.using)
             if other is not None and other.pk != job.pk:  # it may just have been requeued itself
                 yield reason("key-busy", job=str(other.pk))
+
+    def _discarded(self) -> Reason:
+        actions = monitor.actions_on(self.job.pk, using=self.using)
+        actor = next((each.actor or None for each in actions if each.verb == "discard"), None)
+        seconds = self._since(self.job.finished_at)
+        return reason("discarded/by" if actor else "discarded", actor=actor, seconds=seconds)
 
     def _cancelled(self) -> Reason:
         job, asked = self.job, self.job.cancel_requested_at

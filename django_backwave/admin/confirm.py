@@ -1,0 +1,98 @@
+"""The page that asks before jobs are discarded or run again."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
+
+from django.http import HttpRequest, HttpResponse
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from django_backwave.admin import display, rows
+from django_backwave.admin.links import address, linked
+from django_backwave.admin.operations import DISCARD, RUN_AGAIN, Operation
+from django_backwave.conf import jobs_database
+from django_backwave.core.bounds import MOST_PARENTS, NOTE_LENGTH
+from django_backwave.core.states import GIVEN_UP, TERMINAL
+from django_backwave.models import Job
+from django_backwave.store.reads import latches
+
+if TYPE_CHECKING:
+    from django_backwave.admin.jobs import JobAdmin
+
+#: The field by which the list's action knows that the question has been answered.
+CONFIRMED = "confirmed"
+
+
+def asks_about(operation: Operation, job: Job) -> bool:
+    """Whether the operation asks first, and could change this job."""
+    if operation is DISCARD:
+        return job.state in GIVEN_UP
+    return operation is RUN_AGAIN and job.key is not None and job.state in TERMINAL
+
+
+def page(
+    request: HttpRequest,
+    model_admin: JobAdmin,
+    operation: Operation,
+    job_ids: Collection[UUID],
+    *,
+    back: str,
+    hidden: Collection[tuple[str, Any]] = (),
+) -> HttpResponse:
+    """Show the jobs and what will happen. The form goes to the same address, with ``hidden`` values."""
+    count = len(job_ids)
+    if operation is DISCARD:
+        title = ngettext("Discard %(count)d job?", "Discard %(count)d jobs?", count)
+        effect = _(
+            "A dead-lettered or quarantined job is closed without running. It keeps its history, no longer "
+            "counts as given up, and Requeue all leaves it alone."
+        )
+        warning, button = _children(job_ids), _("Discard")
+    else:
+        title = ngettext("Run %(count)d job again?", "Run %(count)d jobs again?", count)
+        effect = _("The work of a finished job with a key is enqueued as a new generation, due now.")
+        warning = _("Everything that it did is done again: a customer who was charged is charged once more.")
+        button = _("Run again")
+    return model_admin.render(
+        request,
+        "confirm",
+        title % {"count": count},
+        effect=effect,
+        warning=warning,
+        button=button,
+        jobs=table(request, model_admin, job_ids),
+        longest_note=NOTE_LENGTH if operation is DISCARD else None,
+        hidden=hidden,
+        back=back,
+    )
+
+
+def _children(job_ids: Collection[UUID]) -> str:
+    count = latches.held_children(job_ids, most=MOST_PARENTS, using=jobs_database())
+    if not count:
+        return ""
+    text = ngettext(
+        "This also cancels %(count)s job that comes next, and so on. To let it run, use Run now on it first.",
+        "This also cancels %(count)s jobs that come next, and so on. To let them run, use Run now on them "
+        "first.",
+        count,
+    )
+    return text % {"count": f"{count:,}{'+' * (count == MOST_PARENTS)}"}
+
+
+def table(request: HttpRequest, model_admin: JobAdmin, job_ids: Collection[UUID]) -> list[tuple[Any, ...]]:
+    """Return id, name and state of those jobs that the user may see, as the list shows them."""
+    visible: Any = model_admin.get_queryset(request)
+    jobs = list(visible.filter(pk__in=job_ids).defer(*model_admin.list_defer).readable().order_by("-pk"))
+    details, site = model_admin.details(request, jobs), model_admin.admin_site.name
+    return [
+        (
+            linked(address("job_change", job.pk, site=site), display.short_id(job.pk)),
+            rows.name_cell(job, details[job.pk]),
+            rows.state_cell(job, details[job.pk]),
+        )
+        for job in jobs
+    ]

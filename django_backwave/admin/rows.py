@@ -1,0 +1,140 @@
+"""What tells one job from another in a list: its arguments, its error, and what it waits for.
+
+A page of rows costs a fixed number of queries.
+"""
+
+import json
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+from uuid import UUID
+
+from django.db.models import QuerySet
+from django.utils.html import format_html, format_html_join
+from django.utils.safestring import SafeString
+from django.utils.translation import gettext as _
+
+from django_backwave.admin import display
+from django_backwave.admin.links import address, linked
+from django_backwave.core.jsontext import decode_json
+from django_backwave.core.states import CANCELLED, GIVEN_UP, PENDING, REQUEUEABLE, WAITING, JobState
+from django_backwave.models import Job
+from django_backwave.models.job import STATE_LABELS
+from django_backwave.store.operate.pause import Pauses, pauses
+from django_backwave.store.reads import discarded, excerpts, latches
+from django_backwave.store.reads.failures import last_errors
+
+#: The characters that are shown of one value, and of a whole line.
+VALUE, LINE = 40, 120
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Details:
+    """What a row shows besides the job's own columns. Each text is empty if there is nothing to show."""
+
+    arguments: str
+    error: str
+    message: str
+    waits_for: list[Any]
+    is_discarded: bool
+
+
+def details(
+    jobs: Sequence[Job], *, may_read: Callable[[Job], bool], visible: QuerySet[Job], site: str
+) -> dict[UUID, Details]:
+    """Return the details of jobs. ``may_read`` a job's secrets; only ``visible`` parents are named."""
+    using = visible.db
+    closed = discarded.among([job.pk for job in jobs if job.state == CANCELLED], using=using)
+    failed = [
+        job
+        for job in jobs
+        if job.state in GIVEN_UP or job.pk in closed or (job.state in PENDING and job.failures)
+    ]
+    errors = last_errors(failed, using=using)
+    readable = [job for job in jobs if may_read(job)]
+    payloads = excerpts.payloads(readable, using=using)
+    messages = excerpts.messages([job for job in failed if job in readable], using=using)
+    parents = _parents([job.pk for job in jobs if job.state == WAITING and job.lane is None], visible, site)
+    paused = pauses(using=using) if any(job.state in PENDING for job in jobs) else None
+    return {
+        job.pk: Details(
+            arguments=arguments_line(payloads.get(job.pk, "")),
+            error=errors.get(job.pk, ""),
+            message=_line(messages.get(job.pk, "")),
+            waits_for=[*_waits(job, parents, site), *_paused(job, paused)],
+            is_discarded=job.pk in closed,
+        )
+        for job in jobs
+    }
+
+
+def name_cell(job: Job, its: Details) -> SafeString:
+    """Return the job's name and queue, with its arguments below."""
+    name = display.name_and_queue(job)
+    if not its.arguments:
+        return name
+    return format_html('{}<code class="bw-arguments">{}</code>', name, its.arguments)
+
+
+def state_cell(job: Job, its: Details, *, error_url: str = "") -> SafeString:
+    """Return the job's state, with what it waits for and its last error below."""
+    state = display.badge(_("discarded"), "quiet") if its.is_discarded else display.state_badge(job, bar=True)
+    message = its.message and format_html('<span class="bw-said" dir="auto">{}</span>', its.message)
+    lines = filter(None, (*its.waits_for, its.error and linked(error_url, its.error), message))
+    below = format_html_join("", '<span class="bw-below bw-detail">{}</span>', ((line,) for line in lines))
+    return format_html("{}{}", state, below)
+
+
+def arguments_line(payload: str) -> str:
+    """Return arguments as a call has them, ``7, to="a@b.example"``, from their JSON or its beginning."""
+    try:
+        call = decode_json(payload)
+        named = (f"{name}={_value(value)}" for name, value in call["kwargs"].items())
+        return _line(", ".join([*map(_value, call["args"]), *named]))
+    except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
+        return _line(payload.removeprefix('{"args":[').removeprefix('],"kwargs":{'))
+
+
+def _value(value: Any) -> str:
+    text = json.dumps(value, ensure_ascii=False)
+    # Cut in the middle: paths and addresses differ at their ends.
+    return text if len(text) <= VALUE else f"{text[: VALUE // 2]}…{text[1 - VALUE // 2 :]}"
+
+
+def _line(text: str) -> str:
+    """Return a text as one short line, with escapes for what a page can't hold or would not show."""
+    line = " ".join(text.split())
+    line = line if len(line) <= LINE else f"{line[: LINE - 1]}…"
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in line)
+
+
+def _waits(job: Job, parents: dict[UUID, SafeString], site: str) -> Iterator[SafeString]:
+    if job.pk in parents:
+        yield parents[job.pk]
+    elif job.state == WAITING and job.lane:
+        url = address("job_changelist", site=site, query={"waits": "limited", "lane": job.lane})
+        yield format_html(_("in the lane {lane}"), lane=linked(url, job.lane.removesuffix("/")))
+
+
+def _paused(job: Job, paused: Pauses | None) -> Iterator[str]:
+    if paused is not None and job.state in PENDING:
+        if job.queue in paused.queues:
+            yield _("its queue is paused")
+        if job.name in paused.names:
+            yield _("its name is paused")
+
+
+def _parents(child_ids: list[UUID], visible: Any, site: str) -> dict[UUID, SafeString]:
+    """Return for each job the line that names one of the jobs that it waits for."""
+    holders = latches.holders(child_ids, using=visible.db)
+    shown = visible.filter(pk__in=[each.parent_id for each in holders.values()]).readable()
+    known = {pk: (name, state) for pk, name, state in shown.values_list("pk", "name", "state")}
+    lines = {}
+    for child, (parent, has_others) in holders.items():
+        name, state = known.get(parent, ("", None))
+        url = address("job_change", parent, site=site) if name else ""
+        job = linked(url, format_html("{} {}", name.rpartition(".")[2], display.short_id(parent)))
+        if state in REQUEUEABLE:
+            job = format_html("{} ({})", job, STATE_LABELS[JobState(state or CANCELLED)])
+        lines[child] = format_html(_("after {job} and others") if has_others else _("after {job}"), job=job)
+    return lines

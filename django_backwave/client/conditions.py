@@ -1,0 +1,43 @@
+"""Checks the filters of the operations on many jobs, and turns them into a condition."""
+
+from datetime import datetime
+
+from django.db.models import Q
+
+from django_backwave.client.notes import Tag, words
+from django_backwave.client.payload import check_name, check_queue, checked_instant, checked_word, shown
+from django_backwave.core.bounds import LANE_LENGTH
+from django_backwave.core.states import JobState
+
+
+def matching(
+    queue: str | None,
+    name: str | None,
+    state: JobState | None,
+    enqueued_before: datetime | None,
+    tag: Tag | None,
+    lane: str | None,
+    error: str | None = None,
+) -> Q:
+    """Return the condition that a job matches all that is given. Raises TypeError or ValueError."""
+    # Not at the top: ``operations`` may be imported before the models are ready.
+    from django_backwave.store.reads.failures import failed_with
+    from django_backwave.store.reads.listed import of_lane
+    from django_backwave.store.tags import ids_with
+
+    earlier = None if enqueued_before is None else checked_instant(enqueued_before, "enqueued_before")
+    if state is not None and not isinstance(state, JobState):
+        raise TypeError(f"state must be a JobState, such as JobState.READY; got {shown(state)}.")
+    number = None if state is None else state.value
+    queue = None if queue is None else check_queue(queue, "the condition")
+    name = None if name is None else check_name(name, "the condition")
+    values = {"queue": queue, "name": name, "state": number, "enqueued_at__lt": earlier}
+    given: dict[str, object] = {key: value for key, value in values.items() if value is not None}
+    if tag is not None:
+        given["pk__in"] = ids_with(*words([tag])[0])
+    where = Q(**given) if error is None else Q(**given) & failed_with(error)
+    if lane is not None:
+        where &= of_lane(checked_word(lane, "The lane", LANE_LENGTH, 'For example: "mail/acme".'))
+    if not where:
+        raise ValueError("Give at least one condition: queue, name, state, enqueued_before, tag or lane.")
+    return where

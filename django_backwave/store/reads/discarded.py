@@ -1,0 +1,15 @@
+"""Tells discarded jobs from other cancelled ones, without reading their causes, which may be secret."""
+
+from collections.abc import Collection
+from itertools import batched
+from uuid import UUID
+
+from django_backwave.models import Job
+from django_backwave.store.ends import DISCARDED
+from django_backwave.store.latches.rows import BATCH
+
+
+def among(job_ids: Collection[UUID], *, using: str) -> set[UUID]:
+    """Return those of the jobs that are discarded."""
+    jobs = Job.objects.using(using).filter(DISCARDED).values_list("pk", flat=True)
+    return {pk for batch in batched(job_ids, BATCH) for pk in jobs.filter(pk__in=batch)}

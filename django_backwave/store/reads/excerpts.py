@@ -1,0 +1,29 @@
+"""Reads the beginnings of arguments and error messages for a page of jobs: the whole texts may be huge."""
+
+from collections.abc import Sequence
+from uuid import UUID
+
+from django.db.models import CharField
+from django.db.models.functions import Substr
+
+from django_backwave.models import Job
+from django_backwave.store.reads.failures import last_attempts
+
+#: The characters that are read of a payload, and of a message.
+PAYLOAD, MESSAGE = 4_000, 300
+
+
+def payloads(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:
+    """Return the beginning of each job's payload, as JSON text."""
+    rows = Job.objects.using(using).filter(pk__in=[job.pk for job in jobs]).only("payload").readable()
+    return dict(rows.values_list("pk", _beginning("payload", PAYLOAD)))
+
+
+def messages(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:
+    """Return the beginning of the message of each job's last attempt."""
+    rows = last_attempts(jobs, using=using).only("job_id", "message").readable()
+    return dict(rows.values_list("job_id", _beginning("message", MESSAGE)))
+
+
+def _beginning(column: str, length: int) -> Substr:
+    return Substr(column, 1, length, output_field=CharField())
