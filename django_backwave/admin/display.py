@@ -18,6 +18,7 @@ from django_backwave.durations import NOTHING, duration, seconds_between
 from django_backwave.instants import to_utc
 from django_backwave.models import Job
 from django_backwave.models.job import STATE_LABELS
+from django_backwave.store.reads.figures import TIME_LIMIT, Figures
 
 # Tones are classes of the style sheet; the words say the same without any colour.
 _TONES = {
@@ -191,8 +192,12 @@ def listed(values: Iterable[str], *, most: int = 5) -> SafeString | str:
     rest = len(names) - most
     if rest <= 0:
         return shown or NOTHING
-    more = ngettext("and %(count)d more", "and %(count)d more", rest) % {"count": rest}
-    return format_html("{} {}", shown, more)
+    return format_html("{} {}", shown, and_more(rest))
+
+
+def and_more(count: int) -> str:
+    """Return how many are left out, if any are."""
+    return ngettext("and %(count)d more", "and %(count)d more", count) % {"count": count} if count > 0 else ""
 
 
 def unknown(name: Name) -> str:
@@ -206,3 +211,15 @@ def unknown(name: Name) -> str:
 def name_and_queue(job: Job) -> SafeString:
     """Return a job's name with its queue below, which saves the lists a column."""
     return two_lines(job_name(job.name), _("queue %(queue)s") % {"queue": job.queue})
+
+
+def gap(figures: Figures) -> str:
+    """Return why numbers are missing."""
+    if figures.timed_out:
+        text = _(
+            "The database %(database)s did not answer within %(seconds)g seconds. "
+            "Shown is what came before that."
+        )
+    else:
+        text = _("A read of the database %(database)s failed. Run manage.py backwave_doctor for the cause.")
+    return text % {"database": figures.using, "seconds": TIME_LIMIT}

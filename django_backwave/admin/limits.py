@@ -18,6 +18,7 @@ from django_backwave.admin.base import ReadOnlyAdmin
 from django_backwave.admin.links import address, linked
 from django_backwave.admin.numbers import FractionField, WholeField
 from django_backwave.admin.operations import OPERATE, actor_of
+from django_backwave.admin.table import TEXT, Table
 from django_backwave.client import gates as typed
 from django_backwave.client.limits import checked_numbers
 from django_backwave.conf import jobs_database
@@ -76,7 +77,7 @@ class LimitAdmin(ReadOnlyAdmin):
         ]
         unknown = display.badge(_("seen by no worker"), "warn")
         rows += [(name, unknown, "", "", f"{waiting[name]:,}", "") for name in waiting if name not in rules]
-        table = {"title": _("Limits"), "head": (_("Limit"), *_GATE, _("Numbers")), "rows": rows}
+        table = Table(_("Limits"), dict.fromkeys((_("Limit"), *_GATE, _("Numbers")), TEXT), rows)
         return self.render(request, "limits", _("Limits"), table=table)
 
     def changeform_view(
@@ -147,7 +148,7 @@ class LimitAdmin(ReadOnlyAdmin):
             ]
         return {
             "facts": facts,
-            "tables": [table for table in tables if table["rows"]],
+            "tables": [table for table in tables if table.rows],
             "doubts": [doubt.text for doubt in typed.if_unused(key, using)],
             "is_closed": store.closings(key, gate.at, using=using).exists(),
         }
@@ -163,7 +164,7 @@ class LimitAdmin(ReadOnlyAdmin):
         )
         return [(_("Together with"), format_html_join(", ", "{} {}", shown))] if others else []
 
-    def _tenants(self, gate: Gate, lanes: list[tuple[str, str, int]]) -> dict[str, Any]:
+    def _tenants(self, gate: Gate, lanes: list[tuple[str, str, int]]) -> Table:
         """Return the tenants with the most waiting jobs, and those that are closed or have own numbers."""
         using, waiting = jobs_database(), Counter[str]()
         for lane, _queue, count in lanes:
@@ -178,9 +179,9 @@ class LimitAdmin(ReadOnlyAdmin):
             (self._link(lane), *_cells(its, its.held), f"{waiting[lane]:,}")
             for lane, its in limits.gates(keys, gate.at, using=using).items()
         ]
-        return {"title": _("Tenants"), "head": (_("Lane"), *_GATE), "rows": rows}
+        return Table(_("Tenants"), dict.fromkeys((_("Lane"), *_GATE), TEXT), rows)
 
-    def _jobs(self, request: HttpRequest, title: Any, ids: list[Any], at: datetime) -> dict[str, Any]:
+    def _jobs(self, request: HttpRequest, title: Any, ids: list[Any], at: datetime) -> Table:
         site = self.admin_site
         visible: Any = (
             site.get_model_admin(Job).get_queryset(request) if site.is_registered(Job) else Job.objects.none()
@@ -197,7 +198,7 @@ class LimitAdmin(ReadOnlyAdmin):
             )
             for job in filter(None, map(jobs.get, ids))
         ]
-        return {"title": title, "head": (_("Job"), _("Name"), _("Lane"), _("Since")), "rows": rows}
+        return Table(title, dict.fromkeys((_("Job"), _("Name"), _("Lane"), _("Since")), TEXT), rows)
 
     def _url(self, key: str) -> str:
         return address("limit_change", key, site=self.admin_site.name)

@@ -22,7 +22,6 @@ from django_backwave.core.states import JobState
 from django_backwave.ids import new_id
 from django_backwave.models import Action, Job, Pause
 from django_backwave.store.operate import matching, pause
-from django_backwave.store.reads import queues
 from tests.admin.conftest import VIEWS, staff, told, url
 from tests.factories import after, claimed, contents, ready, row
 
@@ -279,32 +278,6 @@ def test_looking_does_nothing(superuser):
 # Queues.
 
 
-def test_the_queues_and_their_numbers(operator, monkeypatch):
-    monkeypatch.setattr(queues, "MOST", 2)
-    for _ in range(3):
-        ready(queue="mail", now=None)
-    ready(queue="mail", priority=5, due_at=datetime(2040, 1, 1, tzinfo=UTC))
-    claimed(queue="busy")
-
-    lines = {
-        line["name"]: line["numbers"] for line in operator.get(url("pause", "changelist")).context["queues"]
-    }
-
-    assert lines["mail"][:3] == ["3+", "2+", "0"]
-    assert lines["busy"] == ["0", "0", "1", "\N{EN DASH}"]
-
-
-def test_of_more_tracks_than_are_counted_the_numbers_are_at_least(operator, monkeypatch):
-    monkeypatch.setattr(queues, "MOST_TRACKS", 1)
-    for queue in ("a", "b"):
-        ready(queue=queue, now=None)
-
-    lines = {line.queue: (line.ready, line.due) for line in queues.queue_lines(["b"], using="default")}
-
-    assert lines["a"] == (queues.Number(value=1, more=True),) * 2
-    assert lines["b"] == (queues.Number(value=0, more=True),) * 2
-
-
 def test_pause_and_resume_say_what_they_did(operator):
     calls = [
         ("pause", "queue", "mail", "The queue mail is paused."),
@@ -362,7 +335,7 @@ def test_another_database_and_another_language(superuser):
     with override_settings(BACKWAVE={"DATABASE": "other"}, LANGUAGE_CODE="ar"):
         superuser.post(url("pause", "pause"), {"kind": "queue", "target": "mail"})
         page = superuser.get(url("pause", "changelist"))
-        assert [line["numbers"][0] for line in page.context["queues"] if line["name"] == "mail"] == ["1"]
+        assert 'waits=due&amp;queue=mail">1<' in page.text
         superuser.post(url("job", "matching_cancel") + "?queue=mail")
     assert Pause.objects.using("other").count() == 1
     assert Job.objects.using("other").get().state == JobState.CANCELLED

@@ -52,6 +52,8 @@ def busy_week():
         tally.roll_up(using="default")
     give_up(jobs.send_receipt.job_name, "GatewayTimeout", 18, "receipts")
     with transaction.atomic():
+        for order, paid in enumerate(Job.objects.filter(queue="receipts")[:6]):
+            jobs.pack_parcel.using(after=paid.pk).enqueue(order)
         for order, steps in enumerate((120, 200, 400)):
             jobs.pack_parcel.enqueue(order, steps)
         for order in range(240):

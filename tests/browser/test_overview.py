@@ -5,7 +5,7 @@ from selenium.webdriver.common.actions.action_builder import ActionBuilder
 from selenium.webdriver.common.actions.mouse_button import MouseButton
 
 from tests.browser.test_schedules import shoot
-from tests.browser.test_shop import open_in_admin, place
+from tests.browser.test_shop import open_in_admin, parcel, place, receipt, wait_for_state
 
 pytestmark = [pytest.mark.browser, pytest.mark.process, pytest.mark.only_on("sqlite")]
 
@@ -51,7 +51,7 @@ give_up("shop.charge_again", "Order.DoesNotExist", 3)
     assert overview.all("[data-code=given-up]")
     overview.driver.back()
 
-    overview.click('#bw-failures .button[href$="job=shop.charge&error=Order.DoesNotExist"]')
+    overview.click('#bw-failures [href*="/requeue/"][href$="job=shop.charge&error=Order.DoesNotExist"]')
     assert "5 jobs" in overview.text("#content")
     overview.wait(lambda: "action=pauses_changed queues=retired" in shop.said, "the worker knows the pause")
     overview.click("#content form [type=submit]")
@@ -154,6 +154,37 @@ def test_it_can_be_read_without_scripts(overview):
         assert not overview.one("#bw-refresh").is_displayed()
     finally:
         overview.command("Emulation.setScriptExecutionDisabled", value=False)
+
+
+def test_a_newcomer_makes_trouble_and_clears_it(browser, shop):
+    order = place(browser, shop, "#decline")
+    wait_for_state(browser, receipt(order), "dead-lettered")
+    open_in_admin(browser, shop, "django_backwave/")
+    assert browser.all("[data-word=given-up]")
+    assert browser.all("[data-word=held]")
+
+    browser.click('#bw-failures [href*="/discard/"][href*="send_receipt"]')
+    browser.click("#content form [type=submit]")
+
+    browser.open(shop.url)
+    wait_for_state(browser, parcel(order), "cancelled")
+    open_in_admin(browser, shop, "django_backwave/")
+    assert not browser.all("[data-word=given-up], [data-word=held]")
+
+
+@pytest.mark.extra
+def test_a_job_in_the_queue_without_a_worker_runs_once_it_is_moved(browser, shop):
+    order = place(browser, shop, "#misroute")
+    open_in_admin(browser, shop, "django_backwave/")
+
+    browser.click("[data-word=unserved] a")
+    browser.one(".bw-operate summary").click()
+    browser.one("#bw-queue").clear()
+    browser.one("#bw-queue").send_keys("receipts")
+    browser.click('[action*="/move/"] button')
+
+    browser.open(shop.url)
+    wait_for_state(browser, receipt(order), "succeeded")
 
 
 def test_a_customer_follows_an_order(browser, shop):

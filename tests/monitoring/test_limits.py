@@ -111,7 +111,7 @@ def test_jobs_behind_a_hung_holder_ask_for_no_workers(admin_client, task, tenant
 
     assert said(admin_client) == behind(gate)
     assert "behind its limit" in run("status")[1]
-    assert re.search("default behind its limit", text_of(admin_client.get(PAGE).text))
+    assert re.search("default behind 0", text_of(admin_client.get(PAGE).text))
 
 
 def test_the_moment_between_two_holders_asks_for_no_workers(admin_client):

@@ -114,7 +114,7 @@ def test_neither_many_queues_nor_dead_letters_hide_a_stuck_queue(superuser):
     ready(queue="zz", now=after(-2 * 86400))
 
     assert lines(superuser) == ["given-up given-up"] * 4 + ["late not-known"]
-    assert re.search("Due later zz late 1 2 d .* and 351 more$", section(superuser, "queues"))
+    assert re.search("last hour zz late 1 oldest 2 d .* and 351 more$", section(superuser, "queues"))
 
 
 def test_and_more_opens_the_rest_and_other_choices_stay(superuser, monkeypatch):
@@ -174,7 +174,9 @@ def test_the_numbers(superuser, settings, use_tz):
     for span, total in (("nonsense", "80"), (" Day", "185"), ("week", "1,185")):
         assert re.findall(r"(\S+) in all", section(superuser, "work", f"?span={span}")) == [total, "20"]
     assert "17:29: 80" in section(superuser, "work")
-    assert section(superuser, "queues").endswith("default 2 20 s 1 80 20 ms 95 % under 512 ms 3")
+    assert section(superuser, "queues").endswith(
+        "default 2 oldest 20 s 3 0 0 0 1 0 0 80 20 ms on average 95 % under 512 ms"
+    )
     assert "Timeout 20 20 % of its tries 20 30 min 2026-03-01 17:00:00 0" in section(superuser, "failures")
     assert "Slots in use 1 of 2 1 live worker Due in the next hour 2 due now: 2" in text_of(
         superuser.get(PAGE).text
@@ -182,19 +184,20 @@ def test_the_numbers(superuser, settings, use_tz):
 
 
 @pytest.mark.parametrize("name", ["shop.charge", "<script>&\N{HEBREW LETTER ALEF}%s{}"])
-def test_requeue_all_takes_exactly_its_group(superuser, name):
+@pytest.mark.parametrize(("verb", "state"), [("requeue", JobState.READY), ("discard", JobState.CANCELLED)])
+def test_a_button_takes_exactly_its_group(superuser, name, verb, state):
     group = {dead("Order.DoesNotExist", name=name, queue=name) for _ in range(2)}
     dead("Customer.DoesNotExist", name=name), dead("Order.DoesNotExist", name=f"{name}_again")
     counted(10, "Order.DoesNotExist", name=name, queue=name)
     html = superuser.get(PAGE).text
     assert "<script>&" not in html
-    button = unescape(re.search('class="button" href="(.*?)"', html)[1])
-    listed = superuser.get(button.replace("matching/requeue/", "")).context["cl"].result_list
+    button = unescape(re.search(f'class="button" href="([^"]*/{verb}/.*?)"', html)[1])
+    listed = superuser.get(button.replace(f"matching/{verb}/", "")).context["cl"].result_list
     assert {job.pk for job in listed} == group
 
     superuser.post(button)
 
-    assert set(Job.objects.filter(state=JobState.READY).values_list("pk", flat=True)) == group
+    assert set(Job.objects.filter(state=state).values_list("pk", flat=True)) == group
 
 
 SIGNS = {

@@ -3,10 +3,10 @@
 from typing import NamedTuple
 
 from django.http import HttpRequest
-from django.utils.html import format_html_join
+from django.utils.html import format_html
 from django.utils.translation import gettext as _
-from django.utils.translation import ngettext
 
+from django_backwave.admin import display
 from django_backwave.admin.links import linked
 
 #: The most rows of a part that was opened: each of them costs reads.
@@ -41,12 +41,11 @@ class Part(NamedTuple):
         """Return the line below the rows: how many are left out, and the link that opens or closes them."""
         if total <= self.usual:
             return ""
-        left_out = total - self.most
-        more = ngettext("and %(count)d more", "and %(count)d more", left_out) % {"count": left_out}
+        more = display.and_more(total - self.most)
         if not self.is_open:
             return linked(self._toggled(), more)
         fewer = linked(self._toggled(), _("Show fewer"))
-        return format_html_join(" · ", "{}", [(more,), (fewer,)]) if left_out > 0 else fewer
+        return format_html("{} · {}", more, fewer) if more else fewer
 
     def _toggled(self) -> str:
         opened = set(self.request.GET.getlist("more")) ^ {self.name}

@@ -15,11 +15,12 @@ from django_backwave.admin import display
 from django_backwave.admin.overview import tables, work
 from django_backwave.admin.overview.choices import Part, address_with
 from django_backwave.admin.overview.viewer import Viewer
-from django_backwave.core.tally import OTHER, Span
-from django_backwave.monitoring.attention import WORDS, Concern, concerns
+from django_backwave.admin.queue_table import QueueTable
+from django_backwave.core.tally import Span
+from django_backwave.monitoring.attention import WORDS, Concern, concerns, tone
 from django_backwave.store.database.aliases import watched
 from django_backwave.store.reads import tally
-from django_backwave.store.reads.figures import TIME_LIMIT, Figures
+from django_backwave.store.reads.figures import Figures
 
 #: The lines of "needs attention".
 MOST_LINES = 5
@@ -43,7 +44,7 @@ def render(request: HttpRequest, *, nonce: Any = None) -> str:
     context = _attention(databases, viewer)
     if not databases[0].failed:
         databases[0].read(partial(_add_numbers, context, databases[0], viewer))
-    gaps = [_gap(figures) for figures in databases if figures.failed]
+    gaps = [display.gap(figures) for figures in databases if figures.failed]
     if gaps and not context["lines"]:
         context |= {"verdict": _("Nothing found in what was looked at"), "tone": "warn"}
     context |= {
@@ -64,8 +65,9 @@ def _attention(databases: list[Figures], viewer: Viewer) -> dict[str, Any]:
     text = ngettext("%(count)d thing needs attention", "%(count)d things need attention", len(found))
     return {
         "verdict": text % {"count": len(found)} if found else _("All is well"),
-        "tone": _tone(lines[0].word) if lines else "good",
+        "tone": tone(lines[0].word) if lines else "good",
         "lines": lines,
+        "rules": {concern.rule for concern, _figures in found},
         "more": part.rest(len(found)),
     }
 
@@ -80,13 +82,9 @@ def _worst(found: Iterable[tuple[Concern, Figures]], most: int) -> list[tuple[Co
     return [ranked[rank] for rank in sorted(sorted(ranked)[:most], key=lambda rank: rank[1])]
 
 
-def _tone(word: str) -> str:
-    return "warn" if word in ("silent", "paused") else "bad"
-
-
 def _line(concern: Concern, figures: Figures, viewer: Viewer) -> Line:
     job_id = None if figures.failed else figures.read(concern.example)
-    line = partial(Line, concern.word, display.badge(WORDS[concern.word], _tone(concern.word)))
+    line = partial(Line, concern.word, display.badge(WORDS[concern.word], tone(concern.word)))
     if not figures.is_main:  # the admin's other pages read only the jobs' database
         command = f"backwave_why {job_id}" if job_id else "backwave_status"
         text = _("Database %(database)s: %(text)s") % {"database": figures.using, "text": concern.text}
@@ -96,13 +94,13 @@ def _line(concern: Concern, figures: Figures, viewer: Viewer) -> Line:
         "worker": _("Workers"),
         "lease": _("Leases"),
         "limit": _("Limits"),
+        "outgoing": _("Messages"),
         "pause": _("Pauses"),
         "schedule": _("Schedule"),
     }
-    links = [
-        (job_id and viewer.url("job", "change", job_id), _("Why?")),
-        (viewer.url(concern.model, "changelist", query=concern.query), lists[concern.model]),
-    ]
+    links = [(job_id and viewer.url("job", "change", job_id), _("Why?"))]
+    if concern.model:
+        links.append((viewer.url(concern.model, "changelist", query=concern.query), lists[concern.model]))
     return line(
         concern.text, format_html_join(" ", '<a href="{}">{}</a>', (each for each in links if each[0]))
     )
@@ -112,23 +110,11 @@ def _add_numbers(context: dict[str, Any], figures: Figures, viewer: Viewer) -> N
     context["at"] = display.instant(figures.at)
     context["running"] = tables.running(figures, viewer)
     context["workers"] = viewer.sees("worker") and tables.workers(figures, viewer)
-    done = tally.by_queue(figures.last(60, Span.MINUTE), using=figures.using)
-    queues = figures.queues(done.keys() - {OTHER})
-    part = Part(viewer.request, "queues", tables.MOST_ROWS)
+    table = QueueTable(figures, lambda query: viewer.url("job", "changelist", query=query))
+    queues, part = table.queues(), Part(viewer.request, "queues", tables.MOST_ROWS)
     backlogs = figures.backlogs(queues[: part.most])
-    context["queues"] = tables.queues(figures, viewer, backlogs, done)._replace(more=part.rest(len(queues)))
+    context["queues"] = table.of(backlogs)._replace(more=part.rest(len(queues)))
     context["failures"] = tables.failures(figures, viewer)
     hour = tally.over_time(figures.last(60, Span.MINUTE), using=figures.using)
-    context["tiles"] = work.tiles(figures, hour, backlogs)
+    context["tiles"] = work.tiles(figures, hour, backlogs, context["rules"])
     context["work"] = work.charts(figures, hour, viewer.request)
-
-
-def _gap(figures: Figures) -> str:
-    if figures.timed_out:
-        text = _(
-            "The database %(database)s did not answer within %(seconds)g seconds. "
-            "Shown is what came before that."
-        )
-    else:
-        text = _("A read of the database %(database)s failed. Run manage.py backwave_doctor for the cause.")
-    return text % {"database": figures.using, "seconds": TIME_LIMIT}

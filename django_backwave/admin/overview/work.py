@@ -13,7 +13,6 @@ from django_backwave.admin.overview import pictures
 from django_backwave.admin.overview.choices import address_with
 from django_backwave.core.tally import Span, start_of
 from django_backwave.durations import NOTHING, duration
-from django_backwave.monitoring.attention import FAILURES, LATE, SHARE
 from django_backwave.store.reads import tally
 from django_backwave.store.reads.backlog import Backlog
 from django_backwave.store.reads.figures import Figures
@@ -50,8 +49,8 @@ class Tile(NamedTuple):
     bad: bool = False
 
 
-def tiles(figures: Figures, hour: Course, backlogs: Mapping[str, Backlog]) -> list[Tile]:
-    """Return the five numbers."""
+def tiles(figures: Figures, hour: Course, backlogs: Mapping[str, Backlog], rules: set[str]) -> list[Tile]:
+    """Return the five numbers. ``rules``: those that need attention, which turn their numbers red."""
     done, failed = map(sum, hour)
     share = failed / max(1, done + failed)
     age, queue = max(((age, queue) for queue, age in figures.ages.items()), default=(0.0, ""))
@@ -67,9 +66,14 @@ def tiles(figures: Figures, hour: Course, backlogs: Mapping[str, Backlog]) -> li
             _("Failed tries, last hour"),
             f"{failed:,}",
             _("%(share)s of all tries") % {"share": percent(share)},
-            failed >= FAILURES and share >= SHARE,
+            "failing" in rules,
         ),
-        Tile(_("Oldest due job"), duration(age) if queue else NOTHING, queue, age > LATE),
+        Tile(
+            _("Oldest due job"),
+            duration(age) if queue else NOTHING,
+            queue,
+            bool(queue and rules & {"late", "unserved"}),
+        ),
         Tile(
             _("Slots in use"),
             _("%(busy)d of %(slots)d") % {"busy": busy, "slots": slots},

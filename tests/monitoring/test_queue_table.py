@@ -1,0 +1,136 @@
+"""The table of queues, which the overview and the page *Queues* share."""
+
+import re
+from html import unescape
+
+import pytest
+from django.contrib import admin
+from django.db import OperationalError
+
+from django_backwave import operations
+from django_backwave.admin import JobAdmin, queues
+from django_backwave.core.outcome import Succeeded
+from django_backwave.core.states import JobState
+from django_backwave.models import Job, Pause
+from django_backwave.store.reads.figures import Figures
+from tests.admin.conftest import staff, url
+from tests.factories import NOW, after, claimed, ready, report, send
+from tests.latches.support import sweep
+from tests.monitoring import handlers
+from tests.monitoring.support import PAGE, counted, dead, text_of
+from tests.why.support import serve
+
+pytestmark = pytest.mark.django_db
+
+QUEUES = url("pause", "changelist")
+
+
+@pytest.fixture(autouse=True)
+def served(db, clock):
+    serve()
+
+
+def table(client, page):
+    return re.search('id="bw-queues">(.*?)</section>', client.get(page).text, re.S)[1]
+
+
+def row(client, page, queue):
+    """Return the cells of a queue by their headings."""
+    [found] = (each for each in table(client, page).split("<tr>") if text_of(each).startswith(f"{queue} "))
+    return dict(re.findall('data-label="(.+?)">(.*?)</td>', found.replace('data-label=""', "")))
+
+
+def in_every_state(queue):
+    """Make another number of jobs for each column."""
+    failed, parent = dead(queue="parents"), ready(queue="parents")
+    child = handlers.atomic.using(queue_name=queue)
+    makers = {
+        "Due": lambda: ready(queue=queue),
+        "Due later": lambda: ready(queue=queue, now=after(60)),
+        "Under limits": lambda: ready(queue=queue, state=JobState.WAITING, lane="a/"),
+        "Held": lambda: child.using(after=failed).enqueue(),
+        "After others": lambda: child.using(after=parent.pk).enqueue(),
+        "Running": lambda: claimed(queue="new"),
+        "Dead-lettered": lambda: dead(queue="new"),
+        "Quarantined": lambda: ready(queue=queue, state=JobState.QUARANTINED, finished_at=NOW),
+        "Done, last hour": lambda: (
+            send(report(claimed(queue="new"), Succeeded("1"))),
+            counted(1, queue=queue),
+        ),
+    }
+    numbers = dict(zip(makers, range(1, 10), strict=True))
+    for label, make in makers.items():
+        for _ in range(numbers[label]):
+            make()
+    Job.objects.filter(queue="new").update(queue=queue)
+    sweep()  # as a worker does, so that the children learn of their failed parent
+    return numbers | {"After others": numbers["After others"] + numbers["Held"]}
+
+
+@pytest.mark.parametrize(("page", "use_tz"), [(PAGE, True), (QUEUES, False)])
+def test_each_number_leads_to_as_many_jobs(superuser, settings, page, use_tz):
+    settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Kolkata"
+    ready(queue="a&b=c", state=JobState.SUCCEEDED, finished_at=after(-7200))
+    expected = in_every_state("a&b=c")
+
+    links = {
+        label: re.search('<a href="(.*?)">(.*?)</a>', cell).groups()
+        for label, cell in row(superuser, page, "a&b=c").items()
+    }
+
+    assert {label: int(number) for label, (_, number) in links.items()} == expected
+    lists = {label: superuser.get(unescape(address)) for label, (address, _) in links.items()}
+    assert {label: len(each.context["cl"].result_list) for label, each in lists.items()} == expected
+
+
+@pytest.mark.parametrize("page", [PAGE, QUEUES])
+def test_a_queue_has_all_its_badges(superuser, page):
+    dead(queue="mail")
+    operations.pause(queue="mail")
+
+    assert "mail given up paused 0" in text_of(table(superuser, page))
+
+
+def test_numbers_are_no_links_for_those_who_may_not_see_jobs():
+    ready(queue="mail")
+
+    assert text_of(row(client := staff("ada", "view_pause"), QUEUES, "mail")["Due"]).startswith("1 ")
+    assert not re.search("<a |<form", table(client, QUEUES))
+
+
+def test_a_paused_queue_keeps_its_button_among_many(superuser, monkeypatch):
+    monkeypatch.setattr(queues, "MOST_QUEUES", 1)
+    for queue in "abc":
+        dead(queue=queue)
+    operations.pause(queue="z")
+
+    assert re.search("Resume z .* and 2 more$", text_of(table(superuser, QUEUES)))
+
+
+def limit_the_jobs(monkeypatch):
+    class Tenant(JobAdmin):
+        def get_queryset(self, request):
+            return super().get_queryset(request).filter(queue="mine")
+
+    monkeypatch.setitem(admin.site._registry, Job, Tenant(Job, admin.site))
+
+
+def break_the_count(monkeypatch):
+    def backlogs(*_):
+        raise OperationalError("disk I/O error")
+
+    monkeypatch.setattr(Figures, "backlogs", backlogs)
+
+
+@pytest.mark.parametrize("cause", [limit_the_jobs, break_the_count])
+def test_without_numbers_queues_are_still_paused_and_resumed(superuser, monkeypatch, cause):
+    dead(queue="mail"), ready(queue="mail")
+    cause(monkeypatch)
+
+    assert "mail Pause mail" in text_of(table(superuser, QUEUES))
+    assert not re.search(r"\d", text_of(table(superuser, QUEUES)))
+    assert ("backwave_doctor" in superuser.get(QUEUES).text) == (cause is break_the_count)
+
+    superuser.post(url("pause", "pause"), {"kind": "queue", "target": "mail"})
+    assert Pause.objects.get().target == "mail"
+    assert "mail paused Resume mail" in text_of(table(superuser, QUEUES))
