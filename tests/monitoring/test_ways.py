@@ -48,7 +48,7 @@ LATER = timedelta(days=2)
 
 
 class Scene:
-    """What a row has to set itself up. A healthy worker is announced at the end, with the changes in `worker`."""
+    """What a row has to set itself up. At the end a worker is announced, healthy but for `worker`."""
 
     def __init__(self, clock, request):
         self.clock, self.fixture, self.worker = clock, request.getfixturevalue, {}
@@ -156,7 +156,8 @@ def discard_all(_):
 def in_lane(task, tenants, then=lambda started: None, *, start=True, **worker):
     def make(scene):
         *_, last = lanes.many(task, tenants)
-        then(lanes.start(lease=10**6, **({} if start else {"queue": "other"})))
+        then(lanes.start(queue="default" if start else "other"))
+        Job.objects.exclude(lease_expires_at=None).update(lease_expires_at=time.read("default") + LATER)
         return scene.wait(last, **worker)
 
     return make
@@ -181,7 +182,7 @@ def unsent(sequence=None, **worker):
         scene.fixture("answers")["paid"] = BrokerUnavailable("it is away")
         publish("orders", "paid", 1, sequence=sequence)
         scene.wait(**worker), run_jobs()
-        return Job.objects.get()
+        return Job.objects.latest("pk")
 
     return make
 
@@ -352,7 +353,7 @@ WAYS = {
     "failing schedule": Way(failing_schedule, "schedule-failing", "schedule-failing schedule-next"),
     "dying schedule": Way(dying, "given-up", "schedule-given-up given-up schedule-next"),
     "unknown stored job": Way(
-        stored, "schedule-unserved", "schedule-unserved schedule-next", clear=schedules.delete
+        stored, "schedule-unserved", "schedule-unserved schedule-next", clear=schedules.remove
     ),
     "paused schedule": Way(
         schedule(lambda _: (run_jobs(), schedules.pause("tick"))),

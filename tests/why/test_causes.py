@@ -143,7 +143,7 @@ def test_every_code_is_documented_and_tested():
     by_code = {key.partition("/")[0]: wording for key, wording in WORDINGS.items()}
 
     assert set(re.findall(r"^\| `([a-z-]+)` \|", page, re.MULTILINE)) == set(by_code)
-    assert [code for code in by_code if f'"{code}"' not in tests] == []
+    assert [code for code in by_code if not re.search(f'"{code}[" ]', tests)] == []
     assert {code for code, wording in by_code.items() if wording.operation} == set(OPERABLE)
 
 
