@@ -35,7 +35,7 @@ from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, AttemptOu
 from django_backwave.core.work import NewJob
 from django_backwave.instants import to_utc
 from django_backwave.models import Attempt, Job, Key, Tag
-from django_backwave.store.database import clock
+from django_backwave.store.database import clock, held_keys
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import NOBODY, unlocked, waiting, writing
 from django_backwave.store.database.upsert import upsert
@@ -192,7 +192,9 @@ def lock(rows: Iterable[Key], using: str) -> None:
     A concurrent insert of the same key makes this wait, not fail. Only the primary key is unique: with any
     other unique index MySQL would lock a gap, and block other keys.
     """
-    upsert(Key, sorted(rows, key=lambda row: rank(row.pk, using)), ["used_at"], using=using)
+    rows = sorted(rows, key=lambda row: rank(row.pk, using))
+    upsert(Key, rows, ["used_at"], using=using)
+    held_keys.note((row.pk for row in rows), using=using)
 
 
 def rank(key_id: UUID, using: str) -> bytes:

@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.db import IntegrityError, OperationalError, connections, transaction
+from django.db import IntegrityError, OperationalError, connections
 
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.keys import Admission, OnConflict
@@ -127,7 +127,7 @@ def _enqueue(command: Command, at: datetime, using: str, now: datetime | None) -
 
 
 def _enqueue_plainly(job: NewJob, at: datetime, using: str, now: datetime | None) -> Landed:
-    with transaction.atomic(using=using):
+    with committing(using):
         write([job], at, using=using)
     if now is None:
         wake([job], using=using)

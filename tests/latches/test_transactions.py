@@ -6,7 +6,7 @@ import pytest
 from django.db import connections, transaction
 
 from django_backwave import JobState, operations
-from django_backwave.core.latches import IfFailed, Parent
+from django_backwave.core.latches import ARMED, IfFailed, Parent
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job
 from django_backwave.store import retention
@@ -66,6 +66,24 @@ def test_a_child_of_a_keyed_parent_deadlocks_nobody(later):
     other.result(PATIENCE)
 
     assert states(child) == "waiting"
+
+
+def test_a_child_takes_no_key_that_its_transaction_has_not_named():
+    parents = [one(key=key, queue_name="pay") for key in "ab"]
+
+    with transaction.atomic():
+        one(key="a", queue_name="pay")
+        child = one(parents)
+        assert not together(lambda: one(key="b", queue_name="pay"))[0].created
+    assert [Job.objects.get(pk=each.id).latching for each in parents] == [ARMED, None]
+    with transaction.atomic():
+        one(parents[0])
+        assert not together(lambda: one(key="a", queue_name="pay"))[0].created
+    for job in claim("pay", 2):
+        end(job)
+    sweep()
+
+    assert states(child) == "ready"
 
 
 SEVERAL = {
@@ -157,12 +175,14 @@ def test_the_pruner_does_not_wait_for_an_enqueue_and_then_miss_its_latch(clock, 
     assert (state(parent), state(child)) == ("succeeded", "ready")
 
 
-def test_an_enqueue_that_meets_the_pruner_refuses_the_parent(clock, monkeypatch):
-    finish(parent := one())
-    clock.advance(hours=1)
+@pytest.mark.parametrize("if_failed", ["wait", "run_anyway"])
+@pytest.mark.parametrize("outcome", [factories.SUCCEEDED, FATAL], ids=["succeeded", "dead"])
+def test_an_enqueue_that_meets_the_pruner_refuses_the_parent(clock, monkeypatch, outcome, if_failed):
+    finish(parent := one(), outcome)
+    clock.advance(days=31)
 
     def enqueue():
-        enqueued.append(thread.submit(elsewhere, lambda: one(parent)))
+        enqueued.append(thread.submit(elsewhere, lambda: one(parent, if_failed=if_failed)))
         wait_until(lambda: enqueued[0].done() or somebody_else_waits())
 
     enqueued = []

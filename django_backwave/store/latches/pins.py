@@ -5,14 +5,18 @@ PostgreSQL has a lock that stops only a delete. On MySQL a locking read meets ro
 SQLite has one writer at a time. The pruner gets a lock time-out, and leaves the job for later.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from itertools import batched
 from uuid import UUID
 
 from django.db import connections
 
+from django_backwave import conf
+from django_backwave.core.states import CANCELLED, GIVEN_UP, SUCCEEDED
 from django_backwave.models import Job, Latch
+from django_backwave.store.database import clock
 from django_backwave.store.database.locking import NOBODY, is_postgres
+from django_backwave.store.latches import rows
 
 
 def pin(parent_ids: Collection[UUID], *, wait: bool = False, using: str) -> None:
@@ -25,17 +29,17 @@ def pin(parent_ids: Collection[UUID], *, wait: bool = False, using: str) -> None
         cursor.execute(f"SELECT 1 FROM {table} WHERE id = ANY(%s) {lock}", [list(parent_ids)])
 
 
-def wait_for_pruner(parent_ids: Collection[UUID], *, using: str) -> None:
+def wait_for_pruner(states: Mapping[UUID, int], *, using: str) -> None:
     """Wait for a pruner that had these ended jobs before their latches were written.
 
     It waits for nobody itself. Afterwards each job is either gone or pinned.
     """
     connection = connections[using]
     if is_postgres(using):
-        pin(parent_ids, wait=True, using=using)
+        pin(states, wait=True, using=using)
     elif connection.vendor == "mysql":
         table = connection.ops.quote_name(Job._meta.db_table)
-        for batch in batched(parent_ids, 1000):
+        for batch in batched(_worth_a_wait(states, using), rows.BATCH):
             ids = [Job._meta.pk.get_db_prep_value(id, connection) for id in (*batch, NOBODY)]
             with connection.cursor() as cursor:
                 # No row has that state, so no lock is kept.
@@ -44,6 +48,17 @@ def wait_for_pruner(parent_ids: Collection[UUID], *, using: str) -> None:
                     f" WHERE id IN ({', '.join(['%s'] * len(ids))}) AND state = -1 LOCK IN SHARE MODE",
                     ids,
                 )
+
+
+def _worth_a_wait(states: Mapping[UUID, int], using: str) -> list[UUID]:
+    """On MySQL we would also wait for an open requeue. So leave out failed jobs that are too new to prune."""
+    found = [id for id, state in states.items() if state == SUCCEEDED]
+    for setting, among in (("KEEP_DONE", {CANCELLED}), ("KEEP_DEAD", GIVEN_UP)):
+        failed, keep = [id for id, state in states.items() if state in among], conf.seconds_or_none(setting)
+        for batch in batched(failed if keep is not None else (), rows.BATCH):
+            old = rows.jobs(batch, using).filter(finished_at__lt=clock.after(clock.read(using), -(keep or 0)))
+            found += old.values_list("pk", flat=True)
+    return found
 
 
 def refuse_pinned(job_ids: Collection[UUID], *, using: str) -> None:

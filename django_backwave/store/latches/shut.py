@@ -9,10 +9,20 @@ from django.db import connections, transaction
 from django.db.models import QuerySet
 
 from django_backwave.core.latches import ARMED, BY_HAND, HOLD, IfFailed, Parent, cancels, opens
-from django_backwave.core.states import CANCELLED, PENDING, READY, REQUEUEABLE, SUCCEEDED, UNFINISHED, WAITING
+from django_backwave.core.states import (
+    CANCELLED,
+    PENDING,
+    READY,
+    REQUEUEABLE,
+    SUCCEEDED,
+    TERMINAL,
+    UNFINISHED,
+    WAITING,
+)
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Key, Latch
+from django_backwave.store.database import held_keys
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import NOBODY, unlocked, waiting
 from django_backwave.store.engines import engine
@@ -45,10 +55,10 @@ def for_new(children: Sequence[NewJob], *, using: str) -> bool:
     fresh = {id for id, _, is_fresh in parents if is_fresh}
     later, _ = _read_parents(first.name, [parent for parent in first.after if parent.id in fresh], using)
     missed = {id for id, state in later.items() if state == SUCCEEDED}
-    succeeded = missed | {id for id, state in states.items() if state == SUCCEEDED}
-    pins.wait_for_pruner(succeeded, using=using)
+    ended = {id: state for id, state in (states | later).items() if state in TERMINAL}
+    pins.wait_for_pruner(ended, using=using)
     # This raises for one that has been pruned just now.
-    _read_parents(first.name, [parent for parent in first.after if parent.id in succeeded], using)
+    _read_parents(first.name, [parent for parent in first.after if parent.id in ended], using)
     for some, batch in product(batched(missed, rows.BATCH), batched(child_ids, rows.BATCH)):
         _change(rows.shut(using).filter(parent_id__in=some, child_id__in=batch), using, ended_as=SUCCEEDED)
     return any(ended_as is None and id not in missed for id, ended_as, _ in parents)
@@ -111,11 +121,12 @@ def _lock_free_parents(
     """Lock the jobs in these states that nobody holds, each after its key, and return their states.
 
     With the job alone, the caller's next enqueue or cancel of it would wait for the key, while whoever holds
-    the key waits for the job.
+    the key waits for the job. A job whose key the caller has not locked is left alone.
     """
     mine: dict[UUID, int] = {}
     for batch in batched(sorted(ids), rows.BATCH):
-        keys = Key.objects.using(using).filter(pk__in=[key_ids[id] for id in batch if id in key_ids])
+        allowed = held_keys.may_lock([key_ids[id] for id in batch if id in key_ids], using=using)
+        keys = Key.objects.using(using).filter(pk__in=allowed)
         free = set(unlocked(keys, using=using).values_list("pk", flat=True))
         wanted = [id for id in batch if id not in key_ids or key_ids[id] in free]
         mine |= _lock(wanted, among, unlocked, using)
