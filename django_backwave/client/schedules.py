@@ -96,9 +96,7 @@ class Schedule:
         from django_backwave.store.reads import generations  # this module may load before the models
 
         former = map(key_of, self.former_ids)
-        busy = (
-            key for key in former if generations.unfinished(self.task.queue_name, key, using=jobs_database())
-        )
+        busy = (key for key in former if generations.is_unfinished_anywhere(key, using=jobs_database()))
         return next(busy, key_of(self.id))
 
     def _kwargs(self, occurrence: datetime) -> Mapping[str, Any]:

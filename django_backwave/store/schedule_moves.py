@@ -6,7 +6,8 @@ from datetime import datetime
 from django.db.models import Q
 
 from django_backwave.core.schedules import CODE, RETIRED_AFTER, STORED, Row, inherited
-from django_backwave.models import Schedule
+from django_backwave.core.tally import Span, minute_of
+from django_backwave.models import Schedule, Tally
 from django_backwave.store import schedules
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import patience, unlocked, writing
@@ -17,6 +18,13 @@ def untaken(*, using: str) -> list[str]:
     overdue = Q(pk__gte=CODE, pk__lt=STORED, next_at__lt=clock.read(using) - RETIRED_AFTER)
     rows = schedules.rows_of(Schedule.objects.using(using).readable().filter(overdue))
     return [row.id for row in rows if not row.is_retired]
+
+
+def workers_have_run(*, using: str) -> bool:
+    """Whether the tally shows work of ten minutes ago or more, and so no outage of an hour until just now."""
+    minute = minute_of(clock.read(using))
+    rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, Span.MINUTE))
+    return rows.filter(minute__range=(minute - 50, minute - 11)).exists()
 
 
 def retire(ids: Collection[str], *, using: str) -> list[str]:

@@ -6,12 +6,13 @@ Lock order: schedules, keys, jobs.
 from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime
 from typing import NamedTuple
+from uuid import UUID
 
 from django.db.models import F, OuterRef, Q, QuerySet, Subquery, Value
 
 from django_backwave.core.keys import Admission
-from django_backwave.core.schedules import CLOCK_ERROR, Row
-from django_backwave.core.states import AttemptOutcome, JobState
+from django_backwave.core.schedules import CLOCK_ERROR, Row, key_of
+from django_backwave.core.states import UNFINISHED, AttemptOutcome, JobState
 from django_backwave.core.work import NewJob
 from django_backwave.instants import to_utc
 from django_backwave.models import Attempt, Job, Schedule
@@ -132,13 +133,32 @@ def land(jobs: Sequence[NewJob], *, using: str) -> list[Landed]:
     if not jobs:
         return []
     at = clock.read(using)
-    plain, keyed = [job for job in jobs if not job.intent], [job for job in jobs if job.intent]
+    left = _left_in_other_queues(jobs, using)
+    plain, keyed = (
+        [job for job in jobs if not job.intent],
+        [job for job in jobs if job.intent and job.id not in left],
+    )
     enqueue.write(plain, at, using=using)
     enqueue.wake(plain, using=using)
     by_key = keys.enqueue(keyed, skip_refused=True, using=using) if keyed else []
     _hurry(by_key, at, using)
     rest = iter(by_key)
-    return [next(rest) if job.intent else Landed(Admission.NEW, job.id, None, job.name, at) for job in jobs]
+    return [
+        left.get(job.id) or (next(rest) if job.intent else Landed(Admission.NEW, job.id, None, job.name, at))
+        for job in jobs
+    ]
+
+
+def _left_in_other_queues(jobs: Sequence[NewJob], using: str) -> dict[UUID, Landed]:
+    """Return the unfinished job of each schedule that a deploy has given another queue. Keys don't cross."""
+    own = {job.key: job for job in jobs if job.key and job.key.startswith(key_of(""))}
+    rows = Job.objects.using(using).filter(key__in=own, state__in=UNFINISHED)
+    found = rows.only("key", "queue", "generation", "name", "enqueued_at").readable()
+    return {
+        own[old.key].id: Landed(Admission.RETURN, old.pk, old.generation, old.name, to_utc(old.enqueued_at))
+        for old in found
+        if old.key in own and old.queue != own[old.key].queue
+    }
 
 
 def _hurry(landed: Sequence[Landed], at: datetime, using: str) -> None:

@@ -55,7 +55,7 @@ class Timekeeper:
         self._worker = worker
         self.declared = declared()
         self.rules = {id: each.rule.text for id, each in self.declared.items()}
-        self._retire_at = clock.monotonic() + RETIRE_EVERY
+        self._retire_at, self._is_new = clock.monotonic(), True
         self._builds = Builds(clock.monotonic)
         self._timetable = Timetable(
             self.declared, using=worker.using, writing=self._writing, builds=self._builds
@@ -122,7 +122,8 @@ class Timekeeper:
     def _retire(self, timetable: Timetable) -> None:
         if clock.monotonic() >= self._retire_at:
             self._retire_at = clock.monotonic() + RETIRE_EVERY
-            for schedule_id in timetable.retire():
+            is_new, self._is_new = self._is_new, False
+            for schedule_id in timetable.retire(is_new=is_new):
                 line = (
                     "action=schedule_retired schedule=%s: no worker declares it; nothing will be made up for"
                 )

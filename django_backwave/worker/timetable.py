@@ -78,11 +78,16 @@ class Timetable:
         other._suspects = dict(self._suspects)
         return other
 
-    def retire(self) -> list[str]:
-        """Note the schedules that no code has any more, and return those. Call it only after a while."""
+    def retire(self, *, is_new: bool = False) -> list[str]:
+        """Note the schedules that no code has any more, and return those.
+
+        A worker that ``is_new`` may be the first after an outage, unless others have run before it.
+        """
         self._workers = None
         untaken = [id for id in schedule_moves.untaken(using=self._using) if id not in self._declared]
         if not (gone := [id for id in untaken if not self._live(id)]):
+            return []
+        if is_new and not schedule_moves.workers_have_run(using=self._using):
             return []
         with self._writing():
             return schedule_moves.retire(gone, using=self._using)

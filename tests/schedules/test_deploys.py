@@ -11,6 +11,7 @@ from django_backwave.models import Job, Schedule, Worker
 from django_backwave.monitoring.doctor import examine
 from django_backwave.testing import run_jobs
 from django_backwave.worker.timetable import Timetable
+from tests.monitoring.support import counted
 from tests.schedules.handlers import tick
 from tests.schedules.support import DAY, HOUR, look, made, ticking
 from tests.why.support import serve
@@ -156,6 +157,15 @@ def test_a_schedule_that_is_put_back_waits_for_its_next_time(clock):
     assert made() == ["09 14:30"]
 
 
+@pytest.mark.parametrize(("minutes", "retired"), [(11, ["code:tick"]), (9, []), (60, [])])
+def test_a_new_worker_retires_only_if_others_have_run_before_it(clock, minutes, retired):
+    host("old", "@hourly").stop()
+    clock.advance(DAY)
+    counted(1, ago=minutes, now=clock.now)
+
+    assert host("new", None).timetable.retire(is_new=True) == retired
+
+
 def test_an_outage_after_that_is_made_up_for_again(clock):
     taken_out(clock).timetable.retire()
     host("back", "@hourly", catch_up=9).stop()
@@ -232,8 +242,9 @@ def test_a_pause_during_the_deploy_stops_old_and_new_workers(clock):
     assert schedules.run_now("moved").created
 
 
-def test_its_jobs_do_not_overlap_one_of_the_former_name(clock):
-    old = host("old", "@hourly", overlap=False)
+@pytest.mark.parametrize("queue", ["default", "former"])
+def test_its_jobs_do_not_overlap_one_of_the_former_name(clock, queue):
+    old = host("old", "@hourly", overlap=False, task=tick.using(queue_name=queue))
     live(clock, HOUR, old)
     old.stop()
     new = after_the_move(overlap=False)

@@ -33,6 +33,11 @@ def listed(queue: str, key: str, *, limit: int, using: str) -> list[Job]:
     return list(_jobs(queue, key, using).readable()[:limit])
 
 
+def is_unfinished_anywhere(key: str, *, using: str) -> bool:
+    """Whether any queue has an unfinished job with a key."""
+    return Job.objects.using(using).filter(key=key, state__in=UNFINISHED).exists()
+
+
 def unfinished(queue: str, key: str, *, using: str) -> Job | None:
     """Return the newest unfinished generation of a key."""
     found = list(_jobs(queue, key, using).filter(state__in=UNFINISHED).readable()[:1])
