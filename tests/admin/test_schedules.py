@@ -220,3 +220,14 @@ def test_the_list_has_pages_and_a_search(superuser, django_assert_max_num_querie
 
     assert first + names(after=more)[0] == [f"{letter}{number:02}" for letter in "aB" for number in range(30)]
     assert names(q=" b07\0") == (["B07"], "")
+
+
+def test_an_interval_is_shown_in_local_time_and_last_is_the_last_job(superuser, settings, clock):
+    settings.TIME_ZONE = "Asia/Kolkata"
+    ticking(HOUR, overlap=False)
+    live(clock, 5 * HOUR, keeper())
+
+    page = text(superuser.get(at("changelist")))
+
+    assert 'title="2026-03-01 18:00 UTC">Sun 2026-03-01 23:30<' in page
+    assert ("blocked" in page, "4 h ago" in page) == (True, True)

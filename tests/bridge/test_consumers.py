@@ -9,7 +9,7 @@ from django.db import connection
 from django.test import override_settings
 
 from django_backwave.core.states import JobState
-from django_backwave.models import Job, Received
+from django_backwave.models import Consumer, Job, Received
 from django_backwave.monitoring.bridge import _of_the_broker
 from tests.bridge.support import (
     FULL,
@@ -93,11 +93,15 @@ def test_a_deploy_keeps_the_order(rabbit, tmp_path, timeout):
     with consumer("--prefetch", "30", "--shutdown-timeout", timeout) as process:
         wait_until((tmp_path / "started").exists)
         wait_until(lambda: rabbit.depth("payments") == (30, 1))
+        wait_until(lambda: [each.queues for each in Consumer.objects.all()] == [["payments"]])
+        if timeout == "0":  # its row is written while the handler hangs
+            wait_until(Consumer.objects.exclude(busy_since=None).exists)
         process.send(signal.SIGTERM)
         process.wait_for("action=consumer_stopping")
         (tmp_path / "go").touch()
         assert process.wait() == 0
     assert timeout == "0" or len(effects()) >= 30
+    assert not Consumer.objects.exists()
 
     with consumer("--heartbeat-file", str(tmp_path / "alive")) as process:
         wait_until(lambda: len(effects()) == 60)

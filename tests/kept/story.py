@@ -95,6 +95,8 @@ def _messages():
         publish("shop", "stock.changed", {"number": number}, sequence="article:7")
     with transaction.atomic():
         django_backwave.first_time("bank", "payment-7")
+    if hasattr(heartbeat, "announce_consumer"):  # since 0.3
+        heartbeat.announce_consumer("shop-1:8:c", queues=["bank"], busy_for=1, unacked=0, using="default")
 
 
 def _tally(clock):

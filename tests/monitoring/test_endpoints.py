@@ -7,12 +7,14 @@ from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
 import pytest
+from django.contrib import admin
 from django.core.exceptions import ImproperlyConfigured
 from django.db import OperationalError, connection
 from django.template import Context, Template
 from prometheus_client import CollectorRegistry, make_asgi_app
 
 from django_backwave import operations
+from django_backwave.admin import JobAdmin
 from django_backwave.checks import check_settings
 from django_backwave.contrib.prometheus import BackWaveCollector
 from django_backwave.models import Job, Tally
@@ -59,6 +61,36 @@ def test_staff_need_the_permission_and_metrics_need_the_extra(monkeypatch):
     assert staff("bob").get(METRICS).status_code == 401
     monkeypatch.setitem(sys.modules, "prometheus_client", None)
     assert "[prometheus]" in staff("ada", "view_job").get(f"{METRICS}/").text
+
+
+def test_a_login_from_which_the_admin_hides_jobs_gets_no_numbers(monkeypatch):
+    class Tenant(JobAdmin):
+        def get_queryset(self, request):
+            jobs = super().get_queryset(request)
+            return jobs if request.user.username == "boss" else jobs.filter(queue="mine")
+
+    monkeypatch.setitem(admin.site._registry, Job, Tenant(Job, admin.site))
+    ada, boss = staff("ada", "view_job"), staff("boss", "view_job")
+
+    assert [each.get(METRICS).status_code for each in (ada, boss)] == [401, 200]
+    assert [each.get(f"{HEALTH}?max_dead=0").status_code for each in (ada, boss)] == [401, 503]
+    assert ada.get(HEALTH).text == "trouble\n"
+    assert ada.get(METRICS, headers=BEARER).status_code == 200
+
+
+@pytest.mark.parametrize(("many", "kept"), [(1, 5), (0, 60)])
+def test_only_a_count_of_many_dead_jobs_is_kept_for_long(client, monkeypatch, many, kept):
+    def code(seconds):
+        monkeypatch.setattr(health.clock, "monotonic", lambda: seconds)
+        return client.get(f"{HEALTH}?max_dead=0", headers=BEARER).status_code
+
+    monkeypatch.setattr(health, "MANY_DEAD", many)
+    serve()
+    job = dead()
+    assert code(0) == 503
+    operations.discard([job])
+
+    assert (code(kept - 1), code(kept)) == (503, 200)
 
 
 @pytest.mark.django_db(transaction=True)

@@ -117,3 +117,35 @@ def test_the_bound_of_the_status_hides_no_late_schedule(clock, monkeypatch):
 def test_why_takes_a_job_or_a_schedule(arguments):
     with pytest.raises(CommandError, match="either"):
         run("why", *arguments)
+
+
+@pytest.mark.parametrize("trouble", ["paused", "blocked", "no worker knows this job"])
+def test_the_bound_of_the_status_hides_no_other_trouble(clock, monkeypatch, trouble):
+    monkeypatch.setattr(reading, "MOST_STORED", 1)
+    schedules.put(
+        "z",
+        daily if "knows" in trouble else tick,
+        "@daily",
+        **{"occurrence": "day"} if "knows" in trouble else {},
+    )
+    if trouble == "paused":
+        schedules.pause("z")
+    if trouble == "blocked":
+        live(clock, 2 * DAY, keeper())
+    schedules.put("a", tick, "* * * * *")
+    alive()
+
+    found = json.loads(run("status", "--json")[1])["schedules"]
+
+    assert {each["name"]: each["condition"] for each in found} == {"a": "on time", "z": trouble}
+
+
+def test_a_skipped_time_is_not_the_last_one(clock):
+    ticking(overlap=False)
+    live(clock, 5 * HOUR, keeper())
+    alive()
+
+    [found] = json.loads(run("status", "--json")[1])["schedules"]
+
+    assert (found["condition"], found["blocked_for"]) == ("blocked", 3 * 3600)
+    assert found["last_at"] == "2026-03-01 13:00:00+00:00"
