@@ -339,7 +339,7 @@ WAYS = {
     # The bridge.
     "unsent": Way(unsent(), "unsent", "snoozed unsent", clear=cancel),
     "no link": Way(unsent(link_away_for=999), "unsent", "snoozed link-away"),
-    "stuck sequence": Way(unsent("order-1"), "unsent", "snoozed sequence-stuck"),
+    "stuck sequence": Way(unsent("order-1"), "unsent", "later sequence-stuck"),
     "undelivered": Way(undelivered, "undelivered", "on-its-way snoozed undelivered"),
     "no consumer": Way(consumer(), "no-consumer", clear=consume),
     "consumer without RabbitMQ": Way(consumer(queues=[]), "no-consumer"),

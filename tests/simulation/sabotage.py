@@ -276,7 +276,7 @@ SABOTAGES = [
         _replaced(expire, "_decide", _forgets_cancels(expire._decide)),
         first=(7, 6),
     ),
-    Sabotage("an atomic job commits in spite of the fence", ("ledger",), _commits_anyway, first=(3, 3)),
+    Sabotage("an atomic job commits in spite of the fence", ("ledger",), _commits_anyway, first=(61, 3)),
     Sabotage("the pruning takes everything", ("lost",), _replaced(retention, "prune", _prunes_everything)),
     Sabotage(
         "an enqueue is forgotten",

@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from django.db import connections
 from django.db.models import QuerySet
 
-from django_backwave.core.states import READY, JobState
-from django_backwave.models import Job, Lease, Pause
-from django_backwave.models.fields import InstantField, by_instant
-from django_backwave.store.database import clock
+from django_backwave.core.states import READY
+from django_backwave.models import Job, Pause
+from django_backwave.models.fields import InstantField
 from django_backwave.store.reads import monitor
 
-#: Numbers end here, for each pair of queue and priority; so do the lists of such pairs and of pauses.
+#: Counts end here; so do the lists of a queue's priorities, and of pauses.
 MOST, MOST_TRACKS, MOST_PAUSES = 100_000, 300, 500
-
-#: Running jobs that are looked at, of all queues together.
-MOST_RUNNING = 10_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,66 +36,9 @@ class Number:
         return Number(value=self.value + other.value, more=self.more or other.more)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class QueueLine:
-    """One queue on the page."""
-
-    queue: str
-    ready: Number
-    due: Number
-    oldest_due: datetime | None
-    running: Number
-    pause: Pause | None
-
-
 def paused(kind: Pause.Kind, *, using: str) -> list[Pause]:
     """Return what is paused of a kind, in order, as far as a page shows it."""
     return list(Pause.objects.using(using).filter(kind=kind).order_by("target").readable()[:MOST_PAUSES])
-
-
-def queue_lines(others: Iterable[str] = (), *, using: str, now: datetime | None = None) -> list[QueueLine]:
-    """Return the queues that have ready or running jobs, those that are paused, and these others."""
-    pauses = {pause.target: pause for pause in paused(Pause.Kind.QUEUE, using=using)}
-    tracks = monitor.ready_tracks(limit=MOST_TRACKS + 1, using=using)
-    ready = backlogs(tracks[:MOST_TRACKS], most=MOST, at=clock.read(using, now), using=using)
-    rest = Number(more=len(tracks) > MOST_TRACKS)
-    running = _running(using)
-    queues = sorted({*ready, *running, *pauses, *others})
-    return [
-        QueueLine(
-            queue=queue,
-            ready=ready[queue].ready + rest,
-            due=ready[queue].due + rest,
-            oldest_due=ready[queue].oldest_due,
-            running=running.get(queue, Number()),
-            pause=pauses.get(queue),
-        )
-        for queue in queues
-    ]
-
-
-class Backlog(NamedTuple):
-    """A queue's ready jobs, those of them that are due, and since when the oldest is."""
-
-    ready: Number = Number()
-    due: Number = Number()
-    oldest_due: datetime | None = None
-
-
-def backlogs(
-    tracks: Iterable[tuple[str, int]], *, most: int, at: datetime, using: str
-) -> defaultdict[str, Backlog]:
-    """Count up to ``most`` jobs of each pair of queue and priority; return the sums by queue."""
-    found: defaultdict[str, Backlog] = defaultdict(Backlog)
-    for queue, priority in tracks:
-        jobs = Job.objects.using(using).filter(state=JobState.READY.value, queue=queue, priority=priority)
-        jobs = jobs.order_by(by_instant("due_at"))  # or PostgreSQL may read the table and not the index
-        due, before = jobs.filter(due_at__lte=at), found[queue]
-        dues = filter(None, (before.oldest_due, *due.values_list("due_at", flat=True)[:1]))
-        found[queue] = Backlog(
-            before.ready + count(jobs, most), before.due + count(due, most), min(dues, default=None)
-        )
-    return found
 
 
 def count(jobs: QuerySet[Any], most: int) -> Number:
@@ -135,10 +72,3 @@ def ahead_of(job: Job, *, most: int, at: datetime, using: str) -> Number:
         cursor.execute(sql, {"queue": job.queue, "at": stored(at), "due": stored(job.due_at), "id": job_id})
         seen, claimable = cursor.fetchone()
     return Number(value=min(claimable, most), more=seen > most)
-
-
-def _running(using: str) -> dict[str, Number]:
-    leases = Lease.objects.using(using).order_by().values_list("queue", flat=True)
-    queues = list(leases[: MOST_RUNNING + 1])
-    more = len(queues) > MOST_RUNNING
-    return {queue: Number(value=count, more=more) for queue, count in Counter(queues).items()}
