@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.django_db]
 MODELS = ("job", "lease", "worker", "action")
 
 PARAMETERS = (
+    "waits", "lane", "since", "until", "error",
     "q", "state", "queue", "name", "tag", "p", "o", "all", "e", "before", "after", "start", "from", "page",
     "forward", "back", "_popup", "_to_field", "_facets", "_changelist_filters", "due_at__gt", "payload",
     "id__exact", "state__exact", "enqueued_at__year", "worker__in", "pk", "date", "show",
@@ -94,7 +95,7 @@ def test_pages_take_any_key(root):
 
 forms = st.fixed_dictionaries(
     {
-        "action": st.sampled_from(["cancel_selected", "requeue_selected"]) | sendable,
+        "action": st.sampled_from(["cancel_selected", "requeue_selected", "discard_selected"]) | sendable,
         "_selected_action": st.lists(sendable, max_size=4),
     },
     optional={
@@ -122,7 +123,17 @@ def test_actions_take_any_selection(root):
     assert Job.objects.count() == jobs
 
 
-VERBS = ("cancel", "requeue", "reschedule", "run_now", "change_queue", "pause", "resume", "operate")
+VERBS = (
+    "cancel",
+    "requeue",
+    "discard",
+    "reschedule",
+    "run_now",
+    "change_queue",
+    "pause",
+    "resume",
+    "operate",
+)
 fields = st.dictionaries(
     st.sampled_from(["due_at", "due", "priority", "queue", "name", "kind", "verb", "reset", "before"])
     | sendable,
@@ -180,5 +191,5 @@ def test_each_oddity_once_in_each_place(root, text):
     text = text.encode(errors="replace").decode()
     for model in MODELS:
         address = reverse(f"admin:django_backwave_{model}_changelist")
-        for parameter in ("q", "state", "queue", "name", "tag", "before", "after", "start"):
+        for parameter in ("q", "state", "queue", "name", "tag", "lane", "since", "before", "after", "start"):
             assert polite(root.get(f"{address}?{urlencode({parameter: text})}"))

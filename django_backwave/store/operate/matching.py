@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from enum import Enum
 from functools import partial
 from itertools import batched
+from typing import cast
 from uuid import UUID
 
 from django.db.models import Q, QuerySet
@@ -21,6 +22,7 @@ from django_backwave.core.states import CANCELLED, GIVEN_UP, REQUEUEABLE, UNFINI
 from django_backwave.instants import to_utc
 from django_backwave.models import Job, Latch
 from django_backwave.models.fields import by_instant
+from django_backwave.models.readable import Readable
 from django_backwave.store.database import clock
 from django_backwave.store.ends import DISCARDED
 from django_backwave.store.operate import actions
@@ -195,7 +197,8 @@ def _count(matching: Q, windows: Iterator[tuple[list[QuerySet[Job]], object]]) -
         for part in (part.filter(matching) for part in parts):
             found = part[: MOST_COUNTED + 1 - number].count()
             if found and len(examples) < EXAMPLES:
-                examples += part.values_list("pk", flat=True)[: min(found, EXAMPLES - len(examples))]
+                sound = cast("Readable[Job]", part).only("pk").readable()
+                examples += sound.values_list("pk", flat=True)[: min(found, EXAMPLES - len(examples))]
             number += found
             if number > MOST_COUNTED:
                 return Count(number=MOST_COUNTED, exact=False, examples=tuple(examples))

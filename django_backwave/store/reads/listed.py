@@ -3,14 +3,14 @@
 from typing import Any
 from uuid import UUID
 
-from django.db.models import Count, OuterRef, Q, QuerySet, Subquery
+from django.db.models import Count, F, OuterRef, Q, QuerySet, Subquery
 
 from django_backwave.core.limits import lane_of
 from django_backwave.core.states import PENDING, JobState
 from django_backwave.models import Attempt, Job, Tag
 from django_backwave.models.fields import by_instant
 from django_backwave.store.orders import waiting_jobs
-from django_backwave.store.reads.failures import last_error_path
+from django_backwave.store.reads.failures import error_of
 from django_backwave.store.reads.queues import Number
 from django_backwave.store.tags import tagged
 
@@ -62,8 +62,11 @@ def recent_errors(visible: QuerySet[Job]) -> set[str]:
     attempts = Attempt.objects.using(visible.db).only("job_id", "error_class").readable().order_by("-pk")
     ids = {*dead.only("pk").readable().values_list("pk", flat=True)[:RECENT]}
     ids |= {pk for pk, error in attempts.values_list("job_id", "error_class")[:RECENT] if error}
-    paths = visible.filter(pk__in=ids).order_by().values_list(last_error_path(), flat=True)
-    return {path for path in paths if path and isinstance(path, str)}
+    own = list(visible.filter(pk__in=ids).order_by().values_list("pk", flat=True))
+    last = Attempt.objects.using(visible.db).filter(job_id__in=own, number=F("job__attempt"))
+    return {each.error_class or error_of(each) for each in last.only("outcome", "error_class").readable()} - {
+        ""
+    }
 
 
 def recent_tags(visible: QuerySet[Job]) -> set[tuple[str, str]]:
