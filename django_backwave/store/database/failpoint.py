@@ -24,6 +24,7 @@ POINTS = (
     "release: row written",
     "cancel: rows written",
     "requeue: rows written",
+    "discard: rows written",
     "run again: jobs written",
     "adjust: rows written",
     "pause: row written",
