@@ -50,6 +50,9 @@ def tick_and_run(browser, action):
     browser.one("input.action-select").click()
     Select(browser.one("select[name=action]")).select_by_value(action)
     browser.wait(browser.one("button[name=index]").is_displayed, "the button that runs the action")
+    assert browser.script(
+        "return document.querySelector('[name=index]').getBoundingClientRect().right < innerWidth"
+    )
     browser.click("button[name=index]")
 
 
@@ -66,11 +69,12 @@ def test_the_overview_has_enough_contrast(browser, visit, dark):
 
 
 @in_themes
-def test_ticked_jobs_can_be_changed(browser, visit):
+def test_ticked_jobs_can_be_changed_even_on_a_phone(browser, visit):
     visit(JOBS)
     before = len(browser.all("input.action-select"))
 
-    tick_and_run(browser, "requeue_selected")
+    with browser.at_width(390):
+        tick_and_run(browser, "requeue_selected")
 
     browser.wait_for_text("body", "1 requeued")
     assert len(browser.all("input.action-select")) == before - 1
@@ -106,6 +110,7 @@ PAGES = {
     "jobs": [JOBS],
     "dead-job": [JOBS, "#result_list tbody th a"],
     "ready-job": ["job/?state=ready&job=shop.themed", "#result_list tbody th a"],
+    "discard": [JOBS, "#result_list tbody th a", '.bw-head a[href*="/discard/"]'],
     "discard-all": ["job/matching/discard/?job=shop.themed"],
     "queues": ["pause/"],
     "schedules": ["schedule/"],
