@@ -89,7 +89,7 @@ def held(figures: Figures) -> Iterator[Concern]:
             _("Requeue or discard the failed job, or cancel them. backwave_why names it."),
             math.inf if count.more else count.value,
             "job",
-            {"parent": "failed", "queue": queue},
+            {"waits": "held", "queue": queue},
             partial(figures.held_job, queue),
             queue,
         )

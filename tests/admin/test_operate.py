@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from datetime import UTC, datetime
 from html import unescape
+from importlib import import_module
 
 import pytest
 from django.contrib.admin import site
@@ -24,6 +25,8 @@ from django_backwave.models import Action, Job, Pause
 from django_backwave.store.operate import matching, pause
 from tests.admin.conftest import VIEWS, staff, told, url
 from tests.factories import after, claimed, contents, ready, row
+
+import_module("tests.api.handlers")  # it makes the queue "mail" known
 
 pytestmark = pytest.mark.django_db
 

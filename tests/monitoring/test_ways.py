@@ -44,6 +44,10 @@ pytestmark = pytest.mark.django_db(databases=["default", "other"])
 
 TOOLS = ("overview", "health", "status", "doctor", "why")
 THRESHOLDS = {"max_due_age": 300, "max_dead": 0}
+
+#: The doctor's checks that the virtual clock and other tests on the same server set off.
+OF_THE_SERVER = {"clock", "open-transactions", "dead-rows"}
+
 LATER = timedelta(days=2)
 
 
@@ -406,11 +410,13 @@ def alarms(browser, about, **thresholds):
     health = Client().get("/backwave/health", {"require_served": 1, **thresholds}, headers=BEARER)
     answer = about and (schedules.why(about) if isinstance(about, str) else why(about))
     code, status = run("status", "--json", "--require-served", *flags)
+    checks = json.loads(run("doctor", "--json")[1])["checks"]
+    found = {each["check"] for each in checks if each["severity"] in ("warning", "error")}
     assert "data-cut" not in page
     assert words <= {RULES[rule].word for rule in metrics}
     assert bool(words) == bool(metrics) == ("All is well" not in page)
     assert metrics <= {"no-worker"} or json.loads(status)["warnings"] or json.loads(status)["problems"]
-    raised = (words, health.status_code == 503, code, run("doctor")[0], answer and answer.act)
+    raised = (words, health.status_code == 503, code, found - OF_THE_SERVER, answer and answer.act)
     codes = [each.code for each in answer.reasons] if answer else []
     return {tool for tool, is_red in zip(TOOLS, raised, strict=True) if is_red}, metrics, codes
 
