@@ -19,7 +19,7 @@ from django_backwave.core.tally import Span
 from django_backwave.durations import seconds_between
 from django_backwave.models import Job
 from django_backwave.reasons import Reason, reason, visible
-from django_backwave.store.reads import limits, tally, verdicts, why
+from django_backwave.store.reads import children, limits, tally, verdicts, why
 from django_backwave.store.reads.failures import failed_with, is_class_name
 from django_backwave.store.reads.figures import MOST_READ, Figures
 from django_backwave.store.reads.lane_waits import Cause, Wait
@@ -90,7 +90,7 @@ def held(figures: Figures) -> Iterator[Concern]:
             math.inf if count.more else count.value,
             "job",
             {"waits": "held", "queue": queue},
-            partial(figures.held_job, queue),
+            partial(children.one_held, queue, using=figures.using),
             queue,
         )
 

@@ -117,7 +117,7 @@ def _bounds(options: dict[str, Any]) -> Bounds:
     """Return where counts end. No bound may hide an alarm, and programs get a number for every queue."""
     most = ALL if options["exact"] else max(MOST, (options["max_due"] or 0) + 1)
     dead = ALL if options["json"] or options["max_dead"] is not None else most
-    names = None if options["require_served"] or options["exact"] else MOST
+    names = ALL if options["require_served"] or options["exact"] else MOST
     return Bounds(due=most, later=most, waiting=ALL, dead=dead, names=names)
 
 

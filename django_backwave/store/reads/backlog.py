@@ -5,7 +5,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from django.db import connections
 from django.db.models import Min, QuerySet
@@ -56,12 +56,19 @@ class Counts(NamedTuple):
 
 def by_queue(jobs: Readable[Job], most: int) -> Counts:
     """Count the first jobs by queue, in the database."""
-    first = jobs.only("queue").readable().values("queue")[: most + 1]
+    counts = Counter[str](dict(_grouped(jobs, ["queue"], most + 1)))
+    return Counts(counts, counts.total() > most)
+
+
+def _grouped(jobs: Readable[Job], columns: list[str], most: int) -> list[Any]:
+    """Return the values of these columns among the first jobs, each with its count, ordered by queue."""
+    first, listed = jobs.only(*columns).readable().values(*columns)[:most], ", ".join(columns)
     sql, params = first.query.get_compiler(jobs.db).as_sql()
     with connections[jobs.db].cursor() as cursor:
-        cursor.execute(f"SELECT queue, COUNT(*) FROM ({sql}) jobs GROUP BY queue", params)
-        counts = Counter[str](dict(cursor.fetchall()))
-    return Counts(counts, counts.total() > most)
+        cursor.execute(
+            f"SELECT {listed}, COUNT(*) FROM ({sql}) jobs GROUP BY {listed} ORDER BY queue", params
+        )
+        return list(cursor.fetchall())
 
 
 def heads(at: datetime, *, using: str) -> dict[str, tuple[float, list[int]]]:
@@ -116,19 +123,13 @@ def counted(
     return Backlog(*(Number(value=min(number, most), more=number > most) for number, most in found))
 
 
-def names(jobs: Readable[Job], size: int | None) -> Iterator[tuple[str, str]]:
-    """Yield queue and name of so many first jobs of each queue, or of all.
-
-    ``jobs`` are in the order of their index.
-    """
-    jobs = rest = jobs.only("queue", "name").readable()
-    if size is None:
-        yield from jobs.order_by().values_list("queue", "name").distinct()
-        return
+def names(jobs: Readable[Job], size: int) -> Iterator[tuple[str, str]]:
+    """Yield queue and name of so many first jobs of each queue. ``jobs`` are in the order of their index."""
+    rest = jobs
     for _ in range(MOST_SAMPLES):
-        rows = list(rest.values_list("queue", "name")[:size])
-        yield from rows
-        if len(rows) < size:
+        rows = _grouped(rest, ["queue", "name"], size)
+        yield from ((queue, name) for queue, name, _ in rows)
+        if sum(count for *_, count in rows) < size:
             return
         last = rows[-1][0]  # a queue that had only a part of this look gets a whole one
         rest = jobs.filter(queue__gt=last) if rows[0][0] == last else jobs.filter(queue__gte=last)

@@ -1,16 +1,19 @@
-"""Finds the children that wait although no parent holds them any more."""
+"""Finds the children that won't start by themselves. Each read ends after so many rows."""
 
+from collections import Counter
 from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.db.models import Q
+from django.db import connections
+from django.db.models import OuterRef, Q, Subquery
 
-from django_backwave.core.latches import concerned
-from django_backwave.core.states import TERMINAL, WAITING
+from django_backwave.core.latches import ARMED, concerned
+from django_backwave.core.states import REQUEUEABLE, TERMINAL, WAITING
 from django_backwave.durations import seconds_between
 from django_backwave.models import Job
 from django_backwave.store.latches import rows
+from django_backwave.store.reads.backlog import Counts
 
 
 class Forgotten(NamedTuple):
@@ -49,3 +52,33 @@ def forgotten(at: datetime, *, most: int, using: str) -> Forgotten:
         seconds = min(seconds_between(end or due_at, at), seconds_between(due_at, at))
         untold[child] = max(seconds, untold.get(child, seconds))
     return Forgotten(sorted(stranded), untold)
+
+
+def held(*, most: int, using: str) -> Counts:
+    """Count the jobs that wait for a failed parent, in the first latches of such parents."""
+    latches = _holding(using).values("child_id", "queue")[: most + 1]
+    sql, params = latches.query.get_compiler(using).as_sql()
+    with connections[using].cursor() as cursor:
+        cursor.execute(
+            f"SELECT queue, COUNT(DISTINCT child_id), COUNT(*) FROM ({sql}) held GROUP BY queue",
+            params,
+        )
+        found = cursor.fetchall()
+    return Counts(Counter({queue: jobs for queue, jobs, _ in found}), sum(row[2] for row in found) > most)
+
+
+def one_held(queue: str, *, using: str) -> UUID | None:
+    """Return a job of a queue that waits for a failed parent."""
+    return next(iter(_holding(using).filter(queue=queue).values_list("child_id", flat=True)[:1]), None)
+
+
+def _holding(using: str) -> Any:
+    """Return the shut latches of failed parents, with the ``queue`` of each child that waits.
+
+    Starting from the children, a database would first read all of them.
+    """
+    jobs = Job.objects.using(using)
+    failed = jobs.filter(latching=ARMED, state__in=REQUEUEABLE).values("pk")
+    waiting = jobs.filter(pk=OuterRef("child_id"), state=WAITING).only("queue").readable()
+    latches = rows.shut(using).filter(parent_id__in=failed).annotate(queue=Subquery(waiting.values("queue")))
+    return latches.filter(queue__isnull=False)

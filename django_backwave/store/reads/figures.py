@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from functools import cached_property
 from itertools import chain
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db import connections
@@ -33,7 +33,7 @@ from django_backwave.store.latches.rows import AFTER_OTHERS
 from django_backwave.store.limits.lanes import queues_with_waiting
 from django_backwave.store.operate.pause import Pauses, pauses
 from django_backwave.store.orders import ready_jobs, waiting_jobs
-from django_backwave.store.reads import backlog, children, lane_waits, latches, messages, monitor, tally
+from django_backwave.store.reads import backlog, children, lane_waits, messages, monitor, tally
 from django_backwave.store.reads.backlog import Backlog, Counts
 from django_backwave.store.reads.failures import last_error_path
 from django_backwave.store.reads.lane_waits import Wait
@@ -56,7 +56,7 @@ class Bounds(NamedTuple):
     later: int = 10_000  # of each queue
     waiting: int = 10_000  # limited jobs and children of each queue; held and running jobs of all
     dead: int = 10_000  # of each state
-    names: int | None = 200  # the jobs of each queue whose names are looked at; None for all
+    names: int = 200  # the jobs of each queue whose names are looked at
     children: int = 1_000  # those whose latches are checked
 
 
@@ -293,14 +293,7 @@ class Figures:
         """The jobs that wait for a failed parent."""
         if not self._waiting_queues:
             return Counts(Counter())
-        return backlog.by_queue(
-            cast("Readable[Job]", latches.held_by_failures(using=self.using)), self._bounds.waiting
-        )
-
-    def held_job(self, queue: str) -> UUID | None:
-        """Return one of those."""
-        jobs = latches.held_by_failures(using=self.using).filter(queue=queue)
-        return next(iter(jobs.values_list("pk", flat=True)[:1]), None)
+        return children.held(most=self._bounds.waiting, using=self.using)
 
     @cached_property
     def forgotten(self) -> children.Forgotten:
