@@ -2,6 +2,7 @@
 
 #: A canvas reads every notation of a colour, and blends those that are partly transparent.
 COLOURS = """
+for (const each of document.getAnimations()) if (each instanceof CSSTransition) each.finish();
 const pen = document.createElement("canvas").getContext("2d", { willReadFrequently: true });
 const behind = (element) =>
   element ? [...behind(element.parentElement), getComputedStyle(element).backgroundColor] : ["white"];
@@ -35,7 +36,9 @@ def faint(browser, css, measure, least):
 
 def faint_texts(browser, within):
     has_text = "[...each.childNodes].some((node) => node.nodeType === Node.TEXT_NODE && node.data.trim())"
-    return faint(browser, f"{within} :not(svg *)", f"{has_text} ? contrast(style.color, each) : 21", 4.5)
+    return faint(
+        browser, f"{within} :not(svg *, progress)", f"{has_text} ? contrast(style.color, each) : 21", 4.5
+    )
 
 
 def faint_focus_rings(browser, css):

@@ -25,9 +25,12 @@ def give_up(name, error, count, queue="retired"):
 
 
 def something_on_each_page():
-    """Dead letters, a waiting job, a stored schedule and a stuck sequence. The worker leaves them alone."""
+    """Jobs that are dead, running and due, a schedule and a sequence. The worker leaves them alone."""
     give_up("shop.themed", "Rare", 1, jobs.UNSERVED)
     give_up("shop.themed", "Common", 4, jobs.UNSERVED)
+    running = claimed(name="shop.themed", queue=jobs.UNSERVED, lease=3600, now=None)
+    progress = {"done": 1, "total": 100, "message": "", "at": timezone.now().isoformat()}
+    Job.objects.filter(pk=running.job_id).update(started_at=timezone.now(), progress=progress)
     ready(name="shop.themed", queue=jobs.UNSERVED, now=timezone.now())
     schedules.put("themed-report", jobs.take_once, "0 7 29 feb *", args=[1])
     Outgoing.objects.create(sequence="themed", message={}, created_at=timezone.now())

@@ -1,11 +1,11 @@
-"""`make screenshots`: photographs the example shop's overview into docs/pictures and build/screenshots."""
+"""`make screenshots`: photographs the example shop's admin into docs/pictures and build/screenshots."""
 
 import shutil
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tests.browser.chromium import SCREENSHOTS, WIDE, chromium
-from tests.browser.test_shop import open_in_admin
+from tests.browser.test_shop import open_in_admin, place, receipt
 from tests.example.running import ROOT, running_shop
 
 #: The picture should not show the name of the machine that took it.
@@ -20,11 +20,16 @@ def main(folder):
         browser.wait_for_text("#bw-running", "packing")
         browser.script(RENAME)
         browser.shoot("overview")
-        browser.click('[href="?span=week"]')
-        browser.script(RENAME)
         with browser.dark():
+            browser.click('[href="?span=week"]')
+            browser.script(RENAME)
             browser.shoot("overview-dark")
-    for name in ("overview", "overview-dark"):
+        open_in_admin(browser, shop, "django_backwave/pause/")
+        browser.click('form:has([name="target"][value="receipts"]) button')
+        browser.wait(lambda: "queues=receipts" in shop.said, "the worker knows the pause")
+        browser.click(f"{receipt(place(browser, shop))} .more a")
+        browser.shoot("admin-job")
+    for name in ("overview", "overview-dark", "admin-job"):
         shutil.copy(SCREENSHOTS / f"{name}-{WIDE}.png", ROOT / "docs" / "pictures" / f"{name}.png")
 
 

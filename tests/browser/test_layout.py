@@ -1,5 +1,7 @@
 """What only a browser shows of the admin: one filter form, widths, colours and text direction."""
 
+from urllib.parse import parse_qs, urlsplit
+
 import pytest
 
 from tests.browser.test_shop import log_in, open_in_admin, place, receipt, wait_for_state
@@ -26,7 +28,8 @@ def test_several_filters_are_sent_together(browser, shop):
     with browser.another_page():
         browser.click(".bw-typed button")
 
-    assert "state=ready&queue=mail&name=receipt" in browser.driver.current_url
+    sent = parse_qs(urlsplit(browser.driver.current_url).query)
+    assert sent == {"state": ["ready"], "queue": ["mail"], "name": ["receipt"]}
 
 
 def test_the_lists_fit_beside_their_filters(browser, shop):

@@ -63,6 +63,7 @@ def test_the_overview_has_enough_contrast(browser, visit, dark):
         browser.one("body").send_keys(Keys.TAB)
 
         assert browser.all(".bw-verdict.bw-bad a")
+        assert browser.all('#bw-running progress[value="1"]')
         assert contrast.faint_texts(browser, "#bw-overview") == []
         assert contrast.faint_bars(browser) == []
         assert contrast.faint_focus_rings(browser, "#bw-overview a, #bw-refresh") == []
