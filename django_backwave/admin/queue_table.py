@@ -1,4 +1,4 @@
-"""The table of queues, for the overview and the page *Queues*. Call these inside ``Figures.read``."""
+"""The table of queues, for the overview and the page *Queues*. Use it inside ``Figures.read``."""
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
@@ -27,12 +27,12 @@ class QueueTable:
         self._figures, self._jobs_url = figures, jobs_url
         self._hour = figures.last(60, Span.MINUTE)
         self._work = tally.by_queue(self._hour, using=figures.using)
-        self.words = queue_words(figures)
+        self._words = queue_words(figures)
 
     def queues(self, others: Iterable[str] = ()) -> list[str]:
         """Return the queues that have anything to show, and these others; first those with a badge."""
         latest_first = self._figures.queues({*self._work.keys() - {OTHER}, *others})
-        return sorted(latest_first, key=lambda queue: queue not in self.words)
+        return sorted(latest_first, key=lambda queue: queue not in self._words)
 
     def of(self, backlogs: Mapping[str, Backlog]) -> Table:
         """Return the table with a row for each of these queues."""
@@ -61,7 +61,7 @@ class QueueTable:
         more_running = figures.running.total() >= Bounds().waiting
         since = start_of(self._hour.start).isoformat(timespec="minutes")
         return [
-            with_badges(linked(self._jobs_url({"queue": queue}), queue), self.words.get(queue, ())),
+            with_badges(linked(self._jobs_url({"queue": queue}), queue), self._words.get(queue, ())),
             _with_notes(link(backlog.due, waits="due"), _oldest(due_for)),
             link(backlog.later, waits="later"),
             _with_notes(link(backlog.limited, waits="limited"), _oldest(limited_for)),

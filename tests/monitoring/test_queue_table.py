@@ -107,6 +107,15 @@ def test_a_paused_queue_keeps_its_button_among_many(superuser, monkeypatch):
     assert re.search("Resume z .* and 2 more$", text_of(table(superuser, QUEUES)))
 
 
+def test_a_project_may_give_the_page_another_title(rf, admin_user):
+    request = rf.get(QUEUES)
+    request.user = admin_user
+
+    page = admin.site.get_model_admin(Pause).changelist_view(request, {"title": "Our queues"})
+
+    assert "<h1>Our queues</h1>" in page.rendered_content
+
+
 def limit_the_jobs(monkeypatch):
     class Tenant(JobAdmin):
         def get_queryset(self, request):
