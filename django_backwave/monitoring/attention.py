@@ -9,13 +9,10 @@ from django.utils.translation import gettext_lazy, ngettext
 
 from django_backwave.core.states import JobState
 from django_backwave.monitoring import rules
-from django_backwave.monitoring.findings import FAILURES, SHARE, Concern
+from django_backwave.monitoring.findings import Concern
 from django_backwave.store.reads.failures import is_class_name
 from django_backwave.store.reads.figures import Figures
 from django_backwave.store.reads.queues import Number
-from django_backwave.store.reads.verdicts import LATE
-
-__all__ = ["FAILURES", "LATE", "SHARE", "Concern"]
 
 #: The worst first.
 WORDS = {
