@@ -1,5 +1,6 @@
 """Turns the verdicts into the overview's lines and badges: each cause once, and dead letters by error."""
 
+import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from functools import partial
@@ -44,20 +45,25 @@ def tone(word: str) -> str:
 
 def concerns(figures: Figures) -> Iterator[Concern]:
     """Yield all that needs attention. After a time-out it yields what was found before."""
-    yield from _given_up(figures)
-    found: list[Concern] = []
+    groups, found = list(_given_up(figures)), list[Concern]()
     try:
         found.extend(_judged(figures))
     finally:
-        yield from without_echoes(each for each in found if not _is_given_up(each, figures))
+        failing = {each.subject: each for each in found if each.rule == "failing"}
+        yield from (_with_failures(each, failing.get(each.subject)) for each in groups)
+        yield from without_echoes(each for each in found if each.subject not in figures.given_up)
 
 
 def _judged(figures: Figures) -> Iterator[Concern]:
-    return rules.judge(figures, {**rules.ATTENTION, "given-up": float("inf")})
+    return rules.judge(figures, {**rules.ATTENTION, "given-up": math.inf})
 
 
-def _is_given_up(concern: Concern, figures: Figures) -> bool:
-    return concern.rule == "failing" and concern.subject in figures.given_up
+def _with_failures(group: Concern, failing: Concern | None) -> Concern:
+    """Return one line for a job and error that is both given up and failing."""
+    if failing is None:
+        return group
+    more = _("That error hit %(count)s tries in the last hour.") % {"count": f"{failing.value:,}"}
+    return group._replace(text=f"{group.text} {more}", rule=failing.rule)
 
 
 def without_echoes(concerns: Iterable[Concern]) -> list[Concern]:
@@ -112,10 +118,8 @@ def _given_up(figures: Figures) -> Iterator[Concern]:
         )
         number = Number(value=len(ids), more=figures.more_given_up)
         text %= {"number": number, "name": name, "error": error_label(error)}
-        example = partial(max, ids)
-        yield Concern(
-            text, "", len(ids), "job", group_query(name, error), example, rule="given-up", word="given-up"
-        )
+        concern = Concern(text, "", len(ids), "job", group_query(name, error), partial(max, ids))
+        yield concern._replace(subject=(name, error), rule="given-up", word="given-up")
 
 
 def error_label(error: str | None) -> str:

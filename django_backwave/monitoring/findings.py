@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
 
 from django_backwave import conf
 from django_backwave.amqp import receivers
@@ -34,7 +35,8 @@ class Concern(NamedTuple):
 
     ``model`` and ``query`` name a list of the admin; ``example`` finds a job to ask ``why()`` about, and may
     read the database. ``brief`` replaces the text in the problems of the health check and the status.
-    ``excused``: its jobs are paused or due later. ``subject`` is a job's or a schedule's name.
+    ``excused``: its jobs are paused or due later. ``subject``: the job name, job name and error, or schedule
+    that it is about.
     """
 
     text: str
@@ -83,9 +85,13 @@ def held(figures: Figures) -> Iterator[Concern]:
     """The jobs of each queue that wait for a failed parent."""
     for queue in sorted(figures.held_by_failures.by_queue):
         count = figures.held_by_failures.of(queue)
+        text = ngettext(
+            "%(count)s job of the queue %(queue)s waits for a failed job.",
+            "%(count)s jobs of the queue %(queue)s wait for a failed job.",
+            count.value,
+        )
         yield Concern(
-            _("Queue %(queue)s: jobs that wait for a failed job: %(count)s.")
-            % {"queue": visible(queue), "count": count},
+            text % {"queue": visible(queue), "count": count},
             _("Requeue or discard the failed job, or cancel them. backwave_why names it."),
             math.inf if count.more else count.value,
             "job",

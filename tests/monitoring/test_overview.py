@@ -167,7 +167,9 @@ def test_a_job_and_its_error_have_one_row(superuser):
     dead("Timeout"), dead("gateway.Timeout", queue="other")
     counted(20, "Timeout"), counted(20, "Timeout", queue="other", ago=90)
 
-    assert superuser.get(PAGE).text.count("bw-below bw-error") == 1
+    html = superuser.get(PAGE).text
+    assert (html.count("bw-below bw-error"), html.count("<li data-word")) == (1, 1)
+    assert "were given up: Timeout. That error hit 20 tries in the last hour." in html
 
 
 def test_reads_that_reach_their_bounds_say_so(superuser, monkeypatch):

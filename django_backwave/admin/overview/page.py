@@ -89,18 +89,20 @@ def _line(concern: Concern, figures: Figures, viewer: Viewer) -> Line:
         command = f"backwave_why {job_id}" if job_id else "backwave_status"
         text = _("Database %(database)s: %(text)s") % {"database": figures.using, "text": concern.text}
         return line(text, format_html("<code>manage.py {} --database {}</code>", command, figures.using))
+    if not concern.model:  # no page says more
+        return line(f"{concern.text} {concern.remedy}", "")
     lists = {
         "job": _("Jobs"),
         "worker": _("Workers"),
         "lease": _("Leases"),
         "limit": _("Limits"),
-        "outgoing": _("Messages"),
         "pause": _("Pauses"),
         "schedule": _("Schedule"),
     }
-    links = [(job_id and viewer.url("job", "change", job_id), _("Why?"))]
-    if concern.model:
-        links.append((viewer.url(concern.model, "changelist", query=concern.query), lists[concern.model]))
+    links = [
+        (job_id and viewer.url("job", "change", job_id), _("Why?")),
+        (viewer.url(concern.model, "changelist", query=concern.query), lists[concern.model]),
+    ]
     return line(
         concern.text, format_html_join(" ", '<a href="{}">{}</a>', (each for each in links if each[0]))
     )
