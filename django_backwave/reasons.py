@@ -501,7 +501,7 @@ WORDINGS = {
     "schedule-next": Wording(_("The schedule's next time is in %(time)s, at %(until)s.")),
 }
 
-#: The sentences that only monitoring has, because they are not about the job that somebody asks for.
+#: The sentences of monitoring and the admin that ``why()`` never returns.
 SUMMARIES = {
     "stranded": Wording(
         ngettext_lazy(
@@ -526,6 +526,7 @@ SUMMARIES = {
             "count",
         )
     ),
+    "hidden": Wording(_("It depends on a job that you may not see.")),
     "buried": Wording(
         _("The queue %(queue)s has at least %(count)s due jobs of paused names."),
         _("Resume those names, or cancel their jobs."),

@@ -1,11 +1,12 @@
 """The contents of a job's page."""
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
 from uuid import UUID
 
+from django.db.models import Q
 from django.utils import timezone
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
@@ -70,7 +71,7 @@ class JobPage:
 
 
 def job_page(
-    job: Job, *, now: datetime, secrets: bool, may: Mapping[str, bool], site: str, using: str
+    job: Job, *, now: datetime, secrets: bool, may: Mapping[str, bool], visible: Q, site: str, using: str
 ) -> JobPage:
     """Read what else belongs to a job, and lay it out.
 
@@ -80,6 +81,7 @@ def job_page(
     state = display.state_of(job)
     attempts = monitor.history(job.pk, secrets=secrets, using=using)
     reasons = for_user(explain(job.pk, using=using, now=now).reasons, may_operate=may["operate"])
+    reasons = [_unless_hidden(each, visible, using) for each in reasons]
     is_discarded = reasons[0].code == "discarded"
     return JobPage(
         state=display.badge(_("discarded"), "quiet") if is_discarded else display.state_badge(job),
@@ -118,6 +120,14 @@ def took(job: Any, now: datetime, *, is_discarded: bool = False) -> SafeString:
 def for_user(found: Iterable[Reason], *, may_operate: bool) -> list[Reason]:
     """Return reasons as a user may see them: only operators learn which connection has locked a job."""
     return [reason("locked") if each.code == "locked" and not may_operate else each for each in found]
+
+
+def _unless_hidden(said: Reason, visible: Q, using: str) -> Reason:
+    """Replace a reason that names a job which the project's ``get_queryset`` hides from the user."""
+    ids = [said.values[name] for name in ("job", "child") if name in said.values]
+    if visible and ids and Job.objects.using(using).filter(~visible, pk__in=ids).exists():
+        return replace(reason("hidden"), act=said.act)
+    return said
 
 
 def _facts(job: Job, now: datetime) -> Facts:

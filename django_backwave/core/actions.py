@@ -19,6 +19,7 @@ class RequeueResult(Enum):
     REQUEUED = "requeued"
     NOT_REQUEUEABLE = "not requeueable"  # it is not finished, or it succeeded: nothing was changed
     KEY_BUSY = "key busy"  # another generation of its key is unfinished: nothing was changed
+    DISCARDED = "discarded"  # only in the admin, whose user may not have seen that: nothing was changed
 
 
 class DiscardResult(Enum):

@@ -24,6 +24,7 @@ from django_backwave.store.reads import children, limits, tally, verdicts, why
 from django_backwave.store.reads.failures import failed_with, is_class_name
 from django_backwave.store.reads.figures import MOST_READ, Figures
 from django_backwave.store.reads.lane_waits import Cause, Wait
+from django_backwave.store.reads.queues import MOST
 from django_backwave.store.reads.schedules import Condition, Status
 
 #: A job is failing from this many equal errors in an hour, if they are this share of its tries.
@@ -198,6 +199,8 @@ def unserved_lanes(figures: Figures) -> Iterator[Concern]:
 
 def _unserved(figures: Figures, queue: str, age: float | None) -> Concern:
     said, example = reason("queue-unserved", queue=queue), partial(_waiting_job, figures, queue)
+    if queue in figures.buried:  # jobs that may run could be behind the paused ones
+        age = math.inf
     return _of(said, age or 0.0, "worker", example=example, queue=queue, excused=age is None)
 
 
@@ -274,7 +277,7 @@ def paused(figures: Figures) -> Iterator[Concern]:
         yield _of(pause, pause.values["seconds"], "pause", example=example, queue=queue)
     for queue in figures.buried:
         first = (job.id for job in figures.first_jobs(queue, most=1))
-        said = reason("buried", queue=queue, count=f"{MOST_READ:,}")
+        said = reason("buried", queue=queue, count=f"{MOST:,}")
         yield _of(said, math.inf, "pause", example=partial(min, first, default=None))
 
 

@@ -6,8 +6,6 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from django.db.models import QuerySet
-
 from django_backwave.core.driver.dispatch import queue_of
 from django_backwave.core.limits import Grant
 from django_backwave.core.protocol import Claim, ClaimAnswered, Place
@@ -94,7 +92,7 @@ def waiting_jobs(using: str) -> Readable[Job]:
     return Job.objects.using(using).filter(state=WAITING)
 
 
-def in_lane(queue: str, lane: str, using: str) -> QuerySet[Job]:
+def in_lane(queue: str, lane: str, using: str) -> Readable[Job]:
     """Return the jobs of a lane, in the order in which they start."""
     return waiting_jobs(using).filter(queue=queue, lane=lane).order_by("-priority", "due_at", "pk")
 

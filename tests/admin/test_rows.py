@@ -289,3 +289,28 @@ def test_discard_all_keeps_its_note_and_spares_what_died_after_the_question(supe
     assert list(Action.objects.values_list("detail", flat=True)) == ["paid", "paid"]
     assert states(late) == "dead-lettered"
     assert "0 jobs" in words(superuser.get(url("job", "matching_requeue"), {"state": "cancelled"}))
+
+
+def test_a_page_from_before_a_discard_does_not_undo_it(superuser):
+    job = dead()
+    operations.discard([job.id])
+    address = url("job", "requeue", job.id)
+    ticked = {"action": "requeue_selected", "index": 0, "_selected_action": [job.id]}
+
+    assert "has been discarded" in told(superuser.post(address, follow=True))[0]
+    assert "because it was discarded" in told(superuser.post(JOBS, ticked, follow=True))[0]
+    assert states(job) == "cancelled"
+    assert 'name="discarded"' in superuser.get(url("job", "change", job.id)).text
+    superuser.post(address, {"discarded": "1"})
+    assert states(job) == "ready"
+
+
+def test_the_reasons_name_no_job_that_the_login_may_not_see(superuser, monkeypatch):
+    hidden, mine = dead(), one(queue_name="mine")
+    child = one([hidden, mine], queue_name="mine")
+    limit_to(monkeypatch, queue="mine")
+
+    page = words(superuser.get(url("job", "change", child.id)))
+
+    assert "It depends on a job that you may not see." in page
+    assert (f"the job {hidden.id}" in page, f"the job {mine.id}" in page) == (False, True)

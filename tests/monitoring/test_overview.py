@@ -13,7 +13,7 @@ from django_backwave.admin import JobAdmin
 from django_backwave.admin.overview import choices
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Pause, Tally
-from django_backwave.monitoring.attention import Concern
+from django_backwave.monitoring.findings import Concern
 from django_backwave.store import tally
 from django_backwave.store.reads import figures
 from tests.admin.conftest import staff, url
@@ -113,13 +113,11 @@ def test_a_large_number_is_red_when_it_needs_attention(superuser, case, red):
     assert re.findall('<div class="bw-bad"><dt>(.*?)</dt>', superuser.get(PAGE).text) == red
 
 
-def test_a_concern_may_have_no_list_to_lead_to(superuser, monkeypatch):
-    found = [Concern("Stuck.", "", model=model, word="blocked") for model in ("", "outgoing")]
+def test_a_concern_without_a_list_to_lead_to_has_its_remedy(superuser, monkeypatch):
+    found = [Concern("Stuck.", "Restart it.", word="blocked")]
     monkeypatch.setattr("django_backwave.admin.overview.page.concerns", lambda _: found)
 
-    assert re.findall(
-        'href="(.*?)"', superuser.get(PAGE).text.split('id="bw-attention"')[1].split("</ul>")[0]
-    ) == [url("outgoing", "changelist")]
+    assert "Stuck. Restart it." in superuser.get(PAGE).text
 
 
 def test_a_late_schedule_needs_attention(superuser, clock):

@@ -181,6 +181,23 @@ def stopped(scene):
     return job
 
 
+def behind_a_paused_name(scene):
+    job = in_lane(limited.single, "aaa")(scene)
+    first = Job.objects.filter(state=0).earliest("pk")
+    Job.objects.filter(pk=first.pk).update(name="other")
+    operations.pause(name="other")
+    return job
+
+
+def behind_many_paused(scene):
+    scene.fixture("monkeypatch").setattr("django_backwave.store.reads.figures.MOST_READ", 1)
+    for _ in range(2):
+        echo.enqueue(1)
+    job = scene.wait(one(queue_name="default"))
+    operations.pause(name=echo.job_name)
+    return job
+
+
 def unsent(sequence=None, **worker):
     def make(scene):
         scene.fixture("answers")["paid"] = BrokerUnavailable("it is away")
@@ -296,6 +313,7 @@ WAYS = {
     "spent": Way(edited(attempt=LAST_ATTEMPT), "late", "spent", clear=cancel),
     "paused queue": Way(paused(queue="mail"), "paused", "queue-paused", PAUSED),
     "paused name": Way(paused(name="step"), "paused", "name-paused", PAUSED),
+    "behind a paused name": Way(behind_many_paused, "late", "not-known"),
     # Running.
     "running": Way(running(), "", "running", QUIET),
     "asked to stop": Way(running(cancel=True), "", "stopping", QUIET),
@@ -321,6 +339,9 @@ WAYS = {
     "turns": Way(in_lane(limited.resize, "a", start=False), "late", "limit-turn late"),
     "hung holder": Way(
         in_lane(limited.single, "aa"), "behind-limit", "limit-full limit-turn limit-full", clear=cancel
+    ),
+    "hung holder, and a paused name": Way(
+        behind_a_paused_name, "behind-limit", "limit-full limit-turn limit-full"
     ),
     "pace": Way(paced, "", "limit-closed limit-turn", QUIET),
     "stopped": Way(stopped, "limit-stopped", "limit-stopped limit-turn", STOPPED),

@@ -17,7 +17,8 @@ from django_backwave.admin.overview.choices import Part, address_with
 from django_backwave.admin.overview.viewer import Viewer
 from django_backwave.admin.queue_table import QueueTable
 from django_backwave.core.tally import Span
-from django_backwave.monitoring.attention import WORDS, Concern, concerns, tone
+from django_backwave.monitoring.attention import WORDS, concerns, tone
+from django_backwave.monitoring.findings import Concern
 from django_backwave.store.database.aliases import watched
 from django_backwave.store.reads import tally
 from django_backwave.store.reads.figures import Figures

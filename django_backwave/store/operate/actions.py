@@ -20,7 +20,7 @@ from django_backwave.store import keys
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import waiting
-from django_backwave.store.ends import cancelling
+from django_backwave.store.ends import DISCARDED, cancelling
 from django_backwave.store.latches import rows, shut
 from django_backwave.store.operate import locks
 
@@ -69,6 +69,7 @@ def requeue(
     job_ids: Iterable[UUID],
     *,
     reset_failures: bool = True,
+    spare_discarded: bool = False,
     matching: Q | None = None,
     actor: str = "",
     using: str,
@@ -90,7 +91,9 @@ def requeue(
         spent = Job.objects.using(using).filter(pk__in=states, attempt=LAST_ATTEMPT)
         never = set(spent.values_list("pk", flat=True))
         at = clock.instant(using, now)
-        going = states.keys() - busy - never
+        discarded = Job.objects.using(using).filter(DISCARDED, pk__in=states if spare_discarded else ())
+        spared = set(discarded.values_list("pk", flat=True))
+        going = states.keys() - busy - never - spared
         Job.objects.using(using).filter(pk__in=going, state__in=_REQUEUEABLE).update(
             **({"failures": 0} if reset_failures else {}),
             cancel_requested_at=None,
@@ -109,6 +112,7 @@ def requeue(
             shut.call_back(requeued, children, using=using)
         passing("requeue: rows written")
         results = {job_id: _requeue_result(state, job_id in busy) for job_id, state in states.items()}
+        results |= dict.fromkeys(spared, RequeueResult.DISCARDED)
         results |= dict.fromkeys(never, RequeueResult.NOT_REQUEUEABLE)
         done = {
             job_id: result.value for job_id, result in results.items() if result is RequeueResult.REQUEUED

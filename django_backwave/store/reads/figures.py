@@ -188,12 +188,17 @@ class Figures:
 
     def _age_past_pauses(self, queue: str) -> float | None:
         """Return the age of the oldest job that may run: negative if none is due, None if out of reach."""
-        first = self.first_jobs(queue, most=1)
-        if first and first[0].name in self.paused.names:
-            first = self.first_jobs(queue)
-        due = [job for job in first if seconds_between(job.due_at, self.at) >= 0]
-        ages = [seconds_between(job.due_at, self.at) for job in due if job.name not in self.paused.names]
-        return max(ages, default=None if len(due) >= MOST_READ else -1.0)
+        found, is_all = [-1.0], True
+        for priority in self.heads[queue][1]:
+            jobs = ready_jobs(self.using).filter(queue=queue, priority=priority, due_at__lte=self.at)
+            dues = (
+                jobs.only("due_at").readable().order_by(by_instant("due_at")).values_list("due_at", flat=True)
+            )
+            end = next(iter(dues[MOST : MOST + 1]), None)
+            first = dues.filter(due_at__lte=end or self.at).exclude(name__in=self.paused.names)[:1]
+            found += (seconds_between(due_at, self.at) for due_at in first)
+            is_all &= end is None
+        return max(found) if is_all or len(found) > 1 else None
 
     @cached_property
     def ages(self) -> dict[str, float]:

@@ -7,21 +7,27 @@ from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
 from functools import cache, partial
+from itertools import islice
 from uuid import UUID
 
 from django.db.models import Count
 
 from django_backwave.core.limits import Gate, Head, lane_of, limit_of
 from django_backwave.durations import seconds_between
+from django_backwave.instants import to_utc
 from django_backwave.models import Lease, Limit
 from django_backwave.reasons import Reason, reason
 from django_backwave.store.engines import engine
 from django_backwave.store.limits.lanes import PAGE, queues_with_waiting
 from django_backwave.store.operate.pause import Pauses
+from django_backwave.store.orders import in_lane
 from django_backwave.store.reads import limits, monitor
 
 #: The statements that list the lanes of one limit, and those of one queue.
 PAGES_OF_A_LIMIT, PAGES_OF_A_QUEUE = 10, 50
+
+#: The jobs of a lane that are looked through for one whose name is not paused.
+BEHIND_PAUSED = 200
 
 #: If not all lanes are listed, those of so many of the longest running jobs are added.
 HOLDERS = 20
@@ -68,9 +74,27 @@ def waits(at: datetime, paused: Pauses, *, using: str) -> list[Wait]:
         for queue in queues_with_waiting(using)
         if queue not in paused.queues
         for head in limits.heads(queue, _some_lanes(queue, stopped, using), at, using=using)
-        if head.name not in paused.names
     ]
+    if held := [(queue, head) for queue, head in heads if head.name in paused.names]:
+        by_job = limits.limits_of_jobs(using=using)
+        shared = {limit for name, its in by_job.items() if name not in paused.names for limit in its}
+        heads = [(queue, head) for queue, head in heads if head.name not in paused.names]
+        for queue, head in held:
+            if limit_of(head.lane) in shared:
+                heads += ((queue, each) for each in _behind(queue, head, paused, at, using))
     return _longest(heads, at, using)
+
+
+def _behind(queue: str, head: Head, paused: Pauses, at: datetime, using: str) -> list[Head]:
+    """Return the first job of a lane whose name is not paused, if it is among the first many."""
+    jobs = in_lane(queue, head.lane, using).only("name", "due_at").readable()
+    first = jobs.values_list("pk", "name", "due_at")
+    found = (each for each in first[:BEHIND_PAUSED] if each[1] not in paused.names)
+    return [
+        Head(head.lane, pk, name, to_utc(due_at))
+        for pk, name, due_at in islice(found, 1)
+        if to_utc(due_at) <= at
+    ]
 
 
 def of_lane(queue: str, lane: str, at: datetime, *, using: str) -> list[Wait]:
