@@ -1,5 +1,6 @@
 """Bar charts as SVG. Widths are percentages, so the text keeps its size in a narrow window."""
 
+import html
 from collections.abc import Mapping, Sequence
 from itertools import count
 
@@ -42,15 +43,13 @@ def spark(values: Sequence[int], *, aloud: str) -> SafeString:
 def _bars(values: Sequence[int], tips: Sequence[str], *, scale: float, floor: int) -> SafeString:
     width = f"{(0.8 if len(values) < 100 else 1.05) / len(values):.2%}"
     heights = {step: max(2, round(value * scale)) for step, value in enumerate(values) if value}
-    bars = format_html_join(
-        "",
-        '<rect x="{}" y="{}" width="{}" height="{}"><title>{}</title></rect>',
-        (
-            (f"{step / len(values):.2%}", floor - height, width, height, tips[step])
-            for step, height in heights.items()
-        ),
+    # format_html() would escape each number too, and a page has hundreds of bars.
+    bars = "".join(
+        f'<rect x="{step / len(values):.2%}" y="{floor - height:d}" width="{width}" height="{height:d}">'
+        f"<title>{html.escape(tips[step])}</title></rect>"
+        for step, height in heights.items()
     )
-    return format_html('<g class="bw-bars">{}</g>', bars)
+    return SafeString(f'<g class="bw-bars">{bars}</g>')
 
 
 def _round_up(value: int) -> int:

@@ -309,10 +309,10 @@ class Figures:
 
     # Schedules, RabbitMQ and the outbox.
 
-    def schedules(self, declared: Mapping[str, Rule]) -> list[Status]:
-        """Return the schedules that matter most. ``declared``: the rules of this process's code."""
+    def schedules(self, declared: Callable[[], Mapping[str, Rule]]) -> list[Status]:
+        """Return the schedules that matter most. ``declared`` returns the rules of this process's code."""
         if self._schedules is None:
-            self._schedules = Survey(declared, using=self.using, now=self.at).most_urgent()
+            self._schedules = Survey(declared(), using=self.using, now=self.at).most_urgent()
         return self._schedules
 
     @cached_property

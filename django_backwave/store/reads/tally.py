@@ -80,16 +80,22 @@ def course(group: Group, minute: int, *, using: str) -> tuple[list[int], int | N
 
     They began with the first failure after an hour without one.
     """
-    rows = Tally.objects.using(using).readable().filter(name=group[0], error=group[1], minute__lte=minute)
-    exact_from = hour_of(minute - KEPT[Span.MINUTE] + 60)
+    rows = Tally.objects.using(using).readable().filter(name=group[0], error=group[1])
+    day, exact_from = steps(Span.HOUR, 24, minute), hour_of(minute - KEPT[Span.MINUTE] + 60)
     hours: Counter[int] = Counter()
     spells = []
-    for span, start, count in rows.values_list("span", "minute").annotate(Sum("count")):
+    recent = rows.filter(minute__range=(day.start, minute))
+    for span, start, count in recent.values_list("span", "minute").annotate(Sum("count")):
         if span in (Span.FRESH, Span.HOUR):
             hours[hour_of(start)] += count
         if span in (Span.FRESH, Span.HOUR if start < exact_from else Span.MINUTE):
             spells.append((start, start + max(1, span)))
-    return [hours[hour] for hour in steps(Span.HOUR, 24, minute)], _beginning(spells)
+    began = _beginning(spells)
+    if began is None or began < day.start + 60:  # only then do the weeks before matter
+        older = rows.filter(span__in=(Span.FRESH, Span.HOUR), minute__lt=day.start).distinct()
+        spells += ((start, start + max(1, span)) for start, span in older.values_list("minute", "span"))
+        began = _beginning(spells)
+    return [hours[hour] for hour in day], began
 
 
 def _beginning(spells: Iterable[tuple[int, int]]) -> int | None:
