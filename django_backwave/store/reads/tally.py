@@ -92,8 +92,10 @@ def course(group: Group, minute: int, *, using: str) -> tuple[list[int], int | N
             spells.append((start, start + max(1, span)))
     began = _beginning(spells)
     if began is None or began < day.start + 60:  # only then do the weeks before matter
-        older = rows.filter(span__in=(Span.FRESH, Span.HOUR), minute__lt=day.start).distinct()
-        spells += ((start, start + max(1, span)) for start, span in older.values_list("minute", "span"))
+        # With a condition on the span, SQLite would read the hours of all groups.
+        older, spans = rows.filter(minute__lt=day.start).distinct(), (Span.FRESH, Span.HOUR)
+        found = older.values_list("minute", "span")
+        spells += ((start, start + max(1, span)) for start, span in found if span in spans)
         began = _beginning(spells)
     return [hours[hour] for hour in day], began
 
