@@ -112,6 +112,7 @@ REPEATED_IN_EXTRA = {
         *_FUZZ,
         "api",
         "bridge",
+        "limits/test_turns.py",
         "monitoring",
         "store/test_doctor.py",
         "store/test_keys_model.py",

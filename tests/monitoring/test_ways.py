@@ -51,6 +51,13 @@ OF_THE_SERVER = {"clock", "open-transactions", "dead-rows"}
 LATER = timedelta(days=2)
 
 
+@pytest.fixture(autouse=True)
+def _quick_doctor(monkeypatch):
+    """Its looks at migrations and indexes would take half of the time."""
+    for check in ("check_migrations", "check_schema"):
+        monkeypatch.setattr(f"django_backwave.store.doctor.schema.{check}", lambda **_: ())
+
+
 class Scene:
     """What a row has to set itself up. At the end a worker is announced, healthy but for `worker`."""
 

@@ -16,6 +16,11 @@ from tests.schedules.support import DAY, declare, keeper, live, made, ticking
 pytestmark = pytest.mark.django_db
 
 
+@pytest.fixture(autouse=True)
+def _forget_schedules(monkeypatch):
+    monkeypatch.setattr("django_backwave.client.declarations._declared", {})
+
+
 def test_h_is_the_same_in_code_in_rows_and_in_a_preview(clock):
     expected = schedules.upcoming("H H * * *", count=2, name="tick")
     ticking("H H * * *")

@@ -38,12 +38,12 @@ def _crowd(django_db_setup, django_db_blocker):
 
 
 @pytest.mark.parametrize(
-    ("percent", "code"), [(99, "behind"), (90, "not-known"), (85, "later"), (1, "succeeded")]
+    ("percent", "code"), [(99, "behind late"), (90, "not-known"), (85, "later"), (1, "succeeded")]
 )
 def test_no_step_reads_more_than_it_may_count(percent, code):
     serve(now=after(1e10))
     job = UUID(int=ROWS * percent // 100)
-    assert [each.code for each in why(job).reasons] == [code]
+    assert [each.code for each in why(job).reasons] == code.split()
 
     for sql, params in sent_by(lambda: why(job)):
         if TABLE in sql:

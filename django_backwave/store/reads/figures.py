@@ -115,17 +115,12 @@ class Figures:
     @cached_property
     def leases(self) -> QuerySet[Lease]:
         """The running jobs, in the order of their index."""
-        leases: QuerySet[Lease] = Lease.objects.using(self.using).order_by(by_instant("lease_expires_at"))
-        return leases
+        leases = Lease.objects.using(self.using).only("queue", "worker", "lease_expires_at").readable()
+        return leases.order_by(by_instant("lease_expires_at"))
 
     @cached_property
     def _holders(self) -> list[tuple[str, str]]:
-        leases = Lease.objects.using(self.using).only("queue", "worker").readable()
-        return list(
-            leases.order_by(by_instant("lease_expires_at")).values_list("queue", "worker")[
-                : self._bounds.waiting
-            ]
-        )
+        return list(self.leases.values_list("queue", "worker")[: self._bounds.waiting])
 
     @cached_property
     def running(self) -> Counter[str]:
