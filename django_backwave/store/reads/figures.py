@@ -115,7 +115,9 @@ class Figures:
     @cached_property
     def leases(self) -> QuerySet[Lease]:
         """The running jobs, in the order of their index."""
-        leases = Lease.objects.using(self.using).only("queue", "worker", "lease_expires_at").readable()
+        leases: QuerySet[Lease] = (
+            Lease.objects.using(self.using).only("queue", "worker", "lease_expires_at").readable()
+        )
         return leases.order_by(by_instant("lease_expires_at"))
 
     @cached_property
