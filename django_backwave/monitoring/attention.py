@@ -90,8 +90,7 @@ def queue_words(figures: Figures) -> dict[str, list[str]]:
     words: defaultdict[str, set[str]] = defaultdict(
         set, {queue: {"paused"} for queue in figures.paused.queues}
     )
-    about_queues = _judged(figures)
-    for each in without_echoes(about_queues):
+    for each in without_echoes(_judged(figures)):
         if each.queue is not None:
             words[each.queue].add(each.word)
     for queue in (queue for counts in figures.dead.values() for queue in counts.by_queue):

@@ -11,9 +11,7 @@ from django_backwave.store.doctor.examine import Group, answers, groups
 from django_backwave.store.reads.figures import Bounds, Figures
 from django_backwave.store.reads.queues import MOST
 from django_backwave.store.reads.verdicts import LATE
-
-#: The most concerns that one check names.
-MOST_NAMED = 5
+from django_backwave.store.reads.why import MOST_NAMED
 
 #: The checks that find what this package never writes itself.
 ERRORS = {"stranded-children"}

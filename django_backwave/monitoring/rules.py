@@ -105,6 +105,6 @@ def beyond(concerns: Iterable[Concern], thresholds: Thresholds, *, excuse: bool 
             yield each
 
 
-def judge(figures: Figures, thresholds: Thresholds, *, excuse: bool = True) -> Iterator[Concern]:
+def judge(figures: Figures, thresholds: Thresholds) -> Iterator[Concern]:
     """Yield what exceeds these thresholds, and read only what that takes."""
-    return beyond(found(figures, asked(thresholds)), thresholds, excuse=excuse)
+    return beyond(found(figures, asked(thresholds)), thresholds)
