@@ -43,15 +43,20 @@ class Unreadable(models.Func):
     output_field = models.BooleanField()
 
     def as_sql(self, compiler: Any, connection: Any, *_: Any, **__: Any) -> Any:
-        """Return the SQL. SQLite first gets the function that checks for UTF-8."""
-        if connection.vendor == "sqlite":
-            connection.ensure_connection()
-            if getattr(connection, "backwave_checks_text", None) is not connection.connection:
-                connection.connection.create_function("backwave_is_text", 1, _is_text, deterministic=True)
-                connection.backwave_checks_text = connection.connection
+        """Return the SQL."""
+        define_functions(connection)
         columns: list[Any] = self.get_source_expressions()
         conditions = (_unsound(each.target, compiler.compile(each)[0], connection.vendor) for each in columns)
         return f"({' OR '.join(conditions)})", ()
+
+
+def define_functions(connection: Any) -> None:
+    """Give a connection to SQLite the function with which ``Unreadable`` checks for UTF-8."""
+    if connection.vendor == "sqlite":
+        connection.ensure_connection()
+        if getattr(connection, "backwave_checks_text", None) is not connection.connection:
+            connection.connection.create_function("backwave_is_text", 1, _is_text, deterministic=True)
+            connection.backwave_checks_text = connection.connection
 
 
 def _unsound(field: Any, column: str, vendor: str) -> str:
