@@ -128,11 +128,12 @@ class Gate:
         """``shared``: if it is shut, it is so for all tenants."""
         self.row, self.numbers, self.places, self.at = row, numbers, places, at
         self.shared, self.has_row = shared, has_row
+        self.rate, self.least_fence = numbers.rate, fence_at(at)
         self.held = sum(place.held for place in places)
         self.kept = 0  # starts that are left to others, who have asked for their turn
         self.closed_for = (row.closed_until - at).total_seconds() if row.closed_until else -math.inf
         self.level = 0.0
-        if rate := numbers.rate:
+        if rate := self.rate:
             left = min(row.spent, numbers.burst) - (at - row.spent_at).total_seconds() * rate
             # After a closing one job starts, and the others follow at the pace.
             self.level = max(0.0, left, numbers.burst - 1 + self.closed_for * rate)
@@ -145,14 +146,14 @@ class Gate:
     @property
     def opens_in(self) -> float:
         """Seconds until a closing and the pace allow a start."""
-        rate = self.numbers.rate
+        rate = self.rate
         return max(0.0, self.closed_for, (self.level + 1 - self.numbers.burst) / rate if rate else 0.0)
 
     def room(self, most: int) -> int:
         """Return how many jobs may start now."""
         if self.numbers.at_once is not None:
             most = min(most, self.numbers.at_once - self.held - self.kept)
-        if self.numbers.rate:
+        if self.rate:
             most = min(most, math.floor(max(0.0, self.numbers.burst - self.level)) - self.kept)
         return 0 if self.closed_for > 0 else max(0, most)
 
@@ -168,7 +169,7 @@ class Gate:
         numbers = islice(
             (each for each in range(allowed) if each not in known), max(0, wanted + 2 - len(free))
         )
-        return free, [PlaceRow(self.row.key, number, fence_at(self.at)) for number in numbers]
+        return free, [PlaceRow(self.row.key, number, self.least_fence) for number in numbers]
 
 
 class Sight(NamedTuple):
@@ -222,19 +223,15 @@ class Grant(NamedTuple):
     lane: str
     gates: Sequence[Gate]
     places: Sequence[PlaceRow]
+    paces: Sequence[Gate]  # the gates that count this start
+    fence: int | None  # the next holder's fencing number, which all its places get
 
-    @property
-    def paces(self) -> list[Gate]:
-        """The gates that count this start."""
-        return [gate for gate in self.gates if gate.numbers.rate]
-
-    @property
-    def fence(self) -> int | None:
-        """The next holder's fencing number, which all its places get."""
-        if not self.places:
-            return None
-        above = (place.fence + 1 for place in self.places if place.fence < LAST_COUNT)
-        return max([fence_at(self.gates[0].at), *above])
+    @classmethod
+    def of(cls, lane: str, gates: Sequence[Gate], places: Sequence[PlaceRow]) -> "Grant":
+        """Return the grant of these places."""
+        above = [place.fence + 1 for place in places if place.fence < LAST_COUNT]
+        fence = max([gates[0].least_fence, *above]) if places else None
+        return cls(lane, gates, places, [gate for gate in gates if gate.rate], fence)
 
 
 def fence_at(at: datetime) -> int:

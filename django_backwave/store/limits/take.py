@@ -9,7 +9,7 @@ came through the wrong gates goes back unrun. That check is the guarantee.
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from itertools import chain
 from typing import NamedTuple
@@ -69,8 +69,9 @@ class Taker:
         """Start up to ``order.limit`` jobs."""
         take = _Take(order, using, now, [])
         self._hints.expire(self._setup.monotonic())
-        routes, found = self._look(self.ring.window(order.limit), take)
-        odd = {lane for lane in found if routes[lane] != self._setup.routes.usual(lane)}
+        usual = {lane: self._setup.routes.usual(lane) for lane in self.ring.window(order.limit)}
+        routes, found = self._look(usual, take)
+        odd = {lane for lane in found if routes[lane] != usual[lane]}
         was_open = _are_open(found)
 
         grants = self._grants(self._allot(found, odd, take), found, take)
@@ -89,9 +90,9 @@ class Taker:
 
     # Which gates?
 
-    def _look(self, window: list[str], take: _Take) -> tuple[dict[str, Route], Gates]:
+    def _look(self, usual: Mapping[str, Route | None], take: _Take) -> tuple[dict[str, Route], Gates]:
         """Return the lanes' routes and gates. While all flows, the lanes' names tell, which saves a read."""
-        routes = {lane: route for lane in window if (route := self._setup.routes.usual(lane))}
+        window, routes = list(usual), {lane: route for lane, route in usual.items() if route}
         if self._all_flows and len(routes) == len(window):
             found = self._read_gates(routes, take)
             if len(found) == len(window) and _are_open(found):
@@ -157,10 +158,10 @@ class Taker:
             free, more = gate.free_places(wanted)
             places[gate] = sorted(free + more, key=lambda _: self._setup.random())
             new += more
-        paces = [gate.row for gate in places if gate.numbers.rate and not gate.has_row]
+        paces = [gate.row for gate in places if gate.rate and not gate.has_row]
         gates.add(paces, new, using=take.using)
         return [
-            Grant(lane, found[lane], [places[gate].pop() for gate in found[lane] if gate.numbers.at_once])
+            Grant.of(lane, found[lane], [places[gate].pop() for gate in found[lane] if gate.numbers.at_once])
             for lane in turns
         ]
 
@@ -255,8 +256,8 @@ class Taker:
         return min(self.ring.opens_in, *(seconds or math.inf for seconds in waits))
 
 
-def _all(found: Gates) -> Iterable[Gate]:
-    return chain.from_iterable(found.values())
+def _all(found: Gates) -> set[Gate]:
+    return set(chain.from_iterable(found.values()))
 
 
 def _are_open(found: Gates) -> bool:

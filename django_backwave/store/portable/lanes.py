@@ -137,6 +137,6 @@ def _spend(started: Sequence[tuple[Grant, Claimed]], at: datetime, using: str) -
     ]
     upsert(Place, places, ["job_id", "attempt", "fence"], using=using)
     for gate, count in Counter(gate for grant, _ in started for gate in grant.paces).items():
-        level = max(0.0, gate.level - (at - gate.at).total_seconds() * gate.numbers.rate)
+        level = max(0.0, gate.level - (at - gate.at).total_seconds() * gate.rate)
         rows = Limit.objects.using(using).filter(pk=gate.row.key)
         rows.update(spent=level + count, spent_at=at, takes=gate.row.next_takes)

@@ -119,13 +119,15 @@ def start(
         "fences": arrays.numbers(each.fence for each in grants),
         "place_of": arrays.numbers(nth for nth, _ in places),
         "places": arrays.texts(place.id for _, place in places),
+        "place_gates": arrays.texts(place.gate for _, place in places),
+        "numbers": arrays.numbers(place.number for _, place in places),
         "seen": arrays.numbers(place.fence for _, place in places),
         "pace_of": arrays.numbers(nth for nth, _ in paces),
         "paces": arrays.texts(gate.row.key for _, gate in paces),
         "gates": arrays.texts(gate.row.key for gate in paced),
         "takes": arrays.numbers(gate.row.takes for gate in paced),
         "levels": arrays.numbers(gate.level for gate in paced),
-        "rates": arrays.numbers(gate.numbers.rate for gate in paced),
+        "rates": arrays.numbers(gate.rate for gate in paced),
         "seen_at": grants[0].gates[0].at,
         **_past_values(past),
     }
@@ -136,6 +138,8 @@ def start(
 
 @cache
 def _start_sql(instant: str, statement: str, *, paced: bool, past: bool) -> str:
+    # The places exist and are locked, so ``filled`` inserts none. An UPDATE with a join would get a plan
+    # that compares each grant with every other.
     unpaused = "AND j.name <> ALL(%(without)s::varchar[])"
     limit = "cardinality(turn.grants) FOR NO KEY UPDATE SKIP LOCKED"
     first = _first_sql("j.id", unpaused, limit, statement, past=past)
@@ -146,8 +150,7 @@ def _start_sql(instant: str, statement: str, *, paced: bool, past: bool) -> str:
                        FOR NO KEY UPDATE SKIP LOCKED) IS NULL
             {_LOST_PACES if paced else ""}
         ), won AS MATERIALIZED (
-            SELECT g.* FROM unnest(%(lanes)s::varchar[], %(fences)s::bigint[])
-                   WITH ORDINALITY AS g(lane, fence, nth)
+            SELECT g.* FROM unnest(%(lanes)s::varchar[]) WITH ORDINALITY AS g(lane, nth)
              WHERE g.nth <> ALL(ARRAY(SELECT nth FROM lost))
         ), pick AS MATERIALIZED (
             SELECT due.id, turn.grants[due.place] AS nth
@@ -160,9 +163,11 @@ def _start_sql(instant: str, statement: str, *, paced: bool, past: bool) -> str:
               FROM pick WHERE j.id = pick.id AND j.id = ANY(ARRAY(SELECT id FROM pick))
             RETURNING pick.nth, {returned(_MOMENT)}
         ), filled AS (
-            UPDATE {_PLACES} p SET job_id = claimed.id, attempt = claimed.attempt, fence = won.fence
-              FROM claimed JOIN won USING (nth) JOIN {_PLACE_OF} USING (nth)
-             WHERE p.id = g.place AND p.id = ANY(%(places)s::varchar[])
+            INSERT INTO {_PLACES} (id, gate, number, job_id, attempt, fence)
+            SELECT g.place, g.gate, g.number, claimed.id, claimed.attempt, (%(fences)s::bigint[])[nth]
+              FROM claimed JOIN {_PLACE_OF} USING (nth)
+                ON CONFLICT (id) DO UPDATE
+               SET job_id = excluded.job_id, attempt = excluded.attempt, fence = excluded.fence
         ){_SPEND if paced else ""}
         SELECT won.nth, claimed.* FROM won LEFT JOIN claimed USING (nth)"""
 
@@ -170,7 +175,8 @@ def _start_sql(instant: str, statement: str, *, paced: bool, past: bool) -> str:
 _MOMENT = "(SELECT at FROM moment)"
 
 #: The places and the paces that each grant needs. It gets all or none.
-_PLACE_OF = "unnest(%(place_of)s::bigint[], %(places)s::varchar[], %(seen)s::bigint[]) AS g(nth, place, seen)"
+_PLACE_OF = """unnest(%(place_of)s::bigint[], %(places)s::varchar[], %(place_gates)s::varchar[],
+               %(numbers)s::int[], %(seen)s::bigint[]) AS g(nth, place, gate, number, seen)"""
 _PACE_OF = "unnest(%(pace_of)s::bigint[], %(paces)s::varchar[]) AS g(nth, key)"
 _LOST_PACES = f"UNION ALL SELECT g.nth FROM {_PACE_OF} WHERE g.key NOT IN (SELECT key FROM pace)"
 
