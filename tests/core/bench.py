@@ -111,12 +111,14 @@ class Bench:
         self._close(Scan)
         return self.feed(Scanned(self.now, due, self._scan_sent_at))
 
-    def claimed(self, jobs: int | Sequence[Claimed], past: Sequence[Place] = ()) -> list[Command]:
-        """Answer the claim under way with so many new jobs, or with these."""
+    def claimed(
+        self, jobs: int | Sequence[Claimed], past: Sequence[Place] = (), *, took: float = 0.0
+    ) -> list[Command]:
+        """Answer the claim under way, sent ``took`` seconds ago, with so many new jobs, or with these."""
         if isinstance(jobs, int):
             jobs = self.new_jobs(jobs)
         command = self._close(Claim)
-        return self.feed(ClaimAnswered(self.now, command, jobs, self.now, past=tuple(past)))
+        return self.feed(ClaimAnswered(self.now, command, jobs, self.now - took, past=tuple(past)))
 
     def finished(self, *jobs: Claimed, outcome: Outcome | None = None) -> list[Command]:
         """Let the handlers of some jobs end."""

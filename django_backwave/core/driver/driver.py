@@ -6,9 +6,9 @@ the same logic runs in production, in tests on a virtual clock, and in a simulat
 
 It keeps these rules. A claim asks for at most the free slots plus the room ahead, and is answered once. A job
 that may not wait is claimed only for a free slot. At most one settle, one claim and one scan are under way. A
-report is written with a full batch, with a claim, when nothing else runs, or after ``LINGER`` seconds. The
-heartbeat renews every job that runs, waits or is being written. Waiting jobs are handed back at a stop, at a
-pause, and after a while.
+report is written with a full batch, with a claim other than a stream's, when nothing else runs, or after
+``LINGER`` seconds. The heartbeat renews every job that runs, waits or is being written. Waiting jobs are
+handed back at a stop, at a pause, and after a while.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -22,6 +22,7 @@ from django_backwave.core.driver.dispatch import Rotation, is_lanes, lanes_of, q
 from django_backwave.core.driver.holding import NEVER, Held, Holding
 from django_backwave.core.driver.lookout import Lookout
 from django_backwave.core.driver.pauses import Pauses
+from django_backwave.core.driver.streams import Streams
 from django_backwave.core.driver.watermarks import Watermarks
 from django_backwave.core.protocol import (
     Began,
@@ -110,6 +111,7 @@ class Driver:
         self._with_lanes: dict[str, None] = {}  # queues, the one that was served longest ago first
         self._pauses = Pauses()
         self._watermarks = Watermarks()
+        self._streams = Streams()
         self._ahead = Ahead(options.concurrency)
         self._free_slots_only = (
             False  # claims passed over jobs that may not wait: the next is for free slots only
@@ -180,7 +182,7 @@ class Driver:
         if not self._held.settling:
             times += [held.write_at for held in self._held.buffered.values()]
         if self._may_claim() and self._room() > 0:
-            times.append(self._lookout.next_at)
+            times += [self._lookout.next_at, self._streams.next_at]
             if self._rotation and self._room_since is not None:
                 times.append(self._room_since + LINGER)
         if not self._claiming:
@@ -290,6 +292,7 @@ class Driver:
             for queue in (command.queue, *command.also):
                 self._rotation.drop(queue)
                 self._lookout.came_short(queue, event.now, busy=bool(self._rotation))
+            self._streams.came_short(event)
         else:
             self._rotation.served(_also_served(event))
 
@@ -392,6 +395,7 @@ class Driver:
         elif queue not in self._pauses.queues and self.options.serves(queue):
             self._rotation.add([queue])
             self._lookout.told(queue)
+            self._streams.told(queue, now)
 
     def _paused(self, event: Paused) -> list[Command]:
         for queue in (*event.queues, *map(lanes_of, event.queues)):
@@ -455,9 +459,10 @@ class Driver:
         fresh = self._fresh_reports(now)
         others = [*self._chores(now), *self._scan(now)]
         settles = self._must_settle(fresh, now)
+        streams = self._follow_streams(now, along=settles)
         claim = self._claim(now, along=settles)
-        if not (claim or settles):
-            return others
+        if not settles and (streams or not claim):
+            return [*others, *claim]  # a stream's claims are many, and quicker alone
         batch = fresh[: self._most]
         # A report that failed alone is sent alone, and after the claim, which would fail with it.
         alone = bool(batch) and batch[0].alone_since < NEVER
@@ -465,6 +470,15 @@ class Driver:
         reports = self._held.sending(batch)
         settle: list[Command] = [Settle(reports)] if reports else []
         return [*others, *claim, *settle] if alone else [*settle, *others, *claim]
+
+    def _follow_streams(self, now: float, *, along: bool) -> bool:
+        """Take up the streams that are due, or all ``along`` with a settle; return whether there are any."""
+        due = self._streams.due(now + LINGER if along else now)
+        queues = [queue for queue in due if queue not in self._pauses.queues]
+        if queues:
+            self._rotation.add(queues)
+            self._lookout.followed(now)
+        return bool(queues)
 
     def _fresh_reports(self, now: float) -> list[Held]:
         """Return what may be written now: nothing while a settle is under way."""

@@ -8,6 +8,9 @@ from django_backwave.core.protocol import Scanned
 #: The first wait of an idle worker, in seconds; it doubles up to the poll interval.
 EAGER = 0.025
 
+#: The same while the worker follows a stream, whose claims would wait for each scan.
+BESIDE_STREAMS = 0.1
+
 #: While there is work a scan is followed by this many times as long without one, up to this many seconds.
 SCAN_SHARE, SCAN_CAP = 20, 10.0
 
@@ -29,6 +32,7 @@ class Lookout:
         self._idle = 0
         self._took = math.inf  # seconds of the latest scan
         self._told: set[str] = set()  # queues of which a wake-up has told
+        self._followed_at = -math.inf  # when a stream was claimed from last
         self._calm = False  # no job has come up since the latest scan was sent …
         self.fresh = False  # … and this is what it was when that scan was answered
         self.scanning = False
@@ -72,7 +76,14 @@ class Lookout:
 
     def soon(self, now: float) -> None:
         """Look again in a moment."""
-        self.by(now + EAGER)
+        self.by(now + self._moment(now))
+
+    def _moment(self, now: float) -> float:
+        return BESIDE_STREAMS if now - self._followed_at < EAGER else EAGER
+
+    def followed(self, now: float) -> None:
+        """Record that a stream is claimed from."""
+        self._followed_at = now
 
     def saw_work(self, now: float, *, busy: bool) -> None:
         """Look again soon: where there was work there may be more, and what ran may have enqueued."""
@@ -95,4 +106,4 @@ class Lookout:
             self._idle = 0
             self.soon(now)
         if not busy:  # what has ended since the latest scan may have enqueued more
-            self.by(now + (self._poll if self._calm else EAGER))
+            self.by(now + (self._poll if self._calm else self._moment(now)))
