@@ -43,7 +43,9 @@ def results_of(
     read = read or bool(new[0].after)  # only the row says whether it waits
     # A later call of the same batch may have replaced a new job.
     existing = {end.job_id for end in landed if read or end.admission is not Admission.NEW}
-    rows = monitor.find_all(existing, using=using) if existing else {}
+    rows = monitor.records([end.job for end in landed if end.job], using=using) if len(landed) == 1 else {}
+    if existing - rows.keys():
+        rows = monitor.find_all(existing, using=using)
     found = []
     for job, end in zip(new, landed, strict=True):
         created = end.admission is Admission.NEW

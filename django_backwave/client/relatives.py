@@ -17,7 +17,7 @@ from django_backwave.exceptions import ParentPruned
 
 if TYPE_CHECKING:
     from django_backwave.client.results import JobResult
-    from django_backwave.models import Job
+    from django_backwave.store.reads.monitor import Record
 
 #: Results that are read at once: 10,000 with large arguments and outputs would take gigabytes.
 SLICE = 100
@@ -30,7 +30,7 @@ class Relatives(Sequence["JobResult"]):
         self,
         job_id: UUID,
         side: Side,
-        build: Callable[[Job], JobResult],
+        build: Callable[[Record], JobResult],
         *,
         as_given: bool = False,
         using: str,

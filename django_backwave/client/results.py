@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from django_backwave.client.receipts import Receipt
     from django_backwave.models import Attempt, Job
     from django_backwave.store.keys import Landed
+    from django_backwave.store.reads.monitor import Record
 
 
 #: Django's status for each state.
@@ -239,8 +240,8 @@ class Enqueued(Sequence[JobResult]):
 def relatives(job_id: UUID, side: Side, using: str | None = None, *, as_given: bool = False) -> Relatives:
     """Return a job's parents or children."""
 
-    def build(row: Job) -> JobResult:
-        return of_row(row, backend_for(task_of(row.name), row.queue))
+    def build(record: Record) -> JobResult:
+        return of_row(record, backend_for(task_of(record.job.name), record.job.queue))
 
     return Relatives(job_id, side, build, as_given=as_given, using=using or jobs_database())
 
@@ -388,9 +389,9 @@ def _tags(words: Iterable[tuple[str, str]]) -> tuple[Tag, ...]:
     return tuple(Word(*word).tag for word in sorted(words))
 
 
-def of_row(row: Job, backend: BackWaveBackend, *, created: bool = False) -> JobResult:
-    """Return the result of a job from its row, with its attempts prefetched in order."""
-    attempts = list(row.attempts.all())
+def of_row(record: Record, backend: BackWaveBackend, *, created: bool = False) -> JobResult:
+    """Return the result of a job from what is stored of it."""
+    row, attempts, tags = record
     running = row.job_state is JobState.RUNNING
     starts = sorted(at for at in (row.started_at, *(a.started_at for a in attempts)) if at)
     result = JobResult(
@@ -406,7 +407,7 @@ def of_row(row: Job, backend: BackWaveBackend, *, created: bool = False) -> JobR
         backend=backend.alias,
         errors=_errors(attempts),
         worker_ids=[*(attempt.worker for attempt in attempts), *([row.worker] if running else ())],
-        tags=_tags((tag.key, tag.value) for tag in row.tags.all()),
+        tags=_tags((tag.key, tag.value) for tag in tags),
         progress=Progress.read(row.progress),
         key=row.key,
         generation=row.generation,

@@ -3,10 +3,9 @@
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from datetime import datetime
-from typing import Any
+from typing import Any, NamedTuple
 
-from django.conf import settings
-from django.db import connections, transaction
+from django.db import connections
 
 from django_backwave import conf
 from django_backwave.core import work
@@ -14,10 +13,11 @@ from django_backwave.core.states import READY, WAITING
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import ForeignTransaction, InvalidJob
 from django_backwave.instants import to_utc
-from django_backwave.models import Job
-from django_backwave.store.database import clock, notify
+from django_backwave.models import Job, Tag
+from django_backwave.store.database import clock, compiled, notify
+from django_backwave.store.database.compiled import Statement, inserting
 from django_backwave.store.database.failpoint import passing
-from django_backwave.store.database.locking import writing
+from django_backwave.store.database.locking import is_postgres, writing
 from django_backwave.store.database.transactions import (
     committing,
     dispose_statement,
@@ -33,6 +33,13 @@ from django_backwave.store.tags import insert_tags
 BATCH, BATCH_TEXT = 2000, 2**21
 
 
+class Written(NamedTuple):
+    """Jobs with the state in which they were inserted, and when that was: by the database's clock, in UTC."""
+
+    jobs: Sequence[NewJob]
+    at: datetime
+
+
 def insert_one(job: NewJob, *, using: str, now: datetime | None = None) -> datetime:
     """Insert a job and return when it was enqueued, by the database's clock, in UTC.
 
@@ -41,90 +48,93 @@ def insert_one(job: NewJob, *, using: str, now: datetime | None = None) -> datet
     job exists if and only if the caller's transaction commits.
     """
     refuse_foreign_transaction(using)
-    # It is asked before where the INSERT does not tell: after a commit an error would say that it was none.
-    # Seconds from now on need to know what "now" is, too; only there that is one round trip more.
-    known = None
-    if isinstance(job.expires, float | int) or not _returns(using):
-        known = clock.read(using, now)
-        refuse_never_due([job], known)
-    row = Job(**Job.values_of(job, known or clock.instant(using, now)))
-    # A job that is due now wakes idle workers, unless the clock is virtual.
-    if job.run_after is None and now is None and notify.permitted(job.queue, using=using):
-        row.enqueued_at = notify.NotifyingInstant(job.queue, known)
-    # With tags it is two statements: all of it, or nothing, and no claim in between.
-    with committing(using, savepoint=False) if job.tags else nullcontext():
-        at = _insert(row, using, returning=known is None)
-        if job.tags:
-            passing("enqueue: row written")
-            insert_tags({job.id: job.tags}, using=using)
-    return known or to_utc(at)
-
-
-def _returns(using: str) -> bool:
-    """Whether an INSERT can say when it was."""
-    # Without USE_TZ PostgreSQL returns local time, for RETURNING passes by the field's select_format.
-    return connections[using].features.can_return_columns_from_insert and settings.USE_TZ
-
-
-def _insert(row: Job, using: str, *, returning: bool) -> Any:
-    """Insert a row as ``save`` does, and return when it was enqueued if that is asked for.
-
-    ``save`` also writes each column that is NULL, and has each instant returned: a third more work in all.
-    Like ``bulk_create``, this sends no signals of the model.
-    """
-    fields = [field for field in Job._meta.concrete_fields if getattr(row, field.attname) is not None]
-    returned_fields = [Job._meta.get_field("enqueued_at")] if returning else []
-    try:
-        with transaction.mark_for_rollback_on_error(using=using):
-            returned = Job._base_manager._insert(  # type: ignore[attr-defined] # what save() itself calls
-                [row], fields=fields, returning_fields=returned_fields, using=using
-            )
-    except BaseException as error:
-        dispose_statement(error, using)
-        raise
-    return returned[0][0] if returned else None
+    at = _time_for([job], using, now)
+    # Where tags take a second statement: all of it, or nothing, and no claim in between.
+    with committing(using, savepoint=False) if job.tags and not is_postgres(using) else nullcontext():
+        try:
+            return _write_one(job, at, wakes=now is None, using=using)
+        except BaseException as error:
+            dispose_statement(error, using)
+            raise
 
 
 def insert_many(jobs: Sequence[NewJob], *, using: str, now: datetime | None = None) -> datetime:
-    """Insert jobs, all or none, and return when they were enqueued.
+    """Insert jobs, all or none, and return when they were enqueued."""
+    refuse_foreign_transaction(using)
+    at = _time_for(jobs, using, now)
+    with committing(using, savepoint=False):
+        return write(jobs, at, wakes=now is None, using=using).at
 
-    The clock is read once, so that the jobs come due in the order given.
+
+def insert_children(jobs: Sequence[NewJob], *, using: str, now: datetime | None = None) -> Written:
+    """Insert jobs that come after the same parents, all or none.
+
+    Raises InvalidJob for a parent that does not exist, and leaves the caller's transaction usable then.
     """
     refuse_foreign_transaction(using)
+    at = _time_for(jobs, using, now)
+    with writing(using, savepoint=False):
+        try:
+            return write(jobs, at, wakes=True, using=using)
+        except InvalidJob as error:
+            refusal = error  # it has left nothing to roll back
+    raise refusal
+
+
+def _time_for(jobs: Sequence[NewJob], using: str, now: datetime | None) -> clock.When:
+    """Return when jobs are enqueued, and raise InvalidJob if one would expire before it is due.
+
+    Several jobs share one reading of the clock, so that they come due in the order given.
+    """
+    if len(jobs) == 1 and not (jobs[0].run_after and isinstance(jobs[0].expires, float | int)):
+        return clock.for_insert(using, now)
     at = clock.read(using, now)
     refuse_never_due(jobs, at)
-    with committing(using, savepoint=False):
-        write(jobs, at, using=using)
-        if now is None:
-            wake(jobs, using=using)
     return at
 
 
-def insert_children(
-    jobs: Sequence[NewJob], *, using: str, now: datetime | None = None
-) -> tuple[Sequence[NewJob], datetime]:
-    """Insert jobs that come after the same parents; return them with their state, and the instant.
+def write(jobs: Sequence[NewJob], at: clock.When, *, wakes: bool, using: str) -> Written:
+    """Insert jobs with their tags and latches in the open transaction. All must have the same parents.
 
-    Raises InvalidJob for a parent that does not exist, and leaves the caller's transaction usable.
+    ``wakes``: whether to wake idle workers for those that are due. Several jobs need a real instant.
     """
-    refuse_foreign_transaction(using)
-    at = clock.read(using, now)
-    refuse_never_due(jobs, at)
-    with writing(using):
-        jobs = write(jobs, at, using=using)
-        wake(jobs, using=using)
-    return jobs, at
-
-
-def write(jobs: Sequence[NewJob], at: datetime, *, using: str) -> Sequence[NewJob]:
-    """Insert jobs with their tags and latches in the open transaction. All must have the same parents."""
     if jobs and jobs[0].after and shut.for_new(jobs, using=using):
         jobs = [job._replace(state=WAITING) for job in jobs]
+    if len(jobs) == 1 or not isinstance(at, datetime):
+        [job] = jobs
+        return Written(jobs, _write_one(job, at, wakes=wakes, using=using))
     for batch in _batches(jobs):
         engine(using).insert(batch, at, using)
     passing("enqueue: row written")
     insert_tags({job.id: job.tags for job in jobs if job.tags}, using=using)
-    return jobs
+    if wakes:
+        wake(jobs, using=using)
+    return Written(jobs, at)
+
+
+def _write_one(job: NewJob, at: clock.When, *, wakes: bool, using: str) -> datetime:
+    """Insert a job, and return when that was. On PostgreSQL its tags and its notification go along."""
+    along = job.tags if is_postgres(using) else ()
+    tags = [{"job_id": job.id, "key": key, "value": value} for key, value in along]
+    notifies = wakes and _is_due(job) and notify.permitted(job.queue, using=using)
+    # An instant that is known is not asked for: after a commit, an error would say that there was none.
+    returns = not isinstance(at, datetime)
+    returned = _insert(Job.values_of(job, at), tags, notifies=notifies, returns=returns, using=using)
+    passing("enqueue: row written")
+    if job.tags and not along:
+        insert_tags({job.id: job.tags}, using=using)
+    return at if isinstance(at, datetime) else to_utc(returned[0][0])
+
+
+@compiled.once
+def _insert(
+    values: dict[str, Any], tags: list[dict[str, Any]], *, notifies: bool, returns: bool, using: str
+) -> Statement:
+    job = Job(**values)
+    if notifies:
+        job.enqueued_at = notify.NotifyingInstant(job.queue, job.enqueued_at)
+    insert = inserting([job], returning=["enqueued_at"] if returns else [], using=using)
+    return insert.along_with(inserting([Tag(**tag) for tag in tags], using=using))
 
 
 def _batches(jobs: Sequence[NewJob]) -> Iterator[Sequence[NewJob]]:
@@ -142,9 +152,11 @@ def _batches(jobs: Sequence[NewJob]) -> Iterator[Sequence[NewJob]]:
 
 def wake(jobs: Iterable[NewJob], *, using: str) -> None:
     """Wake idle workers for those jobs that are due at once."""
-    notify.wake(
-        {job.queue for job in jobs if job.run_after is None and (job.state == READY or job.lane)}, using=using
-    )
+    notify.wake({job.queue for job in jobs if _is_due(job)}, using=using)
+
+
+def _is_due(job: NewJob) -> bool:
+    return job.run_after is None and (job.state == READY or bool(job.lane))
 
 
 def work_of(job: NewJob, at: datetime) -> dict[str, Any]:

@@ -8,13 +8,14 @@ before it sees the caller's writes. A RUNNING job is never locked here, because 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import nullcontext, suppress
 from copy import copy
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import batched, starmap
 from time import sleep
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db import OperationalError, connections, transaction
@@ -35,14 +36,15 @@ from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, AttemptOu
 from django_backwave.core.work import NewJob
 from django_backwave.instants import to_utc
 from django_backwave.models import Attempt, Job, Key, Tag
-from django_backwave.store.database import clock, held_keys
+from django_backwave.store.database import clock, compiled, held_keys
+from django_backwave.store.database.compiled import Statement, inserting, loading, selecting
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import NOBODY, unlocked, waiting, writing
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.ends import cancel_late
 from django_backwave.store.enqueue import refuse_foreign_transaction, refuse_never_due, wake, work_of, write
 from django_backwave.store.latches import shut
-from django_backwave.store.tags import insert_tags
+from django_backwave.store.tags import any_tag, insert_tags
 
 #: Keys per statement.
 BATCH = 400
@@ -54,7 +56,8 @@ PAUSES = tuple(0.002 * 2**n for n in range(10))
 class Landed(NamedTuple):
     """The result of an enqueue, with the job that it led to. ``generation`` is None without a key.
 
-    ``settled_as``: how that one ended, None if it has not, or if its row was deleted by hand.
+    ``settled_as``: how that one ended, None if it has not, or if its row was deleted by hand. ``job``: its
+    row, if the enqueue has read all of that and has left it as it was.
     """
 
     admission: Admission
@@ -63,6 +66,7 @@ class Landed(NamedTuple):
     name: str
     enqueued_at: datetime
     settled_as: JobState | None = None
+    job: Job | None = None
 
 
 class Refused(Exception):
@@ -79,7 +83,7 @@ class Refused(Exception):
 class _Generation(NamedTuple):
     """A generation. ``new``: its place among the jobs that this batch adds, if it is of them.
 
-    ``late``: it waits, and has expired: no claim will ever run it.
+    ``late``: it waits, and has expired: no claim will ever run it. ``job``: its row, if all of that was read.
     """
 
     job_id: UUID
@@ -90,6 +94,7 @@ class _Generation(NamedTuple):
     state: JobState = JobState.READY
     new: int | None = None
     late: bool = False
+    job: Job | None = None
 
     @classmethod
     def of(cls, job: Job, at: datetime, *, started: bool) -> _Generation:
@@ -119,21 +124,20 @@ def enqueue(
     before any SQL. ``copies``: they repeat old work, and so overtake nothing that is still in an outbox.
     """
     refuse_foreign_transaction(using)
-    with writing(using):
-        at = clock.read(using, now)
-        refuse_never_due(jobs, at)
-        rows = _locked_rows(jobs, at, using)
-        passing("key: row locked")
-        while True:
-            plan = _Plan([copy(row) for row in rows], {job.id for job in jobs}, at, using, copies=copies)
-            landed = [plan.add(number, job, skip_refused=skip_refused) for number, job in enumerate(jobs)]
-            if _hold(plan.held, using):
-                break  # else one of them was claimed after it was read
-        _refuse_unlatched(jobs, landed, using)
-        plan.write()
-        if now is None:
-            wake([*plan.news, *plan.replaced.values()], using=using)
-    return landed
+    while True:
+        with suppress(_Moved), writing(using):
+            rows, at = _locked_rows(jobs, using, now)
+            refuse_never_due(jobs, at)
+            passing("key: row locked")
+            while True:
+                plan = _Plan([copy(row) for row in rows], {job.id for job in jobs}, at, using, copies=copies)
+                landed = [plan.add(n, job, skip_refused=skip_refused) for n, job in enumerate(jobs)]
+                # One enqueue loses little by beginning again. A batch keeps its keys, or it might never end.
+                if _hold(plan.held, using, savepoint=len(jobs) > 1):
+                    break  # else one of them was claimed after it was read
+            _refuse_unlatched(jobs, landed, using)
+            plan.write(wakes=now is None)
+            return landed
 
 
 def _refuse_unlatched(jobs: Sequence[NewJob], landed: Sequence[Landed], using: str) -> None:
@@ -149,37 +153,51 @@ def _refuse_unlatched(jobs: Sequence[NewJob], landed: Sequence[Landed], using: s
 # The rows of the keys.
 
 
-def _locked_rows(jobs: Sequence[NewJob], at: datetime, using: str) -> list[Key]:
-    """Insert or lock the row of each key, and return the rows.
+def _locked_rows(jobs: Sequence[NewJob], using: str, now: datetime | None) -> tuple[list[Key], datetime]:
+    """Insert or lock the row of each key; return the rows, and the time of this enqueue.
 
     A row made now carries the first job that asked for it.
     """
-    made: dict[UUID, Key] = {}
+    firsts: dict[UUID, NewJob] = {}
     for job in jobs:
-        row = _first(job, at)
-        made.setdefault(row.pk, row)
-    lock(made.values(), using)
-    rows = [row for batch in batched(made, BATCH) for row in Key.objects.using(using).filter(pk__in=batch)]
+        firsts.setdefault(Key.id_of(job.queue, _intent(job).key), job)
+    if len(jobs) == 1 and connections[using].features.can_return_columns_from_insert:
+        [(key_id, job)] = firsts.items()
+        rows = list(starmap(Key, _lock_one(_first(key_id, job, clock.for_insert(using, now)), using=using)))
+        held_keys.note(firsts, using=using)
+        at = to_utc(rows[0].used_at)
+    else:
+        at = clock.read(using, now)
+        lock((Key(**_first(key_id, job, at)) for key_id, job in firsts.items()), using)
+        rows = [row for ids in batched(firsts, BATCH) for row in Key.objects.using(using).filter(pk__in=ids)]
     for row in rows:  # the id decides, whatever somebody has written into the texts
-        row.queue, row.key = made[row.pk].queue, made[row.pk].key
-    return rows
+        row.queue, row.key = firsts[row.pk].queue, _intent(firsts[row.pk]).key
+    return rows, at
 
 
-def _first(job: NewJob, at: datetime) -> Key:
+@compiled.once
+def _lock_one(values: dict[str, Any], *, using: str) -> Statement:
+    """Do what ``lock`` does with one row, and return the row that is there."""
+    names = [field.name for field in Key._meta.concrete_fields]
+    return inserting([Key(**values)], or_update=["used_at"], returning=names, using=using)
+
+
+def _first(key_id: UUID, job: NewJob, at: clock.When) -> dict[str, Any]:
+    """Return the row of a key whose first generation is this job."""
     intent = _intent(job)
-    return Key(
-        id=Key.id_of(job.queue, intent.key),
-        queue=job.queue,
-        key=intent.key,
-        name=job.name,
-        generation=1,
-        job_id=job.id,
-        enqueued_at=at,
-        forget_at=_end(intent.window, at),
-        used_at=at,
-        occurrence=_occurrence(intent),
-        written_at=at,
-    )
+    return {
+        "id": key_id,
+        "queue": job.queue,
+        "key": intent.key,
+        "name": job.name,
+        "generation": 1,
+        "job_id": job.id,
+        "enqueued_at": at,
+        "forget_at": _end(intent.window, at),
+        "used_at": at,
+        "occurrence": _occurrence(intent),
+        "written_at": at,
+    }
 
 
 def _occurrence(intent: Intent) -> datetime | None:
@@ -216,21 +234,25 @@ def _either(pairs: Iterable[tuple[str, str]]) -> Q:
     return either
 
 
-def _end(window: Window | float, start: datetime) -> datetime | None:
+def _end(window: Window | float, start: Any) -> Any:
     """Return when a key may be forgotten whose last generation was enqueued at ``start``; None: never."""
     if window is Window.FOREVER:
         return None
-    return start if isinstance(window, Window) else clock.after(start, window)
+    return start if isinstance(window, Window) else start + clock.span(window)
 
 
 # The generations.
 
 
-def _generations(rows: Iterable[Key], at: datetime, using: str) -> dict[UUID, list[_Generation]]:
+def _generations(rows: Sequence[Key], at: datetime, using: str) -> dict[UUID, list[_Generation]]:
     """Return the unfinished generations of keys and the last one, newest first, by the key's id.
 
     One whose job has been pruned is left out.
     """
+    if not rows:
+        return {}
+    if len(rows) == 1 and (only := _only_generation(rows[0], at, using)):
+        return {rows[0].pk: [only]}
     # An attempt that outlived its worker may have started without a heartbeat recording that.
     begun = Q(started_at__isnull=False) | Q(outcome__in=(AttemptOutcome.ABANDONED, AttemptOutcome.RELEASED))
     begun_before = Exists(Attempt.objects.using(using).filter(begun, job_id=OuterRef("pk")))
@@ -250,43 +272,72 @@ def _generations(rows: Iterable[Key], at: datetime, using: str) -> dict[UUID, li
     }
 
 
+def _only_generation(row: Key, at: datetime, using: str) -> _Generation | None:
+    """Return a key's last generation with its whole job, if that row says all there is to know."""
+    for job in _last_without_others(row.job_id, row.queue, row.key, using=using):
+        started = job.started_at is not None
+        # Of a job that waits again, only its attempts tell whether it has started.
+        is_known = started or job.attempt == 0 or job.state not in PENDING
+        if is_known and (job.queue, job.key) == (row.queue, row.key):
+            return _Generation.of(job, at, started=started)._replace(job=job)
+    return None
+
+
+@compiled.once
+def _last_without_others(job_id: UUID, queue: str, key: str, *, using: str) -> Statement:
+    jobs = Job.objects.using(using).filter(queue=queue, key=key)
+    others = jobs.filter(state__in=UNFINISHED).exclude(pk=job_id)
+    last = Job.objects.using(using).filter(~Exists(others), pk=job_id).readable()
+    return loading(last.annotate(a_tag=any_tag()))
+
+
 class _Moved(Exception):
     """A job that was to be held has been claimed."""
 
 
-def _hold(job_ids: Collection[UUID], using: str) -> bool:
-    """Lock jobs that wait to run; False if one does not any more, and then none that runs is locked."""
-    return all(_hold_these(batch, using) for batch in batched(sorted(job_ids), BATCH))
+def _hold(job_ids: Collection[UUID], using: str, *, savepoint: bool) -> bool:
+    """Lock jobs that wait to run; False if one does not any more, and then none that runs is locked.
+
+    PostgreSQL keeps a row locked that turned out to be RUNNING after a wait for it, until a rollback. Without
+    a ``savepoint`` this raises _Moved, and the caller must roll back.
+    """
+    return all(_hold_these(batch, using, savepoint) for batch in batched(sorted(job_ids), BATCH))
 
 
-def _hold_these(job_ids: Sequence[UUID], using: str) -> bool:
-    jobs = Job.objects.using(using).filter(pk__in=[*job_ids, NOBODY], state__in=PENDING).order_by("pk")
+def _hold_these(job_ids: Sequence[UUID], using: str, savepoint: bool) -> bool:
     if connections[using].vendor == "mysql":
-        return _hold_asking(jobs, len(job_ids), using)
-    try:
-        # A savepoint: PostgreSQL keeps a row locked that turned out to be RUNNING after a wait for it.
-        with transaction.atomic(using=using):
-            if len(waiting(jobs, using=using).values_list("pk")) < len(job_ids):
-                raise _Moved
-    except _Moved:
-        return False
-    return True
+        return _hold_asking(job_ids, using)
+    with suppress(_Moved) if savepoint else nullcontext(), transaction.atomic(using, savepoint):
+        if len(_lock_pending(job_ids, how=waiting, using=using)) < len(job_ids):
+            raise _Moved
+        return True
+    return False
 
 
-def _hold_asking(jobs: QuerySet[Job], count: int, using: str) -> bool:
+def _pending(job_ids: Collection[UUID], using: str) -> QuerySet[Job]:
+    return Job.objects.using(using).filter(pk__in=job_ids, state__in=PENDING).order_by("pk")
+
+
+@compiled.once
+def _lock_pending(job_ids: Collection[UUID], *, how: Callable[..., QuerySet[Job]], using: str) -> Statement:
+    return selecting(how(_pending(job_ids, using), using=using).values_list("pk"))
+
+
+def _hold_asking(job_ids: Sequence[UUID], using: str) -> bool:
     """Lock them without waiting: after a wait MySQL keeps the lock, even if the savepoint is rolled back.
 
     Whoever holds the job longer than it takes to ask is no claim, and is waited for anyway.
     """
+    ids, count = [*job_ids, NOBODY], len(job_ids)
     for pause in PAUSES:
-        if len(unlocked(jobs, using=using).values_list("pk")) == count:
+        if len(_lock_pending(ids, how=unlocked, using=using)) == count:
             return True
-        if jobs.count() < count:
+        if _pending(ids, using).count() < count:
             return False
         sleep(pause)
-    if len(waiting(jobs, using=using).values_list("pk")) == count:
+    if len(_lock_pending(ids, how=waiting, using=using)) == count:
         return True
-    if jobs.count() == count:
+    if _pending(ids, using).count() == count:
         raise OperationalError(
             "This transaction reads an old snapshot, in which a job with this key has not begun, and it has. "
             "Leave isolation_level as Django sets it, READ COMMITTED, or run the transaction again."
@@ -388,6 +439,7 @@ class _Plan:
         self._known = {
             (row.queue, row.key): _Known.of(row, found.get(row.pk, []), fresh=row.pk in fresh) for row in rows
         }
+        self._read = {each.job_id: each.job for some in found.values() for each in some}
         self._begun: dict[UUID, int] = {}
         self._at, self._using, self._copies = at, using, copies
         self.news: list[NewJob] = []
@@ -420,7 +472,8 @@ class _Plan:
         if verdict is not Admission.RETURN and not is_behind and not self._copies:
             known.sign(intent.call, self._at)
         known.remember(intent.window)
-        return landed
+        is_untouched = landed.job_id not in self.replaced and landed.job_id not in self._late
+        return landed._replace(job=self._read.get(landed.job_id)) if is_untouched else landed
 
     def _repeats(self, job: NewJob, row: Key, current: Current) -> bool:
         """Whether a job would be the next generation, with the arguments of a direct enqueue's.
@@ -456,15 +509,16 @@ class _Plan:
             else:
                 self.news[first.new] = same
 
-    def write(self) -> None:
+    def write(self, *, wakes: bool) -> None:
         """Write the new jobs, the replaced jobs and the changed keys."""
         using, at = self._using, self._at
         cancel_late(sorted(self._late), at=at, using=using)
         changed = [known.row for known in self._known.values() if known.changed]
-        upsert(Key, changed, _CHANGING, using=using)
+        if changed:
+            upsert(Key, changed, _CHANGING, using=using)
         passing("key: generation noted")
         if self.news:
-            write(self.news, at, using=using)
+            write(self.news, at, wakes=wakes, using=using)
         for job_id, job in self.replaced.items():
             # The new work may be routable even if the old was not.
             work = work_of(job, at) | {"unroutable_since": None, "cause": ""}
@@ -475,6 +529,8 @@ class _Plan:
             Tag.objects.using(using).filter(job_id=job_id).delete()
             passing("replace: row written")
         insert_tags({job_id: job.tags for job_id, job in self.replaced.items() if job.tags}, using=using)
+        if wakes:
+            wake(self.replaced.values(), using=using)
 
 
 #: The columns of a key that an enqueue may change.

@@ -14,7 +14,7 @@ from django_backwave.models import Key
 from django_backwave.store import keys
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import NOBODY, writing
-from django_backwave.store.enqueue import refuse_foreign_transaction, wake, write
+from django_backwave.store.enqueue import refuse_foreign_transaction, write
 
 
 def insert(carriers: Sequence[NewJob], jobs: Sequence[NewJob], *, using: str) -> datetime:
@@ -23,9 +23,7 @@ def insert(carriers: Sequence[NewJob], jobs: Sequence[NewJob], *, using: str) ->
     with writing(using):
         if jobs[0].intent:
             _lock_keys(jobs, clock.read(using), using)
-        at = clock.read(using)
-        wake(write(carriers, at, using=using), using=using)
-    return at
+        return write(carriers, clock.read(using), wakes=True, using=using).at
 
 
 def _lock_keys(jobs: Sequence[NewJob], at: datetime, using: str) -> None:

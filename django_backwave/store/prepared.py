@@ -27,7 +27,7 @@ from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import is_postgres, patience, waiting, writing
 from django_backwave.store.database.transactions import committing, in_transaction
 from django_backwave.store.database.upsert import insert_new
-from django_backwave.store.enqueue import refuse_foreign_transaction, refuse_never_due, wake, work_of, write
+from django_backwave.store.enqueue import refuse_foreign_transaction, refuse_never_due, work_of, write
 from django_backwave.store.keys import Landed
 
 
@@ -128,9 +128,7 @@ def _enqueue(command: Command, at: datetime, using: str, now: datetime | None) -
 
 def _enqueue_plainly(job: NewJob, at: datetime, using: str, now: datetime | None) -> Landed:
     with committing(using):
-        write([job], at, using=using)
-    if now is None:
-        wake([job], using=using)
+        write([job], at, wakes=now is None, using=using)
     return keys.Landed(Admission.NEW, job.id, None, job.name, at)
 
 

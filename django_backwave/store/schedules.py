@@ -138,8 +138,7 @@ def land(jobs: Sequence[NewJob], *, using: str) -> list[Landed]:
         [job for job in jobs if not job.intent],
         [job for job in jobs if job.intent and job.id not in left],
     )
-    enqueue.write(plain, at, using=using)
-    enqueue.wake(plain, using=using)
+    enqueue.write(plain, at, wakes=True, using=using)
     by_key = keys.enqueue(keyed, skip_refused=True, using=using) if keyed else []
     _hurry(by_key, at, using)
     rest = iter(by_key)

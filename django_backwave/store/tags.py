@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from uuid import UUID
 
-from django.db.models import Subquery
+from django.db.models import OuterRef, Subquery
 
 from django_backwave.core.bounds import KEPT_TAGS
 from django_backwave.models import Tag
@@ -36,6 +36,11 @@ def tagged(key: str, value: str, *, limit: int, using: str) -> list[UUID]:
     """Return the jobs with a tag, newest first, at most ``limit``: one range of one index."""
     tags = Tag.objects.using(using).filter(key=key, value=value).order_by("-job_id")
     return list(tags.values_list("job_id", flat=True)[:limit])
+
+
+def any_tag() -> Subquery:
+    """Return, for a query of jobs, the id of one of the job's tags, or NULL: most have none to read."""
+    return Subquery(Tag.objects.filter(job_id=OuterRef("pk")).values("pk")[:1])
 
 
 def ids_with(key: str, value: str) -> Subquery:

@@ -171,7 +171,12 @@ def transactions() -> dict[str, Transaction]:
         "complete: tags written": completion,
         "enqueue: row written": Transaction(
             lambda: new_job(tags=(("shop", "north"), ("", "urgent"))),
-            lambda job: insert_one(job, using="default", now=NOW),
+            # On PostgreSQL one job and its tags are one statement, with nothing between.
+            lambda job: (
+                insert_many([job, new_job()], using="default", now=NOW)
+                if connection.vendor == "postgresql"
+                else insert_one(job, using="default", now=NOW)
+            ),
         ),
         "key: row locked": again,
         "key: generation noted": again,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
+from decimal import Decimal
 from uuid import uuid4
 
 import pytest
@@ -119,8 +119,8 @@ def test_a_failed_write_marks_the_transaction_as_the_orm_does():
 
 
 def test_a_value_of_an_unknown_type_is_refused():
-    with pytest.raises(TypeError, match="timedelta"):
-        change([uuid4()], {"cause": timedelta(1)}, using="default")
+    with pytest.raises(TypeError, match="Decimal"):
+        change([uuid4()], {"cause": Decimal(1)}, using="default")
 
 
 @pytest.mark.django_db(transaction=True)

@@ -88,7 +88,7 @@ def test_return_leads_to_the_generation_that_exists_and_leaves_it_untouched():
 
     again = land(payload='{"args":[2],"kwargs":{}}', priority=9, tags=(("", "vip"),), now=after(5))
 
-    assert again == first._replace(admission=RETURN)
+    assert again == first._replace(admission=RETURN, job=Job.objects.get())
     assert Job.objects.values().get() == before
     assert not Tag.objects.exists()
 

@@ -47,6 +47,34 @@ class _Statement(_Instant):
     function = "STATEMENT_TIMESTAMP"
 
 
+class Later(Func):
+    """The instant so many microseconds after the statement began. Not for SQLite."""
+
+    template = "(STATEMENT_TIMESTAMP() + %(expressions)s * INTERVAL '1 microsecond')"
+    output_field = InstantField()
+
+    def as_mysql(self, compiler: Any, connection: Any) -> Any:
+        """Return the same in MySQL's words."""
+        return self.as_sql(
+            compiler, connection, template="(UTC_TIMESTAMP(6) + INTERVAL %(expressions)s MICROSECOND)"
+        )
+
+
+#: An instant; or, for a compiled statement, how long after its own beginning.
+type When = datetime | timedelta
+
+
+class Now(timedelta):
+    """No time after the statement's beginning. Its own type saves the database the addition."""
+
+
+def for_insert(using: str, now: datetime | None = None) -> When:
+    """Return "now" for a compiled INSERT, without a round trip where that can return the database's time."""
+    connection = connections[using]
+    is_real = now is None and _told_by is None and connection.vendor != "sqlite"
+    return Now() if is_real and connection.features.can_return_columns_from_insert else read(using, now)
+
+
 def instant(using: str, now: datetime | None = None) -> Expression:
     """Return the real instant, for fences, new lease ends and records."""
     return _expression(_INSTANT, using, now)
@@ -54,10 +82,10 @@ def instant(using: str, now: datetime | None = None) -> Expression:
 
 def statement(using: str, now: datetime | None = None) -> Expression:
     """Return the instant for range conditions, which an index can serve."""
-    return _expression(_STATEMENT, using, now)
+    return _expression(STATEMENT, using, now)
 
 
-_INSTANT, _STATEMENT = _Instant(), _Statement()
+_INSTANT, STATEMENT = _Instant(), _Statement()
 
 
 def _expression(real: Expression, using: str, now: datetime | None) -> Expression:
@@ -145,7 +173,12 @@ def _local() -> datetime:
 
 def after(start: datetime, seconds: float) -> datetime:
     """Return the instant some seconds after another; of NaN, and of what is out of range, the longest."""
-    return to_utc(start) + timedelta(seconds=max(-LONGEST, min(LONGEST, seconds)))
+    return to_utc(start) + span(seconds)
+
+
+def span(seconds: float) -> timedelta:
+    """Return seconds as a duration; of NaN, and of what is out of range, the longest."""
+    return timedelta(seconds=max(-LONGEST, min(LONGEST, seconds)))
 
 
 def monotonic() -> float:

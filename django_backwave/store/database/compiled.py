@@ -13,9 +13,10 @@ values and the cursor are still Django's, so transactions, wrappers and query lo
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import cache, lru_cache, wraps
 from itertools import count
+from types import NoneType
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -27,6 +28,7 @@ from django.db.models.sql import InsertQuery, UpdateQuery
 
 from django_backwave.models.fields import InstantField
 from django_backwave.models.readable import define_functions
+from django_backwave.store.database import clock
 
 #: The most statements that are kept.
 KEPT = 1024
@@ -35,12 +37,12 @@ KEPT = 1024
 def once[**P](build: Callable[P, Statement]) -> Callable[P, Any]:
     """Turn a function that builds a statement into one that runs it.
 
-    A call returns the statement's rows as tuples or, if it has none to return, how many rows it has written.
+    A call returns the statement's rows or, if it has none to return, how many rows it has written.
 
     Positional arguments are the values. The function gets a placeholder for each, which it can hand to the
     ORM but can't compute with. A dict, or a list of dicts, has one for each value. Any other collection has
     one in all, for an ``__in`` lookup. None, an empty collection and any expression but a ``Value`` arrive as
-    they are.
+    they are. A timedelta stands for an instant: see ``clock.When``.
 
     Keyword arguments arrive as they are, and ``using`` must be one of them. The SQL must depend on nothing
     but the arguments: a clock or a setting that the function reads would keep its first value.
@@ -56,6 +58,10 @@ def once[**P](build: Callable[P, Statement]) -> Callable[P, Any]:
     return run
 
 
+#: An expression that is returned, with its own converters.
+type _Column = tuple[Any, list[Any]]
+
+
 class Statement(NamedTuple):
     """SQL, its parameters with placeholders among them, and the columns that it returns.
 
@@ -64,8 +70,9 @@ class Statement(NamedTuple):
 
     sql: str
     params: Sequence[Any] = ()
-    columns: Sequence[Any] | None = None
+    columns: Sequence[_Column] | None = None
     locks: bool = False
+    make: Callable[[Sequence[Any]], Any] = tuple
 
     def along_with(self, other: Statement) -> Statement:
         """Return one statement for two writes, neither of which sees the other. For PostgreSQL only."""
@@ -93,14 +100,14 @@ class Statement(NamedTuple):
         for each in self.params:
             if type(each) is not _Slot:
                 params.append(each)
+            elif each.plain:
+                params.append(values[each.number])
             elif each.many:
                 convert = each.output_field.get_db_prep_value
                 params += [convert(value, connection) for value in values[each.number]]
                 sql = sql.replace(_MANY, ", ".join(["%s"] * len(values[each.number])), 1)
-            elif type(value := values[each.number]) in _PLAIN:
-                params.append(value)
             else:
-                params.append(each.output_field.get_db_prep_value(value, connection))
+                params.append(each.output_field.get_db_prep_value(values[each.number], connection))
         return sql, params
 
     def _execute(self, sql: str, params: Sequence[Any], connection: Any) -> Any:
@@ -109,10 +116,18 @@ class Statement(NamedTuple):
             if self.columns is None:
                 return cursor.rowcount
             rows = cursor.fetchall()
-        # Converters belong to one connection, so they are not kept.
-        compiler = connection.ops.compiler("SQLCompiler")(None, connection, connection.alias)
-        converters = compiler.get_converters(self.columns) if rows else None
-        return list(map(tuple, compiler.apply_converters(rows, converters)) if converters else rows)
+        return list(map(self.make, _converted(rows, self.columns, connection)))
+
+
+def _converted(rows: Sequence[Any], columns: Sequence[_Column], connection: Any) -> Sequence[Any]:
+    """Convert what the driver has returned, as the ORM does."""
+    found = [list(row) for row in rows]
+    for place, (column, own) in enumerate(columns if rows else ()):
+        # The backend's converters belong to one connection, so they are not kept.
+        for convert in connection.ops.get_db_converters(column) + own:
+            for row in found:
+                row[place] = convert(row[place], column, connection)
+    return found
 
 
 def selecting(rows: models.QuerySet[Any, Any]) -> Statement:
@@ -123,7 +138,20 @@ def selecting(rows: models.QuerySet[Any, Any]) -> Statement:
     except EmptyResultSet:
         return Statement("", columns=())
     locks = rows.query.select_for_update and compiler.connection.features.has_select_for_update
-    return Statement(sql, params, [column for column, *_ in compiler.select], locks)
+    return Statement(sql, params, _columns([column for column, *_ in compiler.select], compiler), locks)
+
+
+def loading(rows: models.QuerySet[Any]) -> Statement:
+    """Compile a query for whole instances of a model, with their annotations."""
+    model, using, added = rows.model, rows.db, list(rows.query.annotation_select)
+    names = [field.attname for field in model._meta.concrete_fields]
+
+    def instance(row: Sequence[Any]) -> Any:
+        made = model.from_db(using, names, row[: len(names)])
+        vars(made).update(zip(added, row[len(names) :], strict=True))
+        return made
+
+    return selecting(rows.values_list(*names, *added))._replace(make=instance)
 
 
 def updating(rows: models.QuerySet[Any], **values: Any) -> Statement:
@@ -153,15 +181,20 @@ def inserting(
     fields = options.concrete_fields
     query.insert_values([f for f in fields if any(getattr(row, f.attname) is not None for row in rows)], rows)
     compiler = query.get_compiler(using)
-    compiler.returning_fields = [options.get_field(name) for name in returning]
     [(sql, params)] = compiler.as_sql()
-    return Statement(sql, params, [f.get_col(options.db_table) for f in compiler.returning_fields] or None)
+    if not returning:
+        return Statement(sql, params)
+    columns = [options.get_field(name).get_col(options.db_table) for name in returning]
+    shown = [compiler.compile(column) for column in columns]
+    if or_update or not settings.USE_TZ:  # an old instant may be unreadable, and local time is ambiguous
+        shown = [column.select_format(compiler, *each) for column, each in zip(columns, shown, strict=True)]
+    return Statement(
+        f"{sql} RETURNING {', '.join(text for text, _ in shown)}", params, _columns(columns, compiler)
+    )
 
 
-def insert_returns(using: str) -> bool:
-    """Whether an INSERT can return instants."""
-    # Without USE_TZ PostgreSQL returns local time, for RETURNING passes by the field's select_format.
-    return bool(connections[using].features.can_return_columns_from_insert and settings.USE_TZ)
+def _columns(expressions: Sequence[Any], compiler: Any) -> list[_Column]:
+    return [(each, each.get_db_converters(compiler.connection)) for each in expressions]
 
 
 # Placeholders.
@@ -172,6 +205,14 @@ _MANY = "\0"
 #: What every driver takes as it is.
 _PLAIN = frozenset({str, int, float, bool})
 
+
+class _Microseconds(models.BigIntegerField):
+    """Converts a timedelta. As PostgreSQL's interval, a day of it might have 23 hours."""
+
+    def get_prep_value(self, value: timedelta) -> int:
+        return value // timedelta(microseconds=1)
+
+
 #: The field that converts each type of value, the narrower type first.
 _FIELDS: dict[type, models.Field[Any, Any]] = {
     bool: models.BooleanField(),
@@ -180,6 +221,7 @@ _FIELDS: dict[type, models.Field[Any, Any]] = {
     str: models.TextField(),
     UUID: models.UUIDField(),
     datetime: InstantField(),
+    timedelta: _Microseconds(),
 }
 
 
@@ -187,8 +229,8 @@ class _Slot(models.Expression):
     """Stands for the value with this number, or for a list of ``many``."""
 
     def __init__(self, number: int, kind: type, many: bool = False) -> None:
-        super().__init__(_FIELDS[kind])
-        self.number, self.many = number, many
+        super().__init__(_FIELDS[_kind(kind) or kind])
+        self.number, self.many, self.plain = number, many, kind in _PLAIN and not many
 
     def as_sql(self, *_: Any, **__: Any) -> Any:
         return f"({_MANY})" if self.many else "%s", (self,)
@@ -196,18 +238,23 @@ class _Slot(models.Expression):
 
 @cache
 def _kind(given: type) -> type | None:
-    return next((kind for kind in _FIELDS if issubclass(given, kind)), None)
+    """Return the type as which a single value is sent, or None if it is no single value."""
+    return next((kind for kind in (*_FIELDS, NoneType) if issubclass(given, kind)), None)
 
 
 def _shape(given: Any, values: list[Any]) -> Hashable:
     """Add an argument's values to ``values``, and return the rest of it: all that the SQL depends on."""
-    if given is None:
-        return None
-    if kind := _kind(given.__class__):
+    kind: type = type(given)
+    if _kind(kind):
         values.append(given)
         return kind
     if isinstance(given, dict):
-        return "dict", tuple(given), tuple([_shape(each, values) for each in given.values()])
+        shapes: tuple[Any, ...] = tuple(map(type, given.values()))
+        if all(map(_kind, shapes)):  # a row: this saves each enqueue thirty calls
+            values += given.values()
+        else:
+            shapes = tuple([_shape(each, values) for each in given.values()])
+        return "dict", tuple(given), shapes
     if isinstance(given, models.Expression):
         return _shape(given.value, values) if isinstance(given, models.Value) else given
     if not isinstance(given, Collection):
@@ -227,11 +274,19 @@ def _built(
     return build(*[_slots(each, numbers) for each in shapes], **dict(named))
 
 
+def _slot(number: int, kind: type) -> models.Expression | None:
+    if kind is NoneType:
+        return None
+    if kind is clock.Now:
+        return clock.STATEMENT
+    return clock.Later(_Slot(number, kind)) if kind is timedelta else _Slot(number, kind)
+
+
 def _slots(shape: Any, numbers: Iterator[int]) -> Any:
     """Return an argument of this shape, with placeholders for its values."""
     match shape:
         case type():
-            return _Slot(next(numbers), shape)
+            return _slot(next(numbers), shape)
         case ("many", kind):
             return _Slot(next(numbers), kind, many=True)
         case ("dict", names, shapes):

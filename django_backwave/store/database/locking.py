@@ -73,9 +73,9 @@ def mysql_in_transaction(using: str) -> bool:
 
 
 @contextmanager
-def writing(using: str) -> Iterator[None]:
+def writing(using: str, *, savepoint: bool = True) -> Iterator[None]:
     """Open a transaction (a savepoint inside the caller's) in which job rows are written."""
-    with by_primary_key(using), committing(using):
+    with by_primary_key(using), committing(using, savepoint):
         yield
 
 

@@ -8,7 +8,6 @@ the server's queue of notifications is full, a transaction that sends one cannot
 import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from datetime import datetime
 from typing import Any
 
 from django.core.exceptions import SynchronousOnlyOperation
@@ -73,23 +72,15 @@ _throttle = Throttle(clock.monotonic)
 
 
 class NotifyingInstant(Func):
-    """An instant whose statement sends a notification on the way: no round trip more."""
+    """Of a payload and an instant: that instant, with a notification on the way. No round trip more."""
 
+    arity = 2
     output_field = InstantField()
 
-    def __init__(self, payload: str, at: datetime | None = None) -> None:
-        super().__init__()
-        self._at = ("CLOCK_TIMESTAMP()", []) if at is None else ("%s::timestamptz", [at])
-        self._payload = payload
-
-    def resolve_expression(self, *_: Any, **__: Any) -> Any:
-        """Return itself: there is nothing in it to resolve."""
-        return self
-
-    def as_sql(self, *_: Any, **__: Any) -> Any:
+    def as_sql(self, compiler: Any, *_: Any, **__: Any) -> Any:
         """Take the instant from a sub-select, which runs once."""
-        sql, params = self._at
-        return f"(SELECT {sql} FROM PG_NOTIFY(%s, %s))", [*params, CHANNEL, self._payload]
+        (payload, of_payload), (at, of_at) = map(compiler.compile, self.get_source_expressions())
+        return f"(SELECT {at}::timestamptz FROM PG_NOTIFY(%s, {payload}))", [*of_at, CHANNEL, *of_payload]
 
 
 def permitted(payload: str, *, using: str) -> bool:

@@ -1,6 +1,6 @@
 """The queries and conditions about latches that all doors share."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from itertools import batched
 from typing import Any
 from uuid import UUID
@@ -10,10 +10,14 @@ from django.db.models import OuterRef, Q, QuerySet, Subquery
 from django_backwave.core.states import WAITING
 from django_backwave.models import Job, Latch
 from django_backwave.models.readable import Readable
+from django_backwave.store.database import compiled
+from django_backwave.store.database.compiled import Statement, selecting
 from django_backwave.store.database.locking import unlocked
 
 #: A job that waits for other jobs. With a lane it would wait for a limit.
 AFTER_OTHERS = Q(state=WAITING, lane=None)
+
+type Locking = Callable[..., QuerySet[Job]]
 
 #: Ids per statement.
 BATCH = 1000
@@ -31,13 +35,21 @@ def jobs(ids: Collection[UUID], using: str) -> QuerySet[Job]:
 
 def states(ids: Iterable[UUID], using: str) -> dict[UUID, int]:
     """Return the state of each job that exists."""
-    batches = (jobs(batch, using).values_list("pk", "state") for batch in batched(ids, BATCH))
-    return {pk: state for rows in batches for pk, state in rows}
+    return {pk: state for batch in batched(ids, BATCH) for pk, state in read_states(batch, using=using)}
 
 
 def lock_free(ids: Collection[UUID], using: str) -> dict[UUID, int]:
     """Lock the jobs that nobody else has locked, and return their states."""
-    return dict(unlocked(jobs(ids, using), using=using).values_list("pk", "state"))
+    return dict(read_states(list(ids), how=unlocked, using=using))
+
+
+@compiled.once
+def read_states(
+    ids: Collection[UUID], *, among: tuple[int, ...] = (), how: Locking | None = None, using: str
+) -> Statement:
+    """Read id and state of jobs, of those ``among`` some states if any are given. ``how`` locks them."""
+    found = jobs(ids, using).filter(state__in=among) if among else jobs(ids, using)
+    return selecting((how(found, using=using) if how else found).values_list("pk", "state"))
 
 
 def any_of(latches: QuerySet[Latch], side: str) -> Any:

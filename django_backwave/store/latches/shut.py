@@ -1,11 +1,12 @@
 """The callers' side of latches: an enqueue and a requeue shut them, and "run now" opens them."""
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from itertools import batched, product
+from typing import Any
 from uuid import UUID
 
-from django.db import connections, transaction
+from django.db import transaction
 from django.db.models import QuerySet
 
 from django_backwave.core.latches import ARMED, BY_HAND, HOLD, IfFailed, Parent, cancels, opens
@@ -22,26 +23,53 @@ from django_backwave.core.states import (
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Key, Latch
-from django_backwave.store.database import held_keys
+from django_backwave.store.database import compiled, held_keys
+from django_backwave.store.database.compiled import Statement, inserting, selecting, updating
 from django_backwave.store.database.failpoint import passing
-from django_backwave.store.database.locking import NOBODY, unlocked, waiting
+from django_backwave.store.database.locking import NOBODY, is_postgres, unlocked, waiting
 from django_backwave.store.engines import engine
 from django_backwave.store.latches import pins, rows
 
-type Locking = Callable[..., QuerySet[Job]]
-
 #: The id of the key of each job that has one.
 type KeyIds = dict[UUID, UUID]
+
+#: Up to this many latches are written along with their parents' flags. More go quicker as arrays.
+FEW = 8
 
 
 def for_new(children: Sequence[NewJob], *, using: str) -> bool:
     """Write the latches of new jobs that share their parents, and return whether the jobs must wait.
 
-    A parent that can't be flagged now gets fresh latches, which a worker's sweep announces to it.
+    A parent that can't be flagged now gets fresh latches, which a worker's sweep announces to it. Raises
+    InvalidJob for a parent that does not exist, and has written nothing then.
     """
     first, child_ids = children[0], [child.id for child in children]
     states, key_ids = _read_parents(first.name, first.after, using)
     armed = _arm([id for id, state in states.items() if state in PENDING], key_ids, using)
+    if len(armed) < len(states):
+        with transaction.atomic(using=using):
+            return _latch_to_any(first, child_ids, states, armed, using)
+    # Locked parents can neither end nor be pruned.
+    if is_postgres(using) and len(states) * len(children) <= FEW:
+        pairs = product(states, child_ids)
+        latches = [
+            {"parent_id": id, "child_id": child, "if_failed": str(first.if_failed)} for id, child in pairs
+        ]
+        _flag_some(list(armed), latches, using=using)
+    else:
+        _flag(armed, using)
+        engine(using).insert_latches(
+            [(id, None, None) for id in states], child_ids, str(first.if_failed), using
+        )
+    passing("enqueue: latches written")
+    return True
+
+
+def _latch_to_any(
+    first: NewJob, child_ids: Sequence[UUID], states: dict[UUID, int], armed: Collection[UUID], using: str
+) -> bool:
+    """Do what ``for_new`` does where some parents run, have ended, or are locked by somebody else."""
+    _flag(armed, using)
     if first.if_failed == IfFailed.RUN_ANYWAY:
         states |= _still_failed([id for id, state in states.items() if state in REQUEUEABLE], using)
     parents = [
@@ -78,10 +106,14 @@ def _read_parents(name: str, parents: Sequence[Parent], using: str) -> tuple[dic
 
 
 def _read(ids: Collection[UUID], using: str) -> tuple[dict[UUID, int], KeyIds]:
-    batches = (rows.jobs(batch, using) for batch in batched(ids, rows.BATCH))
-    found = [row for jobs in batches for row in jobs.values_list("pk", "state", "queue", "key")]
+    found = [row for batch in batched(ids, rows.BATCH) for row in _with_keys(batch, using=using)]
     key_ids = {id: Key.id_of(queue, key) for id, _, queue, key in found if key is not None}
     return {id: state for id, state, _, _ in found}, key_ids
+
+
+@compiled.once
+def _with_keys(ids: Collection[UUID], *, using: str) -> Statement:
+    return selecting(Job.objects.using(using).filter(pk__in=ids).values_list("pk", "state", "queue", "key"))
 
 
 def _remembered(pruned: Sequence[Parent], using: str) -> dict[UUID, int]:
@@ -95,15 +127,20 @@ def _remembered(pruned: Sequence[Parent], using: str) -> dict[UUID, int]:
 
 
 def _arm(ids: Collection[UUID], key_ids: KeyIds, using: str) -> Collection[UUID]:
-    """Flag the jobs that are free and still wait to run, and return them."""
-    mine = _lock_free_parents(ids, PENDING, key_ids, using)
-    _flag(mine, using)
-    return mine
+    """Lock the jobs that are free and still wait to run, and return them. They are to be flagged."""
+    return _lock_free_parents(ids, PENDING, key_ids, using)
 
 
 def _flag(ids: Collection[UUID], using: str) -> None:
     for batch in batched(ids, rows.BATCH):
-        rows.jobs(batch, using).filter(latching=None).update(latching=ARMED)
+        _flag_some(batch, [], using=using)
+
+
+@compiled.once
+def _flag_some(ids: Collection[UUID], latches: list[dict[str, Any]], *, using: str) -> Statement:
+    """Flag locked jobs as parents. On PostgreSQL some latches may go along."""
+    flag = updating(rows.jobs(ids, using).filter(latching=None), latching=ARMED)
+    return flag.along_with(inserting([Latch(**each) for each in latches], using=using))
 
 
 def _still_failed(ids: Collection[UUID], using: str) -> dict[UUID, int]:
@@ -126,22 +163,27 @@ def _lock_free_parents(
     mine: dict[UUID, int] = {}
     for batch in batched(sorted(ids), rows.BATCH):
         allowed = held_keys.may_lock([key_ids[id] for id in batch if id in key_ids], using=using)
-        keys = Key.objects.using(using).filter(pk__in=allowed)
-        free = set(unlocked(keys, using=using).values_list("pk", flat=True))
+        free = {key_id for (key_id,) in _lock_free_keys(allowed, using=using)}
         wanted = [id for id in batch if id not in key_ids or key_ids[id] in free]
         mine |= _lock(wanted, among, unlocked, using)
     return mine
 
 
-def _lock(ids: Collection[UUID], among: Collection[int], how: Locking, using: str) -> dict[UUID, int]:
+@compiled.once
+def _lock_free_keys(key_ids: Collection[UUID], *, using: str) -> Statement:
+    return selecting(unlocked(Key.objects.using(using).filter(pk__in=key_ids), using=using).values_list("pk"))
+
+
+def _lock(ids: Collection[UUID], among: Collection[int], how: rows.Locking, using: str) -> dict[UUID, int]:
     """Lock the jobs that are in these states, and return the state of each. Keeps no lock on any other."""
-    if connections[using].vendor == "mysql":
-        jobs = rows.jobs([*ids, NOBODY], using).filter(state__in=among)
-        return dict(how(jobs, using=using).values_list("pk", "state"))
+    if not ids:
+        return {}
+    if not is_postgres(using):
+        return dict(rows.read_states([*ids, NOBODY], among=tuple(among), how=how, using=using))
     # PostgreSQL keeps the lock of a job that was claimed just now, unless a savepoint is rolled back.
     while True:
         with transaction.atomic(using=using):
-            states = dict(how(rows.jobs(ids, using), using=using).values_list("pk", "state"))
+            states = dict(rows.read_states(ids, how=how, using=using))
             ids = [id for id, state in states.items() if state in among]
             claimed = len(ids) < len(states)
             transaction.set_rollback(claimed, using=using)

@@ -1,21 +1,23 @@
 """Reads jobs, attempts and workers. Use the write alias, because a replica may lag behind."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import cache
 from itertools import batched
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db import connections
-from django.db.models import Prefetch, Q
+from django.db.models import Q
 
 from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.states import JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Action, Attempt, Consumer, Job, Pause, Tag, Worker
-from django_backwave.store.database import clock
+from django_backwave.store.database import clock, compiled
+from django_backwave.store.database.compiled import Statement, loading
+from django_backwave.store.tags import any_tag
 
 #: The most live workers that are read. Queues that only further workers serve count as unserved.
 MOST_WORKERS = 5_000
@@ -24,19 +26,48 @@ MOST_WORKERS = 5_000
 SILENCE = 30.0
 
 
-def find(job_id: UUID, *, using: str) -> Job | None:
-    """Return a job with its tags and its attempts, oldest first, or None if there is no such job."""
+class Record(NamedTuple):
+    """A job with its attempts, oldest first, and its tags."""
+
+    job: Job
+    attempts: list[Attempt]
+    tags: list[Tag]
+
+
+def find(job_id: UUID, *, using: str) -> Record | None:
+    """Return a job's record, or None if there is no such job."""
     return find_all([job_id], using=using).get(job_id)
 
 
-def find_all(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, Job]:
-    """Return those of the jobs that exist, as ``find`` does."""
-    jobs = (
-        Job.objects.using(using)
-        .prefetch_related(Prefetch("attempts", Attempt.objects.using(using).order_by("number").readable()))
-        .prefetch_related(Prefetch("tags", Tag.objects.using(using).readable()))
-    )
-    return {job.pk: job for batch in batched(job_ids, 500) for job in jobs.filter(pk__in=batch)}
+def find_all(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, Record]:
+    """Return the records of those of the jobs that exist."""
+    batches = (records(_jobs(batch, using=using), using=using) for batch in batched(job_ids, 500))
+    return {pk: record for batch in batches for pk, record in batch.items()}
+
+
+def records(jobs: Sequence[Job], *, using: str) -> dict[UUID, Record]:
+    """Add attempts and tags to jobs that were read with ``any_tag()`` as ``a_tag``."""
+    found = {job.pk: Record(job, [], []) for job in jobs}
+    for attempt in _attempts([job.pk for job in jobs if job.attempt], using=using):
+        found[attempt.job_id].attempts.append(attempt)
+    for tag in _tags([job.pk for job in jobs if vars(job)["a_tag"] is not None], using=using):
+        found[tag.job_id].tags.append(tag)
+    return found
+
+
+@compiled.once
+def _jobs(job_ids: Collection[UUID], *, using: str) -> Statement:
+    return loading(Job.objects.using(using).filter(pk__in=job_ids).annotate(a_tag=any_tag()))
+
+
+@compiled.once
+def _attempts(job_ids: Collection[UUID], *, using: str) -> Statement:
+    return loading(Attempt.objects.using(using).filter(job_id__in=job_ids).order_by("number").readable())
+
+
+@compiled.once
+def _tags(job_ids: Collection[UUID], *, using: str) -> Statement:
+    return loading(Tag.objects.using(using).filter(job_id__in=job_ids).readable())
 
 
 def history(job_id: UUID, *, secrets: bool, using: str) -> list[Attempt]:
