@@ -17,17 +17,12 @@ from django_backwave.core.operation import Disposition
 from django_backwave.core.protocol import Report
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import NotAtomic
-from django_backwave.models import Lease
-from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, lost_deadlock, notify_queue_full, one_line
-from django_backwave.store.database.locking import is_postgres, waiting
+from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.database.transactions import committing
 from django_backwave.store.settle import complete
-
-#: Milliseconds that the fenced UPDATE waits for a stranger's lock on the job's row.
-LOCK_WAIT = 10_000
 
 #: Seconds between two questions to an atomic job that waits for its turn, whether it still wants it.
 ASK_EVERY = 0.1
@@ -118,9 +113,7 @@ def completing(
             raise LeaseGone
         with kept_open(using):
             yield
-        final = report()
-        _last_checks(using)
-        if not _complete(final, job, worker=worker, using=using, now=now):
+        if not _complete(report(), worker=worker, using=using, now=now):
             raise LeaseGone
         gate.written = True
 
@@ -249,30 +242,12 @@ def kept_open(using: str) -> Iterator[None]:
         ) from connection.rollback_exc
 
 
-def _complete(report: Report, job: Claimed, *, worker: str, using: str, now: datetime | None) -> bool:
+def _complete(report: Report, *, worker: str, using: str, now: datetime | None) -> bool:
     try:
-        return complete(report, _guarded(job, worker, using, now), worker=worker, using=using, now=now)
+        return complete(report, worker=worker, using=using, now=now)
     except OperationalError as error:
         if lock_timed_out(error) or lost_deadlock(error):
-            raise DatabaseBusy(f"somebody else keeps the job's row locked: {one_line(error)}") from error
+            raise DatabaseBusy(
+                f"somebody else keeps a row locked that the job's completion needs: {one_line(error)}"
+            ) from error
         raise
-
-
-def _guarded(job: Claimed, worker: str, using: str, now: datetime | None) -> LeaseQuerySet:
-    leases: LeaseQuerySet = Lease.objects.using(using)
-    if connections[using].vendor == "sqlite":
-        # Since the check at the beginning nobody could write, so a lease that ran out is still ours.
-        return leases.of([job.job_id]).held_by(worker, job.attempt)
-    if connections[using].vendor == "mysql":
-        # MySQL's clock stops at the start of a statement, so wait for the lock in a separate one.
-        list(waiting(leases.of([job.job_id]), using=using).values_list("pk"))
-    return fence.held([job.job_id], job.attempt, worker, using=using, now=now)
-
-
-def _last_checks(using: str) -> None:
-    """Check deferred constraints before COMMIT, and limit the last statements' wait for locks."""
-    if is_postgres(using):
-        with connections[using].cursor() as cursor:
-            # Two statements: a connection that prepares them takes one at a time.
-            cursor.execute("SET CONSTRAINTS ALL IMMEDIATE")
-            cursor.execute(f"SET LOCAL lock_timeout = {LOCK_WAIT:d}")

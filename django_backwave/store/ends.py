@@ -11,7 +11,7 @@ from itertools import starmap
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.db.models import BooleanField, Case, F, Q, SmallIntegerField, Value, When
+from django.db.models import BooleanField, Case, Expression, F, Q, SmallIntegerField, Value, When
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Concat
 
@@ -72,7 +72,7 @@ def decided(decision: Decision, at: datetime, using: str) -> dict[str, Any]:
     return values | following(using) if has_ended else values
 
 
-def ended(state: JobState, cause: str, at: datetime, using: str) -> dict[str, Any]:
+def ended(state: JobState, cause: str, at: datetime | Expression, using: str) -> dict[str, Any]:
     """Return the columns that end a job without an attempt."""
     return {"state": state.value, "finished_at": at, "cause": cause, **following(using)}
 

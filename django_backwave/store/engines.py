@@ -7,15 +7,17 @@ from django_backwave.core.limits import Head, Sight
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.work import AttemptKey
 from django_backwave.store.database.locking import is_postgres
-from django_backwave.store.orders import Started, Taken
+from django_backwave.store.orders import Completion, Started, Taken
 from django_backwave.store.portable import lanes
 from django_backwave.store.portable.claim import claim
+from django_backwave.store.portable.complete import complete
 from django_backwave.store.portable.insert import insert, insert_latches
 from django_backwave.store.portable.renew import renew
 from django_backwave.store.portable.scan import scan
 from django_backwave.store.portable.settle import settle
 from django_backwave.store.postgres import batch
 from django_backwave.store.postgres import lanes as lanes_at_once
+from django_backwave.store.postgres.complete import complete as complete_at_once
 from django_backwave.store.postgres.insert import insert as insert_arrays
 from django_backwave.store.postgres.insert import insert_latches as latch_arrays
 from django_backwave.store.postgres.renew import renew as renew_batch
@@ -31,6 +33,7 @@ class Engine(NamedTuple):
     claim: Callable[..., Taken]
     renew: Callable[..., dict[AttemptKey, bool]]
     settle: Callable[..., dict[AttemptKey, Verdict]]
+    complete: Callable[..., Completion]
     list_lanes: Callable[..., tuple[list[str], bool]]
     read_heads: Callable[..., list[Head]]
     read_gates: Callable[..., Sight]
@@ -45,6 +48,7 @@ PORTABLE = Engine(
     claim,
     renew,
     settle,
+    complete,
     lanes.list_lanes,
     lanes.read_heads,
     lanes.read_gates,
@@ -57,6 +61,7 @@ POSTGRES = Engine(
     batch.claim,
     renew_batch,
     batch.settle,
+    complete_at_once,
     lanes_at_once.list_lanes,
     lanes_at_once.read_heads,
     lanes_at_once.read_gates,

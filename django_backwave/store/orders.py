@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from enum import Enum, auto
 from typing import NamedTuple
 
 from django_backwave.core.driver.dispatch import queue_of
@@ -123,3 +124,11 @@ def ready_queues(queues: Sequence[str] | None, using: str) -> Iterator[str]:
         require(isinstance(name, str))
         yield name
         name = names.filter(queue__gt=name).first()
+
+
+class Completion(Enum):
+    """What came of an atomic job's fenced UPDATE."""
+
+    REFUSED = auto()
+    DONE = auto()
+    OWES = auto()  # done, and it has children to tell

@@ -10,21 +10,19 @@ from operator import attrgetter
 
 from django_backwave.core.outcome import REFUSED, InDoubt, Snoozed, Unroutable
 from django_backwave.core.protocol import Report, Verdict
-from django_backwave.core.states import GIVEN_UP, AttemptOutcome
+from django_backwave.core.states import GIVEN_UP, AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt, Job
-from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.store import fence
 from django_backwave.store.claim import in_order, look, take
-from django_backwave.store.database import clock, notify
+from django_backwave.store.database import notify
 from django_backwave.store.database.errors import refuses_data
-from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import by_primary_key, unlocked, writing
 from django_backwave.store.engines import engine
-from django_backwave.store.entries import Entry, entry_of, row_values, write_history
+from django_backwave.store.entries import Entry, entry_of
 from django_backwave.store.latches.tell import tell
 from django_backwave.store.limits import gates
-from django_backwave.store.orders import Order, Taken
+from django_backwave.store.orders import Completion, Order, Taken
 from django_backwave.store.reactions import react
 
 
@@ -126,7 +124,13 @@ def _write(
         return engine(using).settle(entries, worker=worker, using=using, now=now)
     with writing(using):
         verdicts = engine(using).settle(entries, parents=True, worker=worker, using=using, now=now)
-        tell([each.job_id for each in entries if each.key in verdicts], using=using, now=now)
+        written = [each for each in entries if each.key in verdicts]
+        tell(
+            [each.job_id for each in written if each.decision.state is not JobState.SUCCEEDED],
+            succeeded=[each.job_id for each in written if each.decision.state is JobState.SUCCEEDED],
+            using=using,
+            now=now,
+        )
         applied = (each for each in entries if verdicts.get(each.key) is Verdict.APPLIED)
         react([each.job_id for each in applied if each.decision.state in GIVEN_UP], using=using, now=now)
     return verdicts
@@ -162,25 +166,18 @@ def _resolved(reports: Sequence[Report], *, worker: str, using: str) -> dict[Att
     return {key: verdict for key, verdict in verdicts.items() if verdict is not Verdict.STALE}
 
 
-def complete(
-    report: Report, leases: LeaseQuerySet, *, worker: str, using: str, now: datetime | None = None
-) -> bool:
-    """Write a success in the caller's open transaction, through the guarded rows given.
+def complete(report: Report, *, worker: str, using: str, now: datetime | None = None) -> bool:
+    """Write a success in the caller's open transaction, which on SQLite must have begun with the fence.
 
     Waits for the row if somebody else has locked it. Returns whether the fence let it through; if not,
     nothing was written, and the caller must roll back.
     """
     entry = entry_of(report, unroutable_grace=0.0)
-    at = clock.read(using, now)
-    values = row_values([entry], at, using)
-    with by_primary_key(using):
-        if not leases.filter(latching=None).update(**values):  # so a job without children pays nothing
-            if not leases.update(**values):
-                return False
-            tell([entry.job_id], using=using, now=now)
-    passing("complete: row written")
-    write_history([entry], worker, at, door="complete", using=using)
-    return True
+    completion = engine(using).complete(entry, worker=worker, using=using, now=now)
+    if completion is Completion.OWES:
+        with by_primary_key(using):
+            tell([], succeeded=[entry.job_id], using=using, now=now)
+    return completion is not Completion.REFUSED
 
 
 def _write_or_split(

@@ -13,6 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from django.db import connection
+
 from django_backwave.amqp import publish
 from django_backwave.core.bridge import received_id
 from django_backwave.core.jsontext import encode_json
@@ -26,7 +28,7 @@ from django_backwave.rules import rule_of
 from django_backwave.store import inbox, keys, marks, prepared, retention, schedules
 from django_backwave.store.atomic import Gate, completing
 from django_backwave.store.database import failpoint
-from django_backwave.store.enqueue import insert_children, insert_one
+from django_backwave.store.enqueue import insert_children, insert_many, insert_one
 from django_backwave.store.expire import expire
 from django_backwave.store.latches.sweep import Sweeper
 from django_backwave.store.operate import pause

@@ -243,7 +243,7 @@ def test_the_completion_waits_for_a_lock_that_changes_nothing():
 
 @pytest.mark.only_on("postgres", "mysql")
 def test_a_lock_that_is_never_given_up_is_no_failure(monkeypatch):
-    monkeypatch.setattr(atomic, "LOCK_WAIT", 200)
+    monkeypatch.setattr("django_backwave.store.postgres.complete.LOCK_WAIT", 200)
     if connection.vendor == "mysql":
         with connection.cursor() as cursor:
             cursor.execute("SET SESSION innodb_lock_wait_timeout = 1")
@@ -296,7 +296,7 @@ def test_rows_of_others_that_are_locked_delay_nothing(monkeypatch):
     """Also on MySQL, which might walk an index over all running jobs and lock them."""
     others = [claimed() for _ in range(3)]
     job = claimed()
-    monkeypatch.setattr(atomic, "LOCK_WAIT", 200)
+    monkeypatch.setattr("django_backwave.store.postgres.complete.LOCK_WAIT", 200)
 
     with locked(*others):
         complete(job)

@@ -17,7 +17,7 @@ from django_backwave.store.orders import Order
 from django_backwave.store.postgres import plans
 from django_backwave.store.settle import settle_and_take
 from django_backwave.worker.database.sessions import own_connection
-from tests.factories import GRACE, WORKER, claim, ready, report, second_connection
+from tests.factories import GRACE, WORKER, claim, ready, report, row, second_connection
 from tests.store.test_plans import TABLE, assert_indexed, buffers
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
@@ -109,10 +109,12 @@ def test_a_connection_of_the_project_keeps_none():
     assert kept("default") == {}
 
 
-def test_in_a_transaction_none_is_made(own):
+def test_in_a_transaction_only_the_first_statement_has_one(own):
     with transaction.atomic(using=own):
-        assert scan(None, using=own) == {}
-        assert kept(own) == {}
+        scan(None, using=own)
+        scan(None, using=own)
+
+    assert list(kept(own).values()) == [1]
 
 
 def test_a_new_connection_begins_anew(own):
@@ -159,6 +161,21 @@ def test_what_it_cannot_rely_on_it_does_without(own, happens, request):
     assert [used for name, used in kept(own).items() if "claim" in name] == [
         used for name, used in before.items() if "claim" in name
     ]
+
+
+@pytest.mark.parametrize("commits", [True, False])
+def test_a_transaction_whose_first_plan_is_gone_goes_on_as_one(own, commits):
+    sql = f"UPDATE {TABLE} SET priority = priority + %(by)s::int RETURNING priority"  # noqa: S608
+    job = ready()
+    assert plans.fetch("raised", sql, {"by": 1}, using=own) == [(1,)]
+    forget(own)
+
+    with transaction.atomic(using=own):
+        assert plans.fetch("raised", sql, {"by": 2}, using=own) == [(3,)]
+        assert row(job).priority == 1
+        transaction.set_rollback(not commits, using=own)
+
+    assert row(job).priority == (3 if commits else 1)
 
 
 def test_an_error_of_a_kept_statement_is_told_as_ever(own):

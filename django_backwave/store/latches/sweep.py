@@ -84,8 +84,7 @@ def announce(fresh: dict[int, UUID], *, using: str, now: datetime | None = None)
         _flag(mine, using)
         others = parents - mine.keys()
         gone = dict.fromkeys(others - rows.states(others, using).keys(), CANCELLED)
-        orphaned = rows.shut(using).filter(parent_id__in=gone)
-        return tell.open_latches(orphaned, gone, gone=True, using=using, now=now)
+        return tell.open_latches(gone, gone=True, using=using, now=now)
 
 
 def pay(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) -> tell.Told:

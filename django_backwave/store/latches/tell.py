@@ -7,18 +7,18 @@ second sees the first one's latch open. If it gets no lock it opens nothing, and
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from datetime import datetime
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.db.models import F, Q
-from django.db.models.expressions import Case, When
+from django.db.models import Expression, Q
+from django.db.models.functions import Greatest
 
 from django_backwave.core.latches import ARMED, OWED, concerned, opens
-from django_backwave.core.states import READY, JobState
+from django_backwave.core.states import READY, SUCCEEDED, JobState
 from django_backwave.models import Latch
-from django_backwave.models.readable import Readable
 from django_backwave.store import ends
-from django_backwave.store.database import clock, notify
+from django_backwave.store.database import clock, compiled, notify
+from django_backwave.store.database.compiled import Statement, selecting, updating
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.latches import rows
 
@@ -30,25 +30,41 @@ LOOKS = 40
 
 
 class Told(NamedTuple):
-    """How many latches were opened, and how many children that cancelled."""
+    """How many latches were opened, how many children that cancelled, and whether no latch was left out."""
 
     latches: int = 0
     cancelled: int = 0
+    is_all: bool = False
 
 
-def tell(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) -> Told:
-    """Pay the debts of those locked jobs that have any, as far as one slice goes."""
-    states = dict(rows.jobs(job_ids, using).filter(latching=OWED).values_list("pk", "state"))
+def tell(
+    job_ids: Collection[UUID], *, succeeded: Collection[UUID] = (), using: str, now: datetime | None = None
+) -> Told:
+    """Pay the debts of those locked jobs that have any, as far as one slice goes.
+
+    ``succeeded``: further jobs, whose state need not be read.
+    """
+    states = dict(_owing(list(job_ids), using=using)) | dict.fromkeys(succeeded, SUCCEEDED)
     if not states:
         return Told()
-    due = Q()
-    for state, ids in grouped(states.items()).items():
-        due |= Q(parent_id__in=ids, ended_as=None, if_failed__in=concerned(state))
-    told = open_latches(Latch.objects.using(using).filter(due), states, using=using, now=now)
-    for flag, ids in grouped(flags(states, using).items()).items():
+    told = open_latches(states, using=using, now=now)
+    # A success opens every latch. One that is written from now on is fresh, and makes a new debt.
+    paid = {id for id, state in states.items() if state == SUCCEEDED} if told.is_all else set()
+    unsure = {id: state for id, state in states.items() if id not in paid}
+    for flag, ids in grouped((dict.fromkeys(paid) | flags(unsure, using)).items()).items():
         if flag != OWED:
-            rows.jobs(ids, using).update(latching=flag)
+            _lower_flags(ids, flag=flag, using=using)
     return told
+
+
+@compiled.once
+def _owing(ids: Collection[UUID], *, using: str) -> Statement:
+    return selecting(rows.jobs(ids, using).filter(latching=OWED).values_list("pk", "state"))
+
+
+@compiled.once
+def _lower_flags(ids: Collection[UUID], *, flag: int | None, using: str) -> Statement:
+    return updating(rows.jobs(ids, using).filter(latching=OWED), latching=flag)
 
 
 def flags(states: Mapping[UUID, int], using: str) -> dict[UUID, int | None]:
@@ -56,30 +72,40 @@ def flags(states: Mapping[UUID, int], using: str) -> dict[UUID, int | None]:
 
     A failed parent stays armed while children wait for it, so a requeue need not look at them.
     """
-    found: dict[UUID, int | None] = {}
+    return {
+        pk: OWED if owes else ARMED if holds else None
+        for state, ids in grouped(states.items()).items()
+        for pk, owes, holds in _debts(ids, concerned(state), using=using)
+    }
+
+
+@compiled.once
+def _debts(ids: Collection[UUID], if_failed: Collection[str], *, using: str) -> Statement:
     shut = rows.shut(using)
-    for state, ids in grouped(states.items()).items():
-        untold = rows.any_of(shut.filter(if_failed__in=concerned(state)), "parent_id")
-        for pk, owes, holds in rows.jobs(ids, using).values_list(
-            "pk", untold, rows.any_of(shut, "parent_id")
-        ):
-            found[pk] = OWED if owes else ARMED if holds else None
-    return found
+    untold = rows.any_of(shut.filter(if_failed__in=if_failed), "parent_id")
+    return selecting(rows.jobs(ids, using).values_list("pk", untold, rows.any_of(shut, "parent_id")))
 
 
-def open_latches(
-    due: Readable[Latch], states: Mapping[UUID, int], *, gone: bool = False, using: str, now: datetime | None
-) -> Told:
-    """Open a slice of latches whose parents have these states, and free or cancel the children."""
-    latches = _with_locked_children(due, using)
+def open_latches(states: Mapping[UUID, int], *, gone: bool = False, using: str, now: datetime | None) -> Told:
+    """Open a slice of the latches that parents in these states concern, and free or cancel the children.
+
+    Parents that are ``gone`` concern all their latches.
+    """
+    groups = grouped(states.items()).items()
+    due = [{"ids": ids, "if_failed": None if gone else concerned(state)} for state, ids in groups]
+    latches, is_all = _with_locked_children(due, using)
+    if any(states[each.parent_id] != SUCCEEDED for each in latches):
+        # A requeue or a "run now" may have changed a latch before the lock was ours.
+        latches &= set(map(_Due._make, _still_shut([each.pk for each in latches], using=using)))
     if not latches:
-        return Told()
-    for state, pks in grouped((each.pk, states[each.parent_id]) for each in latches).items():
-        Latch.objects.using(using).filter(pk__in=pks).update(ended_as=state, fresh=None)
+        return Told(is_all=is_all)
+    ordered = sorted(latches)
+    by_state = grouped((each.pk, states[each.parent_id]) for each in ordered)
+    opened = sum(_open(pks, state, using=using) for state, pks in by_state.items())
     passing("tell: latches opened")
-    at, cancelled = clock.read(using, now), 0
+    at, cancelled = clock.instant(using, now), 0
     doomed = {
-        each.child_id: each.parent_id for each in latches if not opens(each.if_failed, states[each.parent_id])
+        each.child_id: each.parent_id for each in ordered if not opens(each.if_failed, states[each.parent_id])
     }
     for parent, ids in grouped(doomed.items()).items():
         cause = f"after {parent}, which " + ("is gone" if gone else f"was {JobState(states[parent]).label}")
@@ -87,7 +113,7 @@ def open_latches(
         cancelled += waiting.update(**ends.ended(JobState.CANCELLED, cause, at, using))
     _free({each.child_id for each in latches} - doomed.keys(), at, using)
     passing("tell: children freed")
-    return Told(len(latches), cancelled)
+    return Told(opened, cancelled, is_all)
 
 
 class _Due(NamedTuple):
@@ -97,39 +123,62 @@ class _Due(NamedTuple):
     if_failed: str
 
 
-def _with_locked_children(due: Readable[Latch], using: str) -> list[_Due]:
-    """Lock a slice of the latches' children, and return their latches.
+def _with_locked_children(due: list[dict[str, Any]], using: str) -> tuple[set[_Due], bool]:
+    """Lock a slice of the latches' children; return their latches, and whether there are no others.
 
     Children that no longer wait count too: their latches must open, or they would hide the others.
     """
     mine: set[_Due] = set()
-    due = due.only(*_Due._fields[1:]).readable()
     for start in range(0, LOOKS * SLICE, SLICE):
-        page = list(map(_Due._make, due.values_list(*_Due._fields)[start : start + SLICE]))
+        page = list(map(_Due._make, _page(due, start=start, size=SLICE, using=using)))
         children = {each.child_id for each in page}
         # A child that neither locks nor exists was pruned by a release that knows no latches.
         held = rows.states(children - rows.lock_free(children, using).keys(), using)
         mine |= {each for each in page if each.child_id not in held}
         if len(page) < SLICE or len(mine) >= SLICE:
             break
-    # A requeue or a "run now" may have changed a latch before the lock was ours.
-    again = Latch.objects.using(using).filter(pk__in=[each.pk for each in mine])
-    return sorted(
-        mine
-        & {
-            _Due(*each)
-            for *each, ended_as in again.values_list(*_Due._fields, "ended_as")
-            if ended_as is None
-        }
-    )
+    return mine, start == 0 and len(mine) == len(page) < SLICE
 
 
-def _free(child_ids: Collection[UUID], at: datetime, using: str) -> None:
-    holding = rows.jobs(child_ids, using).values_list("pk", rows.any_of(rows.shut(using), "child_id"))
-    free = rows.jobs([pk for pk, latch in holding if latch is None], using).filter(rows.AFTER_OTHERS)
-    due_at = Case(When(due_at__lt=at, then=clock.instant(using, at)), default=F("due_at"))
-    if free.update(state=READY, due_at=due_at):
-        notify.wake({notify.ANYWHERE}, using=using)
+@compiled.once
+def _page(due: list[dict[str, Any]], *, start: int, size: int, using: str) -> Statement:
+    either = Q(pk__in=())
+    for each in due:
+        policies = Q() if each["if_failed"] is None else Q(if_failed__in=each["if_failed"])
+        either |= Q(policies, parent_id__in=each["ids"], ended_as=None)
+    latches = Latch.objects.using(using).filter(either).only(*_Due._fields[1:]).readable()
+    return selecting(latches.values_list(*_Due._fields)[start : start + size])
+
+
+@compiled.once
+def _still_shut(pks: Collection[int], *, using: str) -> Statement:
+    return selecting(rows.shut(using).filter(pk__in=pks).values_list(*_Due._fields))
+
+
+@compiled.once
+def _open(pks: Collection[int], state: int, *, using: str) -> Statement:
+    return updating(rows.shut(using).filter(pk__in=pks), ended_as=state, fresh=None)
+
+
+def _free(child_ids: Collection[UUID], at: Expression, using: str) -> None:
+    free = {pk: queue for pk, queue, latch in _holding(child_ids, using=using) if latch is None}
+    if free:
+        queues = set(free.values())
+        payload = queues.pop() if len(queues) == 1 else notify.ANYWHERE
+        _make_ready(list(free), at, payload if notify.permitted(payload, using=using) else None, using=using)
+
+
+@compiled.once
+def _holding(ids: Collection[UUID], *, using: str) -> Statement:
+    waiting = rows.jobs(ids, using).filter(rows.AFTER_OTHERS)
+    return selecting(waiting.values_list("pk", "queue", rows.any_of(rows.shut(using), "child_id")))
+
+
+@compiled.once
+def _make_ready(ids: Collection[UUID], at: Expression, payload: str | None, *, using: str) -> Statement:
+    """Make waiting jobs ready, due from now on at the earliest. With a ``payload`` it wakes workers."""
+    due_at = Greatest("due_at", at if payload is None else notify.NotifyingInstant(payload, at))
+    return updating(rows.jobs(ids, using).filter(rows.AFTER_OTHERS), state=READY, due_at=due_at)
 
 
 def grouped[Item, Key](pairs: Iterable[tuple[Item, Key]]) -> dict[Key, list[Item]]:

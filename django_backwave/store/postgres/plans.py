@@ -35,6 +35,9 @@ PLANNER_SETTINGS = {
 #: migration), and a missing or untyped parameter (server-side binding).
 _PLAN_ERRORS = frozenset({"26000", "42P05", "0A000", "42P02", "42P18"})
 
+#: libpq's status of a connection without a transaction.
+_IDLE = 0
+
 _PARAMETER = re.compile(r"%\((\w+)\)s")
 
 #: The names that each connection has prepared; None if nothing is kept on it.
@@ -53,13 +56,14 @@ class _Statement(NamedTuple):
 def fetch(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> list[tuple[Any, ...]]:
     """Run a statement of ours and return its rows, by a kept plan where that is possible.
 
-    ``what``: a word for it, by which it is known in ``pg_stat_activity`` and ``pg_prepared_statements``. In a
-    transaction its failure leaves the transaction usable.
+    ``what``: a word for it, by which it is known in ``pg_stat_activity`` and ``pg_prepared_statements``. Its
+    failure leaves a transaction usable, unless it is the first statement of a worker's own.
     """
     connection = connections[using]
-    names = _names_of(connection)
-    # Outside a transaction a statement is atomic by itself: a savepoint there would cost round trips.
-    safe = transaction.atomic(using=using) if connection.in_atomic_block else nullcontext()
+    # Outside a transaction a statement is atomic by itself, and the first one has nothing to lose.
+    is_own = connection.settings_dict.get(KEPT) and (not connection.in_atomic_block or _is_first(connection))
+    names = _names_of(connection) if is_own else None
+    safe = transaction.atomic(using=using) if connection.in_atomic_block and not is_own else nullcontext()
     with safe, connection.cursor() as cursor:
         if names is None:
             cursor.execute(sql, values)
@@ -69,10 +73,12 @@ def fetch(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> list
         return rows
 
 
+def _is_first(connection: Any) -> bool:
+    """Whether the open block has sent nothing yet: the driver sends BEGIN with the first statement."""
+    return connection.connection is not None and connection.connection.info.transaction_status == _IDLE
+
+
 def _names_of(connection: Any) -> set[str] | None:
-    # In a transaction an unknown name would cost more than one statement.
-    if not connection.settings_dict.get(KEPT) or connection.in_atomic_block:
-        return None
     connection.ensure_connection()
     raw = connection.connection
     if raw not in _names:
@@ -109,6 +115,9 @@ def _execute(
             raise
         # It was refused before it did anything.
         _names[cursor.db.connection] = None
+        if cursor.db.in_atomic_block:
+            with cursor.db.wrap_database_errors:
+                cursor.db.connection.rollback()  # the next statement begins the transaction again
         cursor.execute(sql, values)
 
 

@@ -1,0 +1,87 @@
+"""The success of an atomic job in one round trip: the last checks, the fenced UPDATE, and the history."""
+
+from datetime import datetime
+from functools import cache
+from typing import Any
+
+from django.db import connections
+
+from django_backwave.core.states import SUCCEEDED
+from django_backwave.models import Attempt, Job
+from django_backwave.store import ends, fence
+from django_backwave.store.database import clock, notify
+from django_backwave.store.database.failpoint import passing
+from django_backwave.store.entries import Entry, trim
+from django_backwave.store.orders import Completion
+from django_backwave.store.tags import insert_tags
+
+#: Milliseconds that the fenced UPDATE waits for a stranger's lock on the job's row.
+LOCK_WAIT = 10_000
+
+
+def complete(entry: Entry, *, worker: str, using: str, now: datetime | None) -> Completion:
+    """Check deferred constraints, wait for the job's row, and write a success if the fence lets it."""
+    if clock.is_virtual():  # ``run_jobs`` gives its handlers no ``now``
+        now = clock.read(using, now)
+    quote = connections[using].ops.quote_name
+    tables = quote(Job._meta.db_table), quote(Attempt._meta.db_table)
+    sql = _complete_sql(*tables, clock.instant_sql(now), tells=notify.tells())
+    # A constraint that fails here is the handler's failure. At COMMIT its outcome would be in doubt.
+    checks = ["SET CONSTRAINTS ALL IMMEDIATE", f"SET LOCAL lock_timeout = {LOCK_WAIT:d}"]
+    values = {
+        "id": entry.job_id,
+        "attempt": entry.key.attempt,
+        "worker": worker,
+        "now": now,
+        "failures": entry.decision.failures,
+        "cause": entry.decision.cause,
+        "output": entry.decision.output,
+        "outcome": entry.decision.outcome.value,
+        "progress": entry.progress,
+        "started_at": entry.started_at,
+        **ends.PARAMETERS,
+    }
+    with connections[using].cursor() as cursor:
+        row = _row_after(checks, sql, values, cursor)
+    if row is None:
+        return Completion.REFUSED
+    passing("complete: row written")
+    passing("complete: history written")
+    insert_tags({entry.job_id: entry.tags}, using=using)
+    passing("complete: tags written")
+    trim([entry], [entry.key], using=using)
+    return Completion.OWES if row[0] else Completion.DONE
+
+
+def _row_after(checks: list[str], sql: str, values: dict[str, Any], cursor: Any) -> Any:
+    """Run statements that return nothing, then one more, and return its row."""
+    if hasattr(cursor, "mogrify"):  # only a cursor that fills in the values itself takes several at once
+        cursor.execute("; ".join([*checks, sql]), values)
+        while cursor.description is None and cursor.nextset():
+            pass
+    else:
+        for check in checks:
+            cursor.execute(check)
+        cursor.execute(sql, values)
+    return cursor.fetchone()
+
+
+@cache
+def _complete_sql(jobs: str, attempts: str, instant: str, *, tells: bool) -> str:
+    return f"""
+        WITH done AS (
+            UPDATE {jobs} j
+               SET state = {SUCCEEDED}, failures = %(failures)s, cause = %(cause)s, output = %(output)s,
+                   worker = '', lease_expires_at = NULL, unroutable_since = NULL, finished_at = {instant},
+                   started_at = COALESCE(%(started_at)s, j.started_at),
+                   progress = COALESCE(%(progress)s, j.progress), {ends.following_sql("true", tells=tells)}
+              FROM (SELECT %(id)s::uuid AS id, %(attempt)s::int AS attempt) v
+             WHERE {fence.GUARD.format(instant=instant)}
+            RETURNING j.id, j.attempt, j.finished_at, j.latching
+        ), history AS (
+            INSERT INTO {attempts} (job_id, number, worker, started_at, finished_at, outcome,
+                   error_class, message, traceback)
+            SELECT id, attempt, %(worker)s, %(started_at)s::timestamptz, finished_at, %(outcome)s,
+                   '', '', ''
+              FROM done
+        ) SELECT latching IS NOT NULL FROM done"""
