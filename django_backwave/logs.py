@@ -4,8 +4,12 @@ import json
 import logging
 import re
 from functools import lru_cache
+from uuid import UUID
 
 _PLACEHOLDER = re.compile(r"=?%[\d.]*[a-z]")
+
+#: Types whose text never needs quotes. To make that of a UUID takes longer than to look at all other values.
+_ONE_WORD = frozenset({UUID, int})
 
 
 def get_logger(part: str) -> logging.Logger:
@@ -23,6 +27,8 @@ def warn_once(logger: logging.Logger, template: str, *args: str) -> None:
 
 def quoted(value: object) -> object:
     """Return a value as a JSON string if it has spaces, quotes or control characters; else as it is."""
+    if type(value) in _ONE_WORD:
+        return value
     text = str(value)
     if text.isprintable() and " " not in text and '"' not in text:
         return value
@@ -32,7 +38,7 @@ def quoted(value: object) -> object:
 def _quote_fields(record: logging.LogRecord) -> bool:
     if record.args and isinstance(record.args, tuple):
         fields = _fields(str(record.msg))
-        record.args = tuple(quoted(each) if at in fields else each for at, each in enumerate(record.args))
+        record.args = tuple([quoted(each) if at in fields else each for at, each in enumerate(record.args)])
     return True
 
 

@@ -61,6 +61,8 @@ MOST_ERRORS = 2_000
 #: Seconds after which one that is being told counts as hanging.
 HANGING = 30.0
 
+_SUCCEEDED = AttemptOutcome.SUCCEEDED.value
+
 
 class Notifier:
     """Runs what it is given, in order, in its own thread."""
@@ -89,16 +91,18 @@ class Notifier:
 
     def settled(self, ends: Iterable[tuple[Execution, Verdict]], *, grace: float) -> None:
         """Report attempts' ends: each one line, with the traceback of a failure, and the signals."""
-        silent = not (logger.isEnabledFor(logging.INFO) or successes_are_heard())
+        logged, heard = logger.isEnabledFor(logging.INFO), successes_are_heard()
         for execution, verdict in ends:
             # An overdue handler may end with a report of its own at any time; that one does not count.
             report = execution.overdue or execution.report
             if report is None:
                 continue  # only ended attempts are settled; the type cannot say so
             usual = verdict is Verdict.APPLIED and isinstance(report.outcome, Succeeded)
-            if silent and usual:
+            if usual and not heard:  # as most ends are: there is no signal to send, and nothing to decide
                 execution.error = None
-                continue  # most ends are of this kind, and nobody would see or hear anything
+                if logged:
+                    self._put(partial(_tell_success, execution), execution.context, usual=True)
+                continue
             if self._queue.qsize() > MOST_ERRORS:
                 execution.error = None
             tell = partial(_tell_end, execution, report, verdict, grace)
@@ -189,6 +193,11 @@ class Notifier:
             )
 
 
+def _tell_success(execution: Execution, _: Signaller) -> None:
+    telling_of_attempts.set(True)
+    _log_attempt(execution, logging.INFO, _SUCCEEDED)
+
+
 def _tell_end(
     execution: Execution, report: Report, verdict: Verdict, grace: float, signaller: Signaller
 ) -> None:
@@ -250,7 +259,7 @@ def _log_end(execution: Execution, report: Report, verdict: Verdict, decision: D
         word = AttemptOutcome.CANCELLED.value
     elif verdict is Verdict.LANDED:
         # A callback failed after COMMIT, or the reply to COMMIT was lost.
-        word, note, error = AttemptOutcome.SUCCEEDED.value, " note=error_after_commit", execution.error
+        word, note, error = _SUCCEEDED, " note=error_after_commit", execution.error
         level = logging.WARNING
     elif isinstance(outcome, Failed | TimedOut | InDoubt):
         dead = decision.state is JobState.DEAD_LETTERED
@@ -264,6 +273,13 @@ def _log_end(execution: Execution, report: Report, verdict: Verdict, decision: D
         note = f" next={'quarantined' if quarantined else 'released'} cause={quoted(outcome.reason)}"
     elif isinstance(outcome, Snoozed):
         note = f" next={_next(decision.due_in, dead=False)}"
+    _log_attempt(execution, level, word, note, error)
+
+
+def _log_attempt(
+    execution: Execution, level: int, word: str, note: str = "", error: BaseException | None = None
+) -> None:
+    job = execution.job
     logger.log(
         level,
         "action=attempt_ended job=%s name=%s queue=%s attempt=%s outcome=%s seconds=%.3f%s",

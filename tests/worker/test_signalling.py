@@ -452,6 +452,16 @@ def test_log_lines_are_written_in_the_handlers_context(run):
     assert seen == ["the handler's"]
 
 
+@pytest.mark.parametrize("is_heard", [False, True])
+def test_a_success_has_the_same_line_whether_or_not_it_has_a_signal(run, caplog, monkeypatch, is_heard):
+    monkeypatch.setattr(notifier_module, "successes_are_heard", lambda: is_heard)
+    with caplog.at_level(logging.INFO, "django_backwave.worker"):
+        execution = run(fine, queue="my mail")
+
+    [record] = [r for r in caplog.records if r.getMessage().startswith("action=attempt_ended")]
+    assert record.args == (execution.job.job_id, NAME, '"my mail"', 1, "succeeded", execution.seconds, "")
+
+
 def test_what_waits_for_a_slow_receiver_is_bounded(monkeypatch, notifier, caplog):
     """Successes give way first: of an attempt that ended otherwise there is more to tell."""
     monkeypatch.setattr(notifier_module, "MOST_UNTOLD", 8)
