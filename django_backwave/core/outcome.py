@@ -167,6 +167,15 @@ class Decision(NamedTuple):
     hands_back: bool = False
 
 
+#: The outcome of a handler that returns None, as most do.
+NOTHING = Succeeded("null")
+
+#: What nearly every attempt of a busy worker comes to.
+_PLAIN_SUCCESS = Decision(
+    JobState.SUCCEEDED, AttemptOutcome.SUCCEEDED, 0, output=NOTHING.output, recorded=True
+)
+
+
 def decide(  # noqa: C901 - a flat table of the outcomes
     outcome: Outcome, numbers: HasNumbers, *, jitter: float, unroutable_grace: float
 ) -> Decision:
@@ -175,6 +184,8 @@ def decide(  # noqa: C901 - a flat table of the outcomes
     ``jitter`` is a random number in [0, 1). If the locked row shows a cancel request, the store applies
     ``under_cancel`` to the result.
     """
+    if outcome is NOTHING and not numbers.failures:
+        return _PLAIN_SUCCESS
     match outcome:
         case Succeeded(output):
             return Decision(

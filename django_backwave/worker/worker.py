@@ -10,9 +10,10 @@ import signal
 import socket
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from functools import partial
+from itertools import starmap
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -175,10 +176,11 @@ class Worker:
 
     def feed(self, event: Event) -> None:
         """Step the driver with an event, and carry out its commands. Safe from any thread."""
-        if isinstance(event, ClaimAnswered):
-            self.notifier.listen()
         with self._lock:
-            for command in self._driver.step(event):
+            commands = self._driver.step(event)
+            if isinstance(event, ClaimAnswered):
+                self._start([command for command in commands if isinstance(command, Start)])
+            for command in commands:
                 self._carry_out(command)
             if isinstance(event, Settled):
                 self._tell_of_ends(event.verdicts)
@@ -242,7 +244,7 @@ class Worker:
     def _carry_out(self, command: Command) -> None:
         match command:
             case Start():
-                self._start(command)
+                pass  # those of a claim are carried out together, and first
             case Withdraw(keys):
                 back = [execution.never_ran() for execution in self._slots.withdraw(keys)]
                 self.pump.put(Withdrawn(clock.monotonic(), back))
@@ -271,8 +273,16 @@ class Worker:
             case _:
                 self.pump.order(command)
 
-    def _start(self, command: Start) -> None:
-        job, lease_ends, claimed_at = command
+    def _start(self, commands: Iterable[Start]) -> None:
+        """Hand a claim's jobs to the slots, all at once.
+
+        A thread that was woken earlier would take the interpreter from the pump, which should send its next
+        statement first: then the database works while the handlers do.
+        """
+        self.notifier.listen()
+        self._slots.submit(*starmap(self._execution, commands))
+
+    def _execution(self, job: Claimed, lease_ends: float, claimed_at: float) -> Execution:
         if self._one_writer:
             job = self._with_time_out(job)
         heard = self.notifier.hears_starts or job.timeout_seconds is not None
@@ -289,7 +299,7 @@ class Worker:
             around=self._around,
         )
         self._executions[job.key] = execution
-        self._slots.submit(execution)
+        return execution
 
     def _reach(self, key: AttemptKey, act: Callable[[Execution], object]) -> None:
         """Act on an attempt's execution, unless it has been removed."""

@@ -5,6 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from django_backwave.core.outcome import (
+    NOTHING,
     TIMED_OUT_CLASS,
     Abandoned,
     Cancelled,
@@ -44,6 +45,16 @@ TABLE = {
         Succeeded("7"),
         numbers(failures=2),
         decision("SUCCEEDED", "succeeded", failures=2, output="7", recorded=True),
+    ),
+    "success without output": (
+        NOTHING,
+        numbers(),
+        decision("SUCCEEDED", "succeeded", failures=0, output="null", recorded=True),
+    ),
+    "success without output after a failure": (
+        NOTHING,
+        numbers(failures=1),
+        decision("SUCCEEDED", "succeeded", failures=1, output="null", recorded=True),
     ),
     "first failure": (
         Failed(ERROR),

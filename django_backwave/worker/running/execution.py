@@ -24,6 +24,7 @@ from django_backwave.client.payload import encode_output, plain_output
 from django_backwave.core import retry_after
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.outcome import (
+    NOTHING,
     Cancelled,
     ErrorInfo,
     Failed,
@@ -58,9 +59,6 @@ logger = get_logger("worker")
 
 #: Characters of a message and of a traceback that are kept; of a traceback the end says most.
 MESSAGE_LENGTH, TRACEBACK_LENGTH = 4_000, 30_000
-
-#: The outcome of a handler that returns None, as most do.
-NOTHING = Succeeded("null")
 
 #: The notes of all handlers without a context: they have nobody to say anything to, so these stay empty.
 SILENT = Notes()
@@ -407,15 +405,11 @@ class Execution:
         )
 
     def _report(self, outcome: Outcome, *, settled: bool = False) -> Report:
+        tags, progress = ((), None) if self.notes is SILENT else (self.notes.tags, self.last_progress())
+        took = None if self.taken_at is None else clock.monotonic() - self.taken_at
+        # By position, which takes half the time.
         return Report(
-            job=self.job,
-            outcome=outcome,
-            jitter=clock.random(),
-            started_after=self.started_after,
-            settled=settled,
-            tags=self.notes.tags,
-            progress=self.last_progress(),
-            took=None if self.taken_at is None else clock.monotonic() - self.taken_at,
+            self.job, outcome, clock.random(), self.started_after, False, settled, tags, progress, took
         )
 
     def last_progress(self) -> str | None:

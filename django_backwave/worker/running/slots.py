@@ -43,14 +43,14 @@ class Slots:
         self._handlers.stop()
         self._coroutines.stop()
 
-    def submit(self, execution: Execution) -> None:
-        """Run an attempt when a slot is free. Safe from any thread."""
+    def submit(self, *executions: Execution) -> None:
+        """Run attempts, each when a slot is free. Safe from any thread."""
         with self._lock:
-            if not self._free:
-                self._waiting.append(execution)
-                return
-            self._free -= 1
-        self._begin(execution)
+            at_once = executions[: self._free]
+            self._waiting.extend(executions[self._free :])
+            self._free -= len(at_once)
+        for execution in at_once:
+            self._begin(execution)
 
     def withdraw(self, keys: Collection[AttemptKey]) -> list[Execution]:
         """Take back those of these attempts that have not begun, and return them: they never will."""
