@@ -18,6 +18,7 @@ from django_backwave.models import Attempt
 from django_backwave.models.fields import EncodedJSON, InstantField
 from django_backwave.store import ends
 from django_backwave.store.database import clock
+from django_backwave.store.database.columns import insert_columns
 from django_backwave.store.database.expressions import ValueByKey
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.tags import insert_tags, trim_tags
@@ -64,22 +65,39 @@ def entry_of(report: Report, *, unroutable_grace: float) -> Entry:
     return Entry(job.key, report, decision, recorded, report.tags, report.progress)
 
 
+class _AttemptRow(NamedTuple):
+    """The columns of an ``Attempt``. A batch of these is inserted without a model instance for each."""
+
+    job_id: UUID
+    number: int
+    worker: str
+    started_at: datetime | None
+    finished_at: datetime
+    outcome: str
+    error_class: str = ""
+    message: str = ""
+    traceback: str = ""
+
+    @classmethod
+    def of(
+        cls,
+        job_id: UUID,
+        number: int,
+        worker: str,
+        started_at: datetime | None,
+        decision: Decision,
+        at: datetime,
+    ) -> _AttemptRow:
+        error = decision.error
+        texts = (error.class_path, error.message, error.traceback) if error else ()
+        return cls(job_id, number, worker, started_at, at, decision.outcome.value, *texts)
+
+
 def attempt_row(
     key: AttemptKey, worker: str, started_at: datetime | None, decision: Decision, at: datetime
 ) -> Attempt:
     """Return the row of the history for an attempt that has ended."""
-    error = decision.error
-    return Attempt(
-        job_id=key.job_id,
-        number=key.attempt,
-        worker=worker,
-        started_at=started_at,
-        finished_at=at,
-        outcome=decision.outcome.value,
-        error_class=error.class_path if error else "",
-        message=error.message if error else "",
-        traceback=error.traceback if error else "",
-    )
+    return Attempt(**_AttemptRow.of(key.job_id, key.attempt, worker, started_at, decision, at)._asdict())
 
 
 def trim_attempts(keys: Collection[AttemptKey], *, using: str) -> None:
@@ -119,11 +137,14 @@ def _output(entry: Entry) -> EncodedJSON | None:
 def write_history(matched: Sequence[Entry], worker: str, at: datetime, *, door: str, using: str) -> None:
     """Insert the attempts and tags of entries that passed the fence. ``door`` names the failpoints."""
     rows = [
-        attempt_row(each.key, worker, each.started_at, each.decision, at) for each in matched if each.recorded
+        _AttemptRow.of(each.job_id, each.key.attempt, worker, each.started_at, each.decision, at)
+        for each in matched
+        if each.recorded
     ]
-    Attempt.objects.using(using).bulk_create(rows)
+    if rows:
+        insert_columns(Attempt, dict(zip(_AttemptRow._fields, zip(*rows, strict=True), strict=True)), using)
     passing(f"{door}: history written")
-    insert_tags({entry.job_id: entry.tags for entry in matched}, using=using)
+    insert_tags({entry.job_id: entry.tags for entry in matched if entry.tags}, using=using)
     passing(f"{door}: tags written")
     trim(matched, {entry.key for entry in matched}, using=using)
 

@@ -80,9 +80,8 @@ def _free_entries(entries: list[Entry], parents: bool, using: str) -> list[Entry
 
 
 def _same_values(entry: Entry) -> Hashable:
-    decision = entry.decision._replace(outcome=AttemptOutcome.SUCCEEDED, error=None)
-    if len(decision.output or "") <= SHORT_OUTPUT:
-        decision = decision._replace(output=None)
+    output = entry.decision.output if len(entry.decision.output or "") > SHORT_OUTPUT else None
+    decision = entry.decision._replace(outcome=AttemptOutcome.SUCCEEDED, error=None, output=output)
     return (entry.key.attempt, entry.progress, decision)
 
 
