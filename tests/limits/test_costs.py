@@ -77,6 +77,22 @@ def test_a_limit_that_never_binds_costs_one_read_and_one_start(task):
     assert statements(lambda: hand.start(10)) == 2
 
 
+def test_a_start_in_ten_lanes_takes_no_more_statements_than_in_one():
+    costs = []
+    for names in ("a", "abcdefghij"):
+        many(roomy, names * (20 // len(names)))
+        hand, jobs = Hand([roomy]), []
+        for job in hand.start(10):  # which makes the places
+            end(job)
+        hand.lanes.scan = lambda queues: None
+        costs.append(statements(lambda hand=hand, jobs=jobs: jobs.extend(hand.start(10))))
+        assert set(tenants(jobs)) == set(names)
+        for job in jobs:
+            end(job)
+
+    assert costs[0] == costs[1] <= 11
+
+
 def test_a_claim_that_is_not_full_looks_for_no_further_due_jobs(monkeypatch):
     looked = []
     monkeypatch.setattr(lanes, "sort_due", lambda queue, *_, **__: looked.append(queue) or ())

@@ -14,7 +14,7 @@ from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.factories import after, second_connection
 from tests.latches.support import end, finish, now, one, sweep
-from tests.limits.handlers import alone, both, export, free, resize, single, text
+from tests.limits.handlers import alone, both, export, free, resize, roomy, single, text
 from tests.limits.support import Hand, changed, lasting, many, start, tenants
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
@@ -138,6 +138,17 @@ def test_a_tenant_whose_row_is_locked_holds_up_no_other():
         models.Limit.objects.using(other).select_for_update().get(pk="export/tenant:a")
 
         assert tenants(hand.start(1) + hand.start(1)) == "b"
+
+
+@pytest.mark.only_on("postgres", "mysql")
+@pytest.mark.django_db(transaction=True)
+def test_each_lane_passes_its_locked_jobs_and_keeps_its_order():
+    a, b = ([each.id for each in many(roomy, tenant * 5)] for tenant in "ab")
+    with second_connection() as other, transaction.atomic(using=other):
+        for job_id in (a[0], a[2], b[1]):
+            Job.objects.using(other).select_for_update().get(pk=job_id)
+
+        assert sorted(str(job.job_id) for job in Hand().start(4)) == [a[1], a[3], b[0], b[2]]
 
 
 class Contest:

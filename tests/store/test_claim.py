@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 from django.db import connection, transaction
+from django.test.utils import CaptureQueriesContext
 
 from django_backwave.core.outcome import Released
 from django_backwave.core.states import JobState
@@ -170,10 +171,21 @@ def test_jobs_of_one_claim_keep_their_own_numbers():
     assert [row(job).lease_expires_at for job in jobs] == [after(own or 60) for _, own in numbers]
 
 
+def test_the_portable_claim_reads_its_jobs_once_and_writes_them_once(monkeypatch):
+    monkeypatch.setattr(engines, "is_postgres", lambda using: False)
+    insert_many([new_job() for _ in range(30)], using="default", now=NOW)
+
+    with CaptureQueriesContext(connection) as sent:
+        assert len(claim(limit=30)) == 30
+
+    verbs = [each["sql"].split()[0] for each in sent if Job._meta.db_table in each["sql"]]
+    assert verbs == ["SELECT", "SELECT", "UPDATE"]  # the first finds the highest priority
+
+
 def test_a_row_taken_in_between_is_left_out(monkeypatch):
     """G3: where rows cannot be locked, a job that a rival took after it was picked stays the rival's."""
     jobs, rival = [ready() for _ in range(3)], "host:2:b"
-    read = portable._claimed
+    read = portable.Pick.of
 
     def slow_read(values, at):
         Job.objects.filter(pk=jobs[1].pk, state=JobState.READY).update(
@@ -181,7 +193,7 @@ def test_a_row_taken_in_between_is_left_out(monkeypatch):
         )
         return read(values, at)
 
-    monkeypatch.setattr(portable, "_claimed", slow_read)
+    monkeypatch.setattr(portable.Pick, "of", slow_read)
     monkeypatch.setattr(engines, "is_postgres", lambda using: False)
 
     taken = claim()
@@ -193,13 +205,13 @@ def test_a_row_taken_in_between_is_left_out(monkeypatch):
 def test_a_row_taken_and_handed_back_in_between_is_left_out(monkeypatch):
     """G6: nor is a number given twice to a job that a rival took and handed back meanwhile."""
     job = ready()
-    read = portable._claimed
+    read = portable.Pick.of
 
     def slow_read(values, at):
         Job.objects.filter(pk=job.pk).update(attempt=1)
         return read(values, at)
 
-    monkeypatch.setattr(portable, "_claimed", slow_read)
+    monkeypatch.setattr(portable.Pick, "of", slow_read)
     monkeypatch.setattr(engines, "is_postgres", lambda using: False)
 
     assert claim() == []

@@ -1,9 +1,10 @@
 """Lists lanes, reads their first jobs and their gates, and starts their jobs through the ORM."""
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
-from itertools import batched, starmap
+from itertools import batched, islice, starmap
+from typing import Any
 from uuid import UUID
 
 from django.db import connections
@@ -17,12 +18,13 @@ from django_backwave.core.work import Claimed
 from django_backwave.instants import to_utc
 from django_backwave.models import Job, Limit, Place
 from django_backwave.models.fields import InstantField
-from django_backwave.store.database import clock
+from django_backwave.store.database import clock, compiled
+from django_backwave.store.database.compiled import Statement, selecting
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import NOBODY, unlocked, writing
 from django_backwave.store.database.upsert import upsert
-from django_backwave.store.orders import Order, Started, in_lane, waiting_jobs
-from django_backwave.store.portable.claim import lease_jobs
+from django_backwave.store.orders import Order, Started, waiting_jobs
+from django_backwave.store.portable.claim import SELECTED, Pick, lease_jobs
 from django_backwave.store.unreadable import require
 
 #: The lanes whose first jobs one statement reads, and the jobs that a start passes over if they are locked.
@@ -40,20 +42,27 @@ def list_lanes(queue: str, below: str | None, size: int, using: str) -> tuple[li
 def read_heads(
     queue: str, lanes: Sequence[str], past: Mapping[str, protocol.Place], *, using: str, now: datetime | None
 ) -> list[Head]:
-    """Return the next job of each lane that has one. In SQL, because SQLite's ORM unites no slices."""
-    connection, heads = connections[using], list[Head]()
-    at = InstantField().get_db_prep_value(clock.read(using, now), connection)
-    head = f"""SELECT * FROM (
-        SELECT lane, id, name, due_at FROM {connection.ops.quote_name(Job._meta.db_table)}
+    """Return the next job of each lane that has one."""
+    counts, at = dict.fromkeys(lanes, 1), clock.read(using, now)
+    return list(starmap(_head, _first_jobs("lane, id, name, due_at", queue, counts, at, using)))
+
+
+def _first_jobs(
+    columns: str, queue: str, counts: Mapping[str, int], at: datetime, using: str
+) -> Iterator[tuple[Any, ...]]:
+    """Yield columns of the first jobs of each lane. In SQL, because SQLite's ORM unites no slices."""
+    connection = connections[using]
+    instant = InstantField().get_db_prep_value(at, connection)
+    first = f"""SELECT * FROM (
+        SELECT {columns} FROM {connection.ops.quote_name(Job._meta.db_table)}
          WHERE state = {WAITING} AND queue = %s AND lane = %s AND due_at <= %s AND attempt < {LAST_ATTEMPT}
            AND (expires_at IS NULL OR expires_at > %s)
-         ORDER BY priority DESC, due_at, id LIMIT 1) head"""
+         ORDER BY priority DESC, due_at, id LIMIT {{:d}}) head"""
     with connection.cursor() as cursor:
-        for batch in batched(lanes, HEADS):
-            values = [value for lane in batch for value in (queue, lane, at, at)]
-            cursor.execute(" UNION ALL ".join([head] * len(batch)), values)
-            heads += starmap(_head, cursor.fetchall())
-    return heads
+        for batch in batched(counts, HEADS):
+            values = [value for lane in batch for value in (queue, lane, instant, instant)]
+            cursor.execute(" UNION ALL ".join(first.format(counts[lane]) for lane in batch), values)
+            yield from cursor.fetchall()
 
 
 def _head(lane: str, job_id: object, name: str, due_at: object) -> Head:
@@ -63,14 +72,26 @@ def _head(lane: str, job_id: object, name: str, due_at: object) -> Head:
 
 def read_gates(keys: Collection[str], using: str, now: datetime | None) -> Sight:
     """Read these rows of limits and lanes, with their places."""
-    found = Limit.objects.using(using).readable().filter(pk__in=keys).values_list(*LimitRow._fields)
-    rows = {key: LimitRow(key, to_utc(at), until and to_utc(until), *rest) for key, at, until, *rest in found}
-    places = Place.objects.using(using).readable().filter(gate__in=keys)
-    held = [
+    rows = {
+        key: LimitRow(key, to_utc(at), until and to_utc(until), *rest)
+        for key, at, until, *rest in _limits(keys, using=using)
+    }
+    places = [
         PlaceRow(gate, number, fence, state == RUNNING)
-        for gate, number, fence, state in places.values_list("gate", "number", "fence", Place.holder_state())
+        for gate, number, fence, state in _places(keys, using=using)
     ]
-    return Sight(clock.read(using, now), rows, held)
+    return Sight(clock.read(using, now), rows, places)
+
+
+@compiled.once
+def _limits(keys: Collection[str], *, using: str) -> Statement:
+    return selecting(Limit.objects.using(using).readable().filter(pk__in=keys).values_list(*LimitRow._fields))
+
+
+@compiled.once
+def _places(gates: Collection[str], *, using: str) -> Statement:
+    places = Place.objects.using(using).readable().filter(gate__in=gates)
+    return selecting(places.values_list("gate", "number", "fence", Place.holder_state()))
 
 
 def start(
@@ -86,25 +107,27 @@ def start(
     with writing(using):
         won = _still_valid(grants, using)
         at = clock.read(using, now)
-        heads = {
-            lane: _lock_first(order, lane, count, at, using)
-            for lane, count in Counter(each.lane for each in won).items()
-        }
-        picked = [heads[grant.lane].pop(0) if heads[grant.lane] else NOBODY for grant in won]
-        taken = lease_jobs(waiting_jobs(using), picked, worker=worker, lease=order.lease, at=at, using=using)
+        heads = _lock_first(order, Counter(each.lane for each in won), at, using)
+        picked = [heads[grant.lane].pop(0) if heads[grant.lane] else None for grant in won]
+        taken = lease_jobs(
+            waiting_jobs(using), filter(None, picked), worker=worker, lease=order.lease, at=at, using=using
+        )
         passing("lane: jobs taken")
         jobs = {job.job_id: job for job in taken}
-        started = [(grant, jobs.get(job_id)) for grant, job_id in zip(won, picked, strict=True)]
+        started = [
+            (grant, jobs.get(pick.job.job_id) if pick else None)
+            for grant, pick in zip(won, picked, strict=True)
+        ]
         _spend([(grant, job) for grant, job in started if job], at, using)
     return started
 
 
 def _still_valid(grants: Sequence[Grant], using: str) -> list[Grant]:
     """Lock paces and places, and return the grants whose rows nobody has taken since they were read."""
-    paces = Limit.objects.using(using).filter(pk__in={gate.row.key for each in grants for gate in each.paces})
-    takes = dict(unlocked(paces, using=using).values_list("pk", "takes"))
-    places = Place.objects.using(using).filter(pk__in=[place.id for each in grants for place in each.places])
-    fences = dict(unlocked(places, using=using).values_list("pk", "fence"))
+    paces = {gate.row.key for each in grants for gate in each.paces}
+    takes = dict(_lock(paces, model=Limit, column="takes", using=using))
+    places = [place.id for each in grants for place in each.places]
+    fences = dict(_lock(places, model=Place, column="fence", using=using))
     return [
         grant
         for grant in grants
@@ -113,20 +136,49 @@ def _still_valid(grants: Sequence[Grant], using: str) -> list[Grant]:
     ]
 
 
-def _lock_first(order: Order, lane: str, count: int, at: datetime, using: str) -> list[UUID]:
-    """Lock the first free jobs of a lane. By primary key, because a sort on MySQL locks all that it reads."""
-    jobs = in_lane(order.queue, lane, using).filter(due_at__lte=at, attempt__lt=LAST_ATTEMPT)
-    jobs = jobs.exclude(expires_at__lte=at).exclude(name__in=order.without)
-    first, mine = list(jobs.values_list("pk", flat=True)[: count + PASSED]), list[UUID]()
-    while tried := first[: count - len(mine)]:
-        del first[: len(tried)]
-        free = set(
-            unlocked(jobs.filter(pk__in=[*tried, NOBODY]).order_by(), using=using).values_list(
-                "pk", flat=True
-            )
-        )
-        mine += [pk for pk in tried if pk in free]
+@compiled.once
+def _lock(keys: Collection[str], *, model: type[Limit | Place], column: str, using: str) -> Statement:
+    rows = model._base_manager.using(using).filter(pk__in=keys)
+    return selecting(unlocked(rows, using=using).values_list("pk", column))
+
+
+def _lock_first(order: Order, counts: Mapping[str, int], at: datetime, using: str) -> dict[str, list[Pick]]:
+    """Lock the first free jobs of lanes. By primary key, because a sort on MySQL locks all that it reads."""
+    first, mine = _first_ids(order.queue, counts, at, using), {lane: list[Pick]() for lane in counts}
+
+    def in_order(lane: str) -> Iterator[UUID]:
+        yield from first[lane]
+        if len(first[lane]) == counts[lane]:  # some were not free, and the lane may have more
+            further = _first_ids(order.queue, {lane: counts[lane] + PASSED}, at, using)[lane]
+            yield from (job_id for job_id in further if job_id not in first[lane])
+
+    untried = {lane: in_order(lane) for lane in counts}
+    while tried := {
+        job_id: lane for lane in counts for job_id in islice(untried[lane], counts[lane] - len(mine[lane]))
+    }:
+        rows = _lock_jobs([*tried, NOBODY], order.queue, order.without, at, using=using)
+        free = {pick.job.job_id: pick for pick in (Pick.of(row, at) for row in rows)}
+        for job_id, lane in tried.items():
+            if job_id in free and free[job_id].job.lane == lane:
+                mine[lane].append(free[job_id])
     return mine
+
+
+def _first_ids(queue: str, counts: Mapping[str, int], at: datetime, using: str) -> dict[str, list[UUID]]:
+    """Return the ids of each lane's first jobs, in order."""
+    ids = {lane: list[UUID]() for lane in counts}
+    for lane, job_id in _first_jobs("lane, id", queue, counts, at, using):
+        ids[lane].append(UUID(str(job_id)))
+    return ids
+
+
+@compiled.once
+def _lock_jobs(
+    ids: Collection[UUID], queue: str, without: Collection[str], at: datetime, *, using: str
+) -> Statement:
+    jobs = waiting_jobs(using).filter(pk__in=ids, queue=queue, due_at__lte=at, attempt__lt=LAST_ATTEMPT)
+    jobs = jobs.filter(Q(expires_at=None) | Q(expires_at__gt=at)).exclude(name__in=without)
+    return selecting(unlocked(jobs, using=using).values_list(*SELECTED))
 
 
 def _spend(started: Sequence[tuple[Grant, Claimed]], at: datetime, using: str) -> None:
