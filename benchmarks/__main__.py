@@ -11,9 +11,22 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import pymysql
+
 from benchmarks import environment, options, report, server
-from benchmarks.contestants import BACKWAVE, Contestant
-from benchmarks.measures import drain, enqueue, flat, memory, pickup, recovery, sqlite
+from benchmarks.contestants import ALL, BACKWAVE, Contestant
+from benchmarks.measures import (
+    arrival,
+    drain,
+    enqueue,
+    flat,
+    floors,
+    memory,
+    pickup,
+    recovery,
+    request,
+    sqlite,
+)
 from benchmarks.paths import ROOT
 from benchmarks.processes import SOURCE
 from benchmarks.site import Site
@@ -35,6 +48,48 @@ def of_enqueue(site: Site, chosen: Sequence[Contestant], given: argparse.Namespa
 def of_pickup(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
     """Measure the contestants that have workers."""
     return pickup.measure(site, [one for one in chosen if one.worker], jobs=given.waits)
+
+
+def of_request(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+    """Measure django_backwave, and Celery if it was chosen."""
+    return request.measure(site, chosen, rounds=given.requests)
+
+
+def of_work(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+    """Measure django_backwave."""
+    return floors.measure(site, floors.work(jobs=given.work_jobs), rounds=given.rounds)
+
+
+def of_features(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+    """Measure django_backwave."""
+    cases = floors.features(empty=given.empty_jobs, limited=given.limited_jobs, links=given.links)
+    return floors.measure(site, cases, rounds=given.rounds)
+
+
+def of_arrival(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+    """Measure django_backwave and pgqueuer, as far as they were chosen."""
+    return arrival.measure(
+        site, chosen, per_second=given.arrivals, seconds=given.arrival_seconds, rounds=given.rounds
+    )
+
+
+def of_mariadb(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+    """Measure django_backwave, if there is a server and a driver."""
+    if site.mariadb is None:
+        site.note("left out, for no server was given with `--mysql-url`")
+        return []
+    try:
+        known = site.mariadb.settings()
+    except pymysql.Error as error:
+        site.note(f"left out, for the server did not answer: {error}")
+        return []
+    if not environment.add_mysqlclient():
+        site.note("left out, for mysqlclient could not be built: it needs gcc, pkg-config and libmariadb-dev")
+        return []
+    known |= environment.versions(["mysqlclient"])
+    site.note(", ".join(f"{name} {value}" for name, value in known.items()))
+    cases = floors.mariadb(empty=given.empty_jobs, jobs=given.mariadb_jobs)
+    return floors.measure(site, cases, rounds=given.rounds)
 
 
 def of_flat(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
@@ -62,10 +117,23 @@ MEASURES: Mapping[str, Measure] = {
     "drain": of_drain,
     "enqueue": of_enqueue,
     "pickup": of_pickup,
+    "request": of_request,
+    "work": of_work,
+    "features": of_features,
+    "arrival": of_arrival,
+    "mariadb": of_mariadb,
     "flat": of_flat,
     "sqlite": of_sqlite,
     "memory": of_memory,
     "recovery": of_recovery,
+}
+#: Who can take part in the measures that compare contestants; the others are about django_backwave alone.
+FIELDS: Mapping[str, Sequence[Contestant]] = {
+    "drain": ALL,
+    "enqueue": ALL,
+    "pickup": ALL,
+    "request": (BACKWAVE, request.RIVAL),
+    "arrival": arrival.CONTESTANTS,
 }
 
 
@@ -90,8 +158,13 @@ def publish_or_measure(given: argparse.Namespace) -> int:
         server.databases(given.postgres_url) as databases,
         tempfile.TemporaryDirectory(prefix="backwave-bench-") as folder,
     ):
-        brokers = reachable(given)
-        site = Site(databases=databases, brokers=brokers, folder=Path(folder), concurrency=given.concurrency)
+        site = Site(
+            databases=databases,
+            brokers=reachable(given),
+            folder=Path(folder),
+            concurrency=given.concurrency,
+            mariadb=server.MariaDB(given.mysql_url) if given.mysql_url else None,
+        )
         run(site, given)
     print(report.REPORT.read_text())
     return 0
@@ -99,24 +172,28 @@ def publish_or_measure(given: argparse.Namespace) -> int:
 
 def run(site: Site, given: argparse.Namespace) -> None:
     """Take all measures, and write the report after each."""
-    wanted = given.chosen if set(given.measures) & set(options.COMPARING) else [BACKWAVE]
-    chosen = [one for one in wanted if site.serves(one)]
-    absent = [one.name for one in wanted if one not in chosen]
+    served = {name: [one for one in wanted(name, given) if site.serves(one)] for name in given.measures}
     data = report.load() if given.add else report.nothing()
-    report.know(data, facts(site, chosen))
+    report.know(data, facts(site, [one for one in ALL if any(one in chosen for chosen in served.values())]))
     for name in given.measures:
         environment.say(f"{name}: {options.MEASURES[name]}")
         site.notes.clear()
-        if absent and name in options.COMPARING:
+        if absent := [one.name for one in wanted(name, given) if not site.serves(one)]:
             site.note(f"left out, for no broker answered: {', '.join(absent)}")
-        results = MEASURES[name](site, chosen, given)
+        results = MEASURES[name](site, served[name], given)
         report.record(data, name, results, sizes=given.sizes[name], notes=site.notes)
 
 
+def wanted(measure: str, given: argparse.Namespace) -> list[Contestant]:
+    """Return who is to take part in a measure."""
+    return [one for one in given.chosen if one in FIELDS[measure]] if measure in FIELDS else [BACKWAVE]
+
+
 def reachable(given: argparse.Namespace) -> dict[str, str]:
-    """Return the brokers that answer."""
+    """Return the brokers that are needed, and answer."""
+    needed = {one.service for measure in given.measures for one in wanted(measure, given)}
     brokers = {"rabbitmq": given.rabbitmq_url, "redis": given.redis_url}
-    return {name: url for name, url in brokers.items() if server.answers(url)}
+    return {name: url for name, url in brokers.items() if name in needed and server.answers(url)}
 
 
 def facts(site: Site, chosen: Sequence[Contestant]) -> dict[str, Any]:

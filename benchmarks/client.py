@@ -7,6 +7,8 @@ timed N                 the same, after a few that are not timed
 bulk N                  enqueue N jobs in bulk; prints the seconds
 spaced N FIRST MIN MAX  enqueue the jobs from FIRST on, with random pauses of MIN to MAX seconds around them;
                         prints, for each, the instants before and after the call
+steadily N FIRST RATE   enqueue the jobs from FIRST on, RATE in a second, and together those that are overdue;
+                        prints, for each, the instant after the call
 clean                   remove what a broker keeps
 sleepers N SECONDS      enqueue N jobs that sleep
 """
@@ -104,6 +106,23 @@ class Client:
         # The end of this process takes a processor for some milliseconds, and the last job's worker may be
         # woken on that one.
         await self._pause(least, most)
+        return instants
+
+    async def steadily(self, count: float, first: float, rate: float) -> list[int]:
+        """Enqueue jobs at a rate, also if one call takes longer than the distance between two jobs."""
+        instants: list[int] = []
+        begin = time.monotonic()
+        while (done := len(instants)) < count:
+            # Also in an event loop, whose own sleep takes a millisecond at least.
+            time.sleep(max(0.0, begin + done / rate - time.monotonic()))
+            due = min(count, max(done, (time.monotonic() - begin) * rate) + 1)
+            numbers = list(range(int(first) + done, int(first + due)))
+            if len(numbers) == 1:
+                await self._call("enqueue", *numbers)
+            else:
+                await self._call("enqueue_many", numbers)
+            instants += [time.monotonic_ns()] * len(numbers)
+        await self._pause(0.1, 0.1)  # as in `spaced`
         return instants
 
     async def _pause(self, least: float, most: float) -> None:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
-type Service = Literal["postgres", "sqlite", "rabbitmq", "redis"]
+type Service = Literal["postgres", "mysql", "sqlite", "rabbitmq", "redis"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -205,6 +205,8 @@ ALL = (
 )
 BY_NAME: dict[str, Contestant] = {contestant.name: contestant for contestant in ALL}
 BACKWAVE = BY_NAME["django_backwave"]
+#: The same with an application's table, and jobs that use more of what it offers.
+WORKLOADS = replace(BACKWAVE, app="workloads")
 
 
 def chosen(names: Iterable[str] | None) -> list[Contestant]:

@@ -15,6 +15,7 @@ from benchmarks.paths import REQUIREMENTS, VENV
 PYTHON = VENV / "bin" / "python"
 # Names the requirements that were installed: made last, so that a broken installation is done again.
 STAMP = VENV / "installed.txt"
+INSTALL = (PYTHON, "-m", "pip", "install", "--quiet", "--disable-pip-version-check")
 
 
 def ensure() -> None:
@@ -24,9 +25,13 @@ def ensure() -> None:
         return
     say(f"Creating {VENV} (a minute or so)")
     subprocess.run([sys.executable, "-m", "venv", "--clear", VENV], check=True)
-    pip = [PYTHON, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-    subprocess.run([*pip, "--requirement", REQUIREMENTS], check=True)
+    subprocess.run([*INSTALL, "--requirement", REQUIREMENTS], check=True)
     STAMP.write_text(wanted)
+
+
+def add_mysqlclient() -> bool:
+    """Install MariaDB's driver; return whether that worked. It needs a compiler, so it is no requirement."""
+    return subprocess.run([*INSTALL, "mysqlclient"], check=False).returncode == 0
 
 
 def versions(packages: Iterable[str]) -> dict[str, str]:

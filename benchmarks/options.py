@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 from collections.abc import Sequence
 
 from benchmarks import contestants
@@ -12,6 +13,11 @@ MEASURES = {
     "drain": "how fast jobs that were enqueued beforehand are finished, with one and two workers",
     "enqueue": "how fast jobs are enqueued, one by one and in bulk",
     "pickup": "how long a job waits for an idle worker; all idle side by side, and each gets a few in turn",
+    "request": "what one enqueue costs in an open transaction, beside an ORM insert and Celery's delay()",
+    "work": "what a job with one read and one write costs, plain and atomic, beside a bare loop",
+    "features": "what the default log, a limit and a chain cost, beside empty jobs without them",
+    "arrival": "how long jobs wait that come steadily, with 1 ms to the database, beside pgqueuer",
+    "mariadb": "what empty, limited and atomic jobs cost on MariaDB with mysqlclient",
     "flat": "drain over millions of rows, 500 queues and an old snapshot (django_backwave alone)",
     "sqlite": "drain and locks on SQLite (django_backwave alone)",
     "memory": "peak and growth of a worker's memory (django_backwave alone)",
@@ -24,6 +30,14 @@ SIZES = {
     "singly": (2_000, 200, "jobs enqueued one by one"),
     "bulk": (10_000, 2_000, "jobs enqueued in bulk"),
     "waits": (800, 20, "jobs whose pick-up is timed"),
+    "requests": (30, 3, "rounds of --request, each with 50 enqueues of each kind"),
+    "work-jobs": (2_000, 200, "jobs that read and write, for --work"),
+    "empty-jobs": (20_000, 2_000, "empty jobs, for --features and --mariadb"),
+    "limited-jobs": (4_000, 300, "jobs under a limit, for --features"),
+    "links": (300, 30, "jobs of the chain, for --features"),
+    "arrivals": (1_000, 200, "jobs that come in a second, for --arrival"),
+    "arrival-seconds": (6, 2, "seconds for which they come"),
+    "mariadb-jobs": (800, 100, "limited and atomic jobs, for --mariadb"),
     "flat-jobs": (20_000, 1_000, "jobs of each drain of --flat"),
     "ready": (1_000_000, 5_000, "jobs that are due, for --flat"),
     "finished": (5_000_000, 20_000, "jobs that have finished, for --flat"),
@@ -38,13 +52,16 @@ SIZES_OF = {
     "drain": ("concurrency", "jobs", "rounds"),
     "enqueue": ("singly", "bulk", "rounds"),
     "pickup": ("concurrency", "waits"),
+    "request": ("requests",),
+    "work": ("concurrency", "work-jobs", "rounds"),
+    "features": ("concurrency", "empty-jobs", "limited-jobs", "links", "rounds"),
+    "arrival": ("concurrency", "arrivals", "arrival-seconds", "rounds"),
+    "mariadb": ("concurrency", "empty-jobs", "mariadb-jobs", "rounds"),
     "flat": ("concurrency", "flat-jobs", "ready", "finished", "future", "seconds", "rounds"),
     "sqlite": ("concurrency", "sqlite-jobs", "rounds"),
     "memory": ("concurrency", "memory-jobs"),
     "recovery": ("concurrency", "lease"),
 }
-#: The measures that compare contestants; the others are about django_backwave alone.
-COMPARING = ("drain", "enqueue", "pickup")
 RABBITMQ = "amqp://guest:guest@127.0.0.1:5672"
 REDIS = "redis://127.0.0.1:6379/0"
 
@@ -63,6 +80,12 @@ def parser() -> argparse.ArgumentParser:
     what = made.add_argument_group("what, and where")
     what.add_argument("--only", metavar="NAMES", help=f"contestants: {', '.join(contestants.BY_NAME)}")
     what.add_argument("--postgres-url", metavar="URL", help="a server to use instead of one of our own")
+    what.add_argument(
+        "--mysql-url",
+        metavar="URL",
+        default=os.environ.get("BACKWAVE_TEST_MYSQL_URL"),
+        help="the server for --mariadb, mysql://user@host:port; default: BACKWAVE_TEST_MYSQL_URL",
+    )
     what.add_argument("--rabbitmq-url", metavar="URL", default=RABBITMQ, help=f"default: {RABBITMQ}")
     what.add_argument("--redis-url", metavar="URL", default=REDIS, help=f"default: {REDIS}")
     what.add_argument("--source", metavar="PATH", help="another checkout to take django_backwave from")
@@ -71,7 +94,9 @@ def parser() -> argparse.ArgumentParser:
     )
     what.add_argument("--add", action="store_true", help="keep the last report's other measures")
     what.add_argument(
-        "--publish", action="store_true", help="only put the last report into docs/benchmarks.md"
+        "--publish",
+        action="store_true",
+        help="only put the last report into docs/benchmarks.md; the measures that it lacks stay there",
     )
     sizes = made.add_argument_group("sizes")
     sizes.add_argument("--quick", action="store_true", help="small sizes, to see that everything runs")

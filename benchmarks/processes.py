@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Self
 
+from benchmarks import cpu
 from benchmarks.environment import PYTHON
 from benchmarks.paths import ROOT
 
@@ -89,6 +90,10 @@ class Workers:
         ``stamps``: a file that does not count.
         """
         return [memory(process.pid, stamps) for process in self._running]
+
+    def seconds(self) -> float:
+        """Return the processor time that all workers have taken so far, with their children."""
+        return sum(cpu.seconds(process.pid) for process in self._running)
 
     def kill(self, process: subprocess.Popen[bytes]) -> None:
         """End one worker and its children by SIGKILL."""

@@ -14,7 +14,19 @@ from typing import Any
 from benchmarks import processes, targets
 from benchmarks.contestants import BY_NAME
 from benchmarks.figures import table
-from benchmarks.measures import drain, enqueue, flat, memory, pickup, recovery, sqlite
+from benchmarks.measures import (
+    arrival,
+    drain,
+    enqueue,
+    flat,
+    floors,
+    memory,
+    pickup,
+    recovery,
+    request,
+    sqlite,
+)
+from benchmarks.merge import merged
 from benchmarks.options import MEASURES
 from benchmarks.paths import BUILD, RESULTS, ROOT
 from benchmarks.pictures import ALTERNATIVES
@@ -23,6 +35,11 @@ MODULES: dict[str, ModuleType] = {
     "drain": drain,
     "enqueue": enqueue,
     "pickup": pickup,
+    "request": request,
+    "work": floors,
+    "features": floors,
+    "arrival": arrival,
+    "mariadb": floors,
     "flat": flat,
     "sqlite": sqlite,
     "memory": memory,
@@ -35,7 +52,11 @@ CHARTS = RESULTS / "pictures"
 PAGE, PICTURES = ROOT / "docs" / "benchmarks.md", ROOT / "docs" / "pictures"
 BEGIN, END = "<!-- begin of what `make bench` measured -->", "<!-- end of what `make bench` measured -->"
 
-TITLES = {name: name.capitalize() for name in MEASURES} | {"pickup": "Pick-up", "sqlite": "SQLite"}
+TITLES = {name: name.capitalize() for name in MEASURES} | {
+    "pickup": "Pick-up",
+    "sqlite": "SQLite",
+    "mariadb": "MariaDB",
+}
 
 
 @contextmanager
@@ -122,7 +143,7 @@ def written(data: Mapping[str, Any]) -> str:
 def facts(known: Mapping[str, Any], measures: Mapping[str, Any]) -> str:
     """Return when, where and with what it was measured."""
     dates = sorted({measure["date"] for measure in measures.values()})
-    rows = [("measured on", " and ".join(dates))]
+    rows = [("sections", ", ".join(TITLES[name] for name in measures)), ("measured on", " and ".join(dates))]
     for group in ("machine", "postgres", "versions"):
         told = ", ".join(f"{name} {value}" for name, value in known.get(group, {}).items())
         rows.append((group, told))
@@ -137,7 +158,7 @@ def body(name: str, measure: Mapping[str, Any]) -> str:
         shown = [(file, text) for file, text in ALTERNATIVES.items() if (CHARTS / file).exists()]
         parts += [f"![{text}](pictures/{file})" for file, text in shown]
     parts += [f"Noted: {' '.join(note.split())}" for note in measure["notes"]]
-    return "\n\n".join(parts)
+    return "\n\n".join(filter(None, parts))
 
 
 def tuned(names: Sequence[str]) -> str:
@@ -158,12 +179,14 @@ def draw() -> None:
 
 
 def publish() -> None:
-    """Put the last report and its charts into the documentation."""
+    """Put the last report and its charts into the documentation; the measures that it lacks stay there."""
     if not REPORT.exists():
         raise SystemExit(f"There is no {REPORT.relative_to(ROOT)} yet: measure first.")
     page = PAGE.read_text()
     head, _, rest = page.partition(BEGIN)
-    _, _, tail = rest.partition(END)
-    PAGE.write_text(f"{head}{BEGIN}\n\n{REPORT.read_text()}\n{END}{tail}")
-    for chart in CHARTS.glob("*.svg"):
-        shutil.copy(chart, PICTURES / chart.name)
+    published, _, tail = rest.partition(END)
+    both = merged(published, REPORT.read_text(), TITLES)
+    PAGE.write_text(f"{head}{BEGIN}\n\n{both}\n{END}{tail}")
+    if "flat" in load()["measures"]:  # else they are those of a run that is forgotten
+        for chart in CHARTS.glob("*.svg"):
+            shutil.copy(chart, PICTURES / chart.name)

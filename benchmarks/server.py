@@ -1,4 +1,4 @@
-"""The services: a PostgreSQL with durable settings, a fresh database for each run, brokers that answer."""
+"""The services: a PostgreSQL with durable settings, fresh databases there and on MariaDB, brokers."""
 
 from __future__ import annotations
 
@@ -6,11 +6,14 @@ import secrets
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from urllib.parse import urlsplit
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
 
 import psycopg
+import pymysql
 from psycopg import sql
 
+from benchmarks import cpu
 from tests.postgres import PostgresServer
 
 # PostgreSQL's defaults are durable; said again, so that nobody has to know. The size of the log between two
@@ -55,6 +58,15 @@ class Databases:
         with self._administration() as connection:
             return {name: connection.execute(f"SHOW {name}").fetchone()[0] for name in SHOWN}
 
+    def pid(self) -> int | None:
+        """Return the process that all of the server's descend from; None if it is not to be seen here."""
+        with self._administration() as connection, suppress(OSError):
+            backend, port = connection.execute("SELECT pg_backend_pid(), inet_client_port()").fetchone()
+            # A process of that number here may be any other; a backend has its client's port in its title.
+            if f"({port})".encode() in Path(f"/proc/{backend}/cmdline").read_bytes():
+                return cpu.parent(backend)
+        return None
+
     def template(self, key: str) -> str | None:
         """Return the database that was prepared for `key`, or None."""
         return self._templates.get(key)
@@ -89,6 +101,53 @@ class Databases:
 
     def _administration(self) -> psycopg.Connection:
         return psycopg.connect(self.url("postgres"), autocommit=True)
+
+
+class MariaDB:
+    """Makes databases on a server of MariaDB or MySQL. A database that its URL names is left alone."""
+
+    def __init__(self, url: str) -> None:
+        self._url = urlsplit(url)._replace(path="", query="").geturl()
+
+    def settings(self) -> dict[str, str]:
+        """Return what the server says of its version and its durability."""
+        names = ("version", "innodb_flush_log_at_trx_commit", "log_bin", "innodb_buffer_pool_size")
+        return {name: str(self._ask(f"SELECT @@{name}")[0]) for name in names}
+
+    def pid(self) -> int | None:
+        """Return the server's process; None if it is not to be seen here."""
+        host, file = self._ask("SELECT @@hostname, @@pid_file")
+        with suppress(OSError):
+            return int(Path(file).read_text()) if host == socket.gethostname() else None
+        return None
+
+    @contextmanager
+    def database(self) -> Iterator[str]:
+        """Yield the URL of an empty database, and drop it."""
+        name = f"backwave_bench_{secrets.token_hex(6)}"
+        self._ask(f"CREATE DATABASE {name} CHARACTER SET utf8mb4")
+        try:
+            yield f"{self._url}/{name}"
+        finally:
+            self._ask(f"DROP DATABASE {name}")
+
+    def _ask(self, statement: str) -> tuple:
+        with connect_mysql(self._url) as connection, connection.cursor() as cursor:
+            cursor.execute(statement)
+            return cursor.fetchone()
+
+
+def connect_mysql(url: str) -> pymysql.Connection:
+    """Connect the harness to MariaDB; what is measured uses mysqlclient."""
+    parts = urlsplit(url)
+    return pymysql.connect(
+        host=parts.hostname,
+        port=parts.port or 3306,
+        user=unquote(parts.username or ""),
+        password=unquote(parts.password or ""),
+        database=parts.path.removeprefix("/") or None,
+        autocommit=True,
+    )
 
 
 @contextmanager

@@ -19,7 +19,8 @@ import psycopg
 from benchmarks import environment, processes, server
 from benchmarks.contestants import Contestant
 from benchmarks.paths import ROOT
-from benchmarks.stamps import VARIABLE, Stamps
+from benchmarks.proxy import Proxy
+from benchmarks.stamps import JOBS, VARIABLE, Stamps
 
 #: Seconds for what is not measured: creating tables, enqueuing the jobs of a drain, starting the workers.
 PREPARE, FILL, START = 120.0, 900.0, 30.0
@@ -37,7 +38,9 @@ class Place:
     environment: dict[str, str]
     folder: Path
     concurrency: int
-    database: str | None = None
+    database: str | None = None  # the URL, on PostgreSQL
+    server: int | None = None  # the database server's process, if it is known
+    proxy: Proxy | None = None  # between the workers and the database
 
     def client(self, action: str, *arguments: float, timeout: float = FILL, **changes: str) -> Any:
         """Do an action of `benchmarks.client` in a process of its own; return what it said."""
@@ -47,8 +50,15 @@ class Place:
     def stamps(self, jobs: int) -> Stamps:
         """Create a file for the stamps of so many jobs, which workers started from now on use."""
         path = self.folder / f"stamps-{secrets.token_hex(4)}"
-        self.environment[VARIABLE] = str(path)
+        self.environment |= {VARIABLE: str(path), JOBS: str(jobs)}
         return Stamps(path, jobs)
+
+    @contextmanager
+    def proxied(self, *, delay: float = 0.0) -> Iterator[Proxy]:
+        """Put a proxy before the database for the workers that start from now on, and for nobody else."""
+        with Proxy(self.environment["BENCH_DATABASE_URL"], delay=delay) as self.proxy:
+            yield self.proxy
+        self.proxy = None
 
     @contextmanager
     def workers(self, count: int, *options: str) -> Iterator[processes.Workers]:
@@ -60,9 +70,10 @@ class Place:
 
     def start(self, running: processes.Workers, name: str, *options: str) -> Any:
         """Start one more worker."""
-        values = {"name": name, "concurrency": str(self.concurrency), **self.environment}
+        variables = self.environment | ({"BENCH_DATABASE_URL": self.proxy.url} if self.proxy else {})
+        values = {"name": name, "concurrency": str(self.concurrency), **variables}
         line = [argument.format(**values) for argument in self.contestant.worker]
-        return running.start([*line, *options], self.environment)
+        return running.start([*line, *options], variables)
 
     def log(self) -> str:
         """Return what the workers said."""
@@ -75,6 +86,10 @@ class Place:
             with self.connection() as connection:
                 connection.execute("VACUUM ANALYZE")
                 connection.execute("CHECKPOINT")
+        elif self.contestant.service == "mysql":
+            with self.any_cursor() as cursor:
+                cursor.execute("SHOW TABLES")
+                cursor.execute(f"ANALYZE TABLE {', '.join(name for (name,) in cursor.fetchall())}")
 
     @contextmanager
     def connection(self) -> Iterator[psycopg.Connection]:
@@ -83,15 +98,17 @@ class Place:
             yield connection
 
     @contextmanager
-    def any_connection(self) -> Iterator[psycopg.Connection | sqlite3.Connection]:
-        """Connect to the run's database, also if it is SQLite."""
+    def any_cursor(self) -> Iterator[Any]:
+        """Yield a cursor on the run's database, also if it is MariaDB or SQLite."""
+        url = self.environment["BENCH_DATABASE_URL"]
         if self.database:
-            with self.connection() as connection:
-                yield connection
+            opened = self.connection()
+        elif self.contestant.service == "mysql":
+            opened = server.connect_mysql(url)
         else:
-            path = self.environment["BENCH_DATABASE_URL"].removeprefix("sqlite://")
-            with closing(sqlite3.connect(path, timeout=20)) as connection:
-                yield connection
+            opened = closing(sqlite3.connect(url.removeprefix("sqlite://"), timeout=20))
+        with opened as connection, closing(connection.cursor()) as cursor:
+            yield cursor
 
 
 @dataclass(slots=True)
@@ -102,6 +119,7 @@ class Site:
     brokers: Mapping[str, str]
     folder: Path
     concurrency: int
+    mariadb: server.MariaDB | None = None
     notes: list[str] = field(default_factory=list)
 
     def note(self, text: str) -> None:
@@ -142,6 +160,13 @@ class Site:
             place.client("prepare", timeout=PREPARE)
             yield
             return
+        if place.contestant.service == "mysql":
+            with self.mariadb.database() as url:
+                place.environment["BENCH_DATABASE_URL"] = url
+                place.server = self.mariadb.pid()
+                place.client("prepare", timeout=PREPARE)
+                yield
+            return
         if place.contestant.service != "postgres":
             place.environment["BENCH_BROKER_URL"] = self.brokers[place.contestant.service]
             place.environment["BENCH_DATABASE_URL"] = "sqlite:///nowhere"
@@ -153,6 +178,7 @@ class Site:
             return
         name = self.databases.create(template=self._template(place))
         self._point(place, name)
+        place.server = self.databases.pid()
         try:
             yield
         finally:
@@ -160,13 +186,14 @@ class Site:
 
     def _template(self, place: Place) -> str:
         """Return a database with the contestant's tables, made once."""
-        known = self.databases.template(place.contestant.name)
+        key = f"{place.contestant.name} {place.contestant.app}"
+        known = self.databases.template(key)
         if known:
             return known
         name = self.databases.create()
         self._point(place, name)
         place.client("prepare", timeout=PREPARE)
-        self.databases.keep(name, place.contestant.name)
+        self.databases.keep(name, key)
         return name
 
     def _point(self, place: Place, name: str) -> None:

@@ -18,8 +18,8 @@ import threading
 import time
 from pathlib import Path
 
-#: The names of the environment variable that tells a worker where the file is.
-VARIABLE = "BENCH_STAMPS"
+#: The environment variables that tell a worker where the file is, and for how many jobs.
+VARIABLE, JOBS = "BENCH_STAMPS", "BENCH_JOBS"
 
 # The file: when the gate opened, how many jobs each process has run, when each job ran; 8 bytes each.
 PROCESSES = 500

@@ -6,16 +6,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from benchmarks import calls, costs
 from benchmarks.contestants import ALL
 from benchmarks.figures import number, rate, ratio, table, times
-from benchmarks.measures import drain, enqueue, flat, pickup, recovery, sqlite
+from benchmarks.measures import arrival, drain, enqueue, flat, floors, pickup, recovery, sqlite
 
 type Results = Sequence[Mapping[str, Any]]
 
 OURS = ("django_backwave", "django_backwave-async")
 #: Drain with two processes, as multiples of others with two.
 DRAIN_TWO = {
-    "pgqueuer": 1.0,
+    "pgqueuer": 1.4,
     "dramatiq-rabbitmq": 2.0,
     "oban": 5.0,
     "procrastinate": 20.0,
@@ -23,7 +24,7 @@ DRAIN_TWO = {
     "django-ox": 25.0,
     "raw-psycopg": 0.35,
 }
-DRAIN_ONE = {"pgqueuer": 0.8}
+DRAIN_ONE = {"pgqueuer": 1.4}
 FLAT = {flat.BACKLOG: 0.8, flat.FUTURE: 0.8, flat.QUEUES: 0.8, flat.HELD: 0.7}
 ENQUEUE_ONE, ENQUEUE_BULK = 0.8, 0.8
 #: Milliseconds; or so many times the best of the others in a database, if that is more.
@@ -31,6 +32,21 @@ PICKUP = {"p50": 2.5, "p99": 5.0}
 PICKUP_TIMES = 1.2
 #: Milliseconds: half a poll.
 POLLED = pickup.POLL * 1000 / 2
+#: An enqueue in a request: its processor time in ORM inserts, and its statements.
+REQUEST = {calls.PLAIN: 0.8, calls.NEW_KEY: 2.0, calls.OLD_KEY: 4.0, calls.AFTER: 3.0}
+REQUEST_STATEMENTS = {
+    calls.PLAIN: 1,
+    calls.TAGS: 1,
+    calls.EXPIRES: 1,
+    calls.NEW_KEY: 4,
+    calls.OLD_KEY: 5,
+    calls.AFTER: 6,
+}
+#: Of the speed of each one's floor, by processor time.
+ATOMIC, LIMITED, LOGGED, MARIADB = 0.5, 0.3, 0.75, 0.4
+ATOMIC_STATEMENTS, LINK_STATEMENTS = 6, 10
+#: The median wait of jobs that come steadily, as a multiple of pgqueuer's.
+ARRIVAL = 1.2
 SQLITE = 1500.0
 MEMORY, GROWTH = 70.0, 0.02
 
@@ -58,6 +74,14 @@ class Target:
 def targets(results: Mapping[str, Results]) -> list[Target]:
     """Return the figures of all measures that were taken."""
     return [target for name, results in results.items() for target in FIGURES[name](results)]
+
+
+def measure_of(figure: str) -> str:
+    """Return the measure that a figure is of. Raises ValueError if it begins as none of them does."""
+    for name, beginnings in BEGINNINGS.items():
+        if figure.startswith(beginnings):
+            return name
+    raise ValueError(f"No measure has the figure {figure!r}: add its first words to BEGINNINGS.")
 
 
 def of_drain(results: Results) -> Iterator[Target]:
@@ -111,6 +135,51 @@ def best_of_databases(results: Results, key: str) -> float | None:
     return min(
         (result[key] for result in results if result["contestant"] in others and key in result), default=None
     )
+
+
+def of_request(results: Results) -> Iterator[Target]:
+    """Processor time beside an insert by the ORM and beside Celery, and statements."""
+    for case, wanted in REQUEST.items():
+        cost = costs.beside(results, case, calls.ORM)
+        yield Target.at_most(f"request, enqueue {case}: in ORM inserts", wanted, cost, times)
+    cost = costs.beside(results, calls.PLAIN, calls.CELERY)
+    yield Target.at_most(f"request, enqueue {calls.PLAIN}: beside {calls.CELERY}", 1.0, cost, times)
+    for case, wanted in REQUEST_STATEMENTS.items():
+        yield of_statements(f"request, enqueue {case}", wanted, results, case)
+
+
+def of_work(results: Results) -> Iterator[Target]:
+    """The atomic job beside the bare loop."""
+    share = floors.share(results, floors.ATOMIC)
+    yield Target.at_least("work, atomic job: of the bare loop's speed", ATOMIC, share, times)
+    yield of_statements("work, atomic job", ATOMIC_STATEMENTS, results, floors.ATOMIC)
+
+
+def of_features(results: Results) -> Iterator[Target]:
+    """The log and a limit beside the plain drain, and a chain's statements."""
+    for case, wanted in ((floors.LOGGED, LOGGED), (floors.LIMITED, LIMITED)):
+        yield Target.at_least(
+            f"features, {case}: of the plain drain", wanted, floors.share(results, case), times
+        )
+    yield of_statements("features, one link of a chain", LINK_STATEMENTS, results, floors.CHAIN)
+
+
+def of_arrival(results: Results) -> Iterator[Target]:
+    """The median wait beside pgqueuer's."""
+    wait = arrival.beside_rival(results, OURS[0])
+    yield Target.at_most(f"arrival, median wait: beside {arrival.RIVAL.name}", ARRIVAL, wait, times)
+
+
+def of_mariadb(results: Results) -> Iterator[Target]:
+    """The empty drain beside PostgreSQL's."""
+    share = floors.share(results, floors.EMPTY)
+    yield Target.at_least("MariaDB, empty jobs: of PostgreSQL's speed", MARIADB, share, times)
+
+
+def of_statements(figure: str, wanted: int, results: Results, case: str) -> Target:
+    """Statements for each job. Rounded: claims and heartbeats, which many jobs share, add a fraction."""
+    count = costs.typical(results, case, "statements")
+    return Target.at_most(f"{figure}: statements, rounded", wanted, count and round(count), whole)
 
 
 def of_flat(results: Results) -> Iterator[Target]:
@@ -198,10 +267,30 @@ FLAT_NAMES = {
     flat.QUEUES: f"{flat.QUEUE_NAMES} queues",
     flat.HELD: "an old snapshot held open",
 }
+#: The first words of each measure's figures, by which a published row is known.
+BEGINNINGS = {
+    "drain": ("drain, ",),
+    "enqueue": ("enqueue ",),
+    "pickup": ("pick-up",),
+    "request": ("request, ",),
+    "work": ("work, ",),
+    "features": ("features, ",),
+    "arrival": ("arrival, ",),
+    "mariadb": ("MariaDB, ",),
+    "flat": ("drain with ",),
+    "sqlite": ("drain on SQLite", "SQLite, "),
+    "memory": ("peak memory", "growth "),
+    "recovery": ("a killed worker", "jobs longer than the lease"),
+}
 FIGURES = {
     "drain": of_drain,
     "enqueue": of_enqueue,
     "pickup": of_pickup,
+    "request": of_request,
+    "work": of_work,
+    "features": of_features,
+    "arrival": of_arrival,
+    "mariadb": of_mariadb,
     "flat": of_flat,
     "sqlite": of_sqlite,
     "memory": of_memory,

@@ -1,23 +1,28 @@
-"""The benchmarks' own arithmetic: figures, targets, options and the report. Nothing is measured here."""
+"""The benchmarks' own arithmetic and instruments: figures, targets, options, report, clocks and counts."""
 
 from __future__ import annotations
 
 import ast
+import socket
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING, cast
 
 import pytest
 
 from benchmarks import __main__ as benchmarks
-from benchmarks import apps, contestants, environment, figures, options, report, targets
+from benchmarks import apps, calls, contestants, costs, cpu, environment, figures, options, report, targets
 from benchmarks.__main__ import MEASURES
-from benchmarks.measures import drain, enqueue, flat, memory, pickup
+from benchmarks.client import Client, finish
+from benchmarks.measures import arrival, drain, enqueue, flat, floors, memory, pickup
+from benchmarks.merge import merged, parts
 from benchmarks.paths import HERE, REQUIREMENTS
+from benchmarks.proxy import HOST, MysqlTally, PostgresTally, Proxy, Tally
 from benchmarks.site import LOG, Place, Site
 from benchmarks.stamps import Recorder, Stamps
 from django_backwave.core.driver import driver
@@ -90,7 +95,7 @@ def test_the_gate_waits_for_as_many_processes_as_a_contestant_forks(
 
 def test_targets_compare_with_the_same_number_of_processes() -> None:
     results = [
-        drained("django_backwave", 1, 900.0),
+        drained("django_backwave", 1, 1500.0),
         drained("django_backwave", 2, 1000.0),
         drained("pgqueuer", 1, 1000.0),
         drained("pgqueuer", 2, 2000.0),
@@ -448,3 +453,216 @@ def test_the_page_keeps_its_place_for_the_report() -> None:
     page = report.PAGE.read_text()
 
     assert page.count(report.BEGIN) == page.count(report.END) == 1
+
+
+def timed(
+    case: str, turn: int, client: float, server: float | None, floor: str | None = None
+) -> dict[str, object]:
+    return {
+        "case": case,
+        "floor": floor,
+        "round": turn,
+        "rate": 1e6 / client,
+        "client": client,
+        "server": server,
+    }
+
+
+def test_a_ratio_is_the_median_of_those_within_each_round_of_client_and_server_together() -> None:
+    bare, job = floors.BARE_ATOMIC, floors.ATOMIC
+    results = [
+        *(timed(bare, turn, client, 10.0) for turn, client in enumerate((10.0, 30.0, 80.0, 1.0))),
+        *(timed(job, turn, client, 20.0, bare) for turn, client in enumerate((20.0, 380.0, 130.0))),
+        {"case": job, "floor": bare, "round": 3, "error": "failed"},
+        {"case": job, "floor": bare, "statements": 6.2},
+    ]
+
+    assert floors.share(results, job) == 0.5  # of 0.5, 0.1 and 0.6
+    assert f"| {job} | 7,692 | 130 | 20 | 6.20 | {bare} | 0.50 × | 0.50 × |" in floors.section(results)
+    assert [(each.measured, each.reached) for each in targets.of_work(results)] == [
+        ("0.50 ×", True),
+        ("6", True),
+    ]
+
+
+def test_an_enqueue_is_told_in_orm_inserts_and_not_at_all_without_the_servers_time() -> None:
+    results = [timed(calls.ORM, 0, 60.0, 40.0), timed(calls.PLAIN, 0, 100.0, 30.0)]
+    first, *others = targets.of_request(results)
+
+    assert (first.measured, first.reached) == ("1.30 ×", False)
+    assert {each.reached for each in others} == {None}
+    assert costs.beside([results[0], timed(calls.PLAIN, 0, 100.0, None)], calls.PLAIN, calls.ORM) is None
+
+
+def test_the_waits_of_arriving_jobs_are_in_milliseconds_and_never_below_nothing() -> None:
+    enqueued = [number * 2_000_000 for number in range(4)]
+    started = [instant + wait * 1_000_000 for instant, wait in zip(enqueued, (-5, -5, 3, 9), strict=True)]
+
+    assert arrival.summary(enqueued, started) == pytest.approx({"p50": 0.0, "p99": 9.0, "rate": 500.0})
+
+
+def test_a_client_that_falls_behind_enqueues_each_overdue_job_once() -> None:
+    app, made = ModuleType("slow"), []
+    app.enqueue_many = lambda numbers: (made.append(numbers), time.sleep(0.005))
+    app.enqueue = lambda number: app.enqueue_many([number])
+    began = time.monotonic_ns()
+
+    instants = finish(Client(app).steadily(20, 1, 1000), is_async=False)
+
+    assert [number for numbers in made for number in numbers] == list(range(1, 21))
+    assert len(made) <= 5
+    assert all(instant >= began + position * 1_000_000 for position, instant in enumerate(instants))
+
+
+BURNER = """
+import os, sys, threading, time
+def burn():
+    while time.thread_time() < 0.05: pass
+thread = threading.Thread(target=burn); thread.start(); thread.join()
+if not os.fork(): burn(); os._exit(0)
+os.wait()
+if not os.fork(): burn(); print(time.process_time(), flush=True)
+else: print(time.process_time() + sum(os.times()[2:4]), flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.mark.skipif(not Path("/proc/thread-self/children").exists(), reason="needs Linux")
+def test_processor_time_has_ended_threads_and_children_living_or_ended_each_once() -> None:
+    with subprocess.Popen(
+        [sys.executable, "-c", BURNER], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as burner:
+        told = sum(float(burner.stdout.readline()) for _ in range(2))
+
+        assert cpu.seconds(burner.pid) == pytest.approx(told, abs=0.025)
+        assert told > 0.12
+
+
+def postgres(letter: bytes, body: bytes = b"") -> bytes:
+    return letter + (4 + len(body)).to_bytes(4) + body
+
+
+def mysql(sequence: int, body: bytes) -> bytes:
+    return len(body).to_bytes(3, "little") + bytes([sequence]) + body
+
+
+SSL_REQUEST = postgres(b"", (80877103).to_bytes(4))
+SAID = {
+    PostgresTally: [
+        *(SSL_REQUEST, postgres(b"", b"\0\3\0\0user\0Q\0\0"), postgres(b"p", b"QE")),
+        *(postgres(b"Q", b"BEGIN\0"), postgres(b"Q", b"SET a = 1; SET b = 2\0")),
+        *(postgres(letter, b"Q" * 300) for letter in (b"P", b"B", b"D", b"E")),
+        *(postgres(b"S"), postgres(b"X")),
+    ],
+    MysqlTally: [
+        *(
+            mysql(1, b"\x03\x02\0\0root"),
+            mysql(3, b"\x03 a password"),
+            mysql(0, b"\x03BEGIN"),
+            mysql(0, b"\x0e"),
+        ),
+        *(mysql(0, b"\x03" * 300), mysql(0, b"\x16SELECT ?"), mysql(0, b"\x17\1"), mysql(0, b"\x01")),
+    ],
+}
+
+
+@pytest.mark.parametrize("piece", [1, 7, 10_000])
+@pytest.mark.parametrize("kind", SAID)
+def test_statements_are_counted_however_they_are_cut(kind: type[Tally], piece: int) -> None:
+    tally, said = kind(), b"".join(SAID[kind])
+    for start in range(0, len(said), piece):
+        tally.feed(said[start : start + piece])
+
+    assert (tally.statements, tally.encrypted) == (3, False)
+
+
+@contextmanager
+def through_proxy(scheme: str, delay: float = 0.0) -> Iterator[tuple[socket.socket, Proxy, socket.socket]]:
+    with (
+        socket.create_server((HOST, 0)) as listener,
+        Proxy(f"{scheme}://me:word@{HOST}:{listener.getsockname()[1]}/shop", delay=delay) as proxy,
+        socket.create_connection((HOST, proxy.port)) as client,
+        listener.accept()[0] as server,
+    ):
+        yield client, proxy, server
+
+
+def test_the_proxy_holds_for_half_of_its_delay_each_way_and_counts_only_the_client() -> None:
+    query = postgres(b"Q", b"SELECT 1\0")
+    with through_proxy("postgres", delay=0.04) as (client, proxy, server):
+        for source, sink in ((client, server), (server, client)):
+            began = time.monotonic()
+            source.sendall(query)
+            assert sink.recv(len(query), socket.MSG_WAITALL) == query
+            assert time.monotonic() - began >= 0.02
+
+        assert proxy.statements() == 1
+        assert proxy.url == f"postgres://me:word@{HOST}:{proxy.port}/shop"
+
+
+@pytest.mark.parametrize(
+    ("scheme", "said"), [("postgres", SSL_REQUEST + b"\x16\3\1\0\1x"), ("mysql", mysql(1, b"\0\x08\0\0"))]
+)
+def test_an_encrypted_connection_gives_no_count(scheme: str, said: bytes) -> None:
+    with through_proxy(scheme) as (client, proxy, server):
+        client.sendall(said)
+        server.recv(len(said), socket.MSG_WAITALL)
+
+        with pytest.raises(RuntimeError, match="encrypted"):
+            proxy.statements()
+
+
+def test_mariadb_without_a_server_is_left_out_with_a_note(tmp_path: Path) -> None:
+    site = Site(databases=cast("Databases", None), brokers={}, folder=tmp_path, concurrency=10)
+
+    results = MEASURES["mariadb"](site, [], options.parse([]))
+
+    assert site.notes == ["left out, for no server was given with `--mysql-url`"]
+    assert [target.reached for target in targets.targets({"mariadb": results})] == [None]
+
+
+def reported(version: str, **results: list[dict[str, object]]) -> str:
+    measures = {
+        name: {"date": "today", "sizes": {}, "results": each, "notes": []} for name, each in results.items()
+    }
+    return report.written(
+        {"facts": {"versions": {"ours": version}, "contestants": ["oban"]}, "measures": measures}
+    )
+
+
+def test_publishing_keeps_the_other_measures_with_their_targets_and_facts() -> None:
+    ours = drained("django_backwave", 2, 9.0)
+    taken = [{"case": "long", "lease": 3.0, "taken": 0}]
+    first = reported("1", drain=[ours, drained("oban", 2, 1.0)], recovery=taken)
+    second = reported("2", drain=[ours, drained("pgqueuer", 2, 1.0)], work=[])
+
+    both = merged(first, second, report.TITLES)
+
+    facts, sections = parts(both)
+    assert list(sections) == ["Reach", "Drain", "Work", "Recovery", "Contestants"]
+    assert (sections["Drain"], sections["Recovery"]) == (
+        parts(second)[1]["Drain"],
+        parts(first)[1]["Recovery"],
+    )
+    assert sections["Reach"].splitlines() == [
+        *parts(second)[1]["Reach"].splitlines(),
+        parts(first)[1]["Reach"].splitlines()[-1],
+    ]
+    assert [line for line in facts.splitlines() if line.startswith(("| sections", "| versions"))] == [
+        *("| sections | Drain, Work |", "| versions | ours 2 |"),
+        *("| sections | Recovery |", "| versions | ours 1 |"),
+    ]
+    assert merged(both, second, report.TITLES) == both
+    assert "ours 1" not in merged(both, reported("3", recovery=taken), report.TITLES)
+    assert merged("", second, report.TITLES) == second
+
+
+def test_each_published_target_is_known_by_its_measure() -> None:
+    published = report.PAGE.read_text().partition(report.BEGIN)[2].partition(report.END)[0]
+    new = ("request", "work", "features", "arrival", "mariadb")
+
+    assert parts(merged(published, reported("2"), report.TITLES))[1]["Reach"] == parts(published)[1]["Reach"]
+    assert all(
+        targets.measure_of(each.figure) == name for name in new for each in targets.targets({name: []})
+    )
+    assert list(targets.BEGINNINGS) == list(options.MEASURES)

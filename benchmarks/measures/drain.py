@@ -5,15 +5,20 @@ opens when all processes have come: from that instant it is timed, until the las
 contestant's own table says that no job is unfinished. The table is asked every 5 ms, and only once the last
 handler has run. Brokers keep no record of what is done, so that for them the last handler's stamp is the
 end.
+
+Over the same span it takes the processor time of the workers with their children, and of all processes of
+the database server if that runs on this machine. A broker's is not taken.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from benchmarks import cpu
 from benchmarks.contestants import Contestant
 from benchmarks.environment import say
 from benchmarks.figures import median, number, rate, ratio, table, times
@@ -26,6 +31,8 @@ PATIENCE = 300.0
 #: Seconds for the record of the last jobs, after the last handler has run.
 SETTLE = 30.0
 LIMIT = "raw-psycopg"
+#: In the environment of a worker that is meant to log each job.
+DEFAULT_LOG = "BENCH_DEFAULT_LOG"
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +47,9 @@ class Drain:
     settled_after: float | None  # seconds from the last handler to the last record
     runs: int  # of handlers; more than jobs if some ran twice
     memory: list[float]  # peak MB of each worker with its children
+    client: float  # µs of the workers' processor time for each job
+    server: float | None  # the same of the database server
+    statements: float | None  # for each job, if they were counted
 
 
 def measure(site: Site, contestants: Sequence[Contestant], *, jobs: int, rounds: int) -> list[dict[str, Any]]:
@@ -68,18 +78,26 @@ def attempt(site: Site, contestant: Contestant, processes: int, jobs: int) -> di
         }
 
 
-def run(site: Site, contestant: Contestant, processes: int, jobs: int) -> Drain:
-    """Do one run."""
-    with site.place(contestant) as place:
+def run(site: Site, contestant: Contestant, processes: int, jobs: int, *, counted: bool = False) -> Drain:
+    """Do one run. ``counted``: through a proxy that counts the statements, and spoils the times."""
+    with site.place(contestant) as place, place.proxied() if counted else nullcontext():
         stamps = place.stamps(jobs)
         place.client("fill", jobs)
         place.settle_down()
         with place.workers(processes) as running:
-            begin = open_gate(site, place, stamps, running, processes)
+            gather(site, place, stamps, running, processes)
+            before = spent(place, running)
+            begin = stamps.open()
             if not wait_for(stamps.all_ran, PATIENCE, running):
                 raise TimeoutError(f"{stamps.done()} of {jobs} jobs ran in {PATIENCE} s.\n{running.tail()}")
             last = stamps.last()
             end = settled(place) if contestant.unfinished else last
+            if DEFAULT_LOG in place.environment:
+                end = logged(place, running, jobs)
+            client, server, statements = (
+                None if then is None else (now - then) / jobs
+                for then, now in zip(before, spent(place, running), strict=True)
+            )
             note_chatter(site, place, jobs)
             return Drain(
                 contestant=contestant.name,
@@ -90,36 +108,61 @@ def run(site: Site, contestant: Contestant, processes: int, jobs: int) -> Drain:
                 settled_after=(end - last) / 1e9 if contestant.unfinished else None,
                 runs=stamps.done(),
                 memory=[peak for peak, _ in running.memory()],
+                client=client,
+                server=server,
+                statements=statements,
             )
+
+
+def spent(place: Place, running: Workers) -> tuple[float, float | None, int | None]:
+    """Return the µs of the workers and of the server, and the statements, so far; None where unknown."""
+    return (
+        running.seconds() * 1e6,
+        cpu.seconds(place.server) * 1e6 if place.server else None,
+        place.proxy.statements() if place.proxy else None,
+    )
 
 
 def open_gate(site: Site, place: Place, stamps: Stamps, running: Workers, processes: int) -> int:
     """Wait for all processes and open the gate; return the instant in nanoseconds."""
+    gather(site, place, stamps, running, processes)
+    return stamps.open()
+
+
+def gather(site: Site, place: Place, stamps: Stamps, running: Workers, processes: int) -> None:
+    """Wait until all processes stand at the gate."""
     wanted = processes * (place.concurrency if place.contestant.forks else 1)
     came = wait_at_gate(place, stamps, running, wanted)
     if not came:
         raise TimeoutError(f"No worker took a job.\n{running.tail()}")
     if came < wanted:
         site.note(f"{place.contestant.name}: {came} of {wanted} processes had a job when the gate opened")
-    return stamps.open()
 
 
 def note_chatter(site: Site, place: Place, jobs: int) -> None:
     """Note it if the workers tell of each job in their log: that costs them what the others do not pay."""
-    if place.log().count("\n") >= jobs:
+    if DEFAULT_LOG not in place.environment and place.log().count("\n") >= jobs:
         site.note(f"{place.contestant.name} logs each job, which slows it down")
 
 
 def settled(place: Place) -> int:
     """Wait until the contestant's table has recorded all jobs; return the instant in nanoseconds."""
     deadline = time.monotonic() + SETTLE
-    with place.any_connection() as connection:
+    with place.any_cursor() as cursor:
         while time.monotonic() < deadline:
-            (unfinished,) = connection.execute(place.contestant.unfinished).fetchone()
+            cursor.execute(place.contestant.unfinished)
+            [(unfinished,)] = cursor.fetchall()
             if not unfinished:
                 return time.monotonic_ns()
             time.sleep(LOOK)
     raise TimeoutError(f"Jobs whose handlers have run were not recorded as done within {SETTLE} s.")
+
+
+def logged(place: Place, running: Workers, jobs: int) -> int:
+    """Wait until the log, which may lag, has told of all jobs; return the instant in nanoseconds."""
+    if not wait_for(lambda: place.log().count("action=attempt_ended") >= jobs, SETTLE, running):
+        raise TimeoutError(f"The log did not tell of each job within {SETTLE} s.")
+    return time.monotonic_ns()
 
 
 def medians(results: Sequence[dict[str, Any]], key: str = "rate") -> dict[tuple[str, int], float]:
@@ -132,8 +175,9 @@ def medians(results: Sequence[dict[str, Any]], key: str = "rate") -> dict[tuple[
 
 
 def section(results: Sequence[dict[str, Any]]) -> str:
-    """Return the table: rates, what two processes bring, the share of the limit, memory, and jobs."""
+    """Return the table: rates, what two processes bring, the share of the limit, memory, jobs, and costs."""
     found = medians(results)
+    client, server = medians(results, "client"), medians(results, "server")
     rows = []
     for name in dict.fromkeys(result["contestant"] for result in results):
         one, two = found.get((name, 1)), found.get((name, 2))
@@ -148,10 +192,13 @@ def section(results: Sequence[dict[str, Any]]) -> str:
                 times(ratio(two, found.get((LIMIT, 2)))),
                 number(median(peak for result in mine for peak in result["memory"]), digits=0),
                 rate(max((result["jobs"] for result in mine), default=None)),
+                number(client.get((name, 1)), digits=0),
+                number(server.get((name, 1)), digits=0),
             )
         )
     head = (
         *("contestant", "1 process", "2 processes", "lowest … highest", "of raw-psycopg", "MB a worker"),
         "jobs",  # the slow ones have fewer than the sizes say
+        *("worker, µs a job", "server, µs a job"),  # with one process
     )
     return table(head, rows)

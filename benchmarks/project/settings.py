@@ -31,7 +31,7 @@ def database(url: str) -> dict[str, Any]:
             },
         }
     return {
-        "ENGINE": "django.db.backends.postgresql",
+        "ENGINE": "django.db.backends." + ("mysql" if parts.scheme == "mysql" else "postgresql"),
         "NAME": parts.path.removeprefix("/"),
         "USER": unquote(parts.username or ""),
         "PASSWORD": unquote(parts.password or ""),
@@ -74,3 +74,5 @@ LOGGING = {
     "root": {"level": "WARNING", "handlers": ["console"]},
     "loggers": {name: {"level": "WARNING"} for name in ("django", "django.tasks", *BACKENDS)},
 }
+if "BENCH_DEFAULT_LOG" in os.environ:
+    LOGGING = {}  # as in a project that says nothing of it: the worker writes a line for each job

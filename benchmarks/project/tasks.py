@@ -10,6 +10,9 @@ from django.tasks import task
 
 from benchmarks.stamps import record
 
+if "BENCH_JOB" in os.environ:  # so that a worker of django_backwave knows them
+    from benchmarks.project import workloads  # noqa: F401
+
 
 @task()
 def noop(number: int) -> None:

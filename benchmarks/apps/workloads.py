@@ -1,0 +1,73 @@
+"""django_backwave with the jobs that BENCH_JOB names; as a program, the bare loop that does their work."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import signal
+import threading
+from contextlib import nullcontext
+
+from django.core.management import call_command
+from django.db import transaction
+
+from benchmarks.apps import concurrency
+from benchmarks.apps.django_tasks import connect
+from benchmarks.project import workloads
+from benchmarks.project.models import ACCOUNTS, Account, pay
+from benchmarks.stamps import JOBS, record
+from django_backwave import enqueue_many as backwave_enqueue_many
+
+__all__ = ["connect", "enqueue", "enqueue_many", "prepare"]
+
+KIND = os.environ.get("BENCH_JOB", "empty")
+
+
+def prepare() -> None:
+    """Create the tables, the application's too."""
+    call_command("migrate", run_syncdb=True, verbosity=0)
+    Account.objects.bulk_create(Account(pk=number + 1) for number in range(ACCOUNTS))
+
+
+def enqueue(number: int) -> None:
+    """Enqueue one job."""
+    enqueue_many([number])
+
+
+def enqueue_many(numbers: list[int]) -> None:
+    """Enqueue jobs in one transaction."""
+    if KIND == "chain":
+        chain(numbers)
+    elif KIND == "limited":
+        backwave_enqueue_many(workloads.limited, [((n, n % workloads.TENANTS), {}) for n in numbers])
+    else:
+        backwave_enqueue_many(getattr(workloads, KIND), [((number,), {}) for number in numbers])
+
+
+@transaction.atomic
+def chain(numbers: list[int]) -> None:
+    """Enqueue empty jobs of which each waits for the one before."""
+    before = []
+    for number in numbers:
+        before = [workloads.empty.using(after=before).enqueue(number)]
+
+
+def work() -> None:
+    """Do what the handlers do, in as many threads as a worker has, with no queue at all."""
+    numbers, jobs = itertools.count(), int(os.environ[JOBS])
+    block = transaction.atomic if KIND == "atomic" else nullcontext
+
+    def loop() -> None:
+        while (number := next(numbers)) < jobs:
+            with block():
+                pay(number)
+                record(number)
+        threading.Event().wait()  # keeps its connection, as a worker's thread does
+
+    for _ in range(concurrency()):
+        threading.Thread(target=loop, daemon=True).start()
+    signal.pause()
+
+
+if __name__ == "__main__":
+    work()

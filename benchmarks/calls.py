@@ -1,0 +1,6 @@
+"""The names of the calls that `--request` measures, for its client and for the harness."""
+
+from __future__ import annotations
+
+ORM, PLAIN, TAGS, EXPIRES = "ORM insert of the same row", "plain", "with a tag", "with expires in seconds"
+NEW_KEY, OLD_KEY, AFTER, CELERY = "with a new key", "with a key that exists", "with after", "Celery's delay()"

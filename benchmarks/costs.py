@@ -1,0 +1,55 @@
+"""What a job costs, beside its floor: medians and ratios of rounds, and their table. Pure.
+
+A result names its `case`. That of a timed run has its `round`, its `rate`, and the processor time for each
+job of `client` and `server` in µs; that of a counted run has the `statements` for each job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from benchmarks.figures import median, number, ratio
+
+type Result = Mapping[str, Any]
+type Figure = Callable[[Result], float | None]
+
+HEAD = ("client, µs", "server, µs", "statements")
+
+
+def processor(result: Result) -> float | None:
+    """Return the processor time of client and server together; None unless both are known."""
+    client, server = result.get("client"), result.get("server")
+    return None if client is None or server is None else client + server
+
+
+def typical(results: Sequence[Result], case: str, key: str) -> float | None:
+    """Return the median of one number of a case."""
+    return median(result.get(key) for result in results if result["case"] == case)
+
+
+def beside(results: Sequence[Result], case: str, other: str, figure: Figure = processor) -> float | None:
+    """Return a case's figure as a multiple of another's: the median of the ratios within each round.
+
+    The machine's speed changes from round to round, and a ratio of medians would mix rounds.
+    """
+    mine, theirs = (
+        {
+            result["round"]: figure(result)
+            for result in results
+            if result["case"] == name and "round" in result
+        }
+        for name in (case, other)
+    )
+    return median(ratio(value, theirs.get(turn)) for turn, value in mine.items())
+
+
+def cells(results: Sequence[Result], case: str) -> tuple[str, str, str]:
+    """Return the cells under HEAD."""
+    client, server, count = (typical(results, case, key) for key in ("client", "server", "statements"))
+    return number(client, digits=0), number(server, digits=0), statements(count)
+
+
+def statements(value: float | None) -> str:
+    """Write statements for each job, of which a batch may need only a few thousandths."""
+    return number(value, digits=3 if value and value < 0.1 else 2)

@@ -1,0 +1,115 @@
+"""`--arrival`: how long jobs wait that come steadily, when the database is a millisecond away.
+
+One worker reaches the database through a proxy that holds everything for half a millisecond each way. The
+proxy needs some time of its own, so the report has the round trip as it was measured, on an idle connection.
+One client enqueues at even distances, directly. If it falls behind it enqueues all that are due in one call,
+so that every contestant gets the same rate.
+
+The wait is as in `--pickup`: from the return of the enqueue to the handler's first line. The jobs of the
+first second are not counted. Processor time and statements are the worker's, over all jobs; the server's time
+is left out, for it would include the client's inserts.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Any
+
+import psycopg
+
+from benchmarks import costs
+from benchmarks.contestants import BACKWAVE, BY_NAME, Contestant
+from benchmarks.environment import say
+from benchmarks.figures import median, number, percentile, rate, table, times
+from benchmarks.site import START, Site, wait_for
+
+RIVAL = BY_NAME["pgqueuer"]
+CONTESTANTS = (BACKWAVE, RIVAL)
+#: Seconds that the proxy adds to a round trip.
+DELAY = 0.001
+#: Seconds that the last jobs may take.
+LATE = 60.0
+
+
+def measure(
+    site: Site, contestants: Sequence[Contestant], *, per_second: int, seconds: int, rounds: int
+) -> list[dict[str, Any]]:
+    """Let jobs arrive for each contestant in turn, so many rounds."""
+    results = []
+    for turn in range(rounds):
+        for contestant in contestants:
+            try:
+                found = run(site, contestant, per_second, seconds)
+            except Exception as error:
+                site.note(f"{contestant.name} failed: {str(error).strip()[-600:]}")
+                found = {"error": f"failed: {type(error).__name__}"}
+            results.append({"case": contestant.name, "round": turn, **found})
+            say(f"  round {turn + 1}: {contestant.name}: p50 {number(found.get('p50'), ' ms')}")
+    return results
+
+
+def run(site: Site, contestant: Contestant, per_second: int, seconds: int) -> dict[str, Any]:
+    """Do one run. Job 0 shows that the worker is up."""
+    jobs = per_second * (1 + seconds)
+    with site.place(contestant) as place, place.proxied(delay=DELAY) as proxy:
+        trip = round_trip(proxy.url)
+        stamps = place.stamps(1 + jobs)
+        stamps.open()
+        place.settle_down()
+        with place.workers(1) as running:
+            place.client("each", 1)
+            if not wait_for(lambda: stamps.at(0) > 0, START, running):
+                raise TimeoutError(f"The worker did not run a first job.\n{running.tail()}")
+            spent, sent = running.seconds(), proxy.statements()
+            enqueued = place.client("steadily", jobs, 1, per_second)
+            if not wait_for(stamps.all_ran, LATE, running):
+                raise TimeoutError(f"{stamps.done()} of {1 + jobs} jobs ran.\n{running.tail()}")
+            spent, sent = running.seconds() - spent, proxy.statements() - sent
+        started = [stamps.at(position) for position in range(1, 1 + jobs)]
+    found = summary(enqueued[per_second:], started[per_second:])
+    return found | {"trip": trip, "client": spent / jobs * 1e6, "statements": sent / jobs}
+
+
+def summary(enqueued: Sequence[int], started: Sequence[int]) -> dict[str, float]:
+    """Return the waits in milliseconds, and the rate at which the jobs really came; instants are in ns."""
+    waits = [max(0, start - end) / 1e6 for end, start in zip(enqueued, started, strict=True)]
+    return {
+        "p50": percentile(waits, 0.5),
+        "p99": percentile(waits, 0.99),
+        "rate": (len(enqueued) - 1) / (enqueued[-1] - enqueued[0]) * 1e9,
+    }
+
+
+def round_trip(url: str) -> float | None:
+    """Return the milliseconds that the least of all statements takes."""
+    trips = []
+    with psycopg.connect(url, autocommit=True) as connection:
+        for _ in range(50):
+            began = time.perf_counter()
+            connection.execute("SELECT 1")
+            trips.append((time.perf_counter() - began) * 1000)
+    return median(trips)
+
+
+def beside_rival(results: Sequence[costs.Result], name: str) -> float | None:
+    """Return a contestant's median wait as a multiple of the rival's."""
+    return costs.beside(results, name, RIVAL.name, lambda result: result.get("p50"))
+
+
+def section(results: Sequence[costs.Result]) -> str:
+    """Return the table."""
+    rows = [
+        (
+            name,
+            *(number(costs.typical(results, name, key)) for key in ("p50", "p99")),
+            times(beside_rival(results, name)),
+            rate(costs.typical(results, name, "rate")),
+            number(costs.typical(results, name, "trip")),
+            number(costs.typical(results, name, "client"), digits=0),
+            costs.statements(costs.typical(results, name, "statements")),
+        )
+        for name in dict.fromkeys(result["case"] for result in results)
+    ]
+    head = ("contestant", "p50, ms", "p99, ms", f"p50, of {RIVAL.name}'s", "jobs/s", "round trip, ms")
+    return table((*head, "worker, µs", "statements"), rows)

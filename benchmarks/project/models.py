@@ -1,0 +1,24 @@
+"""The application's own table, for jobs that read and write. Only `apps.workloads` creates it."""
+
+from __future__ import annotations
+
+from django.db import models
+
+ACCOUNTS = 1000
+
+
+class Account(models.Model):
+    """Something to read and to write."""
+
+    name = models.CharField(max_length=50, default="somebody")
+    balance = models.IntegerField(default=0)
+
+    def __str__(self) -> str:
+        return self.name
+
+
+def pay(number: int) -> None:
+    """Read one row and write it; jobs that run at the same time have different rows."""
+    account = Account.objects.get(pk=number % ACCOUNTS + 1)
+    account.balance += 1
+    account.save(update_fields=["balance"])

@@ -1,0 +1,160 @@
+"""A TCP proxy before a database server: it delays what passes, and counts the statements.
+
+A statement is what a client asks the server to run: BEGIN and COMMIT too, and several commands in one text
+are one. They are counted on the wire, so that it is the same for every driver and every connection.
+"""
+
+from __future__ import annotations
+
+import select
+import socket
+import threading
+import time
+from collections import deque
+from contextlib import suppress
+from typing import Self
+from urllib.parse import urlsplit
+
+HOST = "127.0.0.1"
+
+
+class Tally:
+    """Counts the statements in what one client says, however that is cut into pieces."""
+
+    def __init__(self) -> None:
+        self.statements = 0
+        self.encrypted = False
+        self._unread = bytearray()
+
+    def feed(self, data: bytes) -> None:
+        """Read on."""
+        self._unread += data
+        while not self.encrypted and (size := self._size(self._unread)) and size <= len(self._unread):
+            self._read(self._unread[:size])
+            del self._unread[:size]
+
+    def _size(self, unread: bytearray) -> int | None:
+        """Return the length of the next message; None if that cannot be told yet."""
+        raise NotImplementedError
+
+    def _read(self, message: bytearray) -> None:
+        raise NotImplementedError
+
+
+class PostgresTally(Tally):
+    """Counts the messages Query and Execute."""
+
+    TLS_HANDSHAKE = 0x16
+
+    def _size(self, unread: bytearray) -> int | None:
+        if len(unread) < 5:
+            return None
+        if unread[0] == self.TLS_HANDSHAKE:
+            self.encrypted = True
+            return None
+        # The messages that open a connection have no letter before their length.
+        return 1 + int.from_bytes(unread[1:5]) if unread[0] else int.from_bytes(unread[:4])
+
+    def _read(self, message: bytearray) -> None:
+        self.statements += message[0] in b"QE"
+
+
+class MysqlTally(Tally):
+    """Counts the commands COM_QUERY and COM_STMT_EXECUTE."""
+
+    COMMANDS = (b"\x03", b"\x17")
+    CLIENT_SSL = 0x800
+    _greeted = False
+
+    def _size(self, unread: bytearray) -> int | None:
+        return 4 + int.from_bytes(unread[:3], "little") if len(unread) >= 4 else None
+
+    def _read(self, message: bytearray) -> None:
+        if not self._greeted:
+            self._greeted = True
+            self.encrypted = bool(int.from_bytes(message[4:6], "little") & self.CLIENT_SSL)
+        elif message[3] == 0:  # the first packet of a command
+            self.statements += message[4:5] in self.COMMANDS
+
+
+class Proxy:
+    """Stands before the database at a URL; use it as a context manager, and connect to its `url`.
+
+    ``delay``: seconds that a round trip takes longer, half of them each way.
+    """
+
+    def __init__(self, url: str, *, delay: float = 0.0) -> None:
+        parts = urlsplit(url)
+        self._tally, usual = (MysqlTally, 3306) if parts.scheme == "mysql" else (PostgresTally, 5432)
+        self._server = (parts.hostname, parts.port or usual)
+        self._each_way = delay / 2
+        self._listener = socket.create_server((HOST, 0))
+        self.port: int = self._listener.getsockname()[1]
+        user, at, _ = parts.netloc.rpartition("@")
+        self.url = parts._replace(netloc=f"{user}{at}{HOST}:{self.port}").geturl()
+        self._tallies: list[Tally] = []
+        self._sockets: list[socket.socket] = []
+        self._threads: list[threading.Thread] = []
+        self._accepting = threading.Thread(target=self._accept, daemon=True)
+
+    def __enter__(self) -> Self:
+        self._accepting.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        _hang_up(self._listener)
+        self._accepting.join()
+        for each in self._sockets:
+            _hang_up(each)
+        for thread in self._threads:
+            thread.join()
+        for each in (self._listener, *self._sockets):
+            each.close()
+
+    def statements(self) -> int:
+        """Return how many have passed so far. Raises RuntimeError if they cannot be read."""
+        if any(tally.encrypted for tally in self._tallies):
+            raise RuntimeError("Statements cannot be counted on an encrypted connection.")
+        return sum(tally.statements for tally in self._tallies)
+
+    def _accept(self) -> None:
+        with suppress(OSError):  # the listener was shut down
+            while True:
+                client, _ = self._listener.accept()
+                self._sockets.append(client)
+                try:
+                    self._sockets.append(server := socket.create_connection(self._server))
+                except OSError:
+                    _hang_up(client)
+                    continue
+                self._tallies.append(tally := self._tally())
+                for way in ((client, server, tally), (server, client, None)):
+                    self._threads.append(
+                        thread := threading.Thread(target=self._forward, args=way, daemon=True)
+                    )
+                    thread.start()
+
+    def _forward(self, source: socket.socket, sink: socket.socket, tally: Tally | None) -> None:
+        """Pass on each piece when its time has come; it goes on reading meanwhile, as a network does."""
+        held: deque[tuple[float, bytes]] = deque()
+        sources = [source]
+        with suppress(OSError):
+            sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while sources or held:
+                # Not poll or epoll: these wait for whole milliseconds.
+                patience = max(0.0, held[0][0] - time.monotonic()) if held else None
+                if select.select(sources, [], [], patience)[0]:
+                    if data := source.recv(65_536):
+                        held.append((time.monotonic() + self._each_way, data))
+                        if tally:
+                            tally.feed(data)
+                    else:
+                        sources = []
+                while held and held[0][0] <= time.monotonic():
+                    sink.sendall(held.popleft()[1])
+        _hang_up(sink)
+
+
+def _hang_up(each: socket.socket) -> None:
+    with suppress(OSError):
+        each.shutdown(socket.SHUT_RDWR)
