@@ -113,16 +113,13 @@ def write(jobs: Sequence[NewJob], at: clock.When, *, wakes: bool, using: str) ->
 
 
 def _write_one(job: NewJob, at: clock.When, *, wakes: bool, using: str) -> datetime:
-    """Insert a job, and return when that was. On PostgreSQL its tags and its notification go along."""
-    along = job.tags if is_postgres(using) else ()
-    tags = [{"job_id": job.id, "key": key, "value": value} for key, value in along]
+    """Insert a job, and return when that was. Its tags and its notification go along."""
+    tags = [{"job_id": job.id, "key": key, "value": value} for key, value in job.tags]
     notifies = wakes and _is_due(job) and notify.permitted(job.queue, using=using)
     # An instant that is known is not asked for: after a commit, an error would say that there was none.
     returns = not isinstance(at, datetime)
     returned = _insert(Job.values_of(job, at), tags, notifies=notifies, returns=returns, using=using)
     passing("enqueue: row written")
-    if job.tags and not along:
-        insert_tags({job.id: job.tags}, using=using)
     return at if isinstance(at, datetime) else to_utc(returned[0][0])
 
 
@@ -134,7 +131,7 @@ def _insert(
     if notifies:
         job.enqueued_at = notify.NotifyingInstant(job.queue, job.enqueued_at)
     insert = inserting([job], returning=["enqueued_at"] if returns else [], using=using)
-    return insert.along_with(inserting([Tag(**tag) for tag in tags], using=using))
+    return insert.along_with(inserting([Tag(**tag) for tag in tags], using=using), using=using)
 
 
 def _batches(jobs: Sequence[NewJob]) -> Iterator[Sequence[NewJob]]:

@@ -7,19 +7,16 @@ before it sees the caller's writes. A RUNNING job is never locked here, because 
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import batched, starmap
-from time import sleep
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.db import OperationalError, connections, transaction
-from django.db.models import Exists, OuterRef, Q, QuerySet
+from django.db import connections
 
 from django_backwave.core.keys import (
     Admission,
@@ -32,25 +29,24 @@ from django_backwave.core.keys import (
     decide,
     is_over,
 )
-from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, AttemptOutcome, JobState
+from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, JobState
 from django_backwave.core.work import NewJob
 from django_backwave.instants import to_utc
-from django_backwave.models import Attempt, Job, Key, Tag
+from django_backwave.models import Job, Key, Tag
+from django_backwave.store import generations
 from django_backwave.store.database import clock, compiled, held_keys
-from django_backwave.store.database.compiled import Statement, inserting, loading, selecting
+from django_backwave.store.database.compiled import Statement, inserting
 from django_backwave.store.database.failpoint import passing
-from django_backwave.store.database.locking import NOBODY, unlocked, waiting, writing
+from django_backwave.store.database.locking import unlocked, waiting, writing
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.ends import cancel_late
 from django_backwave.store.enqueue import refuse_foreign_transaction, refuse_never_due, wake, work_of, write
+from django_backwave.store.generations import Generation
 from django_backwave.store.latches import shut
-from django_backwave.store.tags import any_tag, insert_tags
+from django_backwave.store.tags import insert_tags
 
 #: Keys per statement.
 BATCH = 400
-
-#: Seconds between two looks at a job that somebody else has locked, where no wait for it is possible.
-PAUSES = tuple(0.002 * 2**n for n in range(10))
 
 
 class Landed(NamedTuple):
@@ -80,35 +76,6 @@ class Refused(Exception):
         self.landed, self.number, self.earlier = landed, number, earlier
 
 
-class _Generation(NamedTuple):
-    """A generation. ``new``: its place among the jobs that this batch adds, if it is of them.
-
-    ``late``: it waits, and has expired: no claim will ever run it. ``job``: its row, if all of that was read.
-    """
-
-    job_id: UUID
-    number: int
-    name: str
-    enqueued_at: datetime
-    standing: Standing
-    state: JobState = JobState.READY
-    new: int | None = None
-    late: bool = False
-    job: Job | None = None
-
-    @classmethod
-    def of(cls, job: Job, at: datetime, *, started: bool) -> _Generation:
-        """Return the generation in a row. ``started``: whether any attempt has started."""
-        state, standing = JobState(job.state), Standing.STARTED
-        if state in TERMINAL:
-            standing = Standing.SETTLED
-        elif state in PENDING and not started:
-            standing = Standing.PENDING
-        late = state in PENDING and job.expires_at is not None and to_utc(job.expires_at) <= at
-        number, enqueued_at = job.generation or 0, to_utc(job.enqueued_at)
-        return cls(job.pk, number, job.name, enqueued_at, standing, state, late=late)
-
-
 def enqueue(
     jobs: Sequence[NewJob],
     *,
@@ -125,7 +92,7 @@ def enqueue(
     """
     refuse_foreign_transaction(using)
     while True:
-        with suppress(_Moved), writing(using):
+        with suppress(generations.Moved), writing(using):
             rows, at = _locked_rows(jobs, using, now)
             refuse_never_due(jobs, at)
             passing("key: row locked")
@@ -133,7 +100,7 @@ def enqueue(
                 plan = _Plan([copy(row) for row in rows], {job.id for job in jobs}, at, using, copies=copies)
                 landed = [plan.add(n, job, skip_refused=skip_refused) for n, job in enumerate(jobs)]
                 # One enqueue loses little by beginning again. A batch keeps its keys, or it might never end.
-                if _hold(plan.held, using, savepoint=len(jobs) > 1):
+                if generations.hold(plan.held, using, savepoint=len(jobs) > 1):
                     break  # else one of them was claimed after it was read
             _refuse_unlatched(jobs, landed, using)
             plan.write(wakes=now is None)
@@ -223,17 +190,6 @@ def rank(key_id: UUID, using: str) -> bytes:
     return raw
 
 
-def _either(pairs: Iterable[tuple[str, str]]) -> Q:
-    """Return the condition that a row is of one of these queues and keys."""
-    keys: defaultdict[str, list[str]] = defaultdict(list)
-    for queue, key in pairs:
-        keys[queue].append(key)
-    either = Q(pk__in=())
-    for queue in keys:
-        either |= Q(queue=queue, key__in=keys[queue])
-    return either
-
-
 def _end(window: Window | float, start: Any) -> Any:
     """Return when a key may be forgotten whose last generation was enqueued at ``start``; None: never."""
     if window is Window.FOREVER:
@@ -241,108 +197,7 @@ def _end(window: Window | float, start: Any) -> Any:
     return start if isinstance(window, Window) else start + clock.span(window)
 
 
-# The generations.
-
-
-def _generations(rows: Sequence[Key], at: datetime, using: str) -> dict[UUID, list[_Generation]]:
-    """Return the unfinished generations of keys and the last one, newest first, by the key's id.
-
-    One whose job has been pruned is left out.
-    """
-    if not rows:
-        return {}
-    if len(rows) == 1 and (only := _only_generation(rows[0], at, using)):
-        return {rows[0].pk: [only]}
-    # An attempt that outlived its worker may have started without a heartbeat recording that.
-    begun = Q(started_at__isnull=False) | Q(outcome__in=(AttemptOutcome.ABANDONED, AttemptOutcome.RELEASED))
-    begun_before = Exists(Attempt.objects.using(using).filter(begun, job_id=OuterRef("pk")))
-    found: defaultdict[UUID, dict[UUID, _Generation]] = defaultdict(dict)
-    for batch in batched(rows, BATCH):
-        jobs = Job.objects.using(using).annotate(begun_before=begun_before)
-        jobs = jobs.defer("payload", "output", "headers", "progress")
-        # Each by an index of its own: together they would read all that is kept of a key.
-        last = jobs.filter(pk__in=[row.job_id for row in batch])
-        either = _either((row.queue, row.key) for row in batch)
-        for job in jobs.filter(either, state__in=UNFINISHED).union(last, all=True):
-            begun_now = job.started_at is not None or job.begun_before
-            found[Key.id_of(job.queue, job.key or "")][job.pk] = _Generation.of(job, at, started=begun_now)
-    return {
-        key: sorted(generations.values(), key=lambda generation: -generation.number)
-        for key, generations in found.items()
-    }
-
-
-def _only_generation(row: Key, at: datetime, using: str) -> _Generation | None:
-    """Return a key's last generation with its whole job, if that row says all there is to know."""
-    for job in _last_without_others(row.job_id, row.queue, row.key, using=using):
-        started = job.started_at is not None
-        # Of a job that waits again, only its attempts tell whether it has started.
-        is_known = started or job.attempt == 0 or job.state not in PENDING
-        if is_known and (job.queue, job.key) == (row.queue, row.key):
-            return _Generation.of(job, at, started=started)._replace(job=job)
-    return None
-
-
-@compiled.once
-def _last_without_others(job_id: UUID, queue: str, key: str, *, using: str) -> Statement:
-    jobs = Job.objects.using(using).filter(queue=queue, key=key)
-    others = jobs.filter(state__in=UNFINISHED).exclude(pk=job_id)
-    last = Job.objects.using(using).filter(~Exists(others), pk=job_id).readable()
-    return loading(last.annotate(a_tag=any_tag()))
-
-
-class _Moved(Exception):
-    """A job that was to be held has been claimed."""
-
-
-def _hold(job_ids: Collection[UUID], using: str, *, savepoint: bool) -> bool:
-    """Lock jobs that wait to run; False if one does not any more, and then none that runs is locked.
-
-    PostgreSQL keeps a row locked that turned out to be RUNNING after a wait for it, until a rollback. Without
-    a ``savepoint`` this raises _Moved, and the caller must roll back.
-    """
-    return all(_hold_these(batch, using, savepoint) for batch in batched(sorted(job_ids), BATCH))
-
-
-def _hold_these(job_ids: Sequence[UUID], using: str, savepoint: bool) -> bool:
-    if connections[using].vendor == "mysql":
-        return _hold_asking(job_ids, using)
-    with suppress(_Moved) if savepoint else nullcontext(), transaction.atomic(using, savepoint):
-        if len(_lock_pending(job_ids, how=waiting, using=using)) < len(job_ids):
-            raise _Moved
-        return True
-    return False
-
-
-def _pending(job_ids: Collection[UUID], using: str) -> QuerySet[Job]:
-    return Job.objects.using(using).filter(pk__in=job_ids, state__in=PENDING).order_by("pk")
-
-
-@compiled.once
-def _lock_pending(job_ids: Collection[UUID], *, how: Callable[..., QuerySet[Job]], using: str) -> Statement:
-    return selecting(how(_pending(job_ids, using), using=using).values_list("pk"))
-
-
-def _hold_asking(job_ids: Sequence[UUID], using: str) -> bool:
-    """Lock them without waiting: after a wait MySQL keeps the lock, even if the savepoint is rolled back.
-
-    Whoever holds the job longer than it takes to ask is no claim, and is waited for anyway.
-    """
-    ids, count = [*job_ids, NOBODY], len(job_ids)
-    for pause in PAUSES:
-        if len(_lock_pending(ids, how=unlocked, using=using)) == count:
-            return True
-        if _pending(ids, using).count() < count:
-            return False
-        sleep(pause)
-    if len(_lock_pending(ids, how=waiting, using=using)) == count:
-        return True
-    if _pending(ids, using).count() == count:
-        raise OperationalError(
-            "This transaction reads an old snapshot, in which a job with this key has not begun, and it has. "
-            "Leave isolation_level as Django sets it, READ COMMITTED, or run the transaction again."
-        )
-    return False
+# Deciding and writing.
 
 
 @dataclass(slots=True)
@@ -353,16 +208,16 @@ class _Known:
     """
 
     row: Key
-    unfinished: list[_Generation]
+    unfinished: list[Generation]
     ended: JobState | None
     fresh: bool
     changed: bool = False
 
     @classmethod
-    def of(cls, row: Key, generations: Sequence[_Generation], *, fresh: bool) -> _Known:
+    def of(cls, row: Key, found: Sequence[Generation], *, fresh: bool) -> _Known:
         """Return what a key's row and its generations say."""
-        unfinished = [each for each in generations if each.standing is not Standing.SETTLED]
-        ends = {each.job_id: each.state for each in generations if each.standing is Standing.SETTLED}
+        unfinished = [each for each in found if each.standing is not Standing.SETTLED]
+        ends = {each.job_id: each.state for each in found if each.standing is Standing.SETTLED}
         pruned = JobState(row.settled_as) if row.settled_as in TERMINAL else None
         return cls(row, unfinished, ends.get(row.job_id, pruned), fresh)
 
@@ -396,7 +251,7 @@ class _Known:
         row.generation, row.job_id, row.name, row.enqueued_at = number, job.id, job.name, at
         row.settled_as = self.ended = None
         row.occurrence = _occurrence(_intent(job))
-        self.unfinished.insert(0, _Generation(job.id, number, job.name, at, Standing.PENDING, new=place))
+        self.unfinished.insert(0, Generation(job.id, number, job.name, at, Standing.PENDING, new=place))
         return Landed(Admission.NEW, job.id, number, job.name, at)
 
     def is_written_after(self, call: Call | None) -> bool:
@@ -435,7 +290,7 @@ class _Plan:
         """Read the generations. ``own``: the ids of the batch's jobs, one of which a row made now carries."""
         # The instant tells it from one that an earlier call with the same ids has left.
         fresh = {row.pk for row in rows if row.job_id in own and to_utc(row.enqueued_at) == at}
-        found = _generations([row for row in rows if row.pk not in fresh], at, using)
+        found = generations.read([row for row in rows if row.pk not in fresh], at, using)
         self._known = {
             (row.queue, row.key): _Known.of(row, found.get(row.pk, []), fresh=row.pk in fresh) for row in rows
         }
@@ -574,7 +429,7 @@ def hold(
     lock(rows.values(), using)
     busy: set[UUID] = set()
     for batch in batched(rows.values(), BATCH):
-        either = _either((row.queue, row.key) for row in batch)
+        either = generations.of_keys((row.queue, row.key) for row in batch)
         unfinished = Job.objects.using(using).filter(either, state__in=UNFINISHED)
         busy |= {Key.id_of(queue, key or "") for queue, key in unfinished.values_list("queue", "key")}
     refused = set()

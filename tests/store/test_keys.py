@@ -405,6 +405,7 @@ def test_the_last_of_one_batch_replaces_the_first():
 
 def test_more_keys_than_one_statement_takes(monkeypatch):
     monkeypatch.setattr(keys, "BATCH", 3)
+    monkeypatch.setattr("django_backwave.store.generations.BATCH", 3)
     batch = [keyed(f"k{number}", queue=f"queue-{number % 2}") for number in range(10)]
 
     assert enqueue(*batch) == [(NEW, 1)] * 10

@@ -227,7 +227,7 @@ def test_what_was_found_before_its_start_cannot_start_before_the_commit(on_confl
 @pytest.mark.only_on("mysql")
 def test_an_old_snapshot_ends_in_an_error_and_not_in_a_loop(monkeypatch):
     """In a stricter level than Django's the transaction goes on seeing a job that has not begun."""
-    monkeypatch.setattr(keys, "PAUSES", (0.0,))
+    monkeypatch.setattr("django_backwave.store.generations.PAUSES", (0.0,))
     enqueue()
     with second_connection() as old:
         with connections[old].cursor() as cursor:
@@ -269,7 +269,7 @@ def _behind_asking(first, then, monkeypatch):
         return then()
 
     started = Barrier(2)
-    monkeypatch.setattr(keys, "sleep", pause)
+    monkeypatch.setattr("django_backwave.store.generations.sleep", pause)
     _, told = together(commit_late, come_second)
     return told
 

@@ -12,13 +12,9 @@ values and the cursor are still Django's, so transactions, wrappers and query lo
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
-from datetime import datetime, timedelta
-from functools import cache, lru_cache, wraps
-from itertools import count
-from types import NoneType
+from collections.abc import Callable, Hashable, Sequence
+from functools import lru_cache, wraps
 from typing import Any, NamedTuple
-from uuid import UUID
 
 from django.conf import settings
 from django.core.exceptions import EmptyResultSet
@@ -26,9 +22,8 @@ from django.db import connections, models, transaction
 from django.db.models.constants import OnConflict
 from django.db.models.sql import InsertQuery, UpdateQuery
 
-from django_backwave.models.fields import InstantField
 from django_backwave.models.readable import define_functions
-from django_backwave.store.database import clock
+from django_backwave.store.database import placeholders
 
 #: The most statements that are kept.
 KEPT = 1024
@@ -51,11 +46,18 @@ def once[**P](build: Callable[P, Statement]) -> Callable[P, Any]:
     @wraps(build)
     def run(*given: Any, **named: Any) -> Any:
         connection, values = connections[named["using"]], list[Any]()
-        shapes = tuple([_shape(each, values) for each in given])
+        shapes = tuple([placeholders.shape_of(each, values) for each in given])
         statement = _built(build, shapes, tuple(named.items()), connection.vendor, settings.USE_TZ)
         return statement.run(values, connection)
 
     return run
+
+
+@lru_cache(maxsize=KEPT)
+def _built(
+    build: Callable[..., Statement], shapes: tuple[Any, ...], named: tuple[Any, ...], *_: Hashable
+) -> Statement:
+    return build(*placeholders.arguments(shapes), **dict(named))
 
 
 #: An expression that is returned, with its own converters.
@@ -73,42 +75,36 @@ class Statement(NamedTuple):
     columns: Sequence[_Column] | None = None
     locks: bool = False
     make: Callable[[Sequence[Any]], Any] = tuple
+    along: Statement | None = None
 
-    def along_with(self, other: Statement) -> Statement:
-        """Return one statement for two writes, neither of which sees the other. For PostgreSQL only."""
-        if not other.sql:
-            return self
-        return self._replace(
-            sql=f"WITH along AS ({other.sql}) {self.sql}", params=(*other.params, *self.params)
-        )
+    def along_with(self, other: Statement, *, using: str) -> Statement:
+        """Add a write to this one. On PostgreSQL they are one statement, in which neither sees the other.
+
+        Elsewhere the other comes second, and they need a transaction. The result is this one's.
+        """
+        if self.sql and other.sql and connections[using].vendor == "postgresql":
+            sql = f"WITH along AS ({other.sql}) {self.sql}"
+            return self._replace(sql=sql, params=(*other.params, *self.params))
+        return self._replace(along=other) if other.sql else self
 
     def run(self, values: Sequence[Any], connection: Any) -> Any:
         """Send it with a value for each placeholder."""
+        result = self._run_alone(values, connection)
+        if self.along:
+            self.along.run(values, connection)
+        return result
+
+    def _run_alone(self, values: Sequence[Any], connection: Any) -> Any:
         if not self.sql:
             return 0 if self.columns is None else []
         if self.locks and connection.get_autocommit():
             raise transaction.TransactionManagementError("Rows can't be locked outside of a transaction.")
-        sql, params = self._filled(values, connection)
+        sql, params = placeholders.filled(self.sql, self.params, values, connection)
         define_functions(connection)
-        if self.sql.startswith(("SELECT", "(")):
+        if self.sql.startswith("SELECT"):  # as in the ORM, only a failed write dooms the transaction
             return self._execute(sql, params, connection)
         with transaction.mark_for_rollback_on_error(using=connection.alias):
             return self._execute(sql, params, connection)
-
-    def _filled(self, values: Sequence[Any], connection: Any) -> tuple[str, list[Any]]:
-        sql, params = self.sql, []
-        for each in self.params:
-            if type(each) is not _Slot:
-                params.append(each)
-            elif each.plain:
-                params.append(values[each.number])
-            elif each.many:
-                convert = each.output_field.get_db_prep_value
-                params += [convert(value, connection) for value in values[each.number]]
-                sql = sql.replace(_MANY, ", ".join(["%s"] * len(values[each.number])), 1)
-            else:
-                params.append(each.output_field.get_db_prep_value(values[each.number], connection))
-        return sql, params
 
     def _execute(self, sql: str, params: Sequence[Any], connection: Any) -> Any:
         with connection.cursor() as cursor:
@@ -195,102 +191,3 @@ def inserting(
 
 def _columns(expressions: Sequence[Any], compiler: Any) -> list[_Column]:
     return [(each, each.get_db_converters(compiler.connection)) for each in expressions]
-
-
-# Placeholders.
-
-#: Stands in the SQL for the parameters of a list, whose number differs from call to call.
-_MANY = "\0"
-
-#: What every driver takes as it is.
-_PLAIN = frozenset({str, int, float, bool})
-
-
-class _Microseconds(models.BigIntegerField):
-    """Converts a timedelta. As PostgreSQL's interval, a day of it might have 23 hours."""
-
-    def get_prep_value(self, value: timedelta) -> int:
-        return value // timedelta(microseconds=1)
-
-
-#: The field that converts each type of value, the narrower type first.
-_FIELDS: dict[type, models.Field[Any, Any]] = {
-    bool: models.BooleanField(),
-    int: models.BigIntegerField(),
-    float: models.FloatField(),
-    str: models.TextField(),
-    UUID: models.UUIDField(),
-    datetime: InstantField(),
-    timedelta: _Microseconds(),
-}
-
-
-class _Slot(models.Expression):
-    """Stands for the value with this number, or for a list of ``many``."""
-
-    def __init__(self, number: int, kind: type, many: bool = False) -> None:
-        super().__init__(_FIELDS[_kind(kind) or kind])
-        self.number, self.many, self.plain = number, many, kind in _PLAIN and not many
-
-    def as_sql(self, *_: Any, **__: Any) -> Any:
-        return f"({_MANY})" if self.many else "%s", (self,)
-
-
-@cache
-def _kind(given: type) -> type | None:
-    """Return the type as which a single value is sent, or None if it is no single value."""
-    return next((kind for kind in (*_FIELDS, NoneType) if issubclass(given, kind)), None)
-
-
-def _shape(given: Any, values: list[Any]) -> Hashable:
-    """Add an argument's values to ``values``, and return the rest of it: all that the SQL depends on."""
-    kind: type = type(given)
-    if _kind(kind):
-        values.append(given)
-        return kind
-    if isinstance(given, dict):
-        shapes: tuple[Any, ...] = tuple(map(type, given.values()))
-        if all(map(_kind, shapes)):  # a row: this saves each enqueue thirty calls
-            values += given.values()
-        else:
-            shapes = tuple([_shape(each, values) for each in given.values()])
-        return "dict", tuple(given), shapes
-    if isinstance(given, models.Expression):
-        return _shape(given.value, values) if isinstance(given, models.Value) else given
-    if not isinstance(given, Collection):
-        raise TypeError(f"a compiled statement takes no value of the type {type(given).__name__}")
-    first = next(iter(given), None)
-    if not given or isinstance(first, dict):
-        return "list", tuple([_shape(each, values) for each in given])
-    values.append(given)
-    return "many", _shape(first, [])
-
-
-@lru_cache(maxsize=KEPT)
-def _built(
-    build: Callable[..., Statement], shapes: tuple[Any, ...], named: tuple[Any, ...], *_: Hashable
-) -> Statement:
-    numbers = count()
-    return build(*[_slots(each, numbers) for each in shapes], **dict(named))
-
-
-def _slot(number: int, kind: type) -> models.Expression | None:
-    if kind is NoneType:
-        return None
-    if kind is clock.Now:
-        return clock.STATEMENT
-    return clock.Later(_Slot(number, kind)) if kind is timedelta else _Slot(number, kind)
-
-
-def _slots(shape: Any, numbers: Iterator[int]) -> Any:
-    """Return an argument of this shape, with placeholders for its values."""
-    match shape:
-        case type():
-            return _slot(next(numbers), shape)
-        case ("many", kind):
-            return _Slot(next(numbers), kind, many=True)
-        case ("dict", names, shapes):
-            return {name: _slots(each, numbers) for name, each in zip(names, shapes, strict=True)}
-        case ("list", shapes):
-            return [_slots(each, numbers) for each in shapes]
-    return shape

@@ -50,7 +50,7 @@ def for_new(children: Sequence[NewJob], *, using: str) -> bool:
         with transaction.atomic(using=using):
             return _latch_to_any(first, child_ids, states, armed, using)
     # Locked parents can neither end nor be pruned.
-    if is_postgres(using) and len(states) * len(children) <= FEW:
+    if len(states) * len(children) <= FEW:
         pairs = product(states, child_ids)
         latches = [
             {"parent_id": id, "child_id": child, "if_failed": str(first.if_failed)} for id, child in pairs
@@ -138,9 +138,9 @@ def _flag(ids: Collection[UUID], using: str) -> None:
 
 @compiled.once
 def _flag_some(ids: Collection[UUID], latches: list[dict[str, Any]], *, using: str) -> Statement:
-    """Flag locked jobs as parents. On PostgreSQL some latches may go along."""
+    """Flag locked jobs as parents, and insert some latches along with that."""
     flag = updating(rows.jobs(ids, using).filter(latching=None), latching=ARMED)
-    return flag.along_with(inserting([Latch(**each) for each in latches], using=using))
+    return flag.along_with(inserting([Latch(**each) for each in latches], using=using), using=using)
 
 
 def _still_failed(ids: Collection[UUID], using: str) -> dict[UUID, int]:

@@ -48,10 +48,8 @@ def tell(
     if not states:
         return Told()
     told = open_latches(states, using=using, now=now)
-    # A success opens every latch. One that is written from now on is fresh, and makes a new debt.
-    paid = {id for id, state in states.items() if state == SUCCEEDED} if told.is_all else set()
-    unsure = {id: state for id, state in states.items() if id not in paid}
-    for flag, ids in grouped((dict.fromkeys(paid) | flags(unsure, using)).items()).items():
+    unpaid = {id: state for id, state in states.items() if not (told.is_all and state == SUCCEEDED)}
+    for flag, ids in grouped(flags(unpaid, using).items()).items():
         if flag != OWED:
             _lower_flags(ids, flag=flag, using=using)
     return told
@@ -64,6 +62,10 @@ def _owing(ids: Collection[UUID], *, using: str) -> Statement:
 
 @compiled.once
 def _lower_flags(ids: Collection[UUID], *, flag: int | None, using: str) -> Statement:
+    return _lowering(ids, flag, using)
+
+
+def _lowering(ids: Collection[UUID], flag: int | None, using: str) -> Statement:
     return updating(rows.jobs(ids, using).filter(latching=OWED), latching=flag)
 
 
@@ -89,7 +91,8 @@ def _debts(ids: Collection[UUID], if_failed: Collection[str], *, using: str) -> 
 def open_latches(states: Mapping[UUID, int], *, gone: bool = False, using: str, now: datetime | None) -> Told:
     """Open a slice of the latches that parents in these states concern, and free or cancel the children.
 
-    Parents that are ``gone`` concern all their latches.
+    Parents that are ``gone`` concern all their latches. If the slice has all, those that succeeded are out of
+    debt: a latch that is written from now on is fresh, and makes a new debt.
     """
     groups = grouped(states.items()).items()
     due = [{"ids": ids, "if_failed": None if gone else concerned(state)} for state, ids in groups]
@@ -97,11 +100,13 @@ def open_latches(states: Mapping[UUID, int], *, gone: bool = False, using: str, 
     if any(states[each.parent_id] != SUCCEEDED for each in latches):
         # A requeue or a "run now" may have changed a latch before the lock was ours.
         latches &= set(map(_Due._make, _still_shut([each.pk for each in latches], using=using)))
-    if not latches:
-        return Told(is_all=is_all)
     ordered = sorted(latches)
     by_state = grouped((each.pk, states[each.parent_id]) for each in ordered)
-    opened = sum(_open(pks, state, using=using) for state, pks in by_state.items())
+    paid = [id for id, state in states.items() if state == SUCCEEDED and is_all]
+    opened = _open(by_state.pop(SUCCEEDED, []), SUCCEEDED, paid, using=using)
+    opened += sum(_open(pks, state, [], using=using) for state, pks in by_state.items())
+    if not latches:
+        return Told(is_all=is_all)
     passing("tell: latches opened")
     at, cancelled = clock.instant(using, now), 0
     doomed = {
@@ -156,8 +161,9 @@ def _still_shut(pks: Collection[int], *, using: str) -> Statement:
 
 
 @compiled.once
-def _open(pks: Collection[int], state: int, *, using: str) -> Statement:
-    return updating(rows.shut(using).filter(pk__in=pks), ended_as=state, fresh=None)
+def _open(pks: Collection[int], state: int, paid: Collection[UUID], *, using: str) -> Statement:
+    opening = updating(rows.shut(using).filter(pk__in=pks), ended_as=state, fresh=None)
+    return opening.along_with(_lowering(paid, None, using), using=using)
 
 
 def _free(child_ids: Collection[UUID], at: Expression, using: str) -> None:

@@ -1,0 +1,125 @@
+"""Splits the arguments of a compiled statement into their shape and their values, and joins them again."""
+
+from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
+from datetime import datetime, timedelta
+from functools import cache
+from itertools import count
+from types import NoneType
+from typing import Any
+from uuid import UUID
+
+from django.db import models
+
+from django_backwave.models.fields import InstantField
+from django_backwave.store.database import clock
+
+#: Stands in the SQL for the parameters of a list, whose number differs from call to call.
+_MANY = "\0"
+
+#: What every driver takes as it is.
+_PLAIN = frozenset({str, int, float, bool})
+
+
+class _Microseconds(models.BigIntegerField):
+    """Converts a timedelta. As PostgreSQL's interval, a day of it might have 23 hours."""
+
+    def get_prep_value(self, value: timedelta) -> int:
+        return value // timedelta(microseconds=1)
+
+
+#: The field that converts each type of value, the narrower type first.
+_FIELDS: dict[type, Any] = {
+    bool: models.BooleanField(),
+    int: models.BigIntegerField(),
+    float: models.FloatField(),
+    str: models.TextField(),
+    UUID: models.UUIDField(),
+    datetime: InstantField(),
+    timedelta: _Microseconds(),
+}
+
+
+class _Slot(models.Expression):
+    """Stands for the value with this number, or for a list of ``many``."""
+
+    def __init__(self, number: int, kind: type, many: bool = False) -> None:
+        super().__init__(_FIELDS[_kind(kind) or kind])
+        self.number, self.many, self.plain = number, many, kind in _PLAIN and not many
+
+    def as_sql(self, *_: Any, **__: Any) -> Any:
+        return f"({_MANY})" if self.many else "%s", (self,)
+
+
+@cache
+def _kind(given: type) -> type | None:
+    """Return the type as which a single value is sent, or None if it is no single value."""
+    return next((kind for kind in (*_FIELDS, NoneType) if issubclass(given, kind)), None)
+
+
+def shape_of(given: Any, values: list[Any]) -> Hashable:
+    """Add an argument's values to ``values``, and return the rest of it: all that the SQL depends on."""
+    kind: type = type(given)
+    if _kind(kind):
+        values.append(given)
+        return kind
+    if isinstance(given, dict):
+        shapes: tuple[Any, ...] = tuple(map(type, given.values()))
+        if all(map(_kind, shapes)):  # a row: this saves each enqueue thirty calls
+            values += given.values()
+        else:
+            shapes = tuple([shape_of(each, values) for each in given.values()])
+        return "dict", tuple(given), shapes
+    if isinstance(given, models.Expression):
+        return shape_of(given.value, values) if isinstance(given, models.Value) else given
+    if not isinstance(given, Collection):
+        raise TypeError(f"a compiled statement takes no value of the type {type(given).__name__}")
+    first = next(iter(given), None)
+    if not given or isinstance(first, dict):
+        return "list", tuple([shape_of(each, values) for each in given])
+    values.append(given)
+    return "many", shape_of(first, [])
+
+
+def arguments(shapes: Iterable[Hashable]) -> list[Any]:
+    """Return arguments of these shapes, with placeholders for their values."""
+    numbers = count()
+    return [_slots(each, numbers) for each in shapes]
+
+
+def filled(sql: str, params: Sequence[Any], values: Sequence[Any], connection: Any) -> tuple[str, list[Any]]:
+    """Return SQL and its parameters, with a converted value in the place of each placeholder."""
+    given = []
+    for each in params:
+        if type(each) is not _Slot:
+            given.append(each)
+        elif each.plain:
+            given.append(values[each.number])
+        elif each.many:
+            convert = each.output_field.get_db_prep_value
+            given += [convert(value, connection) for value in values[each.number]]
+            sql = sql.replace(_MANY, ", ".join(["%s"] * len(values[each.number])), 1)
+        else:
+            given.append(each.output_field.get_db_prep_value(values[each.number], connection))
+    return sql, given
+
+
+def _slot(number: int, kind: type) -> models.Expression | None:
+    if kind is NoneType:
+        return None
+    if kind is clock.Now:
+        return clock.STATEMENT
+    return clock.Later(_Slot(number, kind)) if kind is timedelta else _Slot(number, kind)
+
+
+def _slots(shape: Any, numbers: Iterator[int]) -> Any:
+    """Return an argument of this shape, with placeholders for its values."""
+    match shape:
+        case type():
+            return _slot(next(numbers), shape)
+        case ("many", kind):
+            return _Slot(next(numbers), kind, many=True)
+        case ("dict", names, shapes):
+            return {name: _slots(each, numbers) for name, each in zip(names, shapes, strict=True)}
+        case ("list", shapes):
+            return [_slots(each, numbers) for each in shapes]
+    return shape
