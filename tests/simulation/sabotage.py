@@ -23,6 +23,7 @@ from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.store import atomic, claim, enqueue, entries, expire, fence, retention, settle
 from django_backwave.store.operate import actions
 from django_backwave.store.portable import settle as portable
+from django_backwave.store.postgres.complete import _complete_sql
 from django_backwave.store.postgres.renew import _renew_sql
 from django_backwave.store.postgres.settle import _settle_sql
 
@@ -48,7 +49,7 @@ def _replaced(target: Any, name: str, new: Any) -> Broken:
 @contextmanager
 def _guard_without(*conditions: str) -> Iterator[None]:
     """Break the guard of PostgreSQL's own statements."""
-    caches, guard = (_settle_sql, _renew_sql), fence.GUARD
+    caches, guard = (_complete_sql, _settle_sql, _renew_sql), fence.GUARD
     for condition in conditions:
         assert condition in guard
         guard = guard.replace(condition, "")

@@ -24,6 +24,7 @@ from django_backwave.exceptions import NotAtomic
 from django_backwave.models import Attempt, Job
 from django_backwave.store import atomic
 from django_backwave.store.atomic import GAP, DatabaseBusy, Gate, LeaseGone, completing
+from django_backwave.store.database import clock
 from django_backwave.store.expire import expire
 from django_backwave.store.heartbeat import renew
 from django_backwave.store.operate.actions import cancel, requeue
@@ -119,6 +120,18 @@ def test_the_fence_is_asked_as_a_whole(changes):
     refused(job, LeaseGone, **changes)
 
     assert contents() == before
+
+
+@pytest.mark.only_on("postgres", "mysql")
+def test_a_lease_that_ends_within_is_over_by_the_databases_own_clock():
+    """G4: PostgreSQL's ``now()`` would still show the time of BEGIN."""
+    job = claimed()
+
+    def ends():
+        with second_connection() as other:
+            Job.objects.using(other).update(lease_expires_at=clock.instant(other))
+
+    refused(job, LeaseGone, ends, now=None)
 
 
 def test_an_older_attempt_writes_nothing():

@@ -118,6 +118,15 @@ def test_a_failed_write_marks_the_transaction_as_the_orm_does():
         assert transaction.get_rollback()
 
 
+def test_the_tests_refuse_a_statement_that_keeps_the_time_of_its_first_call():
+    @compiled.once
+    def due(*, using):
+        return selecting(Job.objects.using(using).filter(due_at__lte=clock.instant(using)).values_list("pk"))
+
+    with pytest.raises(AssertionError, match="compiled once"):
+        due(using="default")
+
+
 def test_a_value_of_an_unknown_type_is_refused():
     with pytest.raises(TypeError, match="Decimal"):
         change([uuid4()], {"cause": Decimal(1)}, using="default")

@@ -14,9 +14,11 @@ from django_backwave.core.work import Claimed
 from django_backwave.models import Job, Lease
 from django_backwave.models.lease import LeaseManager, LeaseQuerySet
 from django_backwave.store import engines, fence, heartbeat
+from django_backwave.store.postgres.complete import _complete_sql
 from django_backwave.store.postgres.renew import _renew_sql
 from django_backwave.store.postgres.settle import _settle_sql
 from django_backwave.store.release import release_unknown
+from django_backwave.store.settle import complete
 from tests.factories import (
     LEASE,
     NOW,
@@ -39,6 +41,10 @@ def settles(job: Claimed, worker: str) -> bool:
 def renews(job: Claimed, worker: str) -> bool:
     renewals = heartbeat.renew({job.key: NOW}, worker=worker, lease=LEASE, using="default", now=NOW)
     return renewals != {job.key: Renewal.LOST}
+
+
+def completes(job: Claimed, worker: str) -> bool:
+    return complete(report(job), worker=worker, using="default", now=NOW)
 
 
 def may_write(job: Claimed, worker: str) -> bool:
@@ -137,7 +143,7 @@ def portable(monkeypatch):
 
 @pytest.mark.only_on("postgres")
 @every_condition
-@pytest.mark.parametrize("write", BATCHES.values(), ids=BATCHES)
+@pytest.mark.parametrize("write", [*BATCHES.values(), completes], ids=[*BATCHES, "complete"])
 def test_each_condition_of_the_batch_guard_counts(monkeypatch, condition, write, broken):
     """G4: a batch whose guard lacks a condition lets through what that condition is there for."""
     if broken:
@@ -150,7 +156,7 @@ def test_each_condition_of_the_batch_guard_counts(monkeypatch, condition, write,
 @contextmanager
 def fresh_sql() -> Iterator[None]:
     """Build the batches' statements anew, and again afterwards."""
-    caches = (_settle_sql, _renew_sql)
+    caches = (_complete_sql, _settle_sql, _renew_sql)
     for cached in caches:
         cached.cache_clear()
     try:
@@ -217,3 +223,13 @@ def test_each_condition_counts_in_a_hand_back(monkeypatch, condition, broken):
 
     with expect(failure=broken):
         run(CHECKS[condition], hands_back)
+
+
+@pytest.mark.parametrize("condition", ["worker", "attempt", "state"])
+@pytest.mark.only_on("sqlite", "mysql")
+def test_each_condition_counts_in_a_completion(monkeypatch, condition, broken):
+    """G4: on SQLite the lease's end is asked about when the transaction begins."""
+    if broken:
+        without(condition, monkeypatch)
+    with expect(failure=broken):
+        run(CHECKS[condition], completes)
