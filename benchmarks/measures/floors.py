@@ -7,8 +7,8 @@ It is the floor's cost over the case's: 1 is as cheap as the floor, and more is 
 The proxy that counts statements would be in the times. So each case runs once more for it, after the rounds.
 The count has all that the worker sends on any connection, BEGIN and COMMIT too.
 
-Each thread has done the work of its first job when the gate opens. So the bare loop's count, which would be 2
-or 4, is a hundredth or two short of that, and the jobs' count is short by as much.
+Each thread has done the work of its first job when the gate opens. So times and counts are short by ten
+jobs' work: about a hundredth at the usual sizes, and much more with `--quick`.
 """
 
 from __future__ import annotations
