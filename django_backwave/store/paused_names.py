@@ -9,6 +9,7 @@ while.
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from uuid import UUID
 
 from django.db.models import QuerySet
 
@@ -20,6 +21,9 @@ from django_backwave.store.database import clock
 
 #: How many jobs of each priority one claim looks at.
 WINDOW = 1000
+
+#: The lookups that select one range of the claim's index.
+type Part = dict[str, datetime | UUID]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,11 +41,10 @@ class PausedNames:
     names: tuple[str, ...]
     windows: dict[int, Window]
 
-    def parts(self, due: QuerySet[Job], priority: int) -> Iterator[QuerySet[Job]]:
-        """Yield those among a priority's due jobs that a claim may take, in order, in parts."""
+    def parts(self, priority: int) -> Iterator[Part]:
+        """Yield the parts of a priority's window, in order."""
         window = self.windows[priority]
-        for part in _parts(due, window.after, window.end):
-            yield part.exclude(name__in=self.names)
+        return _parts(window.after, window.end)
 
     def past(self) -> tuple[Place, ...]:
         """Return how far a claim has come that took all it could in these windows."""
@@ -70,27 +73,27 @@ def look(
 def _end(due: QuerySet[Job], priority: int, after: Place | None) -> Place | None:
     """Return the last place of the window behind another one; None if the due jobs end before."""
     room = WINDOW
-    for part in _parts(due, after, None):
-        places = part.order_by(by_instant("due_at"), "pk").values_list("due_at", "pk")
+    for part in _parts(after, None):
+        places = due.filter(**part).order_by(by_instant("due_at"), "pk").values_list("due_at", "pk")
         for at, job_id in places[room - 1 : room]:
             return Place(priority, to_utc(at), job_id)
         room -= places[:room].count()
     return None
 
 
-def _parts(jobs: QuerySet[Job], after: Place | None, end: Place | None) -> Iterator[QuerySet[Job]]:
+def _parts(after: Place | None, end: Place | None) -> Iterator[Part]:
     """Yield what lies behind a place and up to another, in order, each part one range of the claim's index.
 
     Many jobs may have come due at the same instant, so an instant alone is no place; and comparisons of
     rows, or an OR in their stead, are no range of an index everywhere.
     """
-    between = jobs
+    between: Part = {}
     if after and end and after.due_at == end.due_at:
-        yield jobs.filter(due_at=after.due_at, pk__gt=after.job_id, pk__lte=end.job_id)
+        yield {"due_at": after.due_at, "pk__gt": after.job_id, "pk__lte": end.job_id}
         return
     if after:
-        yield jobs.filter(due_at=after.due_at, pk__gt=after.job_id)
-        between = between.filter(due_at__gt=after.due_at)
-    yield between.filter(due_at__lt=end.due_at) if end else between
+        yield {"due_at": after.due_at, "pk__gt": after.job_id}
+        between = {"due_at__gt": after.due_at}
+    yield between | {"due_at__lt": end.due_at} if end else between
     if end:
-        yield jobs.filter(due_at=end.due_at, pk__lte=end.job_id)
+        yield {"due_at": end.due_at, "pk__lte": end.job_id}

@@ -1,10 +1,9 @@
 """Claims jobs: picks rows, then takes them with a guarded UPDATE, which is safe even without row locks."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from datetime import datetime
 from functools import cache
-from itertools import chain
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -18,12 +17,13 @@ from django_backwave.models import Job, Lease
 from django_backwave.models.fields import by_instant
 from django_backwave.models.job import JSON_COLUMNS
 from django_backwave.models.readable import stored_type
-from django_backwave.store.database import clock
+from django_backwave.store.database import clock, compiled
+from django_backwave.store.database.compiled import Statement, selecting
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import unlocked, writing
 from django_backwave.store.ends import cancel_late
 from django_backwave.store.orders import Order, Taken, priorities, ready_jobs
-from django_backwave.store.paused_names import PausedNames
+from django_backwave.store.paused_names import Part
 from django_backwave.store.unreadable import require
 
 
@@ -76,22 +76,31 @@ def may_wait(failures: int, max_attempts: int, expires_at: datetime | None) -> b
 
 def _pick(order: Order, at: datetime, using: str) -> list[Pick]:
     picked: dict[UUID, Pick] = {}
-    for due in chain.from_iterable(_due(queue, at, using, order.among) for queue in order.queues):
-        room = due.order_by(by_instant("due_at"), "pk")[: order.limit - len(picked)]
-        picks = (Pick.of(row, at) for row in unlocked(room, using=using).values_list(*SELECTED))
-        picked |= {pick.job.job_id: pick for pick in picks}
+    without = order.among.names if order.among else ()
+    for queue, priority, part in _ranges(order, using):
+        rows = _lock_due(queue, priority, at, part, without, room=order.limit - len(picked), using=using)
+        picked |= {pick.job.job_id: pick for pick in (Pick.of(row, at) for row in rows)}
         if len(picked) == order.limit:
             break
     return list(picked.values())
 
 
-def _due(queue: str, at: datetime, using: str, among: PausedNames | None) -> Iterator[QuerySet[Job]]:
-    """Yield a queue's due jobs, priority by priority, or in smaller parts while names are paused."""
-    for priority in among.windows if among else priorities(queue, using):
-        due = ready_jobs(using).filter(
-            queue=queue, priority=priority, due_at__lte=at, attempt__lt=LAST_ATTEMPT
-        )
-        yield from among.parts(due, priority) if among else (due,)
+def _ranges(order: Order, using: str) -> Iterator[tuple[str, int, Part]]:
+    """Yield where to look: each priority of each queue, in smaller parts while names are paused."""
+    among = order.among
+    for queue in order.queues:
+        for priority in among.windows if among else priorities(queue, using):
+            for part in among.parts(priority) if among else [{}]:
+                yield queue, priority, part
+
+
+@compiled.once
+def _lock_due(
+    queue: str, priority: int, at: datetime, part: Part, without: Collection[str], *, room: int, using: str
+) -> Statement:
+    due = ready_jobs(using).filter(queue=queue, priority=priority, due_at__lte=at, attempt__lt=LAST_ATTEMPT)
+    first = due.filter(**part).exclude(name__in=without).order_by(by_instant("due_at"), "pk")[:room]
+    return selecting(unlocked(first, using=using).values_list(*SELECTED))
 
 
 def lease_jobs(
