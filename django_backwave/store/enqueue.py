@@ -1,7 +1,7 @@
 """Enqueue: plain inserts on the jobs' connection, in whatever transaction the caller has open (G1)."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from datetime import datetime
 from typing import Any, NamedTuple
 
@@ -17,7 +17,7 @@ from django_backwave.models import Job, Tag
 from django_backwave.store.database import clock, compiled, notify
 from django_backwave.store.database.compiled import Statement, inserting
 from django_backwave.store.database.failpoint import passing
-from django_backwave.store.database.locking import is_postgres, writing
+from django_backwave.store.database.locking import Moved, is_postgres, writing
 from django_backwave.store.database.transactions import (
     committing,
     dispose_statement,
@@ -69,16 +69,14 @@ def insert_many(jobs: Sequence[NewJob], *, using: str, now: datetime | None = No
 def insert_children(jobs: Sequence[NewJob], *, using: str, now: datetime | None = None) -> Written:
     """Insert jobs that come after the same parents, all or none.
 
-    Raises InvalidJob for a parent that does not exist, and leaves the caller's transaction usable then.
+    Raises InvalidJob for a parent that does not exist. The caller's transaction stays usable in any case.
     """
     refuse_foreign_transaction(using)
     at = _time_for(jobs, using, now)
-    with writing(using, savepoint=False):
-        try:
-            return write(jobs, at, wakes=True, using=using)
-        except InvalidJob as error:
-            refusal = error  # it has left nothing to roll back
-    raise refusal
+    with suppress(Moved), writing(using):  # a parent is seldom claimed just now, so save a second savepoint
+        return write(jobs, at, wakes=True, savepoint=False, using=using)
+    with writing(using):
+        return write(jobs, at, wakes=True, using=using)
 
 
 def _time_for(jobs: Sequence[NewJob], using: str, now: datetime | None) -> clock.When:
@@ -93,12 +91,15 @@ def _time_for(jobs: Sequence[NewJob], using: str, now: datetime | None) -> clock
     return at
 
 
-def write(jobs: Sequence[NewJob], at: clock.When, *, wakes: bool, using: str) -> Written:
+def write(
+    jobs: Sequence[NewJob], at: clock.When, *, wakes: bool, savepoint: bool = True, using: str
+) -> Written:
     """Insert jobs with their tags and latches in the open transaction. All must have the same parents.
 
     ``wakes``: whether to wake idle workers for those that are due. Several jobs need a real instant.
+    Without a ``savepoint`` of its own around the parents' locks it may raise Moved.
     """
-    if jobs and jobs[0].after and shut.for_new(jobs, using=using):
+    if jobs and jobs[0].after and shut.for_new(jobs, savepoint=savepoint, using=using):
         jobs = [job._replace(state=WAITING) for job in jobs]
     if len(jobs) == 1 or not isinstance(at, datetime):
         [job] = jobs

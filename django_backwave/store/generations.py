@@ -20,7 +20,7 @@ from django_backwave.instants import to_utc
 from django_backwave.models import Attempt, Job, Key
 from django_backwave.store.database import compiled
 from django_backwave.store.database.compiled import Statement, loading, selecting
-from django_backwave.store.database.locking import NOBODY, unlocked, waiting
+from django_backwave.store.database.locking import NOBODY, Moved, unlocked, waiting
 from django_backwave.store.tags import any_tag
 
 #: Keys or jobs per statement.
@@ -115,10 +115,6 @@ def _last_without_others(job_id: UUID, queue: str, key: str, *, using: str) -> S
     others = jobs.filter(state__in=UNFINISHED).exclude(pk=job_id)
     last = Job.objects.using(using).filter(~Exists(others), pk=job_id).readable()
     return loading(last.annotate(a_tag=any_tag()))
-
-
-class Moved(Exception):
-    """A job that was to be held has been claimed."""
 
 
 def hold(job_ids: Collection[UUID], using: str, *, savepoint: bool) -> bool:

@@ -37,7 +37,7 @@ from django_backwave.store import generations
 from django_backwave.store.database import clock, compiled, held_keys
 from django_backwave.store.database.compiled import Statement, inserting
 from django_backwave.store.database.failpoint import passing
-from django_backwave.store.database.locking import unlocked, waiting, writing
+from django_backwave.store.database.locking import Moved, unlocked, waiting, writing
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.ends import cancel_late
 from django_backwave.store.enqueue import refuse_foreign_transaction, refuse_never_due, wake, work_of, write
@@ -92,7 +92,7 @@ def enqueue(
     """
     refuse_foreign_transaction(using)
     while True:
-        with suppress(generations.Moved), writing(using):
+        with suppress(Moved), writing(using):
             rows, at = _locked_rows(jobs, using, now)
             refuse_never_due(jobs, at)
             passing("key: row locked")

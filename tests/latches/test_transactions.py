@@ -3,12 +3,12 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from django.db import connections, transaction
+from django.db import DatabaseError, connection, connections, transaction
 
 from django_backwave import JobState, operations
 from django_backwave.core.latches import ARMED, IfFailed, Parent
 from django_backwave.exceptions import InvalidJob
-from django_backwave.models import Job
+from django_backwave.models import Job, Latch
 from django_backwave.store import retention
 from django_backwave.store.database import failpoint
 from django_backwave.store.enqueue import insert_children
@@ -259,3 +259,21 @@ def test_a_child_that_comes_during_its_parents_requeue_waits(how, first):
     finish(parent)
 
     assert Job.objects.filter(state=JobState.READY).count() == 1
+
+
+def test_an_error_of_the_database_in_a_childs_enqueue_leaves_the_transaction_usable():
+    def refuses():
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT * FROM no_such_table")
+
+    with transaction.atomic():
+        parent = one()
+        failpoint.arm("enqueue: row written", refuses)
+        try:
+            with pytest.raises(DatabaseError):
+                one(parent)
+        finally:
+            failpoint.disarm()
+
+    assert list(Job.objects.values_list("latching", flat=True)) == [None]
+    assert not Latch.objects.exists()

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from django_backwave.store.latches import rows
+from django_backwave.store.latches import rows, shut
 from tests.simulation.faults import Plan
 from tests.simulation.graph import CANCELLED, READY, WAITING
 from tests.simulation.runs import run
@@ -27,6 +27,10 @@ def free_all(ids, at, using):
     rows.jobs(ids, using).filter(state=WAITING).update(state=READY)
 
 
+def flag_nobody(ids, latches, *, using, real=shut._flag_some):
+    real([], latches, using=using)
+
+
 @pytest.mark.extra
 @pytest.mark.only_on("sqlite")
 @pytest.mark.parametrize(
@@ -35,7 +39,7 @@ def free_all(ids, at, using):
         ("latch", "tell._free", free_all),
         ("latch", "shut.for_requeued", lambda *_, **__: None),
         ("latch", "shut.call_back", lambda *_, **__: None),
-        ("liveness", "shut._arm", lambda ids, key_ids, using: ids),
+        ("liveness", "shut._flag_some", flag_nobody),
         ("liveness", "sweep._flag", lambda *_: None),
         ("cancel", "tell.opens", lambda *_: False),
     ],

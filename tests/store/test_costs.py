@@ -109,7 +109,7 @@ class TestEnqueue:
     def test_after_jobs_that_wait(self, parents):
         after = [step.enqueue() for _ in range(parents)]
 
-        with costs(postgres=6, mysql=5, sqlite=5):
+        with costs(postgres=6, mysql=7, sqlite=7):
             child = step.using(after=after).enqueue()
 
         assert child.state is JobState.WAITING

@@ -20,6 +20,10 @@ from django_backwave.store.database.transactions import committing
 NOBODY = UUID(int=0)
 
 
+class Moved(Exception):
+    """A job was claimed while it was being locked. Roll back: PostgreSQL keeps that lock from its worker."""
+
+
 def unlocked[AnyModel: Model](rows: QuerySet[AnyModel], *, using: str) -> QuerySet[AnyModel]:
     """Lock the rows that nobody else has locked, and leave out the others.
 
@@ -73,9 +77,9 @@ def mysql_in_transaction(using: str) -> bool:
 
 
 @contextmanager
-def writing(using: str, *, savepoint: bool = True) -> Iterator[None]:
+def writing(using: str) -> Iterator[None]:
     """Open a transaction (a savepoint inside the caller's) in which job rows are written."""
-    with by_primary_key(using), committing(using, savepoint):
+    with by_primary_key(using), committing(using):
         yield
 
 

@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Collection, Sequence
+from contextlib import nullcontext, suppress
 from itertools import batched, product
 from typing import Any
 from uuid import UUID
@@ -26,7 +27,7 @@ from django_backwave.models import Job, Key, Latch
 from django_backwave.store.database import compiled, held_keys
 from django_backwave.store.database.compiled import Statement, inserting, selecting, updating
 from django_backwave.store.database.failpoint import passing
-from django_backwave.store.database.locking import NOBODY, is_postgres, unlocked, waiting
+from django_backwave.store.database.locking import NOBODY, Moved, is_postgres, unlocked, waiting
 from django_backwave.store.engines import engine
 from django_backwave.store.latches import pins, rows
 
@@ -37,18 +38,18 @@ type KeyIds = dict[UUID, UUID]
 FEW = 8
 
 
-def for_new(children: Sequence[NewJob], *, using: str) -> bool:
+def for_new(children: Sequence[NewJob], *, savepoint: bool, using: str) -> bool:
     """Write the latches of new jobs that share their parents, and return whether the jobs must wait.
 
     A parent that can't be flagged now gets fresh latches, which a worker's sweep announces to it. Raises
-    InvalidJob for a parent that does not exist, and has written nothing then.
+    InvalidJob for a parent that does not exist, and Moved as ``_lock`` does. The caller must roll back then.
     """
     first, child_ids = children[0], [child.id for child in children]
     states, key_ids = _read_parents(first.name, first.after, using)
-    armed = _arm([id for id, state in states.items() if state in PENDING], key_ids, using)
+    pending = [id for id, state in states.items() if state in PENDING]
+    armed = _lock_free_parents(pending, PENDING, key_ids, using, savepoint=savepoint)
     if len(armed) < len(states):
-        with transaction.atomic(using=using):
-            return _latch_to_any(first, child_ids, states, armed, using)
+        return _latch_to_any(first, child_ids, states, armed, using)
     # Locked parents can neither end nor be pruned.
     if len(states) * len(children) <= FEW:
         pairs = product(states, child_ids)
@@ -126,11 +127,6 @@ def _remembered(pruned: Sequence[Parent], using: str) -> dict[UUID, int]:
     return states
 
 
-def _arm(ids: Collection[UUID], key_ids: KeyIds, using: str) -> Collection[UUID]:
-    """Lock the jobs that are free and still wait to run, and return them. They are to be flagged."""
-    return _lock_free_parents(ids, PENDING, key_ids, using)
-
-
 def _flag(ids: Collection[UUID], using: str) -> None:
     for batch in batched(ids, rows.BATCH):
         _flag_some(batch, [], using=using)
@@ -153,7 +149,7 @@ def _still_failed(ids: Collection[UUID], using: str) -> dict[UUID, int]:
 
 
 def _lock_free_parents(
-    ids: Collection[UUID], among: Collection[int], key_ids: KeyIds, using: str
+    ids: Collection[UUID], among: Collection[int], key_ids: KeyIds, using: str, *, savepoint: bool = True
 ) -> dict[UUID, int]:
     """Lock the jobs in these states that nobody holds, each after its key, and return their states.
 
@@ -165,7 +161,7 @@ def _lock_free_parents(
         allowed = held_keys.may_lock([key_ids[id] for id in batch if id in key_ids], using=using)
         free = {key_id for (key_id,) in _lock_free_keys(allowed, using=using)}
         wanted = [id for id in batch if id not in key_ids or key_ids[id] in free]
-        mine |= _lock(wanted, among, unlocked, using)
+        mine |= _lock(wanted, among, unlocked, using, savepoint=savepoint)
     return mine
 
 
@@ -174,21 +170,23 @@ def _lock_free_keys(key_ids: Collection[UUID], *, using: str) -> Statement:
     return selecting(unlocked(Key.objects.using(using).filter(pk__in=key_ids), using=using).values_list("pk"))
 
 
-def _lock(ids: Collection[UUID], among: Collection[int], how: rows.Locking, using: str) -> dict[UUID, int]:
-    """Lock the jobs that are in these states, and return the state of each. Keeps no lock on any other."""
-    if not ids:
-        return {}
-    if not is_postgres(using):
+def _lock(
+    ids: Collection[UUID], among: Collection[int], how: rows.Locking, using: str, *, savepoint: bool = True
+) -> dict[UUID, int]:
+    """Lock the jobs that are in these states, and return the state of each. Keeps no lock on any other.
+
+    For that PostgreSQL needs a ``savepoint``. Without one this raises Moved if it has locked another.
+    """
+    if ids and not is_postgres(using):
         return dict(rows.read_states([*ids, NOBODY], among=tuple(among), how=how, using=using))
-    # PostgreSQL keeps the lock of a job that was claimed just now, unless a savepoint is rolled back.
-    while True:
-        with transaction.atomic(using=using):
+    while ids:
+        with suppress(Moved) if savepoint else nullcontext(), transaction.atomic(using, savepoint):
             states = dict(rows.read_states(ids, how=how, using=using))
             ids = [id for id, state in states.items() if state in among]
-            claimed = len(ids) < len(states)
-            transaction.set_rollback(claimed, using=using)
-        if not claimed:
+            if len(ids) < len(states):
+                raise Moved
             return states
+    return {}
 
 
 def _change(latches: QuerySet[Latch], using: str, *, ended_as: int | None) -> None:
