@@ -43,7 +43,8 @@ def results_of(
     read = read or bool(new[0].after)  # only the row says whether it waits
     # A later call of the same batch may have replaced a new job.
     existing = {end.job_id for end in landed if read or end.admission is not Admission.NEW}
-    rows = monitor.records([end.job for end in landed if end.job], using=using) if len(landed) == 1 else {}
+    # A single enqueue has mostly read its job already.
+    rows = monitor.records([landed[0].job], using=using) if len(landed) == 1 and landed[0].job else {}
     if existing - rows.keys():
         rows = monitor.find_all(existing, using=using)
     found = []

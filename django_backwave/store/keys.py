@@ -35,7 +35,7 @@ from django_backwave.instants import to_utc
 from django_backwave.models import Job, Key, Tag
 from django_backwave.store import generations
 from django_backwave.store.database import clock, compiled, held_keys
-from django_backwave.store.database.compiled import Statement, inserting
+from django_backwave.store.database.compiled import Statement, inserting, updating
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import Moved, unlocked, waiting, writing
 from django_backwave.store.database.upsert import upsert
@@ -191,7 +191,7 @@ def rank(key_id: UUID, using: str) -> bytes:
 
 
 def _end(window: Window | float, start: Any) -> Any:
-    """Return when a key may be forgotten whose last generation was enqueued at ``start``; None: never."""
+    """Return when a key may be forgotten whose last generation began at a ``clock.When``; None: never."""
     if window is Window.FOREVER:
         return None
     return start if isinstance(window, Window) else start + clock.span(window)
@@ -369,7 +369,9 @@ class _Plan:
         using, at = self._using, self._at
         cancel_late(sorted(self._late), at=at, using=using)
         changed = [known.row for known in self._known.values() if known.changed]
-        if changed:
+        if len(changed) == 1:
+            _change(changed[0].pk, {name: getattr(changed[0], name) for name in _CHANGING}, using=using)
+        elif changed:
             upsert(Key, changed, _CHANGING, using=using)
         passing("key: generation noted")
         if self.news:
@@ -386,6 +388,11 @@ class _Plan:
         insert_tags({job_id: job.tags for job_id, job in self.replaced.items() if job.tags}, using=using)
         if wakes:
             wake(self.replaced.values(), using=using)
+
+
+@compiled.once
+def _change(key_id: UUID, values: dict[str, Any], *, using: str) -> Statement:
+    return updating(Key.objects.using(using).filter(pk=key_id), **values)
 
 
 #: The columns of a key that an enqueue may change.

@@ -99,7 +99,7 @@ def in_a_block():
 #: Each way to enqueue, the word in which its fate is decided, and how many jobs it is about.
 WAYS = {
     "plainly": (plainly, INSERT, 1),
-    "tagged": (tagged, b"COMMIT", 1),
+    "tagged": (tagged, INSERT, 1),
     "with a key": (with_a_key, b"COMMIT", 1),
     "many": (many, b"COMMIT", 2),
     "prepared": (prepared, b"COMMIT", 1),

@@ -99,6 +99,12 @@ class TestEnqueue:
 
         assert (again.output, again.worker_ids) == ("done", [WORKER])
 
+    def test_the_next_generation(self):
+        end(start(render.enqueue(1)))
+
+        with costs(postgres=6, mysql=6, sqlite=6):
+            assert render.using(on_conflict="new_generation").enqueue(1).generation == 2
+
     def test_with_the_key_of_a_job_with_tags(self):
         render.using(tags=["urgent"]).enqueue(1)
 

@@ -71,7 +71,7 @@ def shape_of(given: Any, values: list[Any]) -> Hashable:
         return "dict", tuple(given), shapes
     if isinstance(given, models.Expression):
         return shape_of(given.value, values) if isinstance(given, models.Value) else given
-    if not isinstance(given, Collection):
+    if not isinstance(given, Collection) or isinstance(given, bytes):
         raise TypeError(f"a compiled statement takes no value of the type {type(given).__name__}")
     first = next(iter(given), None)
     if not given or isinstance(first, dict):
