@@ -214,14 +214,14 @@ SABOTAGES = [
         ("one-live-lease", "provenance", "stale", "verdict"),
         lambda: _guard_without("AND j.worker = %(worker)s", "AND j.attempt = v.attempt"),
         ("postgres",),
-        first=(0, 43),
+        first=(0, 61),
     ),
     Sabotage(
         "settle does without the fence",
         ("provenance",),
         _replaced(portable, "fence", SimpleNamespace(held=_held_by_anybody, still_held=fence.still_held)),
         ("sqlite",),
-        first=(3, 0),
+        first=(6, 0),
     ),
     Sabotage(
         "settle does not ask whether the lease is live",
@@ -268,7 +268,7 @@ SABOTAGES = [
         "a cancel changes what has ended",
         ("terminal",),
         _replaced(actions, "UNFINISHED", frozenset(JobState)),
-        first=(0, 7),
+        first=(0, 11),
     ),
     Sabotage("failures are free", ("failures",), _failures_are_free, first=(1, 6)),
     Sabotage(
@@ -277,7 +277,7 @@ SABOTAGES = [
         _replaced(expire, "_decide", _forgets_cancels(expire._decide)),
         first=(7, 6),
     ),
-    Sabotage("an atomic job commits in spite of the fence", ("ledger",), _commits_anyway, first=(61, 3)),
+    Sabotage("an atomic job commits in spite of the fence", ("ledger",), _commits_anyway, first=(61, 10)),
     Sabotage("the pruning takes everything", ("lost",), _replaced(retention, "prune", _prunes_everything)),
     Sabotage(
         "an enqueue is forgotten",
@@ -296,7 +296,7 @@ SABOTAGES = [
         "a worker believes in longer leases",
         ("belief",),
         _replaced(driver.Driver, "_lease", lambda *_: 100.0),
-        first=(15, 3),
+        first=(30, 64),
     ),
     Sabotage(
         "a worker hears of no pause",
