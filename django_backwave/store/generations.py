@@ -12,7 +12,8 @@ from typing import NamedTuple
 from uuid import UUID
 
 from django.db import OperationalError, connections, transaction
-from django.db.models import Exists, OuterRef, Q, QuerySet
+from django.db.models import Exists, Func, IntegerField, OuterRef, Q, QuerySet, Subquery
+from django.db.models.lookups import Exact
 
 from django_backwave.core.keys import Standing
 from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, AttemptOutcome, JobState
@@ -112,9 +113,10 @@ def _only_generation(row: Key, at: datetime, using: str) -> Generation | None:
 @compiled.once
 def _last_without_others(job_id: UUID, queue: str, key: str, *, using: str) -> Statement:
     jobs = Job.objects.using(using).filter(queue=queue, key=key)
-    others = jobs.filter(state__in=UNFINISHED).exclude(pk=job_id)
-    last = Job.objects.using(using).filter(~Exists(others), pk=job_id).readable()
-    return loading(last.annotate(a_tag=any_tag()))
+    # Not EXISTS: for a key with many generations PostgreSQL would expect an early match, and walk the table.
+    others = jobs.filter(state__in=UNFINISHED).exclude(pk=job_id).values(n=Func("pk", function="COUNT"))
+    last = Job.objects.using(using).filter(Exact(Subquery(others, IntegerField()), 0), pk=job_id)
+    return loading(last.readable().annotate(a_tag=any_tag()))
 
 
 def hold(job_ids: Collection[UUID], using: str, *, savepoint: bool) -> bool:

@@ -81,6 +81,7 @@ def assert_quick(call, *indexes, most=60):
         assert not [node for node in scans if node["Relation Name"] in TABLES], sql
         assert buffers(root) < most, (buffers(root), sql)
         used |= {node["Index Name"] for node in nodes(root) if "Index Name" in node}
+        used |= {name for node in nodes(root) for name in node.get("Conflict Arbiter Indexes", ())}
     assert set(indexes) <= used, used
 
 
@@ -149,6 +150,20 @@ class TestPostgres:
         job_id = land().job_id
         cancel([job_id], using="default", now=NOW)
         assert_quick(lambda: keys.remember_outcomes([job_id], using="default"), KEY, JOB)
+
+    @pytest.mark.extra
+    def test_a_key_that_fills_the_table_is_not_looked_for_row_by_row(self):
+        """A planner that expects a match in every few rows may walk the table for the first one."""
+        land()
+        with connection.cursor() as cursor:
+            cursor.execute(
+                f"UPDATE {TABLES[0]} SET key = 'k', queue = 'default' WHERE state = %s AND key ~ '[234]$'",  # noqa: S608
+                [JobState.SUCCEEDED.value],
+            )
+            cursor.execute(f"UPDATE {TABLES[0]} SET queue = 'default'")  # noqa: S608
+            cursor.execute(f"ANALYZE {TABLES[0]}")
+
+        assert_quick(enqueue, "backwave_unfinished_key", JOB)
 
 
 @on_sqlite
