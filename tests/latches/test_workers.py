@@ -18,8 +18,9 @@ from django_backwave.models import Job, Worker
 from django_backwave.store.database import clock
 from tests.factories import report, send
 from tests.latches.handlers import doomed, total
-from tests.latches.support import claim, end, many, one, states, sweep
+from tests.latches.support import claim, end, many, one, start, states, sweep
 from tests.processes import wait_until
+from tests.store.test_plans import nodes, plan, sent_by
 from tests.worker import support
 from tests.worker.support import SHORT_LEASE, outcomes, read, run_worker, started, wait_for_state
 
@@ -131,3 +132,20 @@ def test_telling_one_child_reads_no_other_latches():
     assert [
         line for line in plans if re.search(r"^SCAN|Removed by Filter: \d{3}|actual.* rows=\d{3}", line)
     ] == []
+
+
+@pytest.mark.only_on("postgres")
+def test_freeing_one_child_walks_no_other_waiting_jobs_by_old_statistics():
+    many(1000, queue_name="others")
+    with connection.cursor() as cursor:
+        cursor.execute("ANALYZE django_backwave_job")  # while none waits
+    one(parent := one())
+    many(1000, one())
+    job = start(parent)
+
+    with transaction.atomic():
+        sent = [each for each in sent_by(lambda: end(job)) if each[0].startswith(("SELECT", "UPDATE"))]
+        used = {node.get("Index Name") for each in sent for node in nodes(plan(*each))}
+
+    assert "django_backwave_job_pkey" in used
+    assert "backwave_waiting" not in used

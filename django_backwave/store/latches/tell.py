@@ -14,7 +14,7 @@ from django.db.models import Expression, Q
 from django.db.models.functions import Greatest
 
 from django_backwave.core.latches import ARMED, OWED, concerned, opens
-from django_backwave.core.states import READY, SUCCEEDED, JobState
+from django_backwave.core.states import READY, SUCCEEDED, WAITING, JobState
 from django_backwave.models import Latch
 from django_backwave.store import ends
 from django_backwave.store.database import clock, compiled, notify
@@ -167,7 +167,10 @@ def _open(pks: Collection[int], state: int, paid: Collection[UUID], *, using: st
 
 
 def _free(child_ids: Collection[UUID], at: Expression, using: str) -> None:
-    free = {pk: queue for pk, queue, latch in _holding(child_ids, using=using) if latch is None}
+    found = _children(child_ids, using=using)
+    free = {
+        pk: queue for pk, queue, state, lane, latch in found if (state, lane, latch) == (WAITING, None, None)
+    }
     if free:
         queues = set(free.values())
         payload = queues.pop() if len(queues) == 1 else notify.ANYWHERE
@@ -175,16 +178,17 @@ def _free(child_ids: Collection[UUID], at: Expression, using: str) -> None:
 
 
 @compiled.once
-def _holding(ids: Collection[UUID], *, using: str) -> Statement:
-    waiting = rows.jobs(ids, using).filter(rows.AFTER_OTHERS)
-    return selecting(waiting.values_list("pk", "queue", rows.any_of(rows.shut(using), "child_id")))
+def _children(ids: Collection[UUID], *, using: str) -> Statement:
+    # No condition on the state: by old statistics PostgreSQL would walk the index of all waiting jobs.
+    holds = rows.any_of(rows.shut(using), "child_id")
+    return selecting(rows.jobs(ids, using).values_list("pk", "queue", "state", "lane", holds))
 
 
 @compiled.once
 def _make_ready(ids: Collection[UUID], at: Expression, payload: str | None, *, using: str) -> Statement:
-    """Make waiting jobs ready, due from now on at the earliest. With a ``payload`` it wakes workers."""
+    """Make locked jobs ready, due from now on at the earliest. With a ``payload`` it wakes workers."""
     due_at = Greatest("due_at", at if payload is None else notify.NotifyingInstant(payload, at))
-    return updating(rows.jobs(ids, using).filter(rows.AFTER_OTHERS), state=READY, due_at=due_at)
+    return updating(rows.jobs(ids, using), state=READY, due_at=due_at)
 
 
 def grouped[Item, Key](pairs: Iterable[tuple[Item, Key]]) -> dict[Key, list[Item]]:
