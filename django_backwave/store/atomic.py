@@ -48,7 +48,8 @@ class _Turn:
         while not self._lock.acquire(timeout=ASK_EVERY):
             waits()
         try:
-            time.sleep(max(0.0, self._free_until - clock.monotonic()))
+            # At most GAP: a test may have frozen the clock at a time far ahead.
+            time.sleep(min(GAP, max(0.0, self._free_until - clock.monotonic())))
             begun = clock.monotonic()
             try:
                 yield

@@ -362,7 +362,8 @@ def test_a_lease_that_ran_out_within_is_still_ours():
 
 @pytest.mark.only_on("sqlite")
 @pytest.mark.parametrize(
-    ("took", "later", "pause"), [(0.01, 0.0, 0.01), (9.0, 0.0, GAP), (9.0, 0.05, GAP - 0.05)]
+    ("took", "later", "pause"),
+    [(0.01, 0.0, 0.01), (9.0, 0.0, GAP), (9.0, 0.05, GAP - 0.05), (0.0, -90.0, GAP)],
 )
 def test_between_two_atomic_jobs_the_database_is_free_for_a_while(monkeypatch, took, later, pause):
     """Who waits for the lock elsewhere looks only now and then, and would find it taken each time."""
