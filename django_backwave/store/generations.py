@@ -83,7 +83,7 @@ def read(rows: Sequence[Key], at: datetime, using: str) -> dict[UUID, list[Gener
     # An attempt that outlived its worker may have started without a heartbeat recording that.
     begun = Q(started_at__isnull=False) | Q(outcome__in=(AttemptOutcome.ABANDONED, AttemptOutcome.RELEASED))
     begun_before = Exists(Attempt.objects.using(using).filter(begun, job_id=OuterRef("pk")))
-    found: defaultdict[UUID, dict[UUID, Generation]] = defaultdict(dict)
+    found: defaultdict[tuple[str, str | None], dict[UUID, Generation]] = defaultdict(dict)
     for batch in batched(rows, BATCH):
         jobs = Job.objects.using(using).annotate(begun_before=begun_before)
         jobs = jobs.defer("payload", "output", "headers", "progress")
@@ -92,10 +92,10 @@ def read(rows: Sequence[Key], at: datetime, using: str) -> dict[UUID, list[Gener
         either = of_keys((row.queue, row.key) for row in batch)
         for job in jobs.filter(either, state__in=UNFINISHED).union(last, all=True):
             begun_now = job.started_at is not None or job.begun_before
-            found[Key.id_of(job.queue, job.key or "")][job.pk] = Generation.of(job, at, started=begun_now)
+            found[job.queue, job.key][job.pk] = Generation.of(job, at, started=begun_now)
     return {
-        key: sorted(generations.values(), key=lambda generation: -generation.number)
-        for key, generations in found.items()
+        row.pk: sorted(found[row.queue, row.key].values(), key=lambda generation: -generation.number)
+        for row in rows
     }
 
 

@@ -25,6 +25,7 @@ from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.operate.adjust import change
 from django_backwave.store.retention import prune
 from django_backwave.worker import pump
+from tests.api.keyed import Size
 from tests.app.models import Invoice
 from tests.factories import FAILED, LEASE, NOW, SUCCEEDED, WORKER, after, claim, report, row, send
 from tests.store.generations import (
@@ -798,3 +799,13 @@ def test_the_rows_of_many_generations_are_not_read():
     finally:
         post_init.disconnect(count, sender=Job)
     assert rows == [30]
+
+
+@pytest.mark.parametrize("keys_at_once", [["a"], ["a", "b"]])
+def test_a_queue_that_is_an_enum_member_finds_its_generations(keys_at_once):
+    def batch():
+        return [keyed(key, queue=Size.LARGE, on_conflict="replace") for key in keys_at_once]
+
+    enqueue(*batch())
+
+    assert enqueue(*batch()) == [(REPLACE, 1)] * len(keys_at_once)
