@@ -101,3 +101,8 @@ def __getattr__(name: str) -> Any:
     value = getattr(import_module(_HOMES[name]), name)
     globals()[name] = value
     return value
+
+
+def __dir__() -> list[str]:
+    """List the public names, loaded or not. Each of them loads without settings, as ``help()`` needs."""
+    return [*__all__, *(name for name in globals() if name.startswith("__"))]

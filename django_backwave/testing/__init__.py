@@ -6,6 +6,7 @@ and is imported before the settings are read.
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -52,3 +53,13 @@ def __getattr__(name: str) -> Any:
     value = getattr(import_module(_HOMES[name]), name)
     globals()[name] = value
     return value
+
+
+def __dir__() -> list[str]:
+    """List the public names once Django has loaded the models, which most of them import.
+
+    ``help()`` and tools such as freezegun fetch every listed name. They would fail in a project without this
+    app, where pytest still imports this package for its plugin.
+    """
+    loadable = __all__ if "django_backwave.models" in sys.modules else []
+    return [*loadable, *(name for name in globals() if name.startswith("__"))]
