@@ -59,6 +59,26 @@ def put(
     """Store a schedule for a job or a job name, or change it. Return whether anything changed.
 
     The same definition again writes nothing. Raises InvalidSchedule or ForeignTransaction before any write.
+
+    Args:
+        name: The schedule's name.
+        task: The job, or its job name. It keeps the options of its ``@job``; ``using()`` is refused.
+        when: Five crontab fields, such as "0 3 * * *", or a timedelta of at least 1 second.
+        tz: The time zone of the crontab fields. Default: TIME_ZONE.
+        args: The job's positional arguments.
+        kwargs: The job's keyword arguments.
+        occurrence: The parameter that gets the scheduled time: "at" for ISO 8601 text, or "day:%Y-%m-%d"
+            for a ``strftime`` format. Default: none.
+        overlap: Whether to enqueue a job while the last one is unfinished.
+        catch_up: How many of the occurrences missed in an outage get a job, up to 1,000. More than 1 needs
+            ``overlap``, or a job with a key.
+        actor: Who asks, for the Action that records the change.
+
+    Example:
+        >>> @job
+        ... def send_digest(customer_id): ...
+        >>> schedules.put("digest-7", send_digest, "0 7 * * mon", tz="Europe/Berlin", args=[7])
+        True
     """
     from django_backwave.store.database import clock
     from django_backwave.store.operate import schedules as store
@@ -85,7 +105,16 @@ def put(
 
 
 def remove(name: str, *, actor: str = "") -> bool:
-    """Remove a stored schedule, and return whether there was one. Jobs that it has made stay."""
+    """Remove a stored schedule, and return whether there was one. Jobs that it has made stay.
+
+    Args:
+        name: The schedule's name.
+        actor: Who asks, for the Action that records the change.
+
+    Example:
+        >>> schedules.remove("nightly-report", actor="ana")
+        True
+    """
     from django_backwave.store.operate import schedules as store
 
     with naming(name):
@@ -98,7 +127,15 @@ def upcoming(
 ) -> list[datetime]:
     """Return the next occurrences of a time, in its zone. Raises InvalidSchedule with a text for forms.
 
-    A time with ``H`` needs the ``name`` of its schedule.
+    Args:
+        when: Five crontab fields, such as "0 3 * * *", or a timedelta of at least 1 second.
+        tz: The time zone of the crontab fields. Default: TIME_ZONE.
+        count: How many occurrences to return.
+        name: The schedule's name. Only a time with ``H`` needs it.
+
+    Example:
+        >>> [f"{at:%a %H:%M}" for at in schedules.upcoming("30 7 * * mon", tz="Europe/Berlin", count=2)]
+        ['Mon 07:30', 'Mon 07:30']
     """
     with naming(name):
         name = None if name is None else check_schedule_name(name)
@@ -106,7 +143,18 @@ def upcoming(
 
 
 def override(name: str, when: str | timedelta, *, tz: str | tzinfo | None = None, actor: str = "") -> bool:
-    """Give a schedule another time, by default in its own zone. Return whether anything changed."""
+    """Give a schedule another time, which outlasts deploys and ``put``. Return whether anything changed.
+
+    Args:
+        name: The schedule's name.
+        when: Five crontab fields, such as "0 3 * * *", or a timedelta of at least 1 second.
+        tz: The time zone of the crontab fields. Default: the schedule's own, or else TIME_ZONE.
+        actor: Who asks, for the Action that records the change.
+
+    Example:
+        >>> schedules.override("nightly-report", "0 5 * * *", actor="ana")
+        True
+    """
     from django_backwave.store.operate import schedules as store
 
     row = find(name).row
@@ -119,28 +167,69 @@ def override(name: str, when: str | timedelta, *, tz: str | tzinfo | None = None
 
 
 def take_back(name: str, *, actor: str = "") -> bool:
-    """End an override, and return whether there was one."""
+    """End an override, and return whether there was one.
+
+    Args:
+        name: The schedule's name.
+        actor: Who asks, for the Action that records the change.
+
+    Example:
+        >>> changed = schedules.override("nightly-report", "0 5 * * *")
+        >>> schedules.take_back("nightly-report", actor="ana")
+        True
+    """
     from django_backwave.store.operate import schedules as store
 
     return store.override(find(name).row, None, actor=actor, using=jobs_database())
 
 
 def pause(name: str, *, actor: str = "") -> bool:
-    """Stop a schedule from making jobs. Return False if it was paused already."""
+    """Stop a schedule from making jobs. Return False if it was paused already.
+
+    Args:
+        name: The schedule's name.
+        actor: Who asks, for the Action that records the change.
+
+    Example:
+        >>> schedules.pause("nightly-report", actor="ana")
+        True
+    """
     from django_backwave.store.operate import schedules as store
 
     return store.set_paused(find(name).row, True, actor=actor, using=jobs_database())
 
 
 def resume(name: str, *, actor: str = "") -> bool:
-    """End a pause, whose occurrences are not made up for. Return False if it was not paused."""
+    """End a schedule's pause; the occurrences during it get no jobs. Return False if it was not paused.
+
+    Args:
+        name: The schedule's name.
+        actor: Who asks, for the Action that records the change.
+
+    Example:
+        >>> changed = schedules.pause("nightly-report")
+        >>> schedules.resume("nightly-report", actor="ana")
+        True
+    """
     from django_backwave.store.operate import schedules as store
 
     return store.set_paused(find(name).row, False, actor=actor, using=jobs_database())
 
 
 def run_now(name: str, *, actor: str = "") -> JobResult:
-    """Enqueue a schedule's job now, even during a pause. If a job stands in the way, return that one."""
+    """Enqueue a schedule's job now, even during a pause, and return its result.
+
+    If the job's key has a job already, such as the schedule's unfinished last one, that job is returned.
+
+    Args:
+        name: The schedule's name.
+        actor: Who asks, for the Action that records the change.
+
+    Example:
+        >>> result = schedules.run_now("nightly-report", actor="ana")
+        >>> result.created, result.state.label
+        (True, 'ready')
+    """
     from django_backwave.client.key_results import results_of
     from django_backwave.store.operate import schedules as store
 
@@ -159,7 +248,17 @@ def run_now(name: str, *, actor: str = "") -> JobResult:
 
 
 def why(name: str, *, using: str | None = None) -> ScheduleAnswer:
-    """Return why a schedule makes no job now, and what to do about it."""
+    """Return why a schedule makes no job now, and what to do about it.
+
+    Args:
+        name: The schedule's name.
+        using: The database alias. Default: the jobs' database.
+
+    Example:
+        >>> changed = schedules.pause("nightly-report")
+        >>> schedules.why("nightly-report").reasons[0].code
+        'schedule-paused'
+    """
     from django_backwave.store.reads.schedules import Survey
     from django_backwave.store.reads.why import collecting
 

@@ -34,11 +34,35 @@ def publish(
     using: str | None = None,
     **properties: Unpack[Properties],
 ) -> str:
-    """Send a message if and only if the caller's transaction commits, and return its id.
+    """Send a message to RabbitMQ if and only if the caller's transaction commits, and return its id.
 
-    Messages of one ``sequence`` arrive in the order of their commits, and their transactions wait for each
-    other. ``using`` is the database of the transaction, if that is not the jobs'. Raises InvalidMessage or
-    ForeignTransaction before any SQL.
+    The call only writes to the database; a worker sends the message, possibly twice with the same id. Raises
+    InvalidMessage or ForeignTransaction before any SQL.
+
+    Args:
+        exchange: The exchange. With "", the routing key names a broker queue.
+        routing_key: The routing key.
+        body: A JSON value; a string for another ``content_type``; or bytes, which go out as they are.
+        sequence: Messages with the same sequence arrive in the order of their commits, and their
+            transactions wait for each other. Default: any order.
+        using: The database alias of your transaction. Default: the jobs' database.
+        type: The message's type, for its receiver.
+        headers: A dict of JSON values.
+        content_type: The body's media type. Default: "application/json".
+        content_encoding: "gzip" or "deflate" compresses JSON or text. For bytes it only describes them.
+        correlation_id: Ties a reply to its request: a string, a whole number or a UUID.
+        reply_to: The broker queue for a reply.
+        priority: From 0 to 255, for broker queues with priorities.
+        expiration: How long it may wait in a broker queue: seconds or a timedelta. Default: no limit.
+        mandatory: Whether sending fails if the message reaches no broker queue. Default: True.
+
+    Example:
+        >>> from django.db import transaction
+        >>> with transaction.atomic():
+        ...     message_id = publish("orders", "order.paid", {"order": 7})
+        >>> [message] = run_jobs()[0].messages  # in production, a worker sends it
+        >>> message.routing_key, message.body
+        ('order.paid', {'order': 7})
     """
     with Enqueuing() as told:
         using, id, shared = _database(using), new_id(), outbound.properties(properties)
@@ -73,9 +97,19 @@ async def apublish(
 def publish_many(
     messages: Iterable[tuple[str, str, Any]], *, using: str | None = None, **properties: Unpack[Properties]
 ) -> list[str]:
-    """Publish each ``(exchange, routing_key, body)``, all or none, and return their ids in order.
+    """Publish many messages, all or none, and return their ids in order.
 
-    They travel in few jobs, which is several times as fast. They may arrive in any order.
+    Up to 1,000 share one job, which is several times as fast as ``publish``. They may arrive in any order.
+
+    Args:
+        messages: One ``(exchange, routing_key, body)`` for each message.
+        using: The database alias of your transaction. Default: the jobs' database.
+        **properties: The options of ``publish`` except ``sequence``, for all of the messages.
+
+    Example:
+        >>> ids = publish_many([("orders", "order.paid", {"order": order_id}) for order_id in (7, 8)])
+        >>> [message.body for message in run_jobs()[0].messages]
+        [{'order': 7}, {'order': 8}]
     """
     with Enqueuing() as told:
         using, shared = _database(using), outbound.properties(properties)

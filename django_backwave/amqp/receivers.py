@@ -116,8 +116,26 @@ def on_message[Function: Handler](
 ) -> Callable[[Function], Function]:
     """Make a function the handler of a broker queue. What it writes to ``using`` happens once (G17).
 
-    ``message_id`` returns a message's id, in place of the sender's. ``max_attempts`` and ``backoff`` are for
-    the job that a failed message becomes; ``timeout`` is for that job and for the consumer's call.
+    Write it in an app's jobs.py; ``manage.py backwave_consume`` calls it with each Message. A message whose
+    handler fails becomes a job, which workers try again.
+
+    Args:
+        queue: The name of the broker queue.
+        using: The alias of the database that the handler writes to. Default: the jobs' database.
+        message_id: A function that returns a message's id, to recognise copies. Default: the sender's id.
+        max_attempts: How many failures dead-letter the job of a failed message.
+        backoff: The delay after a failure of that job.
+        timeout: Seconds or a timedelta for one call, in the consumer and in that job. Default: no limit.
+
+    Example:
+        >>> from django_backwave.testing import assert_enqueued, receive
+        >>> @on_message("payments")
+        ... def book(message):
+        ...     send_receipt.enqueue(message.body["order"])
+        >>> receive(book, {"order": 7})  # in production, the consumer calls it
+        True
+        >>> assert_enqueued(send_receipt).args
+        [7]
     """
     remedy = 'Write @on_message("payments").'
     checked_word(queue, "The broker queue of @on_message", BROKER_QUEUE_LENGTH, remedy)

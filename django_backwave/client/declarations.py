@@ -50,7 +50,27 @@ def schedule(
 ) -> Schedule:
     """Declare that workers enqueue a task at regular times. Call it at the top level of an app's jobs.py.
 
-    docs/schedules.md describes the arguments. Raises InvalidSchedule.
+    At run time, use ``schedules.put`` instead. Raises InvalidSchedule.
+
+    Args:
+        task: The job, also with options: ``sync_stock.using(priority=10)``.
+        when: Five crontab fields, such as "0 3 * * *", or a timedelta of at least 1 second.
+        tz: The time zone of the crontab fields. Default: TIME_ZONE.
+        args: The job's positional arguments.
+        kwargs: The job's keyword arguments.
+        name: The schedule's name. Default: the job name, so a job's second schedule needs one.
+        occurrence: The parameter that gets the scheduled time: "at" for ISO 8601 text, or "day:%Y-%m-%d"
+            for a ``strftime`` format. Default: none.
+        overlap: Whether to enqueue a job while the last one is unfinished.
+        catch_up: How many of the occurrences missed in an outage get a job, up to 1,000. More than 1 needs
+            ``overlap``, or a job with a key.
+
+    Example:
+        >>> @job
+        ... def build_report(day): ...
+        >>> weekly = schedule(build_report, "0 6 * * mon", tz="Europe/Berlin", occurrence="day:%Y-%m-%d")
+        >>> [f"{at:%a %H:%M}" for at in weekly.upcoming(2)]
+        ['Mon 06:00', 'Mon 06:00']
     """
     origin, own = _origin(), task_to_schedule(task)
     name = own.job_name if name is None else name

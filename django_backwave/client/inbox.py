@@ -17,7 +17,23 @@ def first_time(source: str, message_id: str | int | UUID, *, using: str | None =
     """Remember a message in the open transaction, and return whether it is new (G17).
 
     It waits while another transaction has the same message. Raises NotAtomic outside a transaction on
-    ``using``, which is the jobs' database unless given.
+    ``using``.
+
+    Args:
+        source: Who sent the message, such as "stripe". Each source has its own ids.
+        message_id: The sender's id of the message: a string, a whole number or a UUID.
+        using: The database alias of the transaction. Default: the jobs' database.
+
+    Example:
+        >>> from django.db import transaction
+        >>> @transaction.atomic
+        ... def on_payment(event_id, order_id):
+        ...     if not first_time("stripe", event_id):
+        ...         return "a copy"
+        ...     send_receipt.enqueue(order_id)
+        ...     return "new"
+        >>> on_payment("evt_1", 7), on_payment("evt_1", 7)
+        ('new', 'a copy')
     """
     from django_backwave.store import inbox  # this module may load before the models
 

@@ -104,7 +104,7 @@ class Enqueuing:
             _async_call.set(None)  # hooks and receivers may enqueue, too
 
     def sends(self, using: str, prepared: Prepared) -> None:
-        """Return what is now sent, and where to."""
+        """Record the database and the enqueues that are about to be sent, for the receipt and for errors."""
         if self._call is not None:
             self._call.sends(prepared)
         self._connection, self._prepared = connections[using], prepared
@@ -206,12 +206,25 @@ def atomic[F: Callable[..., Any]](using: F) -> F: ...
 @overload
 def atomic(using: str | None = None, savepoint: bool = True, durable: bool = False) -> _Atomic: ...
 def atomic(using: Any = None, savepoint: bool = True, durable: bool = False) -> Any:
-    """Open a transaction on the jobs' database, as Django's ``atomic`` does, that knows its enqueues.
+    """Open a transaction on the jobs' database, like Django's ``atomic``, that reports a lost commit.
 
-    A context manager, and a decorator. When its COMMIT has succeeded, their receipts say so. When the
-    connection is lost in it, EnqueueOutcomeUnknown has all of them, prepared. Any other error of COMMIT has
-    the ``disposition`` "known_not_applied". Inside another block it is a savepoint, and the outermost one
-    decides: if that is Django's own, nothing is known of its end.
+    It is a context manager and a decorator. When its COMMIT has succeeded, the receipts of its enqueues say
+    so. If the connection is lost during the COMMIT, it raises EnqueueOutcomeUnknown, whose ``prepared`` lists
+    those enqueues. Any other error of the COMMIT has the ``disposition`` "known_not_applied". Inside another
+    block it is a savepoint, and the outermost block decides: if that is Django's own, nothing is reported.
+
+    Args:
+        using: The database alias. Default: the jobs' database.
+        savepoint: Whether to make a savepoint inside another block, as in Django.
+        durable: Whether to refuse to run inside another block, as in Django.
+
+    Example:
+        >>> with atomic():
+        ...     result = send_receipt.enqueue(7)
+        ...     print(result.receipt.confirmed)
+        in_transaction
+        >>> result.receipt.confirmed in ("committed", "committed_durable")
+        True
     """
     if callable(using):
         return _Atomic(None, savepoint, durable)(using)

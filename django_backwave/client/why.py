@@ -20,7 +20,19 @@ class HasId(Protocol):
 
 
 def why(job: UUID | str | HasId, *, using: str | None = None) -> Answer:
-    """Return why a job does not run, and what to do about it. ``using`` names another database."""
+    """Return why a job does not run, and what to do about it.
+
+    Each of the answer's ``reasons`` has a ``code``, a ``text`` and a ``remedy``; the first is the main one.
+
+    Args:
+        job: A result, a handle, a UUID, or a text that contains exactly one full job id.
+        using: The database alias. Default: the jobs' database.
+
+    Example:
+        >>> reason = why(dead_letter.id).reasons[0]
+        >>> reason.code, reason.operation
+        ('given-up', 'requeue')
+    """
     from django_backwave.store.reads.why import explain  # this module may load before the models
 
     return explain(id_of(job), using=using or jobs_database())

@@ -7,9 +7,17 @@ _PORTS = {"amqp": 5672, "amqps": 5671}
 
 
 def rabbitmq_from_url(url: str) -> dict[str, Any]:
-    """Return the setting for ``amqps://user:password@host:port/vhost``.
+    """Return the setting ``BACKWAVE["RABBITMQ"]`` for a broker's URL.
 
     Raises ValueError. Its text repeats no part of the URL, because any part may be the password's.
+
+    Args:
+        url: ``amqps://user:password@host:port/vhost``, or ``amqp://`` without TLS. No options after a "?".
+
+    Example:
+        >>> rabbitmq_from_url("amqps://shop:secret@rabbit.example/eu")
+        {'HOST': 'rabbit.example', 'PORT': 5671, 'TLS': True,
+         'USER': 'shop', 'PASSWORD': 'secret', 'VHOST': 'eu'}
     """
     try:
         parts = urlsplit(url.strip())

@@ -18,9 +18,22 @@ UNROUTABLE_FIRST, UNROUTABLE_CAP = 5.0, 60.0
 class Backoff:
     """Exponential backoff with a cap and jitter, stored with each job as numbers.
 
-    ``base`` is the delay in seconds after the first failure; each further failure doubles it, up to ``cap``.
-    Each delay is randomly shortened by up to the share ``jitter``, so that jobs that failed together don't
-    come back together.
+    No delay is shorter than 1 second.
+
+    Args:
+        base: The delay in seconds after the first failure. Each further failure doubles it.
+        cap: The longest delay, in seconds.
+        jitter: The largest share, from 0 to 1, by which each delay is randomly shortened, so that jobs that
+            failed together don't come back together.
+
+    Example:
+        >>> from datetime import timedelta
+        >>> @job(backoff=Backoff(base=60, cap=3600))
+        ... def call_crm():
+        ...     raise ConnectionError
+        >>> result = call_crm.enqueue()
+        >>> len(run_jobs(until=timedelta(minutes=5), raise_errors=False))  # after 0, 1 and 3 minutes
+        3
     """
 
     base: float = 2.0

@@ -56,9 +56,27 @@ def receive(
     timestamp: datetime | None = None,
     **properties: Unpack[outbound.Properties],
 ) -> bool:
-    """Apply a message as a consumer does; return False if it was a copy. A handler's error is raised here.
+    """Apply a message as a consumer does, without a broker; return False if it was a copy.
 
-    ``handler`` may be the name of its broker queue. ``body`` may be any bytes. ``id`` is new by default.
+    A handler's error is raised here.
+
+    Args:
+        handler: A function with ``@on_message``, or the name of its broker queue.
+        body: The body as ``publish`` takes it, or any bytes.
+        id: The sender's id of the message. Default: a new one.
+        exchange: The exchange that the message came through.
+        routing_key: Its routing key. Default: the name of the broker queue.
+        app_id: The name of the application that sent it.
+        timestamp: The time that the sender gave it.
+        **properties: The options of ``publish`` that describe a message, such as ``type`` and ``headers``.
+
+    Example:
+        >>> from django_backwave.amqp import on_message
+        >>> @on_message("payments")
+        ... def book(message):
+        ...     send_receipt.enqueue(message.body["order"])
+        >>> receive(book, {"order": 7}, id="payment-1"), receive(book, {"order": 7}, id="payment-1")
+        (True, False)
     """
     receiver, shared = _receiver(handler), outbound.properties(properties)
     where = (

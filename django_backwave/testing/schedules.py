@@ -19,10 +19,22 @@ from django_backwave.worker.timetable import Look, Timetable
 def run_schedules(
     *schedules: str | Schedule, until: datetime | timedelta, run: bool = False
 ) -> list[JobResult]:
-    """Enqueue what these schedules make up to an instant, or for that long; return the new jobs in order.
+    """Move the clock forward, enqueue the jobs of some schedules on the way, and return them in order.
 
-    It moves the clock that ``virtual_clock`` has opened, else one for this call. With ``run``, jobs also run
-    as they come due, as in ``run_jobs``. The error of a key function or a hook is raised here.
+    It moves the clock that ``virtual_clock`` has opened, or else one for this call. The error of a key
+    function or a hook is raised here.
+
+    Args:
+        *schedules: Names of schedules, or what ``schedule()`` returned. At least one.
+        until: Move up to this datetime, or by this timedelta.
+        run: Also run jobs as they come due, as ``run_jobs`` does. Without it no job finishes, so a schedule
+            that allows one job at a time makes only one.
+
+    Example:
+        >>> from datetime import timedelta
+        >>> results = run_schedules("nightly-report", until=timedelta(days=2), run=True)
+        >>> [result.state.label for result in results]
+        ['succeeded', 'succeeded']
     """
     if not schedules:
         raise TypeError('run_schedules() needs names, as in run_schedules("shop.jobs.report", until=...).')
