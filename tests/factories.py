@@ -21,9 +21,9 @@ from django_backwave.core.protocol import Report, Verdict
 from django_backwave.core.work import Claimed, NewJob
 from django_backwave.ids import new_id
 from django_backwave.models import Attempt, Job
-from django_backwave.store.claim import take
+from django_backwave.store.claim import claim as store_claim
+from django_backwave.store.claim_types import ClaimRequest
 from django_backwave.store.enqueue import insert_one
-from django_backwave.store.orders import Order
 from django_backwave.store.settle import settle
 
 NOW = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
@@ -92,7 +92,7 @@ def claim(
     queue: str, limit: int, *, worker: str, lease: float, using: str, now: datetime | None = None
 ) -> list[Claimed]:
     """Claim for free slots only, as a worker does that claims nothing ahead, and return the jobs."""
-    return take(Order(queue, limit, limit, lease), worker=worker, using=using, now=now).jobs
+    return store_claim(ClaimRequest(queue, limit, limit, lease), worker=worker, using=using, now=now).jobs
 
 
 def reclaimed(job: Claimed, *, worker: str = WORKER, now: datetime | None = NOW) -> Claimed:

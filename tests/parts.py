@@ -117,7 +117,7 @@ REPEATED_IN_EXTRA = {
         "store/test_doctor.py",
         "store/test_keys_model.py",
         "why",
-        "worker/test_ahead.py",
+        "worker/test_prefetch.py",
         "worker/test_aliases.py",
         "worker/test_jobs.py",
         "worker/test_waiting.py",

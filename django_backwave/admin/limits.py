@@ -32,7 +32,7 @@ from django_backwave.models import Job, Limit
 from django_backwave.store.database import clock
 from django_backwave.store.limits.gates import under
 from django_backwave.store.operate import limits as store
-from django_backwave.store.orders import in_lane
+from django_backwave.store.pending import in_lane
 from django_backwave.store.reads import limits
 
 #: The rows of each table on a limit's page.

@@ -224,7 +224,7 @@ class Grant(NamedTuple):
     gates: Sequence[Gate]
     places: Sequence[PlaceRow]
     paces: Sequence[Gate]  # the gates that count this start
-    fence: int | None  # the next holder's fencing number, which all its places get
+    fencing_number: int | None  # of the next holder; all its places get it
 
     @classmethod
     def of(cls, lane: str, gates: Sequence[Gate], places: Sequence[PlaceRow]) -> "Grant":

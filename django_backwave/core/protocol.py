@@ -71,8 +71,8 @@ class StopReason(Enum):
     SHUTDOWN = "worker is shutting down"
 
 
-class Place(NamedTuple):
-    """A place in the order in which the jobs of one queue and priority are claimed."""
+class QueuePosition(NamedTuple):
+    """A position in the order in which the jobs of one queue and priority are claimed."""
 
     priority: int
     due_at: datetime
@@ -103,24 +103,19 @@ class Scanned:
 
 @dataclass(frozen=True, slots=True)
 class ClaimAnswered:
-    """A claim returned. ``sent_at``: the instant before it was sent, from which its leases count.
-
-    ``past``: the places, one a priority at most, up to which there was nothing but paused names.
-    ``late``: so many more rows were taken, but as CANCELLED: their time to start was over. ``passed``: so
-    many more were due, and left alone since they may not wait for a slot.
-    """
+    """A claim has returned. The store's ``ClaimResult`` has the details."""
 
     now: float
     command: Claim
     jobs: Sequence[Claimed]
-    sent_at: float
-    past: tuple[Place, ...] = ()
-    late: int = 0
-    passed: int = 0
-    lined: frozenset[str] = frozenset()  # queues in which jobs went to their lanes; these count as ``late``
-    strays: bool = False  # it has claimed jobs that must be handed back
-    more: bool = False  # of lanes: the next claim may find something at once
-    again_in: float = math.inf  # of lanes: seconds until one may open
+    sent_at: float  # the instant before the claim was sent, from which its leases count
+    start_after: tuple[QueuePosition, ...] = ()  # up to here, the queue has only jobs with paused names
+    not_run: int = 0  # how many more jobs had expired or went to their lanes
+    skipped: int = 0  # how many more were due, but can't be prefetched and found no free slot
+    queues_with_lanes: frozenset[str] = frozenset()  # the queues in which jobs went to their lanes
+    needs_release: bool = False  # the worker holds leases that are not in ``jobs``, and must hand them back
+    more: bool = False  # from lanes only: the next claim may find a job at once
+    again_in: float = math.inf  # from lanes only: seconds until a limit may let a job start
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,19 +243,14 @@ class Scan:
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """Claim up to ``limit`` due jobs of a queue, up to ``slots`` of those that may not wait for a slot.
-
-    ``also``: further queues, from which to take in turn what the first one does not have.
-    None of the names ``without``, if there are any; then the claim looks at a bounded number of jobs beyond
-    the places ``past``. Otherwise these are a hint that before them nothing is left.
-    """
+    """Claim up to ``limit`` due jobs of a queue, or of its lanes if ``is_lanes(queue)``."""
 
     queue: str
     limit: int
-    slots: int
-    without: tuple[str, ...] = ()
-    past: tuple[Place, ...] = ()
-    also: tuple[str, ...] = ()
+    slots: int  # the worker's free slots: at most so many of the jobs may be ones that can't be prefetched
+    skip_names: tuple[str, ...] = ()  # the paused job names
+    start_after: tuple[QueuePosition, ...] = ()  # a hint from earlier claims, one for each priority at most
+    more_queues: tuple[str, ...] = ()  # these fill the claim, in order, if ``queue`` has too few jobs
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 
 from django_backwave.core.driver.watermarks import FROM_THE_HEAD_CAP, SHARE
-from django_backwave.core.protocol import Place
+from django_backwave.core.protocol import QueuePosition
 from django_backwave.core.work import Claimed
 
 #: The most lanes that one take looks at.
@@ -97,13 +97,13 @@ class Hints:
     """Where to begin in lanes in which a start was slow. ``Watermarks`` says why, and does it for queues."""
 
     def __init__(self) -> None:
-        self._hints = dict[str, tuple[Place, float]]()  # each with its end
+        self._hints = dict[str, tuple[QueuePosition, float]]()  # each with its end
 
     def expire(self, now: float) -> None:
         """Drop the old ones: a hint hides the jobs that have come before it."""
         self._hints = {lane: hint for lane, hint in self._hints.items() if now < hint[1]}
 
-    def of(self, lanes: Iterable[str]) -> dict[str, Place]:
+    def of(self, lanes: Iterable[str]) -> dict[str, QueuePosition]:
         """Return the hints of those lanes that have one."""
         return {lane: self._hints[lane][0] for lane in lanes if lane in self._hints}
 
@@ -113,7 +113,7 @@ class Hints:
             end = (
                 self._hints[lane][1] if lane in self._hints else began + min(SHARE * took, FROM_THE_HEAD_CAP)
             )
-            self._hints[lane] = Place(job.priority, job.due_at, job.job_id), end
+            self._hints[lane] = QueuePosition(job.priority, job.due_at, job.job_id), end
 
     def drop(self, lane: str) -> bool:
         """Drop a lane's hint, and return whether it had one."""

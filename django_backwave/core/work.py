@@ -219,8 +219,8 @@ class _Row(NamedTuple):
     enqueued_at: datetime
     claimed_at: datetime
     unroutable_for: float | None
-    may_wait: bool = True
-    fence: int | None = None
+    may_prefetch: bool = True
+    fencing_number: int | None = None
     gate: str | None = None  # what a SlowDown closes
     paces: tuple[tuple[str, int], ...] = ()  # the gates that counted its start, each with its ``takes`` since
 
@@ -231,9 +231,10 @@ class Claimed(_Row):
     ``lease_seconds`` is the job's own lease or None for the worker's; ``unroutable_for`` as in
     ``outcome.HasNumbers``; ``headers`` is JSON text; ``claimed_at`` is the database's time of the claim.
     ``logical_key``: the key of which this job is a ``generation``, if it has one.
-    ``may_wait``: whether it may be claimed ahead of a free slot. A crash costs what was claimed a failure,
-    begun or not: so a job may wait only before any failure, whatever the number of its attempt, if one is not
-    its last, and if nothing says by when it must start.
+
+    ``may_prefetch``: whether the job may be claimed before a slot is free. If the worker crashes, every job
+    that it holds gets a failure, started or not. So only a job that can afford one is prefetched: it has no
+    failure yet, more than one attempt, and no expiry.
     """
 
     def __repr__(self) -> str:

@@ -15,7 +15,7 @@ from django_backwave.store.database.aliases import watched
 from django_backwave.store.database.timeouts import time_limit
 from django_backwave.store.doctor import Limits, Result, Severity
 from django_backwave.store.doctor.results import counted
-from django_backwave.store.orders import ready_jobs
+from django_backwave.store.pending import ready_jobs
 from django_backwave.store.reads.figures import Figures
 
 

@@ -105,14 +105,14 @@ def discarding(at: Any, using: str) -> dict[str, Any]:
     }
 
 
-class Late(NamedTuple):
+class ExpiredJob(NamedTuple):
     """A job whose time to start was over: it is CANCELLED, and never ran in this attempt."""
 
     job_id: UUID
     name: str
 
 
-def cancel_late(job_ids: Sequence[UUID], *, at: datetime, using: str) -> list[Late]:
+def cancel_expired(job_ids: Sequence[UUID], *, at: datetime, using: str) -> list[ExpiredJob]:
     """Cancel jobs that were READY or WAITING just now, and late, and locked if they could be; return them."""
     if not job_ids:
         return []
@@ -120,4 +120,4 @@ def cancel_late(job_ids: Sequence[UUID], *, at: datetime, using: str) -> list[La
     jobs.filter(state__in=PENDING).update(**ended(JobState.CANCELLED, EXPIRED_CAUSE, at, using))
     # Read back: where they could not be locked, somebody else may have been quicker.
     ours = jobs.filter(state=CANCELLED, finished_at=at, cause=EXPIRED_CAUSE)
-    return list(starmap(Late, ours.values_list("pk", "name")))
+    return list(starmap(ExpiredJob, ours.values_list("pk", "name")))

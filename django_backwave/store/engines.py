@@ -6,8 +6,9 @@ from typing import NamedTuple
 from django_backwave.core.limits import Head, Sight
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.work import AttemptKey
+from django_backwave.store.claim_types import ClaimResult, Started
 from django_backwave.store.database.locking import is_postgres
-from django_backwave.store.orders import Completion, Started, Taken
+from django_backwave.store.entries import CompletionResult
 from django_backwave.store.portable import lanes
 from django_backwave.store.portable.claim import claim
 from django_backwave.store.portable.complete import complete
@@ -30,15 +31,15 @@ class Engine(NamedTuple):
     insert: Callable[..., None]
     insert_latches: Callable[..., None]
     scan: Callable[..., dict[str, float]]
-    claim: Callable[..., Taken]
+    claim: Callable[..., ClaimResult]
     renew: Callable[..., dict[AttemptKey, bool]]
     settle: Callable[..., dict[AttemptKey, Verdict]]
-    complete: Callable[..., Completion]
+    complete: Callable[..., CompletionResult]
     list_lanes: Callable[..., tuple[list[str], bool]]
     read_heads: Callable[..., list[Head]]
     read_gates: Callable[..., Sight]
     start: Callable[..., Started]
-    settle_and_claim: Callable[..., tuple[dict[AttemptKey, Verdict], Taken]] | None = None
+    settle_and_claim: Callable[..., tuple[dict[AttemptKey, Verdict], ClaimResult]] | None = None
 
 
 PORTABLE = Engine(

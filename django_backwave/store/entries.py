@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from datetime import datetime
+from enum import Enum, auto
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -63,6 +64,14 @@ def entry_of(report: Report, *, unroutable_grace: float) -> Entry:
         decision = decision._replace(unroutable=True)
     recorded = decision.recorded or report.started_after is not None
     return Entry(job.key, report, decision, recorded, report.tags, report.progress)
+
+
+class CompletionResult(Enum):
+    """What came of an atomic job's fenced UPDATE."""
+
+    REFUSED = auto()
+    DONE = auto()
+    OWES = auto()  # done, and it has children to tell
 
 
 class _AttemptRow(NamedTuple):

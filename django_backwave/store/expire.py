@@ -22,7 +22,7 @@ from django_backwave.store import ends
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import is_postgres, unlocked, writing
-from django_backwave.store.ends import Late, cancel_late
+from django_backwave.store.ends import ExpiredJob, cancel_expired
 from django_backwave.store.entries import attempt_row, trim_attempts
 from django_backwave.store.reactions import react
 from django_backwave.store.unreadable import past_unreadable, require
@@ -32,7 +32,7 @@ SLICE = 100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Expired:
+class ExpiredLease:
     """A lease that was disposed of: it had lapsed, or its worker's process was gone."""
 
     key: AttemptKey
@@ -46,7 +46,7 @@ class Expired:
 @past_unreadable
 def expire(
     *, jitter: Callable[[], float], limit: int = SLICE, using: str, now: datetime | None = None
-) -> list[Expired]:
+) -> list[ExpiredLease]:
     """Dispose of up to ``limit`` lapsed leases and return them.
 
     The attempt is recorded as abandoned and counts as a failure; the job becomes READY, DEAD_LETTERED when
@@ -72,7 +72,7 @@ def expire_dead(
     limit: int = SLICE,
     using: str,
     now: datetime | None = None,
-) -> list[Expired]:
+) -> list[ExpiredLease]:
     """Dispose of up to ``limit`` leases of a worker whose process has ended, lapsed or not; return them.
 
     Call this only once the process is known to be gone, which proves that its code has stopped. An attempt is
@@ -89,7 +89,7 @@ def expire_dead(
 @past_unreadable
 def _expire_dead(
     end: _End, *, dead: str, jitter: Callable[[], float], limit: int, using: str, now: datetime | None
-) -> list[Expired]:
+) -> list[ExpiredLease]:
     with writing(using):
         held = Lease.objects.using(using).held_by(dead).order_by("lease_expires_at")[:limit]
         return _dispose(held, end, at=clock.read(using, now), jitter=jitter, using=using)
@@ -110,7 +110,7 @@ class _End(Enum):
 
 def _dispose(
     rows: LeaseQuerySet, end: _End, *, at: datetime, jitter: Callable[[], float], using: str
-) -> list[Expired]:
+) -> list[ExpiredLease]:
     read = rows.only(*_READ).annotate(cancelled=Q(cancel_requested_at__isnull=False))
     leases: list[Any] = list(unlocked(read, using=using))
     require(all(map(is_sound, leases)))
@@ -139,12 +139,12 @@ def _dispose(
 
 
 @past_unreadable
-def expire_waiting(*, limit: int = SLICE, using: str, now: datetime | None = None) -> list[Late]:
+def expire_waiting(*, limit: int = SLICE, using: str, now: datetime | None = None) -> list[ExpiredJob]:
     """Cancel up to ``limit`` jobs that have not started in time, READY or WAITING, and return them.
 
     Claims cancel what they come across; this is for jobs that no claim reaches yet, or ever.
     """
-    late: list[Late] = []
+    late: list[ExpiredJob] = []
     # Asked for WAITING alone, PostgreSQL may read all lanes. Elsewhere the index is ordered within one state.
     for states in [(WAITING, READY)] if is_postgres(using) else [(READY,), (WAITING,)]:
         rows = Job.objects.using(using).filter(state__in=states, expires_at__lte=clock.statement(using, now))
@@ -156,7 +156,7 @@ def expire_waiting(*, limit: int = SLICE, using: str, now: datetime | None = Non
             # By primary key alone: MySQL would lock all rows of the index range that it walks.
             free = unlocked(Job.objects.using(using).filter(pk__in=ids).order_by("pk"), using=using)
             still = [job_id for job_id, now_in in free.values_list("pk", "state") if now_in in states]
-            late += cancel_late(still, at=clock.read(using, now), using=using)
+            late += cancel_expired(still, at=clock.read(using, now), using=using)
     return late
 
 
@@ -183,9 +183,9 @@ def _write(lease: Lease, decision: Decision, end: _End, *, at: datetime, using: 
     return int(leases.held_by(lease.worker, lease.attempt).update(**values))
 
 
-def _expired(lease: Lease, decision: Decision, at: datetime) -> Expired:
+def _expired(lease: Lease, decision: Decision, at: datetime) -> ExpiredLease:
     kind = Kind(minute_of(at), lease.name, lease.queue, decision.outcome.value, error_in(decision))
-    return Expired(
+    return ExpiredLease(
         key=AttemptKey(lease.pk, lease.attempt),
         name=lease.name,
         queue=lease.queue,

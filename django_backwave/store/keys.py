@@ -39,7 +39,7 @@ from django_backwave.store.database.compiled import Statement, inserting, updati
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import Moved, unlocked, waiting, writing
 from django_backwave.store.database.upsert import upsert
-from django_backwave.store.ends import cancel_late
+from django_backwave.store.ends import cancel_expired
 from django_backwave.store.enqueue import refuse_foreign_transaction, refuse_never_due, wake, work_of, write
 from django_backwave.store.generations import Generation
 from django_backwave.store.latches import shut
@@ -367,7 +367,7 @@ class _Plan:
     def write(self, *, wakes: bool) -> None:
         """Write the new jobs, the replaced jobs and the changed keys."""
         using, at = self._using, self._at
-        cancel_late(sorted(self._late), at=at, using=using)
+        cancel_expired(sorted(self._late), at=at, using=using)
         changed = [known.row for known in self._known.values() if known.changed]
         if len(changed) == 1:
             _change(changed[0].pk, {name: getattr(changed[0], name) for name in _CHANGING}, using=using)

@@ -13,7 +13,7 @@ from uuid import UUID
 
 from django.db.models import QuerySet
 
-from django_backwave.core.protocol import Place
+from django_backwave.core.protocol import QueuePosition
 from django_backwave.instants import to_utc
 from django_backwave.models import Job
 from django_backwave.models.fields import by_instant
@@ -23,71 +23,71 @@ from django_backwave.store.database import clock
 WINDOW = 1000
 
 #: The lookups that select one range of the claim's index.
-type Part = dict[str, datetime | UUID]
+type IndexRange = dict[str, datetime | UUID]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Window:
     """The due jobs of one priority behind ``after`` and up to ``end``; None: from the first, to the last."""
 
-    after: Place | None
-    end: Place | None
+    after: QueuePosition | None
+    end: QueuePosition | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PausedNames:
+class Windows:
     """The names that a claim skips, and the window that it searches in each priority, highest first."""
 
     names: tuple[str, ...]
-    windows: dict[int, Window]
+    by_priority: dict[int, Window]
 
-    def parts(self, priority: int) -> Iterator[Part]:
+    def parts(self, priority: int) -> Iterator[IndexRange]:
         """Yield the parts of a priority's window, in order."""
-        window = self.windows[priority]
+        window = self.by_priority[priority]
         return _parts(window.after, window.end)
 
-    def past(self) -> tuple[Place, ...]:
-        """Return how far a claim has come that took all it could in these windows."""
-        return tuple(place for window in self.windows.values() if (place := window.end or window.after))
+    def ends(self) -> tuple[QueuePosition, ...]:
+        """Return where the windows end, which is where the next ones begin."""
+        return tuple(filter(None, (window.end or window.after for window in self.by_priority.values())))
 
 
-def look(
+def find_windows(
     queue: QuerySet[Job],
     priorities: Iterable[int],
     names: Sequence[str],
-    past: Sequence[Place],
+    start_after: Sequence[QueuePosition],
     *,
     using: str,
     now: datetime | None,
-) -> PausedNames:
-    """Find the windows in which the next claim of a queue looks, beyond the places ``past``."""
-    begun = {place.priority: place for place in past}
+) -> Windows:
+    """Find the windows in which the next claim of a queue looks, beyond the places ``start_after``."""
+    begun = {position.priority: position for position in start_after}
     windows = {}
     for priority in priorities:
         due = queue.filter(priority=priority, due_at__lte=clock.statement(using, now))
         after = begun.get(priority)
         windows[priority] = Window(after=after, end=_end(due, priority, after))
-    return PausedNames(names=tuple(names), windows=windows)
+    return Windows(names=tuple(names), by_priority=windows)
 
 
-def _end(due: QuerySet[Job], priority: int, after: Place | None) -> Place | None:
+def _end(due: QuerySet[Job], priority: int, after: QueuePosition | None) -> QueuePosition | None:
     """Return the last place of the window behind another one; None if the due jobs end before."""
     room = WINDOW
     for part in _parts(after, None):
-        places = due.filter(**part).order_by(by_instant("due_at"), "pk").values_list("due_at", "pk")
-        for at, job_id in places[room - 1 : room]:
-            return Place(priority, to_utc(at), job_id)
-        room -= places[:room].count()
+        positions = due.filter(**part).order_by(by_instant("due_at"), "pk").values_list("due_at", "pk")
+        for at, job_id in positions[room - 1 : room]:
+            return QueuePosition(priority, to_utc(at), job_id)
+        room -= positions[:room].count()
     return None
 
 
-def _parts(after: Place | None, end: Place | None) -> Iterator[Part]:
+def _parts(after: QueuePosition | None, end: QueuePosition | None) -> Iterator[IndexRange]:
     """Yield what lies behind a place and up to another, in order, each part one range of the claim's index.
 
     Many jobs may have come due at the same instant, so an instant alone is no place; and comparisons of
     rows, or an OR in their stead, are no range of an index everywhere.
     """
-    between: Part = {}
+    between: IndexRange = {}
     if after and end and after.due_at == end.due_at:
         yield {"due_at": after.due_at, "pk__gt": after.job_id, "pk__lte": end.job_id}
         return

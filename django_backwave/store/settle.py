@@ -14,15 +14,15 @@ from django_backwave.core.states import GIVEN_UP, AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt, Job
 from django_backwave.store import fence
-from django_backwave.store.claim import in_order, look, take
+from django_backwave.store.claim import claim, sorted_result, with_windows
+from django_backwave.store.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.database import notify
 from django_backwave.store.database.errors import refuses_data
 from django_backwave.store.database.locking import by_primary_key, unlocked, writing
 from django_backwave.store.engines import engine
-from django_backwave.store.entries import Entry, entry_of
+from django_backwave.store.entries import CompletionResult, Entry, entry_of
 from django_backwave.store.latches.tell import tell
 from django_backwave.store.limits import gates
-from django_backwave.store.orders import Completion, Order, Taken
 from django_backwave.store.reactions import react
 
 
@@ -62,16 +62,16 @@ def settle(
     return verdicts
 
 
-def settle_and_take(
+def settle_and_claim(
     reports: Sequence[Report],
-    order: Order,
+    request: ClaimRequest,
     *,
     worker: str,
     unroutable_grace: float,
     using: str,
     now: datetime | None = None,
-) -> tuple[dict[AttemptKey, Verdict], Taken]:
-    """Do what ``settle`` and then ``take`` do, in one statement where there is one.
+) -> tuple[dict[AttemptKey, Verdict], ClaimResult]:
+    """Do what ``settle`` and then ``claim`` do, in one statement where there is one.
 
     If it fails, both may have been applied, or neither, or the settle alone.
     """
@@ -80,18 +80,18 @@ def settle_and_take(
     entries = [entry_of(report, unroutable_grace=unroutable_grace) for report in _ordered(reports)]
     if together is not None and not in_doubt and not _may_be_followed(entries):
         _tell_gates(reports, using, now)
-        looked = look(order, using=using, now=now)
+        looked = with_windows(request, using=using, now=now)
         try:
-            verdicts, took = together(entries, looked, worker=worker, using=using, now=now)
+            verdicts, result = together(entries, looked, worker=worker, using=using, now=now)
         except Exception as error:
             if not refuses_data(error):
                 raise
         else:
             _wake_others(entries, verdicts, using=using)
             verdicts = _with_unmatched(verdicts, entries, worker=worker, using=using, now=now)
-            return verdicts, in_order(looked, took)
+            return verdicts, sorted_result(looked, result)
     verdicts = settle(reports, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
-    return verdicts, take(order, worker=worker, using=using, now=now)
+    return verdicts, claim(request, worker=worker, using=using, now=now)
 
 
 def _tell_gates(reports: Sequence[Report], using: str, now: datetime | None) -> None:
@@ -174,10 +174,10 @@ def complete(report: Report, *, worker: str, using: str, now: datetime | None = 
     """
     entry = entry_of(report, unroutable_grace=0.0)
     completion = engine(using).complete(entry, worker=worker, using=using, now=now)
-    if completion is Completion.OWES:
+    if completion is CompletionResult.OWES:
         with by_primary_key(using):
             tell([], succeeded=[entry.job_id], using=using, now=now)
-    return completion is not Completion.REFUSED
+    return completion is not CompletionResult.REFUSED
 
 
 def _write_or_split(

@@ -19,7 +19,7 @@ from django_backwave.core.tally import UNTIMED, Kind, Sums, error_in
 from django_backwave.store import tally
 from django_backwave.store.database.errors import one_line, refuses_data
 from django_backwave.store.entries import entry_of
-from django_backwave.store.expire import Expired
+from django_backwave.store.expire import ExpiredLease
 from django_backwave.worker import clock
 from django_backwave.worker.database.connections import drop_connection
 from django_backwave.worker.database.courtesy import Turn
@@ -93,7 +93,7 @@ class Bookkeeper:
         sums[1] += seconds
         sums[2] += waited
 
-    def expired(self, leases: Iterable[Expired]) -> None:
+    def leases_expired(self, leases: Iterable[ExpiredLease]) -> None:
         """Count leases that a sweep or the supervisor has ended."""
         self.keep((each.counted_as, (1, 0.0, 0.0)) for each in leases if each.counted_as)
 

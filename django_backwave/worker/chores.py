@@ -42,12 +42,12 @@ class Chores:
         """End expired leases, cancel expired jobs, and tell children of ends."""
         worker = self._worker
         leases = expire.expire(jitter=clock.random, using=worker.using)
-        worker.notifier.expired(leases)
-        worker.bookkeeper.expired(leases)
+        worker.notifier.leases_expired(leases)
+        worker.bookkeeper.leases_expired(leases)
         if leases:  # their jobs are due now, and nothing else wakes an idle worker
             self._pump.put(Woken(clock.monotonic(), None))
         late = expire.expire_waiting(using=worker.using)
-        worker.notifier.late(late)
+        worker.notifier.jobs_expired(late)
         swept = self._latches.sweep(using=worker.using)
         if swept.told:
             worker.feed(Woken(clock.monotonic(), None))  # at once, or a drain could end first

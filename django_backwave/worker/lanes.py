@@ -14,9 +14,9 @@ from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.driver.dispatch import lanes_of
 from django_backwave.core.limits import limit_of
 from django_backwave.core.work import AttemptKey, Claimed
+from django_backwave.store.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.limits import declarations, gates, lanes
-from django_backwave.store.limits.take import Setup, Taker
-from django_backwave.store.orders import Order, Taken
+from django_backwave.store.limits.claim import ClaimerSetup, LimitClaimer
 from django_backwave.worker import clock
 
 #: One scan stops listing after so many statements or lanes, and then rests so many times as long.
@@ -49,8 +49,10 @@ class Lanes:
         self._last: list[Claimed] = []  # what the last take has started
         self._using, self._thorough, self._monotonic = using, thorough, monotonic
         asks = not (thorough or strict)  # a strict worker would ask for its later queues too
-        self._setup = Setup(worker, code.routes(tasks), random, monotonic, paced, not thorough, asks)
-        self._takers = defaultdict[str, dict[str, Taker]](dict)  # by queue and limit, the next in turn first
+        self._setup = ClaimerSetup(worker, code.routes(tasks), random, monotonic, paced, not thorough, asks)
+        self._claimers = defaultdict[str, dict[str, LimitClaimer]](
+            dict
+        )  # by queue and limit, the next in turn first
         self._dry = defaultdict[str, set[str]](set)  # limits that had nothing in a queue's present round
         self._listing: Iterator[tuple[str, list[str]]] | None = None
         self._list_at = -math.inf
@@ -62,7 +64,7 @@ class Lanes:
         owed = self._monotonic() < self._list_at and not self._thorough
         if not owed:
             self._list(queues)
-        due = {lanes_of(queue): 0.0 for queue, takers in self._takers.items() if takers}
+        due = {lanes_of(queue): 0.0 for queue, claimers in self._claimers.items() if claimers}
         if self._listing or (owed and self.declared):
             due[lanes_of("")] = max(0.001, self._list_at - self._monotonic())  # asks for another scan
         return due
@@ -85,65 +87,69 @@ class Lanes:
 
     def _add(self, found: Iterable[tuple[str, str]]) -> None:
         for (queue, limit), group in groupby(sorted(found), lambda each: (each[0], limit_of(each[1]))):
-            if limit not in self._takers[queue]:
-                self._takers[queue][limit] = Taker(queue, limit, self._setup)
-            self._takers[queue][limit].ring.add(lane for _, lane in group)
+            if limit not in self._claimers[queue]:
+                self._claimers[queue][limit] = LimitClaimer(queue, limit, self._setup)
+            self._claimers[queue][limit].ring.add(lane for _, lane in group)
 
-    def take(self, order: Order, *, now: datetime | None = None) -> Taken:
+    def claim(self, request: ClaimRequest, *, now: datetime | None = None) -> ClaimResult:
         """Start jobs from a queue's lanes, limit after limit."""
         self._declare()
-        takers, dry, parts = self._takers[order.queue], self._dry[order.queue], list[Taken]()
-        for limit in [each for each in takers if each not in dry]:
-            room = order.limit - sum(len(part.jobs) for part in parts)
+        claimers, dry, parts = self._claimers[request.queue], self._dry[request.queue], list[ClaimResult]()
+        for limit in [each for each in claimers if each not in dry]:
+            room = request.limit - sum(len(part.jobs) for part in parts)
             if not room:
                 break
-            parts.append(self._take_from(limit, order._replace(limit=room), now))
+            parts.append(self._claim_from(limit, request._replace(limit=room), now))
             if not parts[-1].more:
                 dry.add(limit)
         jobs = self._last = [job for part in parts for job in part.jobs]
-        lined = tuple(each for part in parts for each in part.lined)
-        self._add(lined)
-        more = bool(lined or takers.keys() - dry)
-        if jobs or lined or not more:
+        moved_to_lanes = tuple(each for part in parts for each in part.moved_to_lanes)
+        self._add(moved_to_lanes)
+        more = bool(moved_to_lanes or claimers.keys() - dry)
+        if jobs or moved_to_lanes or not more:
             dry.clear()
         again_in = min([BUSY_EVERY if jobs else math.inf, *(part.again_in for part in parts)])
-        strays = any(part.strays for part in parts)
-        return Taken(jobs, [], lined=lined, strays=strays, more=more, again_in=again_in)
+        needs_release = any(part.needs_release for part in parts)
+        return ClaimResult(
+            jobs, [], moved_to_lanes=moved_to_lanes, needs_release=needs_release, more=more, again_in=again_in
+        )
 
-    def _take_from(self, limit: str, order: Order, now: datetime | None) -> Taken:
-        takers = self._takers[order.queue]
-        taker = takers[limit]
-        taken = taker.take(order, using=self._using, now=now)
-        if taker.missing & self.declared.keys():  # somebody has deleted a row
+    def _claim_from(self, limit: str, request: ClaimRequest, now: datetime | None) -> ClaimResult:
+        claimers = self._claimers[request.queue]
+        claimer = claimers[limit]
+        result = claimer.claim(request, using=self._using, now=now)
+        if claimer.missing & self.declared.keys():  # somebody has deleted a row
             self._is_declared = False
-        if not taker.ring:
-            del takers[limit]
-        elif taken.jobs:  # else it keeps its turn, because other limits' lanes may wait at the same gate
-            takers[limit] = takers.pop(limit)
-        return taken
+        if not claimer.ring:
+            del claimers[limit]
+        elif result.jobs:  # else it keeps its turn, because other limits' lanes may wait at the same gate
+            claimers[limit] = claimers.pop(limit)
+        return result
 
     def handed_back(self, attempts: Collection[AttemptKey]) -> None:
         """Give back the starts of a take that came too late for a worker that stops."""
         gates.give_back((job for job in self._last if job.key in attempts), using=self._using)
 
-    def line_up(self, taken: Taken, order: Order, *, now: datetime | None = None) -> Taken:
+    def move_to_lanes(
+        self, result: ClaimResult, request: ClaimRequest, *, now: datetime | None = None
+    ) -> ClaimResult:
         """Return an ordinary claim without the limited jobs that it has brought, which go to their lanes.
 
         Such a job came after other jobs, or was enqueued before its limit was declared.
         """
         routes, using = self._setup.routes, self._using
-        if self.declared and (limited := [job for job in taken.jobs if job.name in routes]):
+        if self.declared and (limited := [job for job in result.jobs if job.name in routes]):
             homes = [(job, routes.own_lane(job.name, job.payload, job.lane)) for job in limited]
-            went = lanes.line_up(homes, worker=self._setup.worker, using=using, now=now)
-            taken = taken._replace(
-                jobs=[job for job in taken.jobs if job.name not in routes],
-                lined=(*taken.lined, *((job.queue, lane) for job, lane in homes)),
-                strays=not went,
+            went = lanes.move_to_lanes(homes, worker=self._setup.worker, using=using, now=now)
+            result = result._replace(
+                jobs=[job for job in result.jobs if job.name not in routes],
+                moved_to_lanes=(*result.moved_to_lanes, *((job.queue, lane) for job, lane in homes)),
+                needs_release=not went,
             )
-        self._add(taken.lined)
+        self._add(result.moved_to_lanes)
         # A claim is only as large as the free slots. At that speed a tenant behind a flood would wait long.
-        if 2 * len(taken.lined) > order.limit:
-            for queue in sorted({queue for queue, _ in taken.lined}):
-                moved = lanes.sort_due(queue, routes, without=order.without, using=using, now=now)
+        if 2 * len(result.moved_to_lanes) > request.limit:
+            for queue in sorted({queue for queue, _ in result.moved_to_lanes}):
+                moved = lanes.sort_due(queue, routes, skip_names=request.skip_names, using=using, now=now)
                 self._add((queue, lane) for lane in moved)
-        return taken
+        return result

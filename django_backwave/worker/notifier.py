@@ -36,8 +36,8 @@ from django_backwave.core.outcome import (
 from django_backwave.core.protocol import Report, Verdict
 from django_backwave.core.states import GIVEN_UP, AttemptOutcome, JobState
 from django_backwave.logs import get_logger, quoted
-from django_backwave.store.ends import Late
-from django_backwave.store.expire import Expired
+from django_backwave.store.ends import ExpiredJob
+from django_backwave.store.expire import ExpiredLease
 from django_backwave.store.schedules import Dealt
 from django_backwave.worker import clock
 from django_backwave.worker.running.frames import forget_variables
@@ -118,12 +118,12 @@ class Notifier:
             context = contextvars.copy_context()
             self._put(lambda signaller: signaller.started(execution), context, usual=True)
 
-    def expired(self, leases: list[Expired]) -> None:
+    def leases_expired(self, leases: list[ExpiredLease]) -> None:
         """Report lapsed leases."""
         if leases:
             self._put(partial(_tell_expired, leases))
 
-    def late(self, jobs: list[Late]) -> None:
+    def jobs_expired(self, jobs: list[ExpiredJob]) -> None:
         """Report jobs that have not started in time."""
         if jobs:
             self._put(lambda _: _log_late(jobs))
@@ -224,7 +224,7 @@ def _tell_end(
         execution.error = None  # its traceback holds all that the handler held
 
 
-def _tell_expired(leases: list[Expired], signaller: Signaller) -> None:
+def _tell_expired(leases: list[ExpiredLease], signaller: Signaller) -> None:
     telling_of_attempts.set(True)
     for lease in leases:
         if lease.state in GIVEN_UP:
@@ -320,7 +320,7 @@ def _log_too_late(execution: Execution, report: Report) -> None:
     execution.error = None
 
 
-def _log_late(jobs: list[Late]) -> None:
+def _log_late(jobs: list[ExpiredJob]) -> None:
     for job in jobs:
         logger.warning("action=job_expired job=%s name=%s next=cancelled", job.job_id, job.name)
 
@@ -329,7 +329,7 @@ def _next(due_in: float | None, dead: bool) -> str:
     return "dead-lettered" if dead or due_in is None else f'"in {due_in:.1f} s"'
 
 
-def _log_expired(leases: list[Expired]) -> None:
+def _log_expired(leases: list[ExpiredLease]) -> None:
     for lease in leases:
         dead = lease.state is JobState.DEAD_LETTERED
         logger.log(

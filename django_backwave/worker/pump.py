@@ -33,12 +33,12 @@ from django_backwave.core.protocol import (
     StoreCommand,
     Tick,
 )
-from django_backwave.store.claim import scan, take
+from django_backwave.store.claim import claim, scan
+from django_backwave.store.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.database.errors import one_line
 from django_backwave.store.engines import engine
-from django_backwave.store.orders import Order, Taken
 from django_backwave.store.release import holds_unknown, release_unknown
-from django_backwave.store.settle import settle, settle_and_take
+from django_backwave.store.settle import settle, settle_and_claim
 from django_backwave.worker import clock
 from django_backwave.worker.chores import Chores
 from django_backwave.worker.database import trouble
@@ -82,7 +82,7 @@ class Pump:
         """Give the pump something to feed to the driver: events, and handlers' ends. Safe from any thread."""
         self._inbox.put(event)
 
-    def order(self, command: StoreCommand) -> None:
+    def submit(self, command: StoreCommand) -> None:
         """Queue a command for the store."""
         self._errands.append(command)
         if threading.current_thread() is not self._thread:
@@ -139,39 +139,39 @@ class Pump:
         return events or [Tick(now)]
 
     def _carry_out(self, command: StoreCommand) -> list[Event]:
-        claim = None
+        joined = None
         joins = self._one_statement and isinstance(command, Settle) and self._errands
         if joins and isinstance(self._errands[0], Claim) and not is_lanes(self._errands[0].queue):
-            claim = self._errands.popleft()
+            joined = self._errands.popleft()
         sent_at = clock.monotonic()
         try:
             self.failover.follow(connections[self._worker.using])
-            if isinstance(command, Settle) and isinstance(claim, Claim):
-                events = self._settle_and_claim(command, claim, sent_at)
+            if isinstance(command, Settle) and isinstance(joined, Claim):
+                events = self._settle_and_claim(command, joined, sent_at)
             else:
                 events = [self._answer(command, sent_at)]
         except Exception as error:
             # Whatever it is, results are kept and the driver tries again after a while; a worker that
             # died of it would only hand the same trouble to the next one.
             self._trouble(command, error)
-            failed = [command] if claim is None else [command, claim]
+            failed = [command] if joined is None else [command, joined]
             return [CommandFailed(clock.monotonic(), each) for each in failed]
         # Others may work while these do not, on a full disk, say.
-        if self._troubled & {_name(command), _name(claim)}:
+        if self._troubled & {_name(command), _name(joined)}:
             self._troubled.clear()
             self._worker.notifier.log(logging.INFO, "action=database_back worker=%s", self._worker.name)
         return events
 
     def _settle_and_claim(self, settling: Settle, claim: Claim, sent_at: float) -> list[Event]:
         worker = self._worker
-        verdicts, taken = settle_and_take(
+        verdicts, result = settle_and_claim(
             settling.reports,
-            Order.of(claim, lease=worker.options.lease),
+            ClaimRequest.of(claim, lease=worker.options.lease),
             worker=worker.name,
             unroutable_grace=worker.grace,
             using=worker.using,
         )
-        return [Settled(clock.monotonic(), verdicts), self._claimed(claim, taken, sent_at)]
+        return [Settled(clock.monotonic(), verdicts), self._claimed(claim, result, sent_at)]
 
     def _answer(self, command: StoreCommand, sent_at: float) -> Event:
         worker, using = self._worker, self._worker.using
@@ -181,11 +181,11 @@ class Pump:
                 due = scan(queues, using=using) | self.lanes.scan(queues)
                 return Scanned(clock.monotonic(), due, sent_at)
             case Claim():
-                order = Order.of(command, lease=worker.options.lease)
+                request = ClaimRequest.of(command, lease=worker.options.lease)
                 if is_lanes(command.queue):
-                    return self.lanes.take(order).answer(command, sent_at=sent_at, now=clock.monotonic())
-                taken = take(order, worker=worker.name, using=using)
-                return self._claimed(command, taken, sent_at)
+                    return self.lanes.claim(request).as_event(command, sent_at=sent_at, now=clock.monotonic())
+                result = claim(request, worker=worker.name, using=using)
+                return self._claimed(command, result, sent_at)
             case Settle(reports):
                 verdicts = settle(reports, worker=worker.name, unroutable_grace=worker.grace, using=using)
                 return Settled(clock.monotonic(), verdicts)
@@ -199,10 +199,12 @@ class Pump:
             case Chore():
                 return ChoreDone(clock.monotonic(), command, more=self._chores.do(command))
 
-    def _claimed(self, command: Claim, taken: Taken, sent_at: float) -> ClaimAnswered:
-        self._worker.notifier.late(taken.late)
-        order = Order.of(command, lease=self._worker.options.lease)
-        return self.lanes.line_up(taken, order).answer(command, sent_at=sent_at, now=clock.monotonic())
+    def _claimed(self, command: Claim, result: ClaimResult, sent_at: float) -> ClaimAnswered:
+        self._worker.notifier.jobs_expired(result.expired)
+        request = ClaimRequest.of(command, lease=self._worker.options.lease)
+        return self.lanes.move_to_lanes(result, request).as_event(
+            command, sent_at=sent_at, now=clock.monotonic()
+        )
 
     def _trouble(self, command: StoreCommand, error: Exception) -> None:
         self._troubled.add(_name(command))

@@ -8,11 +8,11 @@ from django_backwave import JobState, operations
 from django_backwave.core.latches import Parent
 from django_backwave.core.protocol import Renewal, Verdict
 from django_backwave.models import Job, Latch
+from django_backwave.store.claim_types import ClaimRequest
 from django_backwave.store.enqueue import insert_children
 from django_backwave.store.heartbeat import renew
 from django_backwave.store.latches import shut, tell
-from django_backwave.store.orders import Order
-from django_backwave.store.settle import settle_and_take
+from django_backwave.store.settle import settle_and_claim
 from django_backwave.testing import run_jobs
 from tests.factories import FAILED, NOW, STRANGER, WORKER, new_job, report, second_connection, send
 from tests.latches.handlers import atomic_step
@@ -84,13 +84,13 @@ def test_a_child_that_came_after_the_claim_is_not_missed_by_the_busy_statement()
     job, child = start(parent), one(parent)
     sweep()
     order, given = (
-        Order("none", 1, 1, 60),
+        ClaimRequest("none", 1, 1, 60),
         {"worker": WORKER, "unroutable_grace": 0, "using": "default", "now": NOW},
     )
 
-    settle_and_take([report(job)], order, **given)
+    settle_and_claim([report(job)], order, **given)
     assert states(parent, child) in ("running waiting", "succeeded ready")
-    settle_and_take([report(job, passed_over=True)], order, **given)
+    settle_and_claim([report(job, passed_over=True)], order, **given)
 
     assert states(parent, child) == "succeeded ready"
 

@@ -62,7 +62,7 @@ def test_a_dead_holder_loses_its_place_and_the_next_has_a_higher_number(clock):
     export.enqueue()
 
     assert (second.job_id, second.attempt) == (first.job_id, 2)
-    assert second.fence > first.fence
+    assert second.fencing_number > first.fencing_number
     assert (end(first), start()) == (Verdict.STALE, [])
 
 
@@ -71,7 +71,7 @@ def test_numbers_rise_within_an_instant_and_after_a_prune(clock):
     numbers, pruned = [], []
     for days in (0, 2, 0):
         [job] = start()
-        numbers.append(job.fence)
+        numbers.append(job.fencing_number)
         assert gates.prune(using="default", now=after(10**6)) == 0
         end(job)
         if days:
@@ -204,7 +204,7 @@ def test_a_lane_starts_by_priority_and_passes_what_may_not_start(clock):
 def test_a_paused_name_holds_up_no_other_and_returns():
     many(pull, "a" * 600)
     push.enqueue()
-    assert [job.name for job in start(without=("pull",))] == ["push"]
+    assert [job.name for job in start(skip_names=("pull",))] == ["push"]
     assert Hand().claim().jobs == []
 
     assert [job.name for job in start()] == ["pull", "pull"]
@@ -237,7 +237,7 @@ def test_a_limited_child_never_passes_its_parent():
     child = push.using(after=parent, if_failed="run_anyway").enqueue()
     assert start() == []
     finish(parent, FATAL)
-    assert Hand().claim().lined == (("default", "crm/a"),)
+    assert Hand().claim().moved_to_lanes == (("default", "crm/a"),)
     child.cancel()
     operations.requeue([parent.id])
     operations.requeue([child.id])

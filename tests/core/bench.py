@@ -20,7 +20,7 @@ from django_backwave.core.protocol import (
     Event,
     Finished,
     Paused,
-    Place,
+    QueuePosition,
     ReleaseUnknown,
     Renewal,
     Renewed,
@@ -112,13 +112,15 @@ class Bench:
         return self.feed(Scanned(self.now, due, self._scan_sent_at))
 
     def claimed(
-        self, jobs: int | Sequence[Claimed], past: Sequence[Place] = (), *, took: float = 0.0
+        self, jobs: int | Sequence[Claimed], start_after: Sequence[QueuePosition] = (), *, took: float = 0.0
     ) -> list[Command]:
         """Answer the claim under way, sent ``took`` seconds ago, with so many new jobs, or with these."""
         if isinstance(jobs, int):
             jobs = self.new_jobs(jobs)
         command = self._close(Claim)
-        return self.feed(ClaimAnswered(self.now, command, jobs, self.now - took, past=tuple(past)))
+        return self.feed(
+            ClaimAnswered(self.now, command, jobs, self.now - took, start_after=tuple(start_after))
+        )
 
     def finished(self, *jobs: Claimed, outcome: Outcome | None = None) -> list[Command]:
         """Let the handlers of some jobs end."""

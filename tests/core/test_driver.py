@@ -8,8 +8,8 @@ from django_backwave.core.driver import driver as module
 from django_backwave.core.driver.chores import PRUNE, SWEEP
 from django_backwave.core.driver.dispatch import Rotation
 from django_backwave.core.driver.driver import LINGER, LOCKED_RETRY, MORE_QUEUES, Driver, Options
-from django_backwave.core.driver.lookout import SCAN_CAP, SCAN_SHARE, Lookout
 from django_backwave.core.driver.pauses import LOOK_AGAIN, LOOK_CAP, LOOK_SHARE, Pauses
+from django_backwave.core.driver.scan_timer import SCAN_CAP, SCAN_SHARE, ScanTimer
 from django_backwave.core.outcome import Released
 from django_backwave.core.protocol import (
     Claim,
@@ -19,7 +19,7 @@ from django_backwave.core.protocol import (
     Extend,
     Finished,
     Paused,
-    Place,
+    QueuePosition,
     ReleaseUnknown,
     Renewal,
     Scan,
@@ -107,12 +107,12 @@ def test_the_longer_a_scan_takes_the_more_rarely_a_busy_worker_looks(took, rest)
 
     bench.feed(Scanned(bench.now, {"mail": 0}, bench.now - took))
 
-    assert bench.driver._lookout.next_at == pytest.approx(bench.now + rest)
+    assert bench.driver._scan_timer.next_at == pytest.approx(bench.now + rest)
 
 
 @pytest.mark.parametrize(("due", "took", "rest"), [({"mail": 0}, [0.001, 0.2], 0.1), ({}, [0.06], 0.3)])
 def test_one_slow_scan_delays_no_busy_worker_but_an_idle_one_rests(due, took, rest):
-    lookout = Lookout(0.0, poll=0.1, random=lambda: 0.5)
+    lookout = ScanTimer(0.0, poll=0.1, random=lambda: 0.5)
     for seconds in took:
         lookout.answered(Scanned(9.0, due, 9.0 - seconds), closed=(), busy=False)
 
@@ -184,7 +184,7 @@ def test_a_claim_takes_from_other_queues_what_its_own_does_not_have():
     bench = Bench()
     [claim] = bench.scanned(mail=0, reports=0, thumbnails=0)
 
-    assert claim == Claim("mail", 10, 10, also=("reports", "thumbnails"))
+    assert claim == Claim("mail", 10, 10, more_queues=("reports", "thumbnails"))
     assert of_kind(bench.claimed(0), Claim) == [], "none of them has anything"
 
 
@@ -194,17 +194,17 @@ def test_the_second_claim_waits_for_the_first_and_begins_with_the_next_queue():
     jobs = bench.new_jobs(4)
     assert of_kind(bench.claimed(jobs), Claim) == []
 
-    assert only(bench.finished(*jobs), Claim) == Claim("reports", 4, 4, also=("mail",))
+    assert only(bench.finished(*jobs), Claim) == Claim("reports", 4, 4, more_queues=("mail",))
 
 
 def test_the_queues_of_one_claim_have_a_bound():
     bench = Bench()
     [claim] = bench.scanned(**{f"queue{number}": 0 for number in range(90)})
 
-    assert (len(claim.also), claim.queue in claim.also) == (MORE_QUEUES, False)
-    first = {claim.queue, *claim.also}
+    assert (len(claim.more_queues), claim.queue in claim.more_queues) == (MORE_QUEUES, False)
+    first = {claim.queue, *claim.more_queues}
     second = only(bench.claimed(0), Claim)
-    assert {second.queue, *second.also} == {f"queue{number}" for number in range(90)} - first
+    assert {second.queue, *second.more_queues} == {f"queue{number}" for number in range(90)} - first
 
 
 @pytest.mark.parametrize(("random", "first"), [(0.0, 0), (0.5, 45), (0.999, 89)])
@@ -215,7 +215,7 @@ def test_workers_that_see_the_same_many_queues_begin_at_different_ones(random, f
     claim = only(bench.scanned(**{f"queue{number}": 0 for number in range(90)}), Claim)
 
     round_ = [f"queue{(first + number) % 90}" for number in range(1 + MORE_QUEUES)]
-    assert [claim.queue, *claim.also] == round_
+    assert [claim.queue, *claim.more_queues] == round_
 
 
 def test_a_round_that_one_claim_covers_begins_where_the_scan_did():
@@ -231,7 +231,7 @@ def test_while_a_name_is_paused_each_claim_is_for_one_queue():
     bench.paused(names={"a"})
     [claim] = bench.scanned(mail=0, reports=0)
 
-    assert (claim.queue, claim.also) == ("mail", ())
+    assert (claim.queue, claim.more_queues) == ("mail", ())
 
 
 def test_slots_that_come_free_together_are_filled_by_one_claim():
@@ -900,7 +900,7 @@ def test_drain_is_over_once_its_only_queue_is_paused():
 
 
 def places(number):
-    return [Place(0, EPOCH, UUID(int=number))]
+    return [QueuePosition(0, EPOCH, UUID(int=number))]
 
 
 def test_a_claim_leaves_out_paused_names_and_goes_on_where_it_stopped():
@@ -908,11 +908,11 @@ def test_a_claim_leaves_out_paused_names_and_goes_on_where_it_stopped():
     bench.paused(names=["b", "a"])
 
     assert bench.scanned(mail=0) == [Claim("mail", 10, 10, ("a", "b"))]
-    [again] = bench.claimed(0, past=places(1))
+    [again] = bench.claimed(0, start_after=places(1))
     assert again == Claim("mail", 10, 10, ("a", "b"), tuple(places(1)))
-    [again] = bench.claimed(0, past=places(2))
-    assert again.past == tuple(places(2))
-    assert bench.claimed(0, past=places(2)) == [], "that was the end of the queue"
+    [again] = bench.claimed(0, start_after=places(2))
+    assert again.start_after == tuple(places(2))
+    assert bench.claimed(0, start_after=places(2)) == [], "that was the end of the queue"
 
 
 def test_a_queue_of_paused_names_costs_one_small_claim_a_poll():
@@ -921,22 +921,22 @@ def test_a_queue_of_paused_names_costs_one_small_claim_a_poll():
     bench.scanned()
     bench.until(Scan, within=0.1)
     bench.scanned(mail=0)
-    bench.claimed(0, past=places(1))
-    bench.claimed(0, past=places(1))
+    bench.claimed(0, start_after=places(1))
+    bench.claimed(0, start_after=places(1))
     for _ in range(5):
         before = bench.now
         bench.until(Scan, within=2.0)
         assert bench.now - before >= 0.7
         assert bench.scanned(mail=0) == [Claim("mail", 10, 10, ("a",), tuple(places(1)))]
-        assert bench.claimed(0, past=places(1)) == []
+        assert bench.claimed(0, start_after=places(1)) == []
 
 
 def test_after_a_while_it_is_looked_through_from_its_head_again():
     bench = Bench(poll=1.0)
     bench.paused(names=["a"])
     bench.scanned(mail=0)
-    bench.claimed(0, past=places(1))
-    bench.claimed(0, past=places(1))
+    bench.claimed(0, start_after=places(1))
+    bench.claimed(0, start_after=places(1))
     bench.tick(LOOK_AGAIN)
 
     assert bench.scanned(mail=0) == [Claim("mail", 10, 10, ("a",))]
@@ -947,9 +947,9 @@ def test_a_queue_that_never_ends_is_looked_through_from_its_head_again():
     bench = Bench(concurrency=1)
     bench.paused(names=["a"])
     bench.scanned(mail=0)
-    bench.claimed(0, past=places(1))
+    bench.claimed(0, start_after=places(1))
     [job] = bench.new_jobs(1)
-    bench.claimed([job], past=places(1))
+    bench.claimed([job], start_after=places(1))
     bench.now += LOOK_AGAIN
     bench.finished(job)
 
@@ -961,7 +961,7 @@ def test_what_is_handed_back_is_not_hidden_by_how_far_the_claims_have_looked():
     bench.paused(names=["b"])
     bench.scanned(mail=0)
     [job] = bench.new_jobs(1)
-    bench.claimed([job], past=places(1))
+    bench.claimed([job], start_after=places(1))
     commands = bench.feed(Withdrawn(bench.now, [report(job, Released())]))
 
     assert only(commands, Claim) == Claim("mail", 1, 1, ("b",))
@@ -974,8 +974,8 @@ def test_a_long_look_is_not_begun_anew_before_its_end():
     for number in range(1, 9):
         now = START + number * LOOK_AGAIN
         command = pauses.claim("mail", 10, 10, now)
-        assert command.past == tuple(places(number - 1) if number > 1 else ())
-        assert pauses.looked(ClaimAnswered(now, command, [], now, past=tuple(places(number))))
+        assert command.start_after == tuple(places(number - 1) if number > 1 else ())
+        assert pauses.looked(ClaimAnswered(now, command, [], now, start_after=tuple(places(number))))
 
 
 @pytest.mark.parametrize(("took", "rest"), [(1.0, LOOK_AGAIN), (10.0, 10.0 * LOOK_SHARE), (3600.0, LOOK_CAP)])
@@ -984,19 +984,19 @@ def test_the_longer_the_way_past_paused_names_the_more_rarely_it_is_gone(took, r
     pauses.learn(Paused(START, frozenset(), frozenset({"a"})))
     for now in (START, START + took):
         command = pauses.claim("mail", 1, 1, now)
-        pauses.looked(ClaimAnswered(now, command, [], now, past=tuple(places(1))))
+        pauses.looked(ClaimAnswered(now, command, [], now, start_after=tuple(places(1))))
 
-    assert pauses.claim("mail", 1, 1, now + rest - 0.1).past
-    assert not pauses.claim("mail", 1, 1, now + rest).past
+    assert pauses.claim("mail", 1, 1, now + rest - 0.1).start_after
+    assert not pauses.claim("mail", 1, 1, now + rest).start_after
 
 
 def test_places_are_forgotten_when_a_name_is_resumed_also_under_a_claim():
     bench = Bench()
     bench.paused(names=["a", "b"])
     bench.scanned(mail=0)
-    bench.claimed(0, past=places(1))
+    bench.claimed(0, start_after=places(1))
     bench.paused(names=["a"])
-    bench.claimed(0, past=places(2))
+    bench.claimed(0, start_after=places(2))
     bench.until(Scan, within=0.1)
 
     assert bench.scanned(mail=0) == [Claim("mail", 10, 10, ("a",))]
@@ -1009,8 +1009,8 @@ def test_drain_looks_to_the_end_past_paused_names():
     bench.until(Scan, within=0.1)
     bench.scanned(mail=0)
 
-    assert not of_kind(bench.claimed(0, past=places(1)), Exit)
-    assert only(bench.claimed(0, past=places(1)), Exit)
+    assert not of_kind(bench.claimed(0, start_after=places(1)), Exit)
+    assert only(bench.claimed(0, start_after=places(1)), Exit)
 
 
 def test_one_locked_row_after_a_lost_reply_stops_no_claims():
@@ -1070,7 +1070,7 @@ def test_a_report_that_alone_cannot_be_written_gives_its_lease_up_and_the_worker
     assert bench.driver.beating() == [bad.key]
 
     probe = only(bench.scanned(mail=0, reports=0), Claim)
-    assert (probe.limit, probe.also) == (1, ()), "its report tells whether others can be written"
+    assert (probe.limit, probe.more_queues) == (1, ()), "its report tells whether others can be written"
     [good] = bench.new_jobs(1)
     bench.claimed([good])
     bench.finished(good)

@@ -14,7 +14,6 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from django_backwave.core.driver.ahead import MOST, PATIENCE, Ahead
 from django_backwave.core.driver.driver import (
     BATCH,
     FLUSH_GRACE,
@@ -27,6 +26,7 @@ from django_backwave.core.driver.driver import (
     Options,
 )
 from django_backwave.core.driver.holding import TIMEOUT_GRACE
+from django_backwave.core.driver.prefetch import MOST, PATIENCE, Prefetch
 from django_backwave.core.driver.watermarks import FROM_THE_HEAD_EVERY
 from django_backwave.core.outcome import Released
 from django_backwave.core.protocol import (
@@ -44,7 +44,7 @@ from django_backwave.core.protocol import (
     Finished,
     Overdue,
     Paused,
-    Place,
+    QueuePosition,
     ReleaseUnknown,
     Renewal,
     Renewed,
@@ -110,9 +110,9 @@ class World(RuleBasedStateMachine):
         self.told_to_stop: set[AttemptKey] = set()  # at a shutdown
         self.overdue: set[AttemptKey] = set()  # reported, and not ended
         self.completed: set[AttemptKey] = set()  # by a block of the handler, which goes on
-        self.ahead = Ahead(self.concurrency)  # our own, told the same
+        self.ahead = Prefetch(self.concurrency)  # our own, told the same
         self.wary = False  # the last claim passed over jobs that may not wait
-        self.marks: dict[str, dict[Place, float]] = {}  # what full claims have taken, and when
+        self.marks: dict[str, dict[QueuePosition, float]] = {}  # what full claims have taken, and when
         self.started = self.events = 0
         self.last_trouble = START - TROUBLE_CAP
         self.stopped_at: float | None = None
@@ -165,9 +165,9 @@ class World(RuleBasedStateMachine):
     def bring(self, share: float, *, hasty: float = 0.0, late: bool = False, further: bool = False) -> None:
         """Answer the claim with a share of its limit, of which a share may not wait for a slot."""
         command = self.close(Claim)
-        past = command.past
-        if further and command.without and share < 1.0:  # it was stopped by paused names
-            past = (Place(0, EPOCH, UUID(int=len(past) and past[0].job_id.int + 1)),)
+        past = command.start_after
+        if further and command.skip_names and share < 1.0:  # it was stopped by paused names
+            past = (QueuePosition(0, EPOCH, UUID(int=len(past) and past[0].job_id.int + 1)),)
         due = round(command.limit * share)
         soon = min(round(due * hasty), due - late) if due else 0
         passed = max(0, soon - command.slots)
@@ -178,11 +178,13 @@ class World(RuleBasedStateMachine):
             self.started += len(jobs)
         late_count = int(late and due > 0)
         sent_at = self.now - 0.001
-        answer = ClaimAnswered(self.now, command, jobs, sent_at, past=past, late=late_count, passed=passed)
+        answer = ClaimAnswered(
+            self.now, command, jobs, sent_at, start_after=past, not_run=late_count, skipped=passed
+        )
         withdrawing = self.withdrawing
         starts = [each.job for each in self.feed(answer) if isinstance(each, Start)]
-        assert starts == sorted(starts, key=lambda job: job.may_wait)
-        assert all(job.may_wait or job.key not in self.waiting for job in starts), "it would have to wait"
+        assert starts == sorted(starts, key=lambda job: job.may_prefetch)
+        assert all(job.may_prefetch or job.key not in self.waiting for job in starts), "it would have to wait"
         behind = [job for job in jobs if job.key in self.waiting and self.is_paused(job)]
         assert withdrawing or not behind, "what was paused under the claim goes back"
 
@@ -191,7 +193,7 @@ class World(RuleBasedStateMachine):
         jobs = []
         for _ in range(count):
             self.numbers += 1
-            names = ["c", *(name for name in NAMES if name not in command.without)]
+            names = ["c", *(name for name in NAMES if name not in command.skip_names)]
             job = claimed(
                 self.numbers,
                 queue=command.queue,
@@ -201,13 +203,13 @@ class World(RuleBasedStateMachine):
             )
             jobs.append(job)
         jobs.sort(key=lambda job: (-job.priority, job.due_at, job.job_id))
-        return [job._replace(may_wait=n < count - hasty) for n, job in enumerate(jobs)]
+        return [job._replace(may_prefetch=n < count - hasty) for n, job in enumerate(jobs)]
 
     def mark(self, command: Claim, jobs: list[Claimed]) -> None:
         if len(jobs) < command.limit:
             self.marks.pop(command.queue, None)
         else:
-            places = (Place(job.priority, job.due_at, job.job_id) for job in jobs)
+            places = (QueuePosition(job.priority, job.due_at, job.job_id) for job in jobs)
             self.marks.setdefault(command.queue, {}).update(dict.fromkeys(places, self.now))
 
     @precondition(lambda self: self.of(Scan))
@@ -519,7 +521,7 @@ class World(RuleBasedStateMachine):
     def check_claim(self, command: Claim) -> None:
         assert self.stopped_at is None
         assert command.queue not in self.paused
-        assert frozenset(command.without) == self.paused_names
+        assert frozenset(command.skip_names) == self.paused_names
         free = self.concurrency - self.busy
         assert command.slots == min(command.limit, max(0, free)), "for these nobody has to wait"
         assert 1 <= command.limit <= min(BATCH, free + (0 if self.wary else self.ahead.room))
@@ -528,11 +530,11 @@ class World(RuleBasedStateMachine):
             assert not self.ended.keys() - self.lost - self.suspects, "what is held stays bounded"
             assert command.limit == 1, "whose report tells whether those are to blame"
         assert not self.withdrawing, "what is handed back would be claimed again"
-        assert len({place.priority for place in command.past}) == len(command.past)
-        if not command.without:
+        assert len({place.priority for place in command.start_after}) == len(command.start_after)
+        if not command.skip_names:
             since = self.now - FROM_THE_HEAD_EVERY - GRAIN
             known = self.marks.get(command.queue, {})
-            assert set(command.past) <= {place for place, at in known.items() if at >= since}
+            assert set(command.start_after) <= {place for place, at in known.items() if at >= since}
 
     def check_exit(self, stuck: set[AttemptKey]) -> None:
         self.exited = True

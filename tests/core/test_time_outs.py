@@ -341,7 +341,7 @@ def test_a_claim_full_of_expired_jobs_has_not_emptied_the_queue():
     bench.scanned(mail=0)
     command = bench._close(Claim)
 
-    commands = bench.feed(ClaimAnswered(bench.now, command, [], bench.now, late=2))
+    commands = bench.feed(ClaimAnswered(bench.now, command, [], bench.now, not_run=2))
 
     assert only(commands, Claim) == command
 
@@ -351,7 +351,7 @@ def test_a_draining_worker_goes_on_after_expired_jobs():
     bench.scanned(mail=0)
     command = bench._close(Claim)
 
-    commands = bench.feed(ClaimAnswered(bench.now, command, [], bench.now, late=1))
+    commands = bench.feed(ClaimAnswered(bench.now, command, [], bench.now, not_run=1))
 
     assert of_kind(commands, Exit) == []
     bench.until(Scan, within=1)

@@ -9,9 +9,9 @@ from django.test.utils import CaptureQueriesContext
 
 from django_backwave import enqueue_many
 from django_backwave.client import limits, registry
-from django_backwave.store.claim import take
-from django_backwave.store.limits.take import Taker
-from django_backwave.store.orders import Order
+from django_backwave.store.claim import claim as store_claim
+from django_backwave.store.claim_types import ClaimRequest
+from django_backwave.store.limits.claim import LimitClaimer
 from django_backwave.worker.lanes import Lanes
 from tests.factories import LEASE, WORKER
 from tests.latches.support import now
@@ -34,15 +34,17 @@ class Hand:
 
     def claim(self, slots=10, **more):
         """Make an ordinary claim."""
-        order = Order("default", slots, slots, LEASE, **more)
-        return self.lanes.line_up(take(order, worker=WORKER, using="default", now=now()), order, now=now())
+        request = ClaimRequest("default", slots, slots, LEASE, **more)
+        return self.lanes.move_to_lanes(
+            store_claim(request, worker=WORKER, using="default", now=now()), request, now=now()
+        )
 
     def start(self, slots=10, queue="default", **more):
         """Fill free slots from the lanes."""
         self.lanes.scan(None)
         jobs = []
         while room := slots - len(jobs):
-            taken = self.lanes.take(Order(queue, room, room, LEASE, **more), now=now())
+            taken = self.lanes.claim(ClaimRequest(queue, room, room, LEASE, **more), now=now())
             jobs, self.again_in = jobs + taken.jobs, taken.again_in
             if not taken.more:
                 break
@@ -73,13 +75,13 @@ def start(*args, **kwargs):
 @contextmanager
 def meanwhile(act):
     """Call something once, between a worker's reading of the gates and its start."""
-    acts, real = [act], Taker._start
+    acts, real = [act], LimitClaimer._start
 
     def interrupted(*args, **kwargs):
         if acts:
             acts.pop()()
         return real(*args, **kwargs)
 
-    with mock.patch.object(Taker, "_start", interrupted):
+    with mock.patch.object(LimitClaimer, "_start", interrupted):
         yield
     assert not acts

@@ -98,4 +98,4 @@ def test_a_claim_that_is_not_full_looks_for_no_further_due_jobs(monkeypatch):
     monkeypatch.setattr(lanes, "sort_due", lambda queue, *_, **__: looked.append(queue) or ())
     many(push.using(run_after=now()), "a" * 11)
 
-    assert [(len(Hand().claim(10).lined), len(looked)) for _ in range(2)] == [(10, 1), (1, 1)]
+    assert [(len(Hand().claim(10).moved_to_lanes), len(looked)) for _ in range(2)] == [(10, 1), (1, 1)]

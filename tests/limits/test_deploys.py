@@ -45,7 +45,7 @@ def test_a_new_limit_holds_for_the_backlog_of_a_job_with_turns():
     many(new, "ad")
     jobs = one_by_one(Hand([new]), 8)
 
-    assert [job.fence for job in jobs] == sorted({job.fence for job in jobs})
+    assert [job.fencing_number for job in jobs] == sorted({job.fencing_number for job in jobs})
     assert {job.attempt for job in jobs} == {1}
     assert Counter(job.lane.partition("/")[0] for job in jobs) == {"resize": 6, "crm": 2}
 

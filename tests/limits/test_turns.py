@@ -68,7 +68,7 @@ def test_other_jobs_later_ones_and_paused_names_stay_ready():
     stay = [*many(free, "a"), *many(single.using(run_after=now()), "a")]
     stay += many(resize.using(run_after=after(1)), "a")
     many(resize.using(run_after=now(), priority=-1), "b")
-    Hand().claim(1, without=("single",))
+    Hand().claim(1, skip_names=("single",))
 
     assert {str(job.pk) for job in Job.objects.filter(state=JobState.READY)} == {each.id for each in stay}
 

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 from django_backwave import Limit
-from django_backwave.store.limits.take import Taker
+from django_backwave.store.limits.claim import LimitClaimer
 from tests.simulation.graph import RUNNING, WAITING
 from tests.simulation.workload import HORIZON
 
@@ -63,7 +63,7 @@ class Limits:
     @contextmanager
     def lingering(self):
         """Let some takes pause between reading the gates and starting, so that other workers come between."""
-        start = Taker._start
+        start = LimitClaimer._start
 
         def linger(taker, grants, take):
             call = self.claiming.call
@@ -71,7 +71,7 @@ class Limits:
                 call.sleep(call.pace.between(0.1, 1.5))
             return start(taker, grants, take)
 
-        with mock.patch.object(Taker, "_start", linger):
+        with mock.patch.object(LimitClaimer, "_start", linger):
             yield
 
     def given(self, release, taken):

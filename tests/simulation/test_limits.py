@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from django_backwave.store.limits.take import Taker
+from django_backwave.store.limits.claim import LimitClaimer
 from django_backwave.store.postgres import lanes as postgres
 from tests.simulation.faults import Plan
 from tests.simulation.graph import READY, RUNNING, WAITING
@@ -49,8 +49,8 @@ def test_the_oracle_notices_a_place_without_its_guard(database, monkeypatch):
 @pytest.mark.only_on("sqlite")
 def test_the_oracle_notices_a_start_whose_gates_are_not_checked(database, monkeypatch):
     def unchecked(taker, started, routes):
-        return [job._replace(may_wait=False) for _, job in started if job], []
+        return [job._replace(may_prefetch=False) for _, job in started if job], []
 
-    monkeypatch.setattr(Taker, "_check", unchecked)
+    monkeypatch.setattr(LimitClaimer, "_check", unchecked)
 
     assert first_violation(database, range(8, 80)) == "places"

@@ -5,8 +5,8 @@ from django.db import transaction
 
 from django_backwave.models import Job
 from django_backwave.store import claim, expire
+from django_backwave.store.claim_types import ClaimRequest
 from django_backwave.store.operate.pause import pauses
-from django_backwave.store.orders import Order
 from django_backwave.store.reads import monitor
 from django_backwave.store.reads.why import explain
 from tests.simulation.database import ALIAS
@@ -36,8 +36,8 @@ def cross_check(now):
     assert {late.job_id for late in expire.expire_waiting(**here)} == having("expiring")
     paused, taken = pauses(using=ALIAS), set()
     for queue in set(QUEUES) - paused.queues:
-        order = Order(queue, 100, 100, 60.0, without=tuple(paused.names))
-        for place, job in enumerate(claim.take(order, worker="witness", **here).jobs):
+        order = ClaimRequest(queue, 100, 100, 60.0, skip_names=tuple(paused.names))
+        for place, job in enumerate(claim.claim(order, worker="witness", **here).jobs):
             taken.add(job.job_id)
             if said[job.job_id].code in FREE:
                 assert said[job.job_id].values.get("count", 0) == place

@@ -63,6 +63,7 @@ from django_backwave.core.protocol import (
 )
 from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.store import atomic, claim, expire, heartbeat, release, retention, settle
+from django_backwave.store.claim_types import ClaimRequest
 from django_backwave.store.database import clock as store_clock
 from django_backwave.store.latches.sweep import Sweeper
 from django_backwave.store.operate import pause
@@ -504,25 +505,25 @@ class Process:
         given: dict[str, Any] = {"worker": self.name, "unroutable_grace": GRACE, "using": ALIAS}
         if not claims:
             return "settle", lambda _: settle.settle(reports, **given)
-        order = claim.Order.of(claims[0], lease=self.options.lease)
+        request = ClaimRequest.of(claims[0], lease=self.options.lease)
 
         def both(_: Call) -> Any:
-            verdicts, taken = settle.settle_and_take(reports, order, **given)
-            return verdicts, self.world.limits.given(self._limits, self._lanes.line_up(taken, order))
+            verdicts, taken = settle.settle_and_claim(reports, request, **given)
+            return verdicts, self.world.limits.given(self._limits, self._lanes.move_to_lanes(taken, request))
 
         return "settle+claim", both
 
     def _claim(self, command: Claim, call: Call) -> claim.Taken:
         self.world.limits.claiming.call = call
-        order = claim.Order.of(command, lease=self.options.lease)
+        request = ClaimRequest.of(command, lease=self.options.lease)
         if is_lanes(command.queue):
             # A real worker that has given a claim up runs no more of its code, and meanwhile makes others.
             lanes = self._new_lanes() if call.given_up else self._lanes
             if call.given_up:
-                lanes.scan([order.queue])
-            taken = lanes.take(order)
+                lanes.scan([request.queue])
+            taken = lanes.claim(request)
         else:
-            taken = self._lanes.line_up(claim.take(order, worker=self.name, using=ALIAS), order)
+            taken = self._lanes.move_to_lanes(claim.claim(request, worker=self.name, using=ALIAS), request)
         return self.world.limits.given(self._limits, taken)
 
     def _release(self, known: frozenset[AttemptKey]) -> bool:
@@ -572,7 +573,7 @@ class Process:
                 self.executions.pop(key, None)
 
     def _answered(self, command: Any, taken: claim.Taken, sent_at: float) -> ClaimAnswered:
-        return taken.answer(command, sent_at=sent_at, now=self.now())
+        return taken.as_event(command, sent_at=sent_at, now=self.now())
 
     def _call(
         self,

@@ -15,13 +15,13 @@ from django_backwave.ids import new_id
 from django_backwave.models import Job
 from django_backwave.store import waits
 from django_backwave.store.atomic import Gate, completing
-from django_backwave.store.claim import take
+from django_backwave.store.claim import claim
+from django_backwave.store.claim_types import ClaimRequest
 from django_backwave.store.database.notify import ENDED, Subscription
 from django_backwave.store.expire import expire, expire_dead, expire_waiting
 from django_backwave.store.operate import actions
-from django_backwave.store.orders import Order
 from django_backwave.store.release import release_unknown
-from django_backwave.store.settle import settle_and_take
+from django_backwave.store.settle import settle_and_claim
 from django_backwave.store.waits import MOST_LISTENERS, EndListener, mark
 from tests.factories import (
     FAILED,
@@ -96,8 +96,8 @@ def completed(job):
 
 
 def settled_while_claiming(job):
-    order = Order("nowhere", 1, 1, LEASE)
-    settle_and_take([report(job)], order, worker=WORKER, unroutable_grace=GRACE, using="default", now=NOW)
+    order = ClaimRequest("nowhere", 1, 1, LEASE)
+    settle_and_claim([report(job)], order, worker=WORKER, unroutable_grace=GRACE, using="default", now=NOW)
 
 
 def swept(_):
@@ -118,7 +118,7 @@ ENDS = {
     "cancel of a running job": (cancelled_while_running, lambda job: send(report(job, FAILED))),
     "late for a claim": (
         lambda: ready(queue="late", expires=1.0),
-        lambda _: take(Order("late", 1, 1, LEASE), worker=WORKER, using="default", now=after(2)),
+        lambda _: claim(ClaimRequest("late", 1, 1, LEASE), worker=WORKER, using="default", now=after(2)),
     ),
     "late where nobody claims": (
         lambda: ready(expires=1.0),
@@ -142,7 +142,7 @@ GOES_ON = {
     "unroutable within the grace": (claimed, lambda job: send(report(job, Unroutable("who?")))),
     "claim": (
         lambda: ready(queue="due"),
-        lambda _: take(Order("due", 1, 1, LEASE), worker=WORKER, using="default", now=NOW),
+        lambda _: claim(ClaimRequest("due", 1, 1, LEASE), worker=WORKER, using="default", now=NOW),
     ),
     "lost lease": (lapsed, swept),
     "request to cancel": (claimed, lambda job: actions.cancel([job.job_id], using="default", now=NOW)),

@@ -13,11 +13,11 @@ from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store import engines
-from django_backwave.store.claim import take
+from django_backwave.store.claim import claim as store_claim
+from django_backwave.store.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.enqueue import insert_many, insert_one
 from django_backwave.store.expire import expire_waiting
 from django_backwave.store.operate.actions import cancel, requeue
-from django_backwave.store.orders import Order, Taken
 from django_backwave.store.portable import claim as portable
 from tests.factories import (
     FAILED,
@@ -43,7 +43,7 @@ committing = pytest.mark.django_db(transaction=True)
 
 
 def claim(queue="default", limit=100, *, worker=WORKER, using="default", now=NOW):
-    return take(Order(queue, limit, limit, 60), worker=worker, using=using, now=now)
+    return store_claim(ClaimRequest(queue, limit, limit, 60), worker=worker, using=using, now=now)
 
 
 def sweep(limit=100, *, using="default", now=NOW):
@@ -108,7 +108,7 @@ def test_a_claim_takes_an_expired_job_as_cancelled():
     taken = claim()
 
     assert taken.jobs == []
-    assert [(late.job_id, late.name) for late in taken.late] == [(job.pk, job.name)]
+    assert [(late.job_id, late.name) for late in taken.expired] == [(job.pk, job.name)]
     assert_expired(job, attempt=4, failures=2, finished_at=NOW, started_at=after(-50), due_at=NOW)
     assert attempts(job) == []
 
@@ -127,7 +127,7 @@ def test_the_real_clock_decides():
 
     taken = claim(now=None)
 
-    assert (ids(taken.jobs), ids(taken.late)) == ({early.id}, {late.id})
+    assert (ids(taken.jobs), ids(taken.expired)) == ({early.id}, {late.id})
     assert_expired(late)
     assert row(late).finished_at >= row(late).expires_at
 
@@ -139,14 +139,14 @@ def test_expired_jobs_count_as_taken():
     taken = claim(limit=4)
 
     assert [job.job_id for job in taken.jobs] == [jobs[0].pk, jobs[2].pk]
-    assert ids(taken.late) == {jobs[1].pk, jobs[3].pk}
+    assert ids(taken.expired) == {jobs[1].pk, jobs[3].pk}
     assert [row(job).job_state for job in jobs[4:]] == [JobState.READY] * 2
 
 
 def test_a_job_that_is_not_due_yet_is_left_to_the_sweep():
     job = ready(run_after=after(60), expires_at=after(-1))
 
-    assert claim() == Taken([], [])
+    assert claim() == ClaimResult([], [])
     assert ids(sweep()) == {job.pk}
 
 
@@ -181,16 +181,16 @@ def test_a_retry_in_time_runs():
 def test_a_rival_that_was_quicker_is_left_alone(monkeypatch):
     """G3: where rows cannot be locked, a job that somebody took after it was picked stays as it is."""
     jobs = [ready(expires_at=after(-1)) for _ in range(3)]
-    look = portable.cancel_late
+    look = portable.cancel_expired
 
     def slow_look(job_ids, **options):
         Job.objects.filter(pk=jobs[1].pk).update(state=JobState.CANCELLED, finished_at=after(-1), cause="x")
         return look(job_ids, **options)
 
-    monkeypatch.setattr(portable, "cancel_late", slow_look)
+    monkeypatch.setattr(portable, "cancel_expired", slow_look)
     monkeypatch.setattr(engines, "is_postgres", lambda using: False)
 
-    assert ids(claim().late) == {jobs[0].pk, jobs[2].pk}
+    assert ids(claim().expired) == {jobs[0].pk, jobs[2].pk}
     assert row(jobs[1]).cause == "x"
 
 
@@ -215,7 +215,7 @@ def test_the_sweep_changes_no_finished_job(state):
     before = contents()
 
     assert sweep() == []
-    assert claim() == Taken([], [])
+    assert claim() == ClaimResult([], [])
     assert contents() == before
 
 
@@ -275,10 +275,10 @@ def test_a_locked_row_is_passed_over_and_comes_later():
     job = ready(expires_at=NOW)
 
     with locked(job):
-        assert claim() == Taken([], [])
+        assert claim() == ClaimResult([], [])
         assert sweep() == []
 
-    assert ids(claim().late) == {job.pk}
+    assert ids(claim().expired) == {job.pk}
 
 
 @committing
@@ -288,9 +288,9 @@ def test_two_open_transactions_share_the_late_ones(first):
     jobs = [ready(expires_at=after(-1)) for _ in range(4)]
     with second_connection() as other, transaction.atomic(using=other):
         taken = first(limit=2, using=other)
-        one = ids(taken.late if first is claim else taken)
+        one = ids(taken.expired if first is claim else taken)
 
-        two = ids(sweep()) | ids(claim().late)
+        two = ids(sweep()) | ids(claim().expired)
 
     assert len(one) == len(two) == 2
     assert one | two == {job.pk for job in jobs}
@@ -317,11 +317,11 @@ def test_claims_and_sweeps_race():
     def work(worker):
         return lambda _: claim(limit=7, worker=worker)
 
-    shares = race(20, work(WORKER), work(STRANGER), lambda _: Taken([], sweep(limit=5)))
+    shares = race(20, work(WORKER), work(STRANGER), lambda _: ClaimResult([], sweep(limit=5)))
 
     all_taken = [*chain.from_iterable(shares), claim()]
     got = [job.job_id for taken in all_taken for job in taken.jobs]
-    late = [job.job_id for taken in all_taken for job in taken.late]
+    late = [job.job_id for taken in all_taken for job in taken.expired]
     assert sorted(got) == sorted(job.pk for job in jobs[::2])
     assert sorted(late) == sorted(job.pk for job in jobs[1::2])
     assert {row(job).attempt for job in jobs[1::2]} == {0}

@@ -12,15 +12,15 @@ from django.db import connection, connections, transaction
 from django_backwave.core.outcome import Released, Snoozed
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import JobState
+from django_backwave.store.claim_types import ClaimRequest
 from django_backwave.store.database import notify
 from django_backwave.store.database.notify import BURST, CHANNEL, MOST_QUEUES, SPACING, Subscription, Throttle
 from django_backwave.store.enqueue import insert_many, insert_one
 from django_backwave.store.expire import expire_dead
 from django_backwave.store.operate.actions import requeue
 from django_backwave.store.operate.adjust import change, reschedule, run_now
-from django_backwave.store.orders import Order
 from django_backwave.store.release import release_unknown
-from django_backwave.store.settle import settle_and_take
+from django_backwave.store.settle import settle_and_claim
 from tests.factories import (
     FAILED,
     LEASE,
@@ -205,9 +205,9 @@ class TestWhatIsSent:
         "hand_back",
         [
             lambda job: send(report(job, Released()), now=None),
-            lambda job: settle_and_take(
+            lambda job: settle_and_claim(
                 [report(job, Released())],
-                Order("other", 1, 1, LEASE),
+                ClaimRequest("other", 1, 1, LEASE),
                 worker=WORKER,
                 unroutable_grace=0.0,
                 using="default",

@@ -9,9 +9,9 @@ from django_backwave.core.actions import PauseResult, ResumeResult
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Pause
 from django_backwave.store import paused_names
-from django_backwave.store.claim import take
+from django_backwave.store.claim import claim as store_claim
+from django_backwave.store.claim_types import ClaimRequest
 from django_backwave.store.operate import pause
-from django_backwave.store.orders import Order
 from tests.factories import NOW, WORKER, after, ready, row, second_connection
 from tests.store.races import needs_row_locks, race, together
 
@@ -23,11 +23,11 @@ RESUMED, NOT_PAUSED = ResumeResult
 QUEUE, NAME = Pause.Kind.QUEUE, Pause.Kind.NAME
 
 
-def claim(names, limit=9, past=(), queue="default", now=NOW):
+def claim(names, limit=9, start_after=(), queue="default", now=NOW):
     """Claim without these names; return the ids taken and how far that has looked."""
-    order = Order(queue, limit, limit, 9.0, tuple(names), tuple(past))
-    taken = take(order, worker=WORKER, using="default", now=now)
-    return [job.job_id for job in taken.jobs], taken.past
+    order = ClaimRequest(queue, limit, limit, 9.0, tuple(names), tuple(start_after))
+    taken = store_claim(order, worker=WORKER, using="default", now=now)
+    return [job.job_id for job in taken.jobs], taken.start_after
 
 
 @pytest.fixture
@@ -99,10 +99,10 @@ def test_a_pause_is_undone_with_its_transaction():
 def test_a_claim_leaves_paused_names_alone():
     stays, goes, other = ready(name="a"), ready(name="b"), ready(name="c", priority=9)
 
-    taken, past = claim(["a"])
+    taken, start_after = claim(["a"])
 
     assert taken == [other.pk, goes.pk]
-    assert past == ()
+    assert start_after == ()
     assert row(stays).state == JobState.READY
     assert claim(["A"])[0] == [stays.pk], "names compare byte for byte"
 
@@ -129,23 +129,23 @@ def test_a_claim_looks_at_one_window_of_each_priority_and_goes_on_from_there():
         [],
         [(5, after(-8)), (0, after(-8))],
     )
-    taken, second = claim(["a"], past=first)
+    taken, second = claim(["a"], start_after=first)
     assert (taken, [(place.priority, place.due_at) for place in second]) == (
         [],
         [(5, after(-5)), (0, after(-5))],
     )
-    taken, third = claim(["a"], past=second)
+    taken, third = claim(["a"], start_after=second)
     assert (taken, third) == ([high.pk, low.pk], second)
-    assert claim(["a"], past=third) == ([], third)
+    assert claim(["a"], start_after=third) == ([], third)
 
 
 @pytest.mark.usefixtures("small")
 def test_a_full_claim_does_not_step_over_what_it_has_not_looked_at():
     jobs = [ready(name="ab"[number % 2], due_at=after(-20 + number)) for number in range(10)]
     wanted = [job.pk for job in jobs if job.name == "b"]
-    taken, past = [], ()
+    taken, start_after = [], ()
     for _ in range(12):
-        ids, past = claim(["a"], 1, past=past)
+        ids, start_after = claim(["a"], 1, start_after=start_after)
         taken += ids
 
     assert taken == wanted
@@ -154,9 +154,9 @@ def test_a_full_claim_does_not_step_over_what_it_has_not_looked_at():
 @pytest.mark.usefixtures("small")
 def test_jobs_of_one_instant_are_told_apart_by_id():
     jobs = [ready(name="a" if number < 7 else "b", due_at=NOW) for number in range(9)]
-    taken, past = [], ()
+    taken, start_after = [], ()
     for _ in range(4):
-        ids, past = claim(["a"], past=past)
+        ids, start_after = claim(["a"], start_after=start_after)
         taken += ids
 
     assert taken == [job.pk for job in jobs[7:]]
@@ -168,11 +168,11 @@ def test_a_window_ends_before_what_is_due_later():
     ready(name="a"), ready(name="a")
     later = [ready(name="b", due_at=after(5)) for _ in range(3)]
 
-    taken, past = claim(["a"])
-    assert (taken, past) == ([], ())
-    assert claim(["a"], past=past, now=after(6))[0] == [later[0].pk]
-    _, past = claim(["a"], past=past, now=after(6))
-    assert len(claim(["a"], past=past, now=after(6))[0]) <= 2
+    taken, start_after = claim(["a"])
+    assert (taken, start_after) == ([], ())
+    assert claim(["a"], start_after=start_after, now=after(6))[0] == [later[0].pk]
+    _, start_after = claim(["a"], start_after=start_after, now=after(6))
+    assert len(claim(["a"], start_after=start_after, now=after(6))[0]) <= 2
     assert not Job.objects.filter(name="b", state=JobState.READY).exists()
 
 
@@ -186,8 +186,8 @@ def test_a_row_that_is_locked_does_not_hold_up_those_behind_it():
     behind = ready(name="b")
     with second_connection() as other, transaction.atomic(using=other):
         assert Job.objects.using(other).select_for_update().get(pk=locked.pk)
-        taken, past = claim(["a"])
-        taken += claim(["a"], past=past)[0]
+        taken, start_after = claim(["a"])
+        taken += claim(["a"], start_after=start_after)[0]
 
     assert taken == [behind.pk]
     assert claim(["a"])[0] == [locked.pk], "a look from the head finds it"
@@ -218,7 +218,7 @@ def test_a_claim_with_names_and_one_without_never_take_the_same_job():
         ready(name="ab"[number % 2])
 
     def innocent(_):
-        taken = take(Order("default", 2, 2, 9.0), worker="w:2", using="default", now=NOW)
+        taken = store_claim(ClaimRequest("default", 2, 2, 9.0), worker="w:2", using="default", now=NOW)
         return [job.job_id for job in taken.jobs]
 
     first, second = race(12, lambda _: claim(["a"], 2)[0], innocent)

@@ -11,10 +11,11 @@ from django.db import connection, transaction
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store.claim import scan, take
+from django_backwave.store.claim import claim as store_claim
+from django_backwave.store.claim import scan
+from django_backwave.store.claim_types import ClaimRequest
 from django_backwave.store.expire import expire, expire_dead, expire_waiting
 from django_backwave.store.heartbeat import renew
-from django_backwave.store.orders import Order
 from django_backwave.store.postgres import plans
 from django_backwave.store.release import release_unknown
 from django_backwave.store.retention import prune
@@ -242,8 +243,8 @@ class TestSqlite:
         "claim": ("backwave_claim", claim, ["default", 5], {"worker": WORKER, "lease": 60}),
         "claim without names": (
             "backwave_claim",
-            take,
-            [Order("default", 5, 5, 60, ("a",))],
+            store_claim,
+            [ClaimRequest("default", 5, 5, 60, ("a",))],
             {"worker": WORKER},
         ),
         "scan": ("backwave_claim", scan, [None], {}),

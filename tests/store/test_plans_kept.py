@@ -9,13 +9,14 @@ import pytest
 from django.db import DatabaseError, connection, connections, transaction
 
 from django_backwave.core.bounds import NAME_LENGTH
-from django_backwave.core.protocol import Place, Renewal, Verdict
+from django_backwave.core.protocol import QueuePosition, Renewal, Verdict
 from django_backwave.core.states import JobState
-from django_backwave.store.claim import scan, take
+from django_backwave.store.claim import claim as store_claim
+from django_backwave.store.claim import scan
+from django_backwave.store.claim_types import ClaimRequest
 from django_backwave.store.heartbeat import renew
-from django_backwave.store.orders import Order
 from django_backwave.store.postgres import plans
-from django_backwave.store.settle import settle_and_take
+from django_backwave.store.settle import settle_and_claim
 from django_backwave.worker.database.sessions import own_connection
 from tests.factories import GRACE, WORKER, claim, ready, report, row, second_connection
 from tests.store.test_plans import TABLE, assert_indexed, buffers
@@ -56,9 +57,9 @@ def kept(using):
 
 def turn(using, *jobs, **options):
     """Settle these jobs, and claim the next."""
-    order = Order("default", 10, 10, 60.0, **options)
+    order = ClaimRequest("default", 10, 10, 60.0, **options)
     reports = [report(job) for job in jobs]
-    verdicts, taken = settle_and_take(reports, order, worker=WORKER, unroutable_grace=GRACE, using=using)
+    verdicts, taken = settle_and_claim(reports, order, worker=WORKER, unroutable_grace=GRACE, using=using)
     assert list(verdicts.values()) == [Verdict.APPLIED] * len(jobs)
     return taken.jobs
 
@@ -68,7 +69,7 @@ def work(using, times=1):
     for _ in range(times):
         ready(now=None, queue="default")
         assert list(scan(None, using=using)) == list(scan(["default"], using=using)) == ["default"]
-        [job] = take(Order("default", 10, 10, 60.0), worker=WORKER, using=using).jobs
+        [job] = store_claim(ClaimRequest("default", 10, 10, 60.0), worker=WORKER, using=using).jobs
         keys = {job.key: None}
         assert renew(keys, worker=WORKER, lease=60, using=using) == {job.key: Renewal.RENEWED}
         assert turn(using, job) == []
@@ -229,8 +230,8 @@ def test_a_plan_that_was_kept_of_an_empty_table_is_right_for_a_full_one(own, way
     def again(*jobs):
         last = jobs[-1]
         more = {
-            "behind a place": {"past": (Place(last.priority, last.due_at, last.job_id),)},
-            "of many queues": {"also": ("other", "third")},
+            "behind a place": {"start_after": (QueuePosition(last.priority, last.due_at, last.job_id),)},
+            "of many queues": {"more_queues": ("other", "third")},
         }
         return turn(own, *jobs, **more.get(way, {}))
 

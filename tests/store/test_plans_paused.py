@@ -7,8 +7,8 @@ from django.db import connection
 
 from django_backwave.core.states import JobState
 from django_backwave.store import paused_names
-from django_backwave.store.claim import take
-from django_backwave.store.orders import Order
+from django_backwave.store.claim import claim
+from django_backwave.store.claim_types import ClaimRequest
 from tests.factories import WORKER, ready
 from tests.store.test_plans import TABLE, assert_indexed, buffers, nodes, plan, statements
 
@@ -34,15 +34,15 @@ def crowd(django_db_setup, django_db_blocker):
         cursor.execute(f"TRUNCATE {TABLE}")
 
 
-def order(past=()):
+def request(start_after=()):
     """Return the order that leaves the paused name alone."""
-    return Order("paused", 10, 10, 60, ("paused",), past)
+    return ClaimRequest("paused", 10, 10, 60, ("paused",), start_after)
 
 
 @pytest.mark.usefixtures("crowd", "planner")
 def test_a_claim_without_paused_names_at_the_head_of_its_queue():
     """100,000 paused jobs stand first: each claim reads one window of them, and goes on behind it."""
-    calls = statements(take, order(), worker=WORKER)
+    calls = statements(claim, request(), worker=WORKER)
 
     for statement in calls:
         root = plan(*statement)
@@ -54,13 +54,13 @@ def test_a_claim_without_paused_names_at_the_head_of_its_queue():
     assert_indexed(plan(*calls[-1]), "backwave_claim")
 
     ready(queue="paused", name="other", now=None)
-    past, looks, taken = (), 0, []
+    start_after, looks, taken = (), 0, []
     while not taken:
-        before = past
-        found = take(order(past), worker=WORKER, using="default")
-        looks, taken, past = looks + 1, found.jobs, found.past
-        assert taken or past != before
+        before = start_after
+        found = claim(request(start_after), worker=WORKER, using="default")
+        looks, taken, start_after = looks + 1, found.jobs, found.start_after
+        assert taken or start_after != before
     assert [job.name for job in taken] == ["other"]
     assert looks == 100_000 // paused_names.WINDOW + 1
-    deep = statements(take, order(past), worker=WORKER)
+    deep = statements(claim, request(start_after), worker=WORKER)
     assert sum(buffers(plan(*statement)) for statement in deep) < 100, "the next look is cheap"

@@ -10,12 +10,12 @@ from __future__ import annotations
 import pytest
 from django.db import connection
 
-from django_backwave.core.protocol import Place
+from django_backwave.core.protocol import QueuePosition
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store.claim import take
-from django_backwave.store.orders import Order
-from django_backwave.store.settle import settle_and_take
+from django_backwave.store.claim import claim as store_claim
+from django_backwave.store.claim_types import ClaimRequest
+from django_backwave.store.settle import settle_and_claim
 from tests.factories import GRACE, WORKER, claim, report, send
 from tests.store.test_plans import TABLE, assert_indexed, buffers, nodes, plan, statements
 
@@ -63,12 +63,12 @@ def assert_reads_no_more_than_it_must(root, *, bound):
 @pytest.mark.parametrize("behind", [False, True], ids=["from the head", "behind a place"])
 def test_settle_and_claim(jobs, slots, behind):
     last = jobs[-1]
-    past = (Place(last.priority, last.due_at, last.job_id),) if behind else ()
-    order = Order("fresh", 50, slots, 60, past=past)
+    past = (QueuePosition(last.priority, last.due_at, last.job_id),) if behind else ()
+    request = ClaimRequest("fresh", 50, slots, 60, start_after=past)
 
     def turn(using):
-        verdicts, taken = settle_and_take(
-            [report(job) for job in jobs], order, worker=WORKER, unroutable_grace=GRACE, using=using
+        verdicts, taken = settle_and_claim(
+            [report(job) for job in jobs], request, worker=WORKER, unroutable_grace=GRACE, using=using
         )
         assert (len(verdicts), len(taken.jobs)) == (50, 50)
 
@@ -87,15 +87,17 @@ def test_settle(jobs):
 
 @pytest.mark.usefixtures("jobs")
 def test_claim():
-    [statement] = statements(take, Order("fresh", 50, 10, 60), worker=WORKER)
+    [statement] = statements(store_claim, ClaimRequest("fresh", 50, 10, 60), worker=WORKER)
 
     assert_reads_no_more_than_it_must(plan(*statement), bound=50 * 60)
 
 
 @pytest.mark.usefixtures("jobs")
 def test_a_claim_of_many_queues():
-    order = Order("nothing", 50, 10, 60, also=("fresh", *(f"queue-{number}" for number in range(48))))
-    [statement] = statements(take, order, worker=WORKER)
+    request = ClaimRequest(
+        "nothing", 50, 10, 60, more_queues=("fresh", *(f"queue-{number}" for number in range(48)))
+    )
+    [statement] = statements(store_claim, request, worker=WORKER)
 
     assert_reads_no_more_than_it_must(plan(*statement), bound=50 * 60)
 
@@ -115,8 +117,10 @@ def test_the_statistics_know_of_no_running_job():
 def test_a_claim_behind_a_place_does_not_even_look_at_what_is_before_it():
     """Nine tenths of the queue stand there; to filter them out would cost what the hint is to spare."""
     last = Job.objects.order_by("due_at", "pk")[9000]
-    order = Order("fresh", 50, 50, 60, past=(Place(last.priority, last.due_at, last.pk),))
-    [statement] = statements(take, order, worker=WORKER)
+    request = ClaimRequest(
+        "fresh", 50, 50, 60, start_after=(QueuePosition(last.priority, last.due_at, last.pk),)
+    )
+    [statement] = statements(store_claim, request, worker=WORKER)
 
     root = plan(*statement)
 

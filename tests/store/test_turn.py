@@ -7,12 +7,12 @@ from django.db import DatabaseError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave.core.outcome import InDoubt, Released, Snoozed, Succeeded
-from django_backwave.core.protocol import Place, Verdict
+from django_backwave.core.protocol import QueuePosition, Verdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
-from django_backwave.store.claim import take
-from django_backwave.store.orders import Order, Taken
-from django_backwave.store.settle import settle_and_take
+from django_backwave.store.claim import claim as store_claim
+from django_backwave.store.claim_types import ClaimRequest, ClaimResult
+from django_backwave.store.settle import settle_and_claim
 from tests.factories import (
     FAILED,
     GRACE,
@@ -49,18 +49,18 @@ HASTY = {
 each_kind = pytest.mark.parametrize("columns", HASTY.values(), ids=HASTY)
 
 
-def order(limit=9, slots=None, *, queue="default", **options):
-    return Order(queue, limit, limit if slots is None else slots, LEASE, **options)
+def request(limit=9, slots=None, *, queue="default", **options):
+    return ClaimRequest(queue, limit, limit if slots is None else slots, LEASE, **options)
 
 
 def claim(limit=9, slots=None, *, worker=WORKER, using="default", now=NOW, **options):
-    return take(order(limit, slots, **options), worker=worker, using=using, now=now)
+    return store_claim(request(limit, slots, **options), worker=worker, using=using, now=now)
 
 
-def turn(reports, order, *, worker=WORKER, using="default", now=NOW):
+def turn(reports, request, *, worker=WORKER, using="default", now=NOW):
     """Settle and take; return the verdicts in the reports' order, and what was taken."""
-    verdicts, taken = settle_and_take(
-        reports, order, worker=worker, unroutable_grace=GRACE, using=using, now=now
+    verdicts, taken = settle_and_claim(
+        reports, request, worker=worker, unroutable_grace=GRACE, using=using, now=now
     )
     return [verdicts[each.job.key] for each in reports], taken
 
@@ -80,8 +80,8 @@ def test_who_may_not_wait_is_taken_for_a_free_slot_only(columns):
     taken = claim(limit=6, slots=2)
 
     assert ids(taken.jobs) == [job.pk for job in (*hasty[:2], *patient)]
-    assert [job.may_wait for job in taken.jobs] == [False] * 2 + [True] * 3
-    assert taken.passed == 1
+    assert [job.may_prefetch for job in taken.jobs] == [False] * 2 + [True] * 3
+    assert taken.skipped == 1
     left = row(hasty[2])
     assert (left.job_state, left.attempt, left.worker, left.lease_expires_at) == (JobState.READY, 0, "", None)
 
@@ -93,7 +93,7 @@ def test_without_a_free_slot_nobody_of_these_is_taken(columns):
 
     taken = claim(limit=2, slots=0)
 
-    assert taken == Taken([], [], passed=2)
+    assert taken == ClaimResult([], [], skipped=2)
     assert contents() == before, "and nothing of them is written"
     assert ids(claim(limit=3).jobs) == [job.pk for job in jobs]
 
@@ -104,7 +104,7 @@ def test_as_many_slots_as_jobs_and_nobody_is_passed_over(columns):
 
     taken = claim(limit=3)
 
-    assert (len(taken.jobs), taken.passed) == (3, 0)
+    assert (len(taken.jobs), taken.skipped) == (3, 0)
 
 
 def test_those_taken_for_slots_are_the_first_in_queue_order():
@@ -118,7 +118,7 @@ def test_those_taken_for_slots_are_the_first_in_queue_order():
     taken = claim(limit=4, slots=2)
 
     assert ids(taken.jobs) == [first.pk, patient.pk, second.pk]
-    assert taken.passed == 1
+    assert taken.skipped == 1
     assert {row(job).job_state for job in (last, beyond)} == {JobState.READY}
 
 
@@ -128,7 +128,7 @@ def test_what_is_too_late_takes_no_slot():
 
     taken = claim(limit=5, slots=1)
 
-    assert (ids(taken.jobs), ids(taken.late), taken.passed) == ([job.pk], [late.pk], 0)
+    assert (ids(taken.jobs), ids(taken.expired), taken.skipped) == ([job.pk], [late.pk], 0)
     assert row(late).job_state is JobState.CANCELLED
 
 
@@ -140,17 +140,17 @@ def test_a_retry_may_wait_no_more():
     taken = claim(limit=9, slots=0, now=after(60))
 
     assert ids(taken.jobs) == [handed_back.job_id]
-    assert taken.passed == 1
+    assert taken.skipped == 1
 
 
 def test_slots_count_while_names_are_left_alone():
     ready(name="a"), ready(name="a", failures=1)
     patient, hasty = ready(name="b"), [ready(name="b", failures=1) for _ in range(2)]
 
-    taken = claim(limit=9, slots=1, without=("a",))
+    taken = claim(limit=9, slots=1, skip_names=("a",))
 
     assert ids(taken.jobs) == [patient.pk, hasty[0].pk]
-    assert taken.passed == 1
+    assert taken.skipped == 1
 
 
 @committing
@@ -159,7 +159,7 @@ def test_those_passed_over_are_there_for_the_next_worker():
     needs_row_locks()
     hasty, patient = [ready(failures=1) for _ in range(2)], [ready() for _ in range(2)]
     first = claim(limit=9, slots=0)
-    assert (ids(first.jobs), first.passed) == ([job.pk for job in patient], 2)
+    assert (ids(first.jobs), first.skipped) == ([job.pk for job in patient], 2)
 
     with second_connection() as other:
         second = claim(limit=9, worker=STRANGER, using=other)
@@ -174,7 +174,7 @@ def test_two_open_claims_share_the_queue():
     jobs = [ready(failures=number % 2) for number in range(8)]
     with second_connection() as other, transaction.atomic(using=other):
         first = claim(limit=4, slots=1, worker=STRANGER, using=other)
-        assert (ids(first.jobs), first.passed) == ([jobs[0].pk, jobs[1].pk, jobs[2].pk], 1)
+        assert (ids(first.jobs), first.skipped) == ([jobs[0].pk, jobs[1].pk, jobs[2].pk], 1)
 
         second = claim(limit=4, slots=4)
 
@@ -204,14 +204,14 @@ on_postgres = pytest.mark.only_on("postgres")
 
 
 def place(job):
-    return Place(job.priority, job.due_at, job.pk)
+    return QueuePosition(job.priority, job.due_at, job.pk)
 
 
 @on_postgres
 def test_a_claim_looks_behind_the_places_that_earlier_ones_have_come_to():
     before, at, behind = (ready(due_at=after(due)) for due in (-3, -2, -1))
 
-    assert ids(claim(past=(place(at),)).jobs) == [behind.pk]
+    assert ids(claim(start_after=(place(at),)).jobs) == [behind.pk]
     assert ids(claim().jobs) == [before.pk, at.pk]
 
 
@@ -219,7 +219,7 @@ def test_a_claim_looks_behind_the_places_that_earlier_ones_have_come_to():
 def test_jobs_of_one_instant_are_told_apart_by_id_there():
     first, second, third = (ready(due_at=after(-1)) for _ in range(3))
 
-    assert ids(claim(past=(place(second),)).jobs) == [third.pk]
+    assert ids(claim(start_after=(place(second),)).jobs) == [third.pk]
     assert {row(job).job_state for job in (first, second)} == {JobState.READY}
 
 
@@ -230,7 +230,7 @@ def test_further_queues_give_what_the_first_does_not_have():
     ready(queue="others", priority=9)
     ready(queue="mail", due_at=after(60), priority=9)
 
-    taken = claim(9, also=("mail", "reports", "nobody"))
+    taken = claim(9, more_queues=("mail", "reports", "nobody"))
 
     assert ids(taken.jobs) == [one.pk, *(job.pk for job in mail), report.pk]
     assert {job.queue for job in taken.jobs} == {"default", "mail", "reports"}
@@ -240,8 +240,8 @@ def test_the_limit_holds_for_all_queues_together():
     first = [ready(queue="default") for _ in range(2)]
     other = [ready(queue="mail", priority=9) for _ in range(3)]
 
-    assert ids(claim(4, also=("mail",)).jobs) == [job.pk for job in [*first, *other[:2]]]
-    assert ids(claim(4, also=("mail",)).jobs) == [other[2].pk]
+    assert ids(claim(4, more_queues=("mail",)).jobs) == [job.pk for job in [*first, *other[:2]]]
+    assert ids(claim(4, more_queues=("mail",)).jobs) == [other[2].pk]
 
 
 def test_a_queue_is_emptied_before_the_next():
@@ -251,16 +251,16 @@ def test_a_queue_is_emptied_before_the_next():
     for _ in range(3):
         ready(queue="mail")
 
-    assert ids(claim(1, also=("mail",)).jobs) == [low.pk]
+    assert ids(claim(1, more_queues=("mail",)).jobs) == [low.pk]
 
 
 def test_slots_are_for_all_queues_together():
     first, second = ready(queue="default", max_attempts=1), ready(queue="mail", max_attempts=1)
     ahead = ready(queue="mail")
 
-    taken = claim(9, 1, also=("mail",))
+    taken = claim(9, 1, more_queues=("mail",))
 
-    assert (ids(taken.jobs), taken.passed) == ([first.pk, ahead.pk], 1)
+    assert (ids(taken.jobs), taken.skipped) == ([first.pk, ahead.pk], 1)
     assert row(second).state == JobState.READY
 
 
@@ -269,7 +269,7 @@ def test_a_place_counts_for_the_first_queue_only():
     other = ready(queue="mail")
     [seen] = claim(1).jobs
 
-    taken = claim(9, past=(place(jobs[1]),), also=("mail",))
+    taken = claim(9, start_after=(place(jobs[1]),), more_queues=("mail",))
 
     hidden = [] if connection.vendor == "postgresql" else [jobs[1].pk]  # elsewhere a place is no hint
     assert seen.job_id == jobs[0].pk
@@ -282,7 +282,7 @@ def test_a_place_counts_for_its_own_priority():
     high, low = ready(priority=5, due_at=after(-9)), ready(priority=-5, due_at=after(-9))
     hidden, last = ready(due_at=after(-9)), ready(due_at=after(-1))
 
-    taken = claim(past=(place(hidden),))
+    taken = claim(start_after=(place(hidden),))
 
     assert ids(taken.jobs) == [high.pk, last.pk, low.pk]
     assert row(hidden).job_state is JobState.READY
@@ -292,7 +292,9 @@ def test_a_place_counts_for_its_own_priority():
 def test_places_of_priorities_that_are_gone_are_no_matter():
     job = ready()
 
-    assert ids(claim(past=(Place(7, NOW, job.pk), Place(-7, NOW, job.pk))).jobs) == [job.pk]
+    assert ids(claim(start_after=(QueuePosition(7, NOW, job.pk), QueuePosition(-7, NOW, job.pk))).jobs) == [
+        job.pk
+    ]
 
 
 @on_postgres
@@ -300,9 +302,9 @@ def test_slots_count_behind_a_place_too():
     hidden = ready(failures=1)
     hasty, patient = [ready(failures=1) for _ in range(2)], ready()
 
-    taken = claim(limit=9, slots=1, past=(place(hidden),))
+    taken = claim(limit=9, slots=1, start_after=(place(hidden),))
 
-    assert (ids(taken.jobs), taken.passed) == ([hasty[0].pk, patient.pk], 1)
+    assert (ids(taken.jobs), taken.skipped) == ([hasty[0].pk, patient.pk], 1)
 
 
 def test_while_names_are_left_alone_places_say_where_the_windows_begin():
@@ -310,10 +312,10 @@ def test_while_names_are_left_alone_places_say_where_the_windows_begin():
     ready(name="a", due_at=after(-3)), ready(name="a", due_at=after(-2))
     first, second = ready(name="b", due_at=after(-2)), ready(name="b", due_at=after(-1))
 
-    taken = claim(past=(place(first),), without=("a",))
+    taken = claim(start_after=(place(first),), skip_names=("a",))
 
     assert ids(taken.jobs) == [second.pk]
-    assert ids(claim(without=("a",)).jobs) == [first.pk]
+    assert ids(claim(skip_names=("a",)).jobs) == [first.pk]
 
 
 # Both in one.
@@ -358,17 +360,19 @@ def test_a_turn_writes_and_claims_what_settle_and_take_do():
         for number in range(4):
             ready(queue=queue, failures=number % 2, priority=number)
         ready(queue=queue, expires_at=after(-1), priority=9)
-        parts.append((reports, order(4, 1, queue=queue)))
+        parts.append((reports, request(4, 1, queue=queue)))
 
     (reports, wanted), (others, same) = parts
     verdicts, taken = turn(list(reports), wanted)
-    plain, took = send(*others), take(same, worker=WORKER, using="default", now=NOW)
+    plain, took = send(*others), store_claim(same, worker=WORKER, using="default", now=NOW)
     results = [(verdicts, taken, reports), (plain, took, others)]
 
     assert verdicts == plain == list(reports.values())
-    assert taken.passed == took.passed == 1
-    assert (len(taken.late), len(took.late)) == (1, 1)
-    shape = [[(job.priority, job.failures, job.may_wait, job.attempt) for job in r[1].jobs] for r in results]
+    assert taken.skipped == took.skipped == 1
+    assert (len(taken.expired), len(took.expired)) == (1, 1)
+    shape = [
+        [(job.priority, job.failures, job.may_prefetch, job.attempt) for job in r[1].jobs] for r in results
+    ]
     assert shape[0] == shape[1] == [(3, 1, False, 1), (2, 0, True, 1)]
     one, two = (written([each.job for each in some]) for _, _, some in results)
     assert one == two
@@ -380,7 +384,7 @@ def test_an_attempt_already_settled_is_stale_in_a_turn():
     send(stale)
     before = contents()
 
-    assert turn([stale], order())[0] == [STALE]
+    assert turn([stale], request())[0] == [STALE]
     assert contents() == before
 
 
@@ -388,7 +392,7 @@ def test_a_job_handed_back_in_a_turn_is_not_claimed_in_the_same():
     """Where both are one statement. Elsewhere it may be; in either case it is one worker's, or READY."""
     job = claimed(queue="default", now=after(-1))
 
-    verdicts, taken = turn([report(job, Released())], order())
+    verdicts, taken = turn([report(job, Released())], request())
 
     assert verdicts == [APPLIED]
     assert row(job).job_state is (JobState.RUNNING if taken.jobs else JobState.READY)
@@ -404,10 +408,11 @@ def test_a_turn_is_one_statement():
 
     with CaptureQueriesContext(connection) as queries:
         verdicts, taken = turn(
-            [report(job) for job in jobs], order(4, 1, past=(Place(0, after(-9), jobs[0].job_id),))
+            [report(job) for job in jobs],
+            request(4, 1, start_after=(QueuePosition(0, after(-9), jobs[0].job_id),)),
         )
 
-    assert (verdicts, len(taken.jobs), taken.passed) == ([APPLIED] * 5, 3, 1)
+    assert (verdicts, len(taken.jobs), taken.skipped) == ([APPLIED] * 5, 3, 1)
     statements = [query["sql"] for query in queries if "SAVEPOINT" not in query["sql"]]
     assert len(statements) == 1, statements
 
@@ -418,7 +423,7 @@ def test_outside_a_transaction_it_is_nothing_but_that():
     job, _ = claimed(), ready()
 
     with CaptureQueriesContext(connection) as queries:
-        turn([report(job)], order())
+        turn([report(job)], request())
 
     assert len(queries) == 1, [query["sql"] for query in queries]
 
@@ -431,7 +436,7 @@ def test_an_outcome_that_the_database_refuses_keeps_nobody_from_claiming(positio
     given[position] = Succeeded(LONE)
     due = [ready() for _ in range(2)]
 
-    verdicts, taken = turn([*map(report, jobs, given)], order())
+    verdicts, taken = turn([*map(report, jobs, given)], request())
 
     assert verdicts.pop(position) is Verdict.REFUSED
     assert verdicts == [APPLIED] * 2
@@ -451,7 +456,7 @@ def test_a_commit_in_doubt_is_looked_up_before_the_claim(landed):
         send(report(job))
     doubtful = report(job, InDoubt(FAILED.error))
 
-    verdicts, taken = turn([doubtful], order())
+    verdicts, taken = turn([doubtful], request())
 
     assert verdicts == [Verdict.LANDED if landed else APPLIED]
     assert outcomes(job) == [(1, "succeeded" if landed else "failed")]
@@ -466,10 +471,10 @@ def test_a_turn_that_fails_has_changed_nothing_that_it_has_not_told():
     before = contents()
 
     with history_away(), pytest.raises(DatabaseError):
-        turn([report(job)], order())
+        turn([report(job)], request())
 
     assert contents() == before
-    assert turn([report(job)], order())[0] == [APPLIED]
+    assert turn([report(job)], request())[0] == [APPLIED]
 
 
 NO_CLAIMS = f"""
@@ -490,7 +495,7 @@ def test_a_claim_that_fails_takes_the_outcomes_along():
         cursor.execute(NO_CLAIMS)
 
     with pytest.raises(DatabaseError, match="no claims today"):
-        turn([report(job)], order())
+        turn([report(job)], request())
 
     assert contents() == before
 
@@ -502,18 +507,18 @@ def test_a_locked_row_delays_neither_the_others_nor_the_claim():
     held, due = ready(), ready()
 
     with locked(stuck, held):
-        verdicts, taken = turn([report(good), report(stuck)], order())
+        verdicts, taken = turn([report(good), report(stuck)], request())
 
     assert verdicts == [APPLIED, LOCKED]
     assert ids(taken.jobs) == [due.pk]
-    assert turn([report(stuck)], order())[0] == [APPLIED]
+    assert turn([report(stuck)], request())[0] == [APPLIED]
 
 
 def test_a_turn_of_another_worker_writes_nothing():
     """G4: the fence stands in a turn as well; but what is due is for everybody."""
     job, due = claimed(), ready()
 
-    verdicts, taken = turn([report(job)], order(), worker=STRANGER)
+    verdicts, taken = turn([report(job)], request(), worker=STRANGER)
 
     assert verdicts == [STALE]
     assert (row(job).job_state, row(job).worker) == (JobState.RUNNING, WORKER)
@@ -525,7 +530,7 @@ def test_after_the_end_of_the_lease_a_turn_writes_nothing():
     """G4: from the very instant."""
     job = claimed()
 
-    assert turn([report(job)], order(), now=after(LEASE))[0] == [STALE]
+    assert turn([report(job)], request(), now=after(LEASE))[0] == [STALE]
 
 
 @committing
@@ -539,7 +544,7 @@ def test_racing_turns_settle_each_job_once_and_share_what_is_due():
         reports = []
 
         def one(_):
-            verdicts, taken = turn(reports, order(4, 2), worker=worker)
+            verdicts, taken = turn(reports, request(4, 2), worker=worker)
             assert set(verdicts) <= {APPLIED}
             reports[:] = [report(job) for job in taken.jobs]
             return len(verdicts)

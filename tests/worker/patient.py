@@ -5,8 +5,8 @@ BACKWAVE_TEST_PATIENCE   seconds after which what waits is handed back all the s
 
 import os
 
-from django_backwave.core.driver import ahead, driver
+from django_backwave.core.driver import driver, prefetch
 from tests.worker.settings import *  # noqa: F403
 
-ahead.WITHIN = 10.0
+prefetch.WITHIN = 10.0
 driver.PATIENCE = float(os.environ.get("BACKWAVE_TEST_PATIENCE", "300"))

@@ -118,7 +118,7 @@ def test_the_heart_and_the_pump_write_in_their_turns(worker, monkeypatch):
     monkeypatch.setattr(worker.pump, "_carry_out", lambda _: held.append(("pump", worker.turn.held)) or [])
 
     worker.heart._beat()
-    worker.pump.order(Scan(None))
+    worker.pump.submit(Scan(None))
     worker.pump._round()
 
     assert set(held) == {("heart", True), ("row", True), ("pump", True)}

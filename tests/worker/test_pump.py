@@ -24,12 +24,12 @@ def test_answers_that_order_errands_without_end_do_not_keep_it_from_its_rounds(m
         def carry_out(command):
             carried.append(command)
             assert len(carried) < 9, "it does one errand after the other, and hears of nothing"
-            pump.order(command)
+            pump.submit(command)
             return []
 
         monkeypatch.setattr(pump, "_carry_out", carry_out)
         monkeypatch.setattr(worker, "feed", heard.append)
-        pump.order(Scan(None))
+        pump.submit(Scan(None))
         for number in range(3):
             pump.put(Withdrawn(float(number), []))
             pump.round_at = 0.0
@@ -50,7 +50,7 @@ def test_no_connection_rests_through_a_back_off(monkeypatch):
 
         def do(*errands):
             for errand in errands:
-                worker.pump.order(errand)
+                worker.pump.submit(errand)
             while worker.pump._errands:
                 worker.pump._round()
 

@@ -235,7 +235,7 @@ def test_a_lapsed_lease(notifier, heard, most, signals):
     """The sweep tells of it, and of the job's end if it was the last."""
     job = lapsed(max_attempts=most)
 
-    notifier.expired(expire(jitter=lambda: 0.0, using="default", now=NOW))
+    notifier.leases_expired(expire(jitter=lambda: 0.0, using="default", now=NOW))
 
     assert notifier.said()
     assert names(heard) == signals

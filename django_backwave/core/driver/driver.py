@@ -16,12 +16,12 @@ from dataclasses import dataclass
 from itertools import chain, islice
 from operator import attrgetter
 
-from django_backwave.core.driver.ahead import PATIENCE, Ahead
 from django_backwave.core.driver.chores import LOCKED_RETRY, Upkeep
 from django_backwave.core.driver.dispatch import Rotation, is_lanes, lanes_of, queue_of
 from django_backwave.core.driver.holding import NEVER, Held, Holding
-from django_backwave.core.driver.lookout import Lookout
 from django_backwave.core.driver.pauses import Pauses
+from django_backwave.core.driver.prefetch import PATIENCE, Prefetch
+from django_backwave.core.driver.scan_timer import ScanTimer
 from django_backwave.core.driver.streams import Streams
 from django_backwave.core.driver.watermarks import Watermarks
 from django_backwave.core.protocol import (
@@ -112,13 +112,13 @@ class Driver:
         self._pauses = Pauses()
         self._watermarks = Watermarks()
         self._streams = Streams()
-        self._ahead = Ahead(options.concurrency)
+        self._prefetch = Prefetch(options.concurrency)
         self._free_slots_only = (
             False  # claims passed over jobs that may not wait: the next is for free slots only
         )
         self._withdrawing = False
         self._claiming: Claim | None = None
-        self._lookout = Lookout(now, poll=options.poll, random=random)
+        self._scan_timer = ScanTimer(now, poll=options.poll, random=random)
         self._upkeep = Upkeep(now, random)
         self._started = 0
         self._room_since: float | None = now
@@ -182,7 +182,7 @@ class Driver:
         if not self._held.settling:
             times += [held.write_at for held in self._held.buffered.values()]
         if self._may_claim() and self._room() > 0:
-            times += [self._lookout.next_at, self._streams.next_at]
+            times += [self._scan_timer.next_at, self._streams.next_at]
             if self._rotation and self._room_since is not None:
                 times.append(self._room_since + LINGER)
         if not self._claiming:
@@ -234,21 +234,21 @@ class Driver:
         self._database_answered()
         more = self._looked(event)
         # Until jobs come that may wait: else each claim ahead would only lock those that may not.
-        self._free_slots_only = event.passed > 0 or (
-            self._free_slots_only and not any(job.may_wait for job in event.jobs)
+        self._free_slots_only = event.skipped > 0 or (
+            self._free_slots_only and not any(job.may_prefetch for job in event.jobs)
         )
         self._pass_turn(event, more=more)
-        self._add_lanes(sorted(event.lined))
+        self._add_lanes(sorted(event.queues_with_lanes))
         if self._ending:
             # The worker was stopped during the claim: hand its jobs back before they start.
             if event.jobs:
                 self._upkeep.want_release()
             return []
-        if event.jobs or event.late:
+        if event.jobs or event.not_run:
             self._saw_work(event.now)
         commands: list[Command] = []
         # Those that may not wait first: there is a free slot for each.
-        for job in sorted(event.jobs, key=attrgetter("may_wait")):
+        for job in sorted(event.jobs, key=attrgetter("may_prefetch")):
             key = job.key
             if key in self._held:
                 continue  # a commit was lost, and so the number given twice: it runs here already
@@ -262,7 +262,7 @@ class Driver:
 
     def _looked(self, event: ClaimAnswered) -> bool:
         """Keep how far a claim has come, and return whether it stopped before the end."""
-        if event.strays:
+        if event.needs_release:
             self._upkeep.want_release()
         if not is_lanes(event.command.queue):
             self._watermarks.answered(event)
@@ -270,7 +270,7 @@ class Driver:
         if event.jobs:
             queue = queue_of(event.command.queue)
             self._with_lanes[queue] = self._with_lanes.pop(queue, None)
-        self._lookout.by(event.now + event.again_in)
+        self._scan_timer.by(event.now + event.again_in)
         return event.more
 
     def _add_lanes(self, queues: Iterable[str]) -> None:
@@ -284,14 +284,14 @@ class Driver:
     def _pass_turn(self, event: ClaimAnswered, *, more: bool) -> None:
         """Choose the next queue after a claim. ``more``: the claim didn't reach the end of its queue."""
         command = event.command
-        if event.passed:
+        if event.skipped:
             # The next claim is for free slots: one that began elsewhere would fill them, and pass over these
             # again after that, for as long as other queues are full.
             self._rotation.resume(command.queue)
-        elif len(event.jobs) + event.late < command.limit and not more:
-            for queue in (command.queue, *command.also):
+        elif len(event.jobs) + event.not_run < command.limit and not more:
+            for queue in (command.queue, *command.more_queues):
                 self._rotation.drop(queue)
-                self._lookout.came_short(queue, event.now, busy=bool(self._rotation))
+                self._scan_timer.came_short(queue, event.now, busy=bool(self._rotation))
             self._streams.came_short(event)
         else:
             self._rotation.served(_also_served(event))
@@ -303,7 +303,7 @@ class Driver:
         write_at = now if self._ending else now + LINGER
         for report in reports:
             if report.took is not None:
-                self._ahead.ran(report.took)
+                self._prefetch.ran(report.took)
             held = self._held.running.get(report.job.key)
             if held is None:
                 self._trailed(report, now)
@@ -350,7 +350,7 @@ class Driver:
             self._trouble = 0
 
     def _saw_work(self, now: float) -> None:
-        self._lookout.saw_work(now, busy=bool(self._rotation))
+        self._scan_timer.saw_work(now, busy=bool(self._rotation))
 
     def _renewed(self, event: Renewed) -> list[Command]:
         if self._upkeep.in_doubt(event.now):
@@ -375,7 +375,7 @@ class Driver:
     def _scanned(self, event: Scanned) -> None:
         self._database_answered()
         closed = self._pauses.queues | self.options.excluded
-        due = self._lookout.answered(
+        due = self._scan_timer.answered(
             event, closed={*closed, *map(lanes_of, closed)}, busy=bool(self._rotation)
         )
         found = [queue_of(name) for name in due if is_lanes(name)]
@@ -391,10 +391,10 @@ class Driver:
     def _woken(self, queue: str | None, now: float) -> None:
         if queue is None:
             self._saw_work(now)
-            self._lookout.by(now)
+            self._scan_timer.by(now)
         elif queue not in self._pauses.queues and self.options.serves(queue):
             self._rotation.add([queue])
-            self._lookout.told(queue)
+            self._scan_timer.told(queue)
             self._streams.told(queue, now)
 
     def _paused(self, event: Paused) -> list[Command]:
@@ -403,7 +403,7 @@ class Driver:
         if not self._pauses.learn(event):
             return []
         self._saw_work(event.now)
-        self._lookout.soon(event.now)
+        self._scan_timer.soon(event.now)
         # Jobs that have started keep running.
         return self._withdraw(self._pauses.covered(held.job for held in self._held.running.values()))
 
@@ -422,7 +422,7 @@ class Driver:
                 if len(reports) == 1 and self._doubt_row(reports[0].job.key, event.now):
                     return  # only this report waits: nothing says that the database is in trouble
             case Scan():
-                self._lookout.failed()
+                self._scan_timer.failed()
             case ReleaseUnknown() | Chore():
                 self._upkeep.failed(event.command)
         self._trouble += 1
@@ -477,7 +477,7 @@ class Driver:
         queues = [queue for queue in due if queue not in self._pauses.queues]
         if queues:
             self._rotation.add(queues)
-            self._lookout.followed(now)
+            self._scan_timer.followed(now)
         return bool(queues)
 
     def _fresh_reports(self, now: float) -> list[Held]:
@@ -508,17 +508,19 @@ class Driver:
         room = min(room, 1 if self._unwritten else BATCH)
         slots = min(room, max(0, self.options.concurrency - self._held.busy))
         queue = self._rotation.next()
-        past = self._watermarks.past(queue, now)
+        start_after = self._watermarks.start_after(queue, now)
         # After trouble each queue by itself: a row that cannot be claimed should stop no other.
-        also = () if self._trouble else self._rotation.others(MORE_QUEUES)
-        self._claiming = self._pauses.claim(queue, room, slots, now, past=past, also=also)
+        more_queues = () if self._trouble else self._rotation.others(MORE_QUEUES)
+        self._claiming = self._pauses.claim(
+            queue, room, slots, now, start_after=start_after, more_queues=more_queues
+        )
         self._room_since = None
         return [self._claiming]
 
     def _scan(self, now: float) -> list[Command]:
-        if not self._may_claim() or now < self._lookout.next_at or self._room() <= 0:
+        if not self._may_claim() or now < self._scan_timer.next_at or self._room() <= 0:
             return []
-        self._lookout.sent()
+        self._scan_timer.sent()
         return [Scan(self.options.queues)]
 
     def _hand_back(self, now: float) -> list[Command]:
@@ -528,7 +530,7 @@ class Driver:
         if not self._stopping:
             if now < self._waits_since() + PATIENCE:
                 return []
-            self._ahead.was_wrong()
+            self._prefetch.was_wrong()
         return self._withdraw(self._held.running)
 
     def _withdraw(self, keys: Iterable[AttemptKey]) -> list[Command]:
@@ -588,7 +590,7 @@ class Driver:
         """How many jobs may be held that have not ended: the slots, and what may wait for one."""
         # A limited job that waited for a slot would hold its place without running.
         free_slots_only = self._free_slots_only or self._rotation.lanes_are_next
-        return self.options.concurrency + (0 if free_slots_only else self._ahead.room)
+        return self.options.concurrency + (0 if free_slots_only else self._prefetch.room)
 
     @property
     def _waiting(self) -> int:
@@ -612,7 +614,7 @@ class Driver:
         return room
 
     def _may_claim(self) -> bool:
-        if self._ending or self._claiming or self._lookout.scanning or self._upkeep.releasing:
+        if self._ending or self._claiming or self._scan_timer.scanning or self._upkeep.releasing:
             return False
         if self._withdrawing or not self._pauses.known:
             return False
@@ -624,7 +626,7 @@ class Driver:
     def _drained(self, now: float) -> bool:
         if self._upkeep.in_doubt(now):
             return False  # a claim whose reply was lost may still commit, and is to be handed back
-        return self._lookout.fresh and self._held.idle and not (self._rotation or self._claiming)
+        return self._scan_timer.fresh and self._held.idle and not (self._rotation or self._claiming)
 
     def _lease(self, job: Claimed) -> float:
         return self.options.lease if job.lease_seconds is None else job.lease_seconds
@@ -635,7 +637,7 @@ def _also_served(event: ClaimAnswered) -> tuple[str, ...]:
 
     Those in between gave all that they had, and would be looked at again and again.
     """
-    also = event.command.also
+    more_queues = event.command.more_queues
     gave = {job.queue for job in event.jobs}
-    last = max((place for place, queue in enumerate(also, start=1) if queue in gave), default=0)
-    return also[:last]
+    last = max((place for place, queue in enumerate(more_queues, start=1) if queue in gave), default=0)
+    return more_queues[:last]

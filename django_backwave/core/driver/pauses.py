@@ -8,7 +8,7 @@ when the pauses change, when jobs are handed back, and a while after a claim has
 from collections.abc import Iterable
 
 from django_backwave.core.driver.dispatch import is_lanes
-from django_backwave.core.protocol import Claim, ClaimAnswered, Paused, Place
+from django_backwave.core.protocol import Claim, ClaimAnswered, Paused, QueuePosition
 from django_backwave.core.work import AttemptKey, Claimed
 
 #: Seconds after which a queue is looked through from its head again while names are paused, at least and at
@@ -25,7 +25,7 @@ class Pauses:
         self.known = False
         self.queues: frozenset[str] = frozenset()
         self._names: tuple[str, ...] = ()
-        self._past: dict[str, tuple[Place, ...]] = {}
+        self._past: dict[str, tuple[QueuePosition, ...]] = {}
         self._began_at: dict[str, float] = {}
         self._again_at: dict[str, float] = {}
 
@@ -57,17 +57,17 @@ class Pauses:
         slots: int,
         now: float,
         *,
-        past: tuple[Place, ...] = (),
-        also: tuple[str, ...] = (),
+        start_after: tuple[QueuePosition, ...] = (),
+        more_queues: tuple[str, ...] = (),
     ) -> Claim:
         """Return the command that claims from a queue past what is paused, and from no other one.
 
-        If no name is paused, it looks behind the places ``past``, and in other queues ``also``.
+        If no name is paused, it looks behind the places ``start_after``, and in other queues ``more_queues``.
         """
         if is_lanes(queue):
             return Claim(queue, limit, slots, self._names)
         if not self._names:
-            return Claim(queue, limit, slots, past=past, also=also)
+            return Claim(queue, limit, slots, start_after=start_after, more_queues=more_queues)
         if queue in self._again_at and now >= self._again_at[queue]:
             del self._past[queue], self._again_at[queue]
         if queue not in self._past:
@@ -77,10 +77,10 @@ class Pauses:
     def looked(self, event: ClaimAnswered) -> bool:
         """Keep how far a claim has looked; return whether it stopped before the end of the queue."""
         command = event.command
-        if command.without != self._names or not self._names:
+        if command.skip_names != self._names or not self._names:
             return False
-        self._past[command.queue] = event.past
-        if event.past != command.past or event.passed:
+        self._past[command.queue] = event.start_after
+        if event.start_after != command.start_after or event.skipped:
             return True
         rest = LOOK_SHARE * (event.now - self._began_at[command.queue])
         self._again_at.setdefault(command.queue, event.now + min(max(LOOK_AGAIN, rest), LOOK_CAP))

@@ -44,7 +44,7 @@ class Streams:
     def came_short(self, event: ClaimAnswered) -> None:
         """Record a claim that took all that its queues had."""
         gave = Counter(job.queue for job in event.jobs)
-        for queue in self._rows.keys() & {event.command.queue, *event.command.also}:
+        for queue in self._rows.keys() & {event.command.queue, *event.command.more_queues}:
             row = self._rows[queue]
             gap = (event.sent_at - row.last_at) / max(1, gave[queue])
             if gave[queue]:

@@ -6,7 +6,7 @@ claim comes back short, when jobs are handed back, and after a second, or longer
 notification leaves it alone, because a new job is due after the waiting ones.
 """
 
-from django_backwave.core.protocol import ClaimAnswered, Place
+from django_backwave.core.protocol import ClaimAnswered, QueuePosition
 
 #: Seconds after which a queue is claimed from its head again, at least and at most; and in between this many
 #: times as long as such a claim has taken.
@@ -18,14 +18,14 @@ class Watermarks:
     """The places of the jobs claimed last, by queue and priority."""
 
     def __init__(self) -> None:
-        self._places: dict[str, dict[int, Place]] = {}
+        self._positions: dict[str, dict[int, QueuePosition]] = {}
         self._until: dict[str, float] = {}
 
-    def past(self, queue: str, now: float) -> tuple[Place, ...]:
+    def start_after(self, queue: str, now: float) -> tuple[QueuePosition, ...]:
         """Return the places behind which the next claim of a queue may look."""
         if now >= self._until.get(queue, now):
             self.drop(queue)
-        return tuple(self._places.get(queue, {}).values())
+        return tuple(self._positions.get(queue, {}).values())
 
     def answered(self, event: ClaimAnswered) -> None:
         """Record how far a claim has come; only one that took all from its first queue says so."""
@@ -37,14 +37,14 @@ class Watermarks:
             rest = SHARE * (event.now - event.sent_at)
             self._until[queue] = event.now + min(max(FROM_THE_HEAD_EVERY, rest), FROM_THE_HEAD_CAP)
         last = {job.priority: job for job in event.jobs}  # in queue order
-        places = self._places.setdefault(queue, {})
-        places |= {number: Place(number, job.due_at, job.job_id) for number, job in last.items()}
+        positions = self._positions.setdefault(queue, {})
+        positions |= {number: QueuePosition(number, job.due_at, job.job_id) for number, job in last.items()}
 
     def drop(self, queue: str | None = None) -> None:
         """Begin at a queue's head again; at every queue's, if none is given."""
         if queue is None:
-            self._places.clear()
+            self._positions.clear()
             self._until.clear()
         else:
-            self._places.pop(queue, None)
+            self._positions.pop(queue, None)
             self._until.pop(queue, None)

@@ -13,10 +13,11 @@ from django_backwave.core.states import READY, WAITING
 from django_backwave.core.work import Claimed
 from django_backwave.models import Job
 from django_backwave.store import fence
+from django_backwave.store.claim_types import ClaimRequest
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import NOBODY, unlocked, writing
 from django_backwave.store.engines import engine
-from django_backwave.store.orders import Order, in_lane, priorities, ready_jobs, waiting_jobs
+from django_backwave.store.pending import in_lane, priorities, ready_jobs, waiting_jobs
 from django_backwave.store.unreadable import past_unreadable, require
 
 #: The jobs at the head of a lane or a queue that are looked through for those that belong elsewhere.
@@ -56,7 +57,7 @@ def _queue_below(queue: str | None, *, using: str) -> str | None:
     return found
 
 
-def line_up(
+def move_to_lanes(
     jobs: Sequence[tuple[Claimed, str]], *, worker: str, using: str, now: datetime | None = None
 ) -> bool:
     """Put claimed jobs into their lanes through the fence, unrun; return whether all of them went.
@@ -78,13 +79,13 @@ def line_up(
     return count == len(jobs)
 
 
-def evict_paused(order: Order, lane: str, *, using: str) -> bool:
+def evict_paused(request: ClaimRequest, lane: str, *, using: str) -> bool:
     """Make the jobs of paused names at a lane's head READY, and return whether there were any.
 
     The ordinary claim steps over them at a bounded cost, and puts them back after the pause.
     """
-    jobs = in_lane(order.queue, lane, using)
-    ids = [pk for pk, name in jobs.values_list("pk", "name")[:HEAD] if name in order.without]
+    jobs = in_lane(request.queue, lane, using)
+    ids = [pk for pk, name in jobs.values_list("pk", "name")[:HEAD] if name in request.skip_names]
     if not ids:
         return False
     with writing(using):
@@ -94,24 +95,24 @@ def evict_paused(order: Order, lane: str, *, using: str) -> bool:
 
 @past_unreadable
 def sort_due(
-    queue: str, routes: Routes, *, without: Collection[str], using: str, now: datetime | None = None
+    queue: str, routes: Routes, *, skip_names: Collection[str], using: str, now: datetime | None = None
 ) -> set[str]:
     """Move the limited jobs that claims would take next to their lanes, while they are most; return those."""
     due = ready_jobs(using).filter(queue=queue, due_at__lte=clock.read(using, now)).order_by("due_at", "pk")
     lanes = set[str]()
     for priority in islice(priorities(queue, using), PRIORITIES):
         for _ in range(SLICES):
-            moved = sort(due.filter(priority=priority), routes, without=without, using=using)
+            moved = sort(due.filter(priority=priority), routes, skip_names=skip_names, using=using)
             lanes.update(moved)
             if len(moved) * 2 < HEAD:
                 break
     return lanes
 
 
-def sort(jobs: QuerySet[Job], routes: Routes, *, without: Collection[str] = (), using: str) -> list[str]:
+def sort(jobs: QuerySet[Job], routes: Routes, *, skip_names: Collection[str] = (), using: str) -> list[str]:
     """Move the limited ones of the first jobs to their own lanes, without an attempt; return each one's."""
     first = jobs.values_list("pk", "name", "lane")[:HEAD]
-    ids = [pk for pk, name, lane in first if (lane or name in routes) and name not in without]
+    ids = [pk for pk, name, lane in first if (lane or name in routes) and name not in skip_names]
     if not ids:
         return []
     groups = defaultdict[str, list[UUID]](list)

@@ -17,35 +17,36 @@ from django_backwave.models import Job, Lease
 from django_backwave.models.fields import by_instant
 from django_backwave.models.job import JSON_COLUMNS
 from django_backwave.models.readable import stored_type
+from django_backwave.store.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, selecting
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import unlocked, writing
-from django_backwave.store.ends import cancel_late
-from django_backwave.store.orders import Order, Taken, priorities, ready_jobs
-from django_backwave.store.paused_names import Part
+from django_backwave.store.ends import cancel_expired
+from django_backwave.store.paused_names import IndexRange
+from django_backwave.store.pending import priorities, ready_jobs
 from django_backwave.store.unreadable import require
 
 
-def claim(order: Order, *, worker: str, using: str, now: datetime | None) -> Taken:
+def claim(request: ClaimRequest, *, worker: str, using: str, now: datetime | None) -> ClaimResult:
     """Claim the ordered jobs, and cancel the expired ones among them."""
     with writing(using):
         at = clock.read(using, now)
-        picked = _pick(order, at, using)
+        picked = _pick(request, at, using)
         if not picked:
-            return Taken([], [])
-        late = [pick.job.job_id for pick in picked if pick.expires_at and to_utc(pick.expires_at) <= at]
-        in_time = [pick for pick in picked if pick.job.job_id not in late]
-        lined = {job.job_id: (job.queue, job.lane) for job, _ in in_time if job.lane is not None}
-        if lined:
-            ready_jobs(using).filter(pk__in=lined).update(state=WAITING)
+            return ClaimResult([], [])
+        expired = [pick.job.job_id for pick in picked if pick.expires_at and to_utc(pick.expires_at) <= at]
+        in_time = [pick for pick in picked if pick.job.job_id not in expired]
+        moved_to_lanes = {job.job_id: (job.queue, job.lane) for job, _ in in_time if job.lane is not None}
+        if moved_to_lanes:
+            ready_jobs(using).filter(pk__in=moved_to_lanes).update(state=WAITING)
         to_run = [pick for pick in in_time if pick.job.lane is None]
-        soon = [pick.job.job_id for pick in to_run if not pick.may_wait]
-        passed = set(soon[order.slots :])
-        wanted = [pick for pick in to_run if pick.job.job_id not in passed]
-        gone = cancel_late(late, at=at, using=using)
-        jobs = lease_jobs(ready_jobs(using), wanted, worker=worker, lease=order.lease, at=at, using=using)
-        return Taken(jobs, gone, len(passed), lined=tuple(lined.values()))
+        soon = [pick.job.job_id for pick in to_run if not pick.may_prefetch]
+        skipped = set(soon[request.slots :])
+        wanted = [pick for pick in to_run if pick.job.job_id not in skipped]
+        gone = cancel_expired(expired, at=at, using=using)
+        jobs = lease_jobs(ready_jobs(using), wanted, worker=worker, lease=request.lease, at=at, using=using)
+        return ClaimResult(jobs, gone, len(skipped), moved_to_lanes=tuple(moved_to_lanes.values()))
 
 
 class Pick(NamedTuple):
@@ -64,42 +65,49 @@ class Pick(NamedTuple):
         return cls(job, expires_at)
 
     @property
-    def may_wait(self) -> bool:
-        """Whether it may be claimed ahead of a free slot, as ``Claimed.may_wait`` has it."""
-        return may_wait(self.job.failures, self.job.max_attempts, self.expires_at)
+    def may_prefetch(self) -> bool:
+        """Whether it may be claimed ahead of a free slot, as ``Claimed.may_prefetch`` has it."""
+        return may_prefetch(self.job.failures, self.job.max_attempts, self.expires_at)
 
 
-def may_wait(failures: int, max_attempts: int, expires_at: datetime | None) -> bool:
+def may_prefetch(failures: int, max_attempts: int, expires_at: datetime | None) -> bool:
     """Whether a job with these numbers may be claimed ahead of a free slot."""
     return failures == 0 and max_attempts > 1 and expires_at is None
 
 
-def _pick(order: Order, at: datetime, using: str) -> list[Pick]:
+def _pick(request: ClaimRequest, at: datetime, using: str) -> list[Pick]:
     picked: dict[UUID, Pick] = {}
-    without = order.among.names if order.among else ()
-    for queue, priority, part in _ranges(order, using):
-        rows = _lock_due(queue, priority, at, part, without, room=order.limit - len(picked), using=using)
+    skip_names = request.windows.names if request.windows else ()
+    for queue, priority, part in _ranges(request, using):
+        rows = _lock_due(queue, priority, at, part, skip_names, room=request.limit - len(picked), using=using)
         picked |= {pick.job.job_id: pick for pick in (Pick.of(row, at) for row in rows)}
-        if len(picked) == order.limit:
+        if len(picked) == request.limit:
             break
     return list(picked.values())
 
 
-def _ranges(order: Order, using: str) -> Iterator[tuple[str, int, Part]]:
+def _ranges(request: ClaimRequest, using: str) -> Iterator[tuple[str, int, IndexRange]]:
     """Yield where to look: each priority of each queue, in smaller parts while names are paused."""
-    among = order.among
-    for queue in order.queues:
-        for priority in among.windows if among else priorities(queue, using):
-            for part in among.parts(priority) if among else [{}]:
+    windows = request.windows
+    for queue in request.queues:
+        for priority in windows.by_priority if windows else priorities(queue, using):
+            for part in windows.parts(priority) if windows else [{}]:
                 yield queue, priority, part
 
 
 @compiled.once
 def _lock_due(
-    queue: str, priority: int, at: datetime, part: Part, without: Collection[str], *, room: int, using: str
+    queue: str,
+    priority: int,
+    at: datetime,
+    part: IndexRange,
+    skip_names: Collection[str],
+    *,
+    room: int,
+    using: str,
 ) -> Statement:
     due = ready_jobs(using).filter(queue=queue, priority=priority, due_at__lte=at, attempt__lt=LAST_ATTEMPT)
-    first = due.filter(**part).exclude(name__in=without).order_by(by_instant("due_at"), "pk")[:room]
+    first = due.filter(**part).exclude(name__in=skip_names).order_by(by_instant("due_at"), "pk")[:room]
     return selecting(unlocked(first, using=using).values_list(*SELECTED))
 
 
@@ -111,7 +119,7 @@ def lease_jobs(
     for pick in picked:
         own = pick.job.lease_seconds
         groups[pick.job.attempt, lease if own is None else own].append(pick)
-    taken = []
+    claimed = []
     for (attempt, seconds), picks in groups.items():
         ids = [pick.job.job_id for pick in picks]
         changed = among.filter(pk__in=ids, attempt=attempt).update(
@@ -127,8 +135,8 @@ def lease_jobs(
             held = set(mine.values_list("pk", flat=True))
             picks = [pick for pick in picks if pick.job.job_id in held]
         passing("claim: group taken")
-        taken += [pick.job._replace(attempt=attempt + 1, may_wait=pick.may_wait) for pick in picks]
-    return taken
+        claimed += [pick.job._replace(attempt=attempt + 1, may_prefetch=pick.may_prefetch) for pick in picks]
+    return claimed
 
 
 _COLUMNS = [*CLAIMED, "due_at", "enqueued_at", "unroutable_since", "expires_at"]

@@ -10,19 +10,18 @@ from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import by_primary_key, waiting
-from django_backwave.store.entries import Entry, row_values, write_history
-from django_backwave.store.orders import Completion
+from django_backwave.store.entries import CompletionResult, Entry, row_values, write_history
 
 
-def complete(entry: Entry, *, worker: str, using: str, now: datetime | None) -> Completion:
+def complete(entry: Entry, *, worker: str, using: str, now: datetime | None) -> CompletionResult:
     """Wait for the job's row, and write a success if the fence lets it through."""
     leases, at = _guarded(entry, worker, using, now), clock.read(using, now)
-    values, completion = row_values([entry], at, using), Completion.DONE
+    values, completion = row_values([entry], at, using), CompletionResult.DONE
     with by_primary_key(using):
         if not leases.filter(latching=None).update(**values):  # so a job without children pays nothing
             if not leases.update(**values):
-                return Completion.REFUSED
-            completion = Completion.OWES
+                return CompletionResult.REFUSED
+            completion = CompletionResult.OWES
     passing("complete: row written")
     write_history([entry], worker, at, door="complete", using=using)
     return completion

@@ -10,20 +10,21 @@ from uuid import UUID
 from django.db import connections
 from django.db.models import Q
 
-from django_backwave.core import protocol
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.limits import Grant, Head, LimitRow, PlaceRow, Sight
+from django_backwave.core.protocol import QueuePosition
 from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.core.work import Claimed
 from django_backwave.instants import to_utc
 from django_backwave.models import Job, Limit, Place
 from django_backwave.models.fields import InstantField
+from django_backwave.store.claim_types import ClaimRequest, Started
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, selecting
 from django_backwave.store.database.failpoint import passing
 from django_backwave.store.database.locking import NOBODY, unlocked, writing
 from django_backwave.store.database.upsert import upsert
-from django_backwave.store.orders import Order, Started, waiting_jobs
+from django_backwave.store.pending import waiting_jobs
 from django_backwave.store.portable.claim import SELECTED, Pick, lease_jobs
 from django_backwave.store.unreadable import require
 
@@ -40,7 +41,12 @@ def list_lanes(queue: str, below: str | None, size: int, using: str) -> tuple[li
 
 
 def read_heads(
-    queue: str, lanes: Sequence[str], past: Mapping[str, protocol.Place], *, using: str, now: datetime | None
+    queue: str,
+    lanes: Sequence[str],
+    start_after: Mapping[str, QueuePosition],
+    *,
+    using: str,
+    now: datetime | None,
 ) -> list[Head]:
     """Return the next job of each lane that has one."""
     counts, at = dict.fromkeys(lanes, 1), clock.read(using, now)
@@ -95,25 +101,25 @@ def _places(gates: Collection[str], *, using: str) -> Statement:
 
 
 def start(
-    order: Order,
+    request: ClaimRequest,
     grants: Sequence[Grant],
-    past: Mapping[str, protocol.Place],
+    start_after: Mapping[str, QueuePosition],
     *,
     worker: str,
     using: str,
     now: datetime | None,
 ) -> Started:
-    """Start a job for each grant that still holds. Only PostgreSQL needs the hints in ``past``."""
+    """Start a job for each grant that still holds. Only PostgreSQL needs the hints in ``start_after``."""
     with writing(using):
         won = _still_valid(grants, using)
         at = clock.read(using, now)
-        heads = _lock_first(order, Counter(each.lane for each in won), at, using)
+        heads = _lock_first(request, Counter(each.lane for each in won), at, using)
         picked = [heads[grant.lane].pop(0) if heads[grant.lane] else None for grant in won]
-        taken = lease_jobs(
-            waiting_jobs(using), filter(None, picked), worker=worker, lease=order.lease, at=at, using=using
+        claimed = lease_jobs(
+            waiting_jobs(using), filter(None, picked), worker=worker, lease=request.lease, at=at, using=using
         )
         passing("lane: jobs taken")
-        jobs = {job.job_id: job for job in taken}
+        jobs = {job.job_id: job for job in claimed}
         started = [
             (grant, jobs.get(pick.job.job_id) if pick else None)
             for grant, pick in zip(won, picked, strict=True)
@@ -142,21 +148,23 @@ def _lock(keys: Collection[str], *, model: type[Limit | Place], column: str, usi
     return selecting(unlocked(rows, using=using).values_list("pk", column))
 
 
-def _lock_first(order: Order, counts: Mapping[str, int], at: datetime, using: str) -> dict[str, list[Pick]]:
+def _lock_first(
+    request: ClaimRequest, counts: Mapping[str, int], at: datetime, using: str
+) -> dict[str, list[Pick]]:
     """Lock the first free jobs of lanes. By primary key, because a sort on MySQL locks all that it reads."""
-    first, mine = _first_ids(order.queue, counts, at, using), {lane: list[Pick]() for lane in counts}
+    first, mine = _first_ids(request.queue, counts, at, using), {lane: list[Pick]() for lane in counts}
 
     def in_order(lane: str) -> Iterator[UUID]:
         yield from first[lane]
         if len(first[lane]) == counts[lane]:  # some were not free, and the lane may have more
-            further = _first_ids(order.queue, {lane: counts[lane] + PASSED}, at, using)[lane]
+            further = _first_ids(request.queue, {lane: counts[lane] + PASSED}, at, using)[lane]
             yield from (job_id for job_id in further if job_id not in first[lane])
 
     untried = {lane: in_order(lane) for lane in counts}
     while tried := {
         job_id: lane for lane in counts for job_id in islice(untried[lane], counts[lane] - len(mine[lane]))
     }:
-        rows = _lock_jobs([*tried, NOBODY], order.queue, order.without, at, using=using)
+        rows = _lock_jobs([*tried, NOBODY], request.queue, request.skip_names, at, using=using)
         free = {pick.job.job_id: pick for pick in (Pick.of(row, at) for row in rows)}
         for job_id, lane in tried.items():
             if job_id in free and free[job_id].job.lane == lane:
@@ -174,16 +182,16 @@ def _first_ids(queue: str, counts: Mapping[str, int], at: datetime, using: str) 
 
 @compiled.once
 def _lock_jobs(
-    ids: Collection[UUID], queue: str, without: Collection[str], at: datetime, *, using: str
+    ids: Collection[UUID], queue: str, skip_names: Collection[str], at: datetime, *, using: str
 ) -> Statement:
     jobs = waiting_jobs(using).filter(pk__in=ids, queue=queue, due_at__lte=at, attempt__lt=LAST_ATTEMPT)
-    jobs = jobs.filter(Q(expires_at=None) | Q(expires_at__gt=at)).exclude(name__in=without)
+    jobs = jobs.filter(Q(expires_at=None) | Q(expires_at__gt=at)).exclude(name__in=skip_names)
     return selecting(unlocked(jobs, using=using).values_list(*SELECTED))
 
 
 def _spend(started: Sequence[tuple[Grant, Claimed]], at: datetime, using: str) -> None:
     places = [
-        Place(place.id, place.gate, place.number, job.job_id, job.attempt, grant.fence or 0)
+        Place(place.id, place.gate, place.number, job.job_id, job.attempt, grant.fencing_number or 0)
         for grant, job in started
         for place in grant.places
     ]

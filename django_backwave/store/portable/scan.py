@@ -7,7 +7,7 @@ from itertools import chain
 from django_backwave.instants import to_utc
 from django_backwave.models.fields import by_instant
 from django_backwave.store.database import clock
-from django_backwave.store.orders import priorities, ready_jobs, ready_queues
+from django_backwave.store.pending import priorities, ready_jobs, ready_queues
 from django_backwave.store.unreadable import require
 
 

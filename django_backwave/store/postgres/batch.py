@@ -11,9 +11,9 @@ from typing import Any
 
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.work import AttemptKey, Claimed
-from django_backwave.store.ends import Late
+from django_backwave.store.claim_types import ClaimRequest, ClaimResult
+from django_backwave.store.ends import ExpiredJob
 from django_backwave.store.entries import Entry, trim
-from django_backwave.store.orders import Order, Taken
 from django_backwave.store.postgres import plans
 from django_backwave.store.postgres.claim import Aware, claim_part, claimed_of
 from django_backwave.store.postgres.parts import NUMBER, TEXT
@@ -22,30 +22,30 @@ from django_backwave.store.postgres.settle import settle_part
 
 def run(
     entries: Sequence[Entry],
-    order: Order | None,
+    request: ClaimRequest | None,
     *,
     parents: bool = False,
     worker: str,
     using: str,
     now: datetime | None,
-) -> tuple[dict[AttemptKey, Verdict], Taken]:
+) -> tuple[dict[AttemptKey, Verdict], ClaimResult]:
     """Write the entries that the fence lets through, and claim what is ordered, in one statement."""
     parts = [settle_part(entries, using, now, parents=parents)] if entries else []
-    parts += [claim_part(order, using, now)] if order else []
+    parts += [claim_part(request, using, now)] if request else []
     sql = "WITH RECURSIVE " + ", ".join(part.tables for part in parts)
     sql += " UNION ALL ".join(part.select for part in parts)
     values: dict[str, Any] = {"worker": worker, "now": now}
     for part in parts:
         values |= part.values
     what = "_and_".join(part.what for part in parts)
-    verdicts, taken = _answer(plans.fetch(what, sql, values, using=using), entries)
+    verdicts, result = _answer(plans.fetch(what, sql, values, using=using), entries)
     trim(entries, verdicts, using=using)
-    return verdicts, taken
+    return verdicts, result
 
 
-def claim(order: Order, **how: Any) -> Taken:
+def claim(request: ClaimRequest, **how: Any) -> ClaimResult:
     """Claim without a settle."""
-    return run((), order, **how)[1]
+    return run((), request, **how)[1]
 
 
 def settle(entries: Sequence[Entry], **how: Any) -> dict[AttemptKey, Verdict]:
@@ -53,21 +53,25 @@ def settle(entries: Sequence[Entry], **how: Any) -> dict[AttemptKey, Verdict]:
     return run(entries, None, **how)[0]
 
 
-def _answer(rows: list[tuple[Any, ...]], entries: Sequence[Entry]) -> tuple[dict[AttemptKey, Verdict], Taken]:
+def _answer(
+    rows: list[tuple[Any, ...]], entries: Sequence[Entry]
+) -> tuple[dict[AttemptKey, Verdict], ClaimResult]:
     jobs: list[Claimed] = []
-    late: list[Late] = []
-    lined: list[tuple[str, str]] = []
-    settled, passed, aware = "", 0, Aware()
+    expired: list[ExpiredJob] = []
+    moved_to_lanes: list[tuple[str, str]] = []
+    settled, skipped, aware = "", 0, Aware()
     for row in rows:
         if row[1] is None:
-            settled, passed = row[TEXT] or settled, row[NUMBER] or passed
+            settled, skipped = row[TEXT] or settled, row[NUMBER] or skipped
         elif row[0]:
-            late.append(Late(row[1], row[2]))
+            expired.append(ExpiredJob(row[1], row[2]))
         elif (job := claimed_of(row, aware)).lane is None:
             jobs.append(job)
         else:
-            lined.append((job.queue, job.lane))
-    return _verdicts(settled, entries), Taken(jobs, late, passed, lined=tuple(lined))
+            moved_to_lanes.append((job.queue, job.lane))
+    return _verdicts(settled, entries), ClaimResult(
+        jobs, expired, skipped, moved_to_lanes=tuple(moved_to_lanes)
+    )
 
 
 def _verdicts(settled: str, entries: Sequence[Entry]) -> dict[AttemptKey, Verdict]:

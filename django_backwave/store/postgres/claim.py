@@ -12,49 +12,49 @@ from django_backwave.core.states import CANCELLED, READY, RUNNING, WAITING
 from django_backwave.core.work import CLAIMED, Claimed
 from django_backwave.models import Job, fields
 from django_backwave.store import ends
+from django_backwave.store.claim_types import ClaimRequest
 from django_backwave.store.database import clock, notify
-from django_backwave.store.orders import Order
-from django_backwave.store.paused_names import PausedNames
+from django_backwave.store.paused_names import Windows
 from django_backwave.store.postgres import arrays
 from django_backwave.store.postgres.parts import Part, summary
 
 
-def claim_part(order: Order, using: str, now: datetime | None) -> Part:
+def claim_part(request: ClaimRequest, using: str, now: datetime | None) -> Part:
     """Return the part of a statement that claims the ordered jobs."""
     values: dict[str, Any] = {
-        "queue": order.queue,
+        "queue": request.queue,
         # Not in the text, of which the driver keeps what it has parsed: a worker asks for any number of jobs.
-        "limit": order.limit,
-        "lease": order.lease,
-        "slots": order.slots,
+        "limit": request.limit,
+        "lease": request.lease,
+        "slots": request.slots,
         "expired": EXPIRED_CAUSE,
         **ends.PARAMETERS,
     }
-    if order.among is not None:
-        values |= _window_values(order.among)
-    elif order.past:
+    if request.windows is not None:
+        values |= _window_values(request.windows)
+    elif request.start_after:
         values |= {
-            "past_priorities": arrays.numbers(place.priority for place in order.past),
-            "past_at": arrays.instants(place.due_at for place in order.past),
-            "past_ids": arrays.uuids(place.job_id for place in order.past),
+            "past_priorities": arrays.numbers(position.priority for position in request.start_after),
+            "past_at": arrays.instants(position.due_at for position in request.start_after),
+            "past_ids": arrays.uuids(position.job_id for position in request.start_after),
         }
-    if order.also:
-        values["queues"] = arrays.texts(order.queues)
-    choosy = order.limit > order.slots
+    if request.more_queues:
+        values["queues"] = arrays.texts(request.queues)
+    prefetches = request.limit > request.slots
     tables = _claim_sql(
         connections[using].ops.quote_name(Job._meta.db_table),
         clock.moment_sql(now),
         clock.statement_sql(now),
-        among=order.among is not None,
-        past=order.among is None and bool(order.past),
-        many=bool(order.also),
-        choosy=choosy,
+        windowed=request.windows is not None,
+        hinted=request.windows is None and bool(request.start_after),
+        many=bool(request.more_queues),
+        prefetches=prefetches,
         tells=notify.tells(),
     )
     select = " SELECT * FROM claimed"
-    if choosy:
-        passed = "((SELECT count(*) FROM pick) - (SELECT count(*) FROM chosen))::int"
-        select += " UNION ALL" + summary(using, number=passed)
+    if prefetches:
+        skipped = "((SELECT count(*) FROM pick) - (SELECT count(*) FROM chosen))::int"
+        select += " UNION ALL" + summary(using, number=skipped)
     return Part("claim", tables, select, values)
 
 
@@ -100,20 +100,28 @@ _BEYOND = """
                                            COALESCE(past.id, '00000000-0000-0000-0000-000000000000'))"""
 
 
-#: Which jobs may be claimed ahead of a free slot, as ``Claimed.may_wait`` has it.
+#: Which jobs may be claimed ahead of a free slot, as ``Claimed.may_prefetch`` has it.
 _MAY_WAIT = "j.failures = 0 AND j.max_attempts > 1 AND j.expires_at IS NULL"
 
 
 @cache
 def _claim_sql(
-    table: str, moment: str, statement: str, *, among: bool, past: bool, many: bool, choosy: bool, tells: bool
+    table: str,
+    moment: str,
+    statement: str,
+    *,
+    windowed: bool,
+    hinted: bool,
+    many: bool,
+    prefetches: bool,
+    tells: bool,
 ) -> str:
     # MATERIALIZED: else the planner may run the LIMIT again and claim too many. There is no sort above the
     # LATERAL: it would lock `limit` rows of every priority and hide them from other workers.
-    levels = _WINDOWS if among else (_LEVELS_OF_MANY if many else _LEVELS).format(table=table)
+    levels = _WINDOWS if windowed else (_LEVELS_OF_MANY if many else _LEVELS).format(table=table)
     queue = "level.queue" if many else "%(queue)s"
-    behind = _PAST.format(and_queue=" AND level.queue = %(queue)s" if many else "") if past else ""
-    condition = _IN_WINDOW if among else _BEYOND if past else ""
+    behind = _PAST.format(and_queue=" AND level.queue = %(queue)s" if many else "") if hinted else ""
+    condition = _IN_WINDOW if windowed else _BEYOND if hinted else ""
     return f"""{levels}, pick AS MATERIALIZED (
             SELECT due.id, due.late, due.late OR due.lined AS unrun, due.may_wait
               FROM level{behind} CROSS JOIN LATERAL (
@@ -125,7 +133,7 @@ def _claim_sql(
                  ORDER BY j.due_at, j.id LIMIT %(limit)s
                    FOR NO KEY UPDATE SKIP LOCKED) due
              LIMIT %(limit)s
-        ){_CHOSEN if choosy else ""}, claimed AS (
+        ){_CHOSEN if prefetches else ""}, claimed AS (
         UPDATE {table} j
            SET state = CASE WHEN pick.late THEN {CANCELLED} WHEN pick.unrun THEN {WAITING} ELSE {RUNNING} END,
                attempt = CASE WHEN pick.unrun THEN j.attempt ELSE j.attempt + 1 END,
@@ -137,8 +145,8 @@ def _claim_sql(
                finished_at = CASE WHEN pick.late THEN {moment} ELSE j.finished_at END,
                cause = CASE WHEN pick.late THEN %(expired)s ELSE j.cause END,
                {ends.following_sql("pick.late", tells=tells)}
-          FROM {"chosen" if choosy else "pick"} pick
-         WHERE j.id = pick.id AND j.id = ANY(ARRAY(SELECT id FROM {"chosen" if choosy else "pick"}))
+          FROM {"chosen" if prefetches else "pick"} pick
+         WHERE j.id = pick.id AND j.id = ANY(ARRAY(SELECT id FROM {"chosen" if prefetches else "pick"}))
         RETURNING pick.late, {returned(moment)})"""
 
 
@@ -162,9 +170,19 @@ class Aware(dict["datetime", "datetime"]):
 
 def claimed_of(row: tuple[Any, ...], aware: Aware) -> Claimed:
     """Return the job in a row of a statement's answer."""
-    due, enqueued, claimed, unroutable_for, may_wait = row[-5:]
+    due, enqueued, claimed, unroutable_for, may_prefetch = row[-5:]
     return Claimed._make(
-        (*row[1:-5], aware[due], aware[enqueued], aware[claimed], unroutable_for, may_wait, None, None, ())
+        (
+            *row[1:-5],
+            aware[due],
+            aware[enqueued],
+            aware[claimed],
+            unroutable_for,
+            may_prefetch,
+            None,
+            None,
+            (),
+        )
     )
 
 
@@ -195,15 +213,15 @@ _IN_WINDOW = """
     AND j.name <> ALL(%(without)s::varchar[])"""
 
 
-def _window_values(among: PausedNames) -> dict[str, Any]:
+def _window_values(windows: Windows) -> dict[str, Any]:
     """Return the parameters of a claim that looks past paused names."""
-    after = [window.after for window in among.windows.values()]
-    end = [window.end for window in among.windows.values()]
+    after = [window.after for window in windows.by_priority.values()]
+    end = [window.end for window in windows.by_priority.values()]
     return {
-        "without": list(among.names),
-        "priorities": list(among.windows),
-        "after_at": [place and place.due_at for place in after],
-        "after_id": [place and place.job_id for place in after],
-        "end_at": [place and place.due_at for place in end],
-        "end_id": [place and place.job_id for place in end],
+        "without": list(windows.names),
+        "priorities": list(windows.by_priority),
+        "after_at": [position and position.due_at for position in after],
+        "after_id": [position and position.job_id for position in after],
+        "end_at": [position and position.due_at for position in end],
+        "end_id": [position and position.job_id for position in end],
     }

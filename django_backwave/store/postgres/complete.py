@@ -11,15 +11,14 @@ from django_backwave.models import Attempt, Job
 from django_backwave.store import ends, fence
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import passing
-from django_backwave.store.entries import Entry, trim
-from django_backwave.store.orders import Completion
+from django_backwave.store.entries import CompletionResult, Entry, trim
 from django_backwave.store.tags import insert_tags
 
 #: Milliseconds that the fenced UPDATE waits for a stranger's lock on the job's row.
 LOCK_WAIT = 10_000
 
 
-def complete(entry: Entry, *, worker: str, using: str, now: datetime | None) -> Completion:
+def complete(entry: Entry, *, worker: str, using: str, now: datetime | None) -> CompletionResult:
     """Check deferred constraints, wait for the job's row, and write a success if the fence lets it."""
     if clock.is_virtual():  # ``run_jobs`` gives its handlers no ``now``
         now = clock.read(using, now)
@@ -44,13 +43,13 @@ def complete(entry: Entry, *, worker: str, using: str, now: datetime | None) -> 
     with connections[using].cursor() as cursor:
         row = _row_after(checks, sql, values, cursor)
     if row is None:
-        return Completion.REFUSED
+        return CompletionResult.REFUSED
     passing("complete: row written")
     passing("complete: history written")
     insert_tags({entry.job_id: entry.tags}, using=using)
     passing("complete: tags written")
     trim([entry], [entry.key], using=using)
-    return Completion.OWES if row[0] else Completion.DONE
+    return CompletionResult.OWES if row[0] else CompletionResult.DONE
 
 
 def _row_after(checks: list[str], sql: str, values: dict[str, Any], cursor: Any) -> Any:

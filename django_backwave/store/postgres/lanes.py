@@ -4,14 +4,14 @@ from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import cache
 
-from django_backwave.core import protocol
 from django_backwave.core.bounds import LAST_ATTEMPT, LAST_COUNT
 from django_backwave.core.limits import Grant, Head, LimitRow, PlaceRow, Sight
+from django_backwave.core.protocol import QueuePosition
 from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.models import Job, Limit, Place
 from django_backwave.models.fields import readable
+from django_backwave.store.claim_types import ClaimRequest, Started
 from django_backwave.store.database import clock
-from django_backwave.store.orders import Order, Started
 from django_backwave.store.postgres import arrays, plans
 from django_backwave.store.postgres.claim import Aware, claimed_of, returned
 
@@ -37,34 +37,40 @@ def list_lanes(queue: str, below: str | None, size: int, using: str) -> tuple[li
 
 
 def read_heads(
-    queue: str, lanes: Sequence[str], past: Mapping[str, protocol.Place], *, using: str, now: datetime | None
+    queue: str,
+    lanes: Sequence[str],
+    start_after: Mapping[str, QueuePosition],
+    *,
+    using: str,
+    now: datetime | None,
 ) -> list[Head]:
-    """Return the next job of each lane that has one. ``past``: where to begin in some of the lanes."""
+    """Return the next job of each lane that has one. ``start_after``: where to begin in some of the lanes."""
     columns = f"j.id, j.name, ({readable('j.due_at')}) AT TIME ZONE 'UTC'"
-    first = _first_sql(columns, "", "1", clock.statement_sql(now), past=bool(past))
-    sql = f"""SELECT turn.lane, head.* FROM unnest(%(lanes)s::varchar[]) AS turn(lane) {_PAST if past else ""}
+    first = _first_sql(columns, "", "1", clock.statement_sql(now), hinted=bool(start_after))
+    hints = _PAST if start_after else ""
+    sql = f"""SELECT turn.lane, head.* FROM unnest(%(lanes)s::varchar[]) AS turn(lane) {hints}
                CROSS JOIN LATERAL ({first}) head"""
-    values = {"queue": queue, "lanes": arrays.texts(lanes), "now": now, **_past_values(past)}
+    values = {"queue": queue, "lanes": arrays.texts(lanes), "now": now, **_hint_values(start_after)}
     rows = plans.fetch("heads", sql, values, using=using)
     return [Head(lane, job_id, name, due_at.replace(tzinfo=UTC)) for lane, job_id, name, due_at in rows]
 
 
-def _first_sql(columns: str, condition: str, limit: str, statement: str, *, past: bool) -> str:
+def _first_sql(columns: str, condition: str, limit: str, statement: str, *, hinted: bool) -> str:
     """Return what selects the first jobs of ``turn.lane`` that may start."""
     first = f"""SELECT {columns} FROM {_WAITING} AND j.lane = turn.lane AND j.due_at <= {statement}
                    AND j.attempt < {LAST_ATTEMPT} AND (j.expires_at <= {statement}) IS NOT TRUE
                    {condition} {{}}
                  ORDER BY j.priority DESC, j.due_at, j.id LIMIT {limit}"""
     either = (f"SELECT * FROM ({first.format(each)}) j" for each in (_FROM_THE_HEAD, _BEYOND))
-    return " UNION ALL ".join(either) if past else first.format("")
+    return " UNION ALL ".join(either) if hinted else first.format("")
 
 
-def _past_values(past: Mapping[str, protocol.Place]) -> dict[str, str]:
+def _hint_values(start_after: Mapping[str, QueuePosition]) -> dict[str, str]:
     return {
-        "past_lanes": arrays.texts(past),
-        "past_priorities": arrays.numbers(each.priority for each in past.values()),
-        "past_at": arrays.instants(each.due_at for each in past.values()),
-        "past_ids": arrays.uuids(each.job_id for each in past.values()),
+        "past_lanes": arrays.texts(start_after),
+        "past_priorities": arrays.numbers(each.priority for each in start_after.values()),
+        "past_at": arrays.instants(each.due_at for each in start_after.values()),
+        "past_ids": arrays.uuids(each.job_id for each in start_after.values()),
     }
 
 
@@ -97,26 +103,26 @@ def _gates_sql(moment: str) -> str:
 
 
 def start(
-    order: Order,
+    request: ClaimRequest,
     grants: Sequence[Grant],
-    past: Mapping[str, protocol.Place],
+    start_after: Mapping[str, QueuePosition],
     *,
     worker: str,
     using: str,
     now: datetime | None,
 ) -> Started:
-    """Start a job for each grant that still holds. ``past``: where to begin in some of the lanes."""
+    """Start a job for each grant that still holds. ``start_after``: where to begin in some of the lanes."""
     places = [(nth, place) for nth, each in enumerate(grants, 1) for place in each.places]
     paces = [(nth, gate) for nth, each in enumerate(grants, 1) for gate in each.paces]
     paced = list(dict.fromkeys(gate for _, gate in paces))
     values = {
         "worker": worker,
         "now": now,
-        "queue": order.queue,
-        "lease": order.lease,
-        "without": arrays.texts(order.without),
+        "queue": request.queue,
+        "lease": request.lease,
+        "without": arrays.texts(request.skip_names),
         "lanes": arrays.texts(each.lane for each in grants),
-        "fences": arrays.numbers(each.fence for each in grants),
+        "fences": arrays.numbers(each.fencing_number for each in grants),
         "place_of": arrays.numbers(nth for nth, _ in places),
         "places": arrays.texts(place.id for _, place in places),
         "place_gates": arrays.texts(place.gate for _, place in places),
@@ -129,20 +135,22 @@ def start(
         "levels": arrays.numbers(gate.level for gate in paced),
         "rates": arrays.numbers(gate.rate for gate in paced),
         "seen_at": grants[0].gates[0].at,
-        **_past_values(past),
+        **_hint_values(start_after),
     }
-    sql = _start_sql(clock.instant_sql(now), clock.statement_sql(now), paced=bool(paced), past=bool(past))
+    sql = _start_sql(
+        clock.instant_sql(now), clock.statement_sql(now), paced=bool(paced), hinted=bool(start_after)
+    )
     rows, aware = sorted(plans.fetch("start", sql, values, using=using)), Aware()
     return [(grants[row[0] - 1], row[2] and claimed_of(row[1:], aware)) for row in rows]
 
 
 @cache
-def _start_sql(instant: str, statement: str, *, paced: bool, past: bool) -> str:
+def _start_sql(instant: str, statement: str, *, paced: bool, hinted: bool) -> str:
     # The places exist and are locked, so ``filled`` inserts none. An UPDATE with a join would get a plan
     # that compares each grant with every other.
     unpaused = "AND j.name <> ALL(%(without)s::varchar[])"
     limit = "cardinality(turn.grants) FOR NO KEY UPDATE SKIP LOCKED"
-    first = _first_sql("j.id", unpaused, limit, statement, past=past)
+    first = _first_sql("j.id", unpaused, limit, statement, hinted=hinted)
     return f"""
         WITH moment AS MATERIALIZED (SELECT {instant} AS at){_PACES if paced else ""}, lost AS MATERIALIZED (
             SELECT g.nth FROM {_PLACE_OF}
@@ -154,7 +162,8 @@ def _start_sql(instant: str, statement: str, *, paced: bool, past: bool) -> str:
              WHERE g.nth <> ALL(ARRAY(SELECT nth FROM lost))
         ), pick AS MATERIALIZED (
             SELECT due.id, turn.grants[due.place] AS nth
-              FROM (SELECT lane, array_agg(nth) AS grants FROM won GROUP BY lane) turn {_PAST if past else ""}
+              FROM (SELECT lane, array_agg(nth) AS grants FROM won GROUP BY lane) turn
+                   {_PAST if hinted else ""}
              CROSS JOIN LATERAL unnest(ARRAY({first})) WITH ORDINALITY AS due(id, place)
         ), claimed AS (
             UPDATE {_JOBS} j

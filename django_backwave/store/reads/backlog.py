@@ -17,7 +17,7 @@ from django_backwave.models.fields import InstantField
 from django_backwave.models.readable import Readable
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import is_postgres
-from django_backwave.store.orders import ready_jobs
+from django_backwave.store.pending import ready_jobs
 from django_backwave.store.postgres.scan import scan
 from django_backwave.store.reads import monitor
 from django_backwave.store.reads.limits import unless_unreadable

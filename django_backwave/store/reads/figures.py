@@ -32,7 +32,7 @@ from django_backwave.store.database.timeouts import time_limit
 from django_backwave.store.latches.rows import AFTER_OTHERS
 from django_backwave.store.limits.lanes import queues_with_waiting
 from django_backwave.store.operate.pause import Pauses, pauses
-from django_backwave.store.orders import ready_jobs, waiting_jobs
+from django_backwave.store.pending import ready_jobs, waiting_jobs
 from django_backwave.store.reads import backlog, children, lane_waits, messages, monitor, tally
 from django_backwave.store.reads.backlog import Backlog, Counts
 from django_backwave.store.reads.failures import last_error_path
@@ -320,17 +320,17 @@ class Figures:
     @cached_property
     def undelivered(self) -> messages.Unsent | None:
         """The oldest job that this database's outbox has not delivered, unless that is paused."""
-        may_wait = (
+        may_prefetch = (
             OUTBOX in self.heads and OUTBOX not in self.paused.queues and DELIVER not in self.paused.names
         )
-        return messages.oldest_job(OUTBOX, DELIVER, self.at, using=self.using) if may_wait else None
+        return messages.oldest_job(OUTBOX, DELIVER, self.at, using=self.using) if may_prefetch else None
 
     @cached_property
     def unsent(self) -> messages.Unsent | None:
         """The oldest message that RabbitMQ has not taken, unless messages are paused."""
-        may_wait = MESSAGES in self.heads or conf.value("RABBITMQ") is not None
+        may_prefetch = MESSAGES in self.heads or conf.value("RABBITMQ") is not None
         is_paused = MESSAGES in self.paused.queues
-        return messages.oldest(self.at, using=self.using) if may_wait and not is_paused else None
+        return messages.oldest(self.at, using=self.using) if may_prefetch and not is_paused else None
 
     # Failures.
 

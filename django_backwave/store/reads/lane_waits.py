@@ -20,7 +20,7 @@ from django_backwave.reasons import Reason, reason
 from django_backwave.store.engines import engine
 from django_backwave.store.limits.lanes import PAGE, queues_with_waiting
 from django_backwave.store.operate.pause import Pauses
-from django_backwave.store.orders import in_lane
+from django_backwave.store.pending import in_lane
 from django_backwave.store.reads import limits, monitor
 
 #: The statements that list the lanes of one limit, and those of one queue.

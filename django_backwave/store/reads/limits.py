@@ -17,7 +17,7 @@ from django_backwave.models.readable import is_unreadable
 from django_backwave.reasons import Reason, reason
 from django_backwave.store.database import clock
 from django_backwave.store.engines import engine
-from django_backwave.store.orders import in_lane, waiting_jobs
+from django_backwave.store.pending import in_lane, waiting_jobs
 from django_backwave.store.portable.lanes import read_gates
 
 #: The jobs before one that are counted.

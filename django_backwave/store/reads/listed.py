@@ -9,7 +9,7 @@ from django_backwave.core.limits import lane_of
 from django_backwave.core.states import PENDING, JobState
 from django_backwave.models import Attempt, Job, Tag
 from django_backwave.models.fields import by_instant
-from django_backwave.store.orders import waiting_jobs
+from django_backwave.store.pending import waiting_jobs
 from django_backwave.store.reads.failures import error_of
 from django_backwave.store.reads.queues import Number
 from django_backwave.store.tags import tagged

@@ -15,7 +15,7 @@ from django_backwave.models.fields import by_instant
 from django_backwave.reasons import Reason, reason
 from django_backwave.store import outgoing
 from django_backwave.store.database import clock
-from django_backwave.store.orders import ready_jobs
+from django_backwave.store.pending import ready_jobs
 from django_backwave.store.reads import generations, tally
 from django_backwave.store.reads.failures import last_error_path
 from django_backwave.store.reads.queues import MOST, count

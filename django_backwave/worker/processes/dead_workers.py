@@ -14,7 +14,7 @@ from django.db import connections
 
 from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import one_line
-from django_backwave.store.expire import SLICE, Expired, expire_dead
+from django_backwave.store.expire import SLICE, ExpiredLease, expire_dead
 from django_backwave.store.heartbeat import withdraw
 from django_backwave.store.release import holds_unknown
 from django_backwave.worker.bookkeeper import Bookkeeper
@@ -124,13 +124,13 @@ class DeadWorkers:
         more = True
         while more:
             ended = expire_dead(dead.name, ordered=dead.ordered, jitter=self._jitter, using=self._using)
-            self._bookkeeper.expired(ended)
+            self._bookkeeper.leases_expired(ended)
             _tell(ended, ordered=dead.ordered)
             more = len(ended) == SLICE
         withdraw(dead.name, using=self._using)
 
 
-def _tell(ended: list[Expired], *, ordered: bool) -> None:
+def _tell(ended: list[ExpiredLease], *, ordered: bool) -> None:
     """Log each lease that was settled; of abandoned ones send the signals, too, as a worker does."""
     if ordered:
         for lease in ended:
@@ -146,5 +146,5 @@ def _tell(ended: list[Expired], *, ordered: bool) -> None:
         # Its thread lives for this only: receivers may hang, and the supervisor must not.
         notifier = Notifier()
         notifier.start()
-        notifier.expired(ended)
+        notifier.leases_expired(ended)
         notifier.stop(TELL_PATIENCE)

@@ -22,7 +22,7 @@ SLOWER, QUICKER = 0.3, 0.1
 DOUBT, LEAST, TRUST = 0.5, 1 / 64, 1.01
 
 
-class Ahead:
+class Prefetch:
     """Estimates the room ahead for a worker with this many slots."""
 
     def __init__(self, concurrency: int) -> None:

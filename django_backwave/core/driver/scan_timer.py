@@ -18,7 +18,7 @@ SCAN_SHARE, SCAN_CAP = 20, 10.0
 IDLE_SHARE, IDLE_CAP = 5, 0.5
 
 
-class Lookout:
+class ScanTimer:
     """The times of the scans, and what the latest one means."""
 
     def __init__(self, now: float, *, poll: float, random: Callable[[], float]) -> None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from django_backwave.core.driver import driver as module
-from django_backwave.core.driver.ahead import MOST, PATIENCE, WITHIN, Ahead
 from django_backwave.core.driver.chores import SWEEP
 from django_backwave.core.driver.driver import LINGER
 from django_backwave.core.driver.holding import Held, Holding
+from django_backwave.core.driver.prefetch import MOST, PATIENCE, WITHIN, Prefetch
 from django_backwave.core.driver.watermarks import FROM_THE_HEAD_CAP, FROM_THE_HEAD_EVERY, SHARE, Watermarks
 from django_backwave.core.outcome import Released, Succeeded
 from django_backwave.core.protocol import (
@@ -17,7 +17,7 @@ from django_backwave.core.protocol import (
     Completed,
     Exit,
     Finished,
-    Place,
+    QueuePosition,
     ReleaseUnknown,
     Renewal,
     Scan,
@@ -36,7 +36,7 @@ QUICK, SLOW = 0.001, 5.0
 
 
 def ahead(concurrency, *seconds):
-    ahead = Ahead(concurrency)
+    ahead = Prefetch(concurrency)
     for each in seconds:
         ahead.ran(each)
     return ahead
@@ -136,21 +136,21 @@ class Claims:
         self.watermarks.answered(ClaimAnswered(self.now, command, jobs, self.now - took))
         return jobs
 
-    def past(self, queue="mail"):
-        return self.watermarks.past(queue, self.now)
+    def start_after(self, queue="mail"):
+        return self.watermarks.start_after(queue, self.now)
 
 
 def place(job):
-    return Place(job.priority, job.due_at, job.job_id)
+    return QueuePosition(job.priority, job.due_at, job.job_id)
 
 
 def test_a_full_claim_says_how_far_it_came_in_each_priority():
     claims = Claims()
-    assert claims.past() == ()
+    assert claims.start_after() == ()
 
     jobs = claims.bring(9, 9, 0, 0, 0)
 
-    assert set(claims.past()) == {place(jobs[1]), place(jobs[4])}
+    assert set(claims.start_after()) == {place(jobs[1]), place(jobs[4])}
 
 
 def test_what_a_claim_did_not_come_to_stays_where_it_was():
@@ -158,7 +158,7 @@ def test_what_a_claim_did_not_come_to_stays_where_it_was():
     first = claims.bring(9, 0)
     second = claims.bring(9, 9)
 
-    assert set(claims.past()) == {place(first[1]), place(second[1])}
+    assert set(claims.start_after()) == {place(first[1]), place(second[1])}
 
 
 def test_a_short_claim_begins_at_the_head_again():
@@ -166,7 +166,7 @@ def test_a_short_claim_begins_at_the_head_again():
     claims.bring(0, 0)
     claims.bring(0, limit=2)
 
-    assert claims.past() == ()
+    assert claims.start_after() == ()
 
 
 def test_each_queue_has_its_own():
@@ -175,9 +175,9 @@ def test_each_queue_has_its_own():
     [report] = claims.bring(0, queue="reports")
     claims.bring(limit=1, queue="thumbnails")
 
-    assert (claims.past("mail"), claims.past("reports")) == ((place(mail),), (place(report),))
+    assert (claims.start_after("mail"), claims.start_after("reports")) == ((place(mail),), (place(report),))
     claims.bring(limit=1, queue="mail")
-    assert (claims.past("mail"), claims.past("reports")) == ((), (place(report),))
+    assert (claims.start_after("mail"), claims.start_after("reports")) == ((), (place(report),))
 
 
 def test_a_claim_that_took_from_other_queues_too_begins_at_the_head_again():
@@ -185,10 +185,10 @@ def test_a_claim_that_took_from_other_queues_too_begins_at_the_head_again():
     claims = Claims()
     claims.bring(0)
     jobs = [claimed(101), claimed(102, queue="reports")]
-    command = Claim("mail", 2, 0, also=("reports",))
+    command = Claim("mail", 2, 0, more_queues=("reports",))
     claims.watermarks.answered(ClaimAnswered(claims.now, command, jobs, claims.now))
 
-    assert (claims.past("mail"), claims.past("reports")) == ((), ())
+    assert (claims.start_after("mail"), claims.start_after("reports")) == ((), ())
 
 
 def test_a_drop_is_for_one_queue_or_for_all():
@@ -197,9 +197,9 @@ def test_a_drop_is_for_one_queue_or_for_all():
         claims.bring(0, queue=queue)
 
     claims.watermarks.drop("mail")
-    assert [len(claims.past(queue)) for queue in ("mail", "reports", "thumbnails")] == [0, 1, 1]
+    assert [len(claims.start_after(queue)) for queue in ("mail", "reports", "thumbnails")] == [0, 1, 1]
     claims.watermarks.drop()
-    assert [len(claims.past(queue)) for queue in ("mail", "reports", "thumbnails")] == [0, 0, 0]
+    assert [len(claims.start_after(queue)) for queue in ("mail", "reports", "thumbnails")] == [0, 0, 0]
 
 
 @pytest.mark.parametrize(
@@ -214,13 +214,13 @@ def test_a_queue_is_claimed_from_its_head_again_after_a_while(took, seconds):
     for tenth in range(1, 10):
         claims.now = START + seconds * tenth / 10
         claims.bring(0, took=0.0)
-        assert claims.past() != ()
+        assert claims.start_after() != ()
     claims.now = START + seconds + 1e-6
 
-    assert claims.past() == ()
+    assert claims.start_after() == ()
     [job] = claims.bring(0)
     claims.now += FROM_THE_HEAD_EVERY / 2
-    assert claims.past() == (place(job),)
+    assert claims.start_after() == (place(job),)
 
 
 # The driver's use of it.
@@ -236,7 +236,7 @@ def quick_worker(concurrency=2, room=8, **options):
     bench.claimed([job])
     bench.feed(Finished(bench.now, [report(job)._replace(took=took)]))
     bench.settled()
-    assert bench.driver._ahead.room == room
+    assert bench.driver._prefetch.room == room
     return bench
 
 
@@ -296,7 +296,7 @@ def test_the_next_claim_begins_with_the_queues_that_this_one_did_not_come_to():
     bench = quick_worker(concurrency=2, room=8)
     bench.until(Scan, within=1.0)
     command = only(bench.scanned(a=0, b=0, c=0, d=0), Claim)
-    assert (command.queue, command.also) == ("a", ("b", "c", "d"))
+    assert (command.queue, command.more_queues) == ("a", ("b", "c", "d"))
 
     queues = [*"aaaaabbbb", "c"]
     jobs = [job._replace(queue=queue) for job, queue in zip(bench.new_jobs(10), queues, strict=True)]
@@ -304,7 +304,7 @@ def test_the_next_claim_begins_with_the_queues_that_this_one_did_not_come_to():
     commands = bench.finished(*jobs)
 
     following = only([*commands, *bench.settled()], Claim)
-    assert (following.queue, following.also) == ("d", ("a", "b", "c"))
+    assert (following.queue, following.more_queues) == ("d", ("a", "b", "c"))
 
 
 def test_reports_without_a_run_time_make_no_room():
@@ -313,21 +313,21 @@ def test_reports_without_a_run_time_make_no_room():
     jobs = bench.running(2)
     bench.finished(*jobs)
 
-    assert bench.driver._ahead.room == 0
+    assert bench.driver._prefetch.room == 0
 
 
 def test_jobs_that_may_not_wait_start_first():
     def jobs(bench):
         patient = bench.new_jobs(8)
-        hasty = [job._replace(may_wait=False) for job in bench.new_jobs(2)]
+        hasty = [job._replace(may_prefetch=False) for job in bench.new_jobs(2)]
         return [*patient[:4], hasty[0], *patient[4:], hasty[1]]
 
     bench, jobs = ahead_of_the_slots(jobs=jobs)
 
-    assert [job.may_wait for job in jobs].index(False) == 4
+    assert [job.may_prefetch for job in jobs].index(False) == 4
     starts = [held.job for held in bench.driver._held]
-    assert [job.may_wait for job in starts] == [False] * 2 + [True] * 8
-    assert [job for job in starts if job.may_wait] == [job for job in jobs if job.may_wait]
+    assert [job.may_prefetch for job in starts] == [False] * 2 + [True] * 8
+    assert [job for job in starts if job.may_prefetch] == [job for job in jobs if job.may_prefetch]
 
 
 def test_while_all_slots_are_taken_only_patient_jobs_are_claimed():
@@ -344,10 +344,10 @@ def test_after_jobs_that_were_passed_over_the_next_claim_is_for_free_slots():
     bench = quick_worker()
     bench.until(Scan, within=1.0)
     command = only(bench.scanned(mail=0), Claim)
-    hasty = [job._replace(may_wait=False) for job in bench.new_jobs(2)]
+    hasty = [job._replace(may_prefetch=False) for job in bench.new_jobs(2)]
     bench._close(Claim)
 
-    commands = bench.feed(ClaimAnswered(bench.now, command, hasty, bench.now, passed=8))
+    commands = bench.feed(ClaimAnswered(bench.now, command, hasty, bench.now, skipped=8))
     assert of_kind(commands, Claim) == [], "there is no free slot"
     bench.feed(Finished(bench.now, [report(job)._replace(took=QUICK) for job in hasty]))
 
@@ -362,7 +362,7 @@ def test_jobs_passed_over_do_not_end_the_queues_turn():
     command = only(bench.scanned(mail=0), Claim)
     bench._close(Claim)
 
-    commands = bench.feed(ClaimAnswered(bench.now, command, (), bench.now, passed=command.limit))
+    commands = bench.feed(ClaimAnswered(bench.now, command, (), bench.now, skipped=command.limit))
 
     assert [each.limit for each in of_kind(commands, Claim)] == [2]
 
@@ -383,14 +383,14 @@ def test_jobs_that_may_not_wait_get_a_slot_beside_floods_of_others(queues):
             continue
         claims += 1
         command = bench._close(Claim)
-        order = [command.queue, *command.also]
+        order = [command.queue, *command.more_queues]
         comes_to_b = order[0] == "b"  # all others have more than anybody can take
         if comes_to_b and command.slots:
             return
         flood = next(queue for queue in order if queue != "b")
         jobs = [job._replace(queue=flood) for job in bench.new_jobs(command.limit - comes_to_b)]
         held += jobs
-        bench.feed(ClaimAnswered(bench.now, command, jobs, bench.now, passed=int(comes_to_b)))
+        bench.feed(ClaimAnswered(bench.now, command, jobs, bench.now, skipped=int(comes_to_b)))
 
     pytest.fail("it is passed over for ever")
 
@@ -405,7 +405,7 @@ def test_what_waits_too_long_is_handed_back_and_claimed_ahead_no_more():
     assert command.keys == {job.key for job in jobs}
     settle = only(withdrawn(bench, *jobs[2:]), Settle)
     assert [each.job for each in settle.reports] == jobs[2:]
-    assert bench.driver._ahead.room == 0
+    assert bench.driver._prefetch.room == 0
 
 
 def test_what_waits_is_handed_back_although_a_trickle_of_jobs_comes_in():
@@ -472,7 +472,7 @@ def test_a_pause_hands_back_what_waits_of_its_queue():
 
     assert command.keys == {job.key for job in jobs[5:]}
     assert of_kind(withdrawn(bench, *jobs[5:]), Withdraw) == []
-    assert bench.driver._ahead.room == 8, "nothing was wrong about the guess"
+    assert bench.driver._prefetch.room == 8, "nothing was wrong about the guess"
 
 
 def test_a_pause_hands_back_what_waits_of_its_name():
@@ -543,12 +543,12 @@ def test_there_is_one_withdrawal_at_a_time():
 
 def test_a_withdrawal_begins_at_every_queues_head_again():
     bench, jobs = ahead_of_the_slots()
-    assert bench.driver._watermarks.past("mail", bench.now) != ()
+    assert bench.driver._watermarks.start_after("mail", bench.now) != ()
     bench.until(Withdraw, within=1.0)
 
     withdrawn(bench, *jobs[2:])
 
-    assert bench.driver._watermarks.past("mail", bench.now) == ()
+    assert bench.driver._watermarks.start_after("mail", bench.now) == ()
 
 
 def test_jobs_handed_back_unbegun_do_not_count_for_max_jobs():

@@ -1,4 +1,4 @@
-"""Starts the jobs of one limit's lanes in one queue. ``Taker.take`` has the steps.
+"""Starts the jobs of one limit's lanes in one queue. ``LimitClaimer.claim`` has the steps.
 
 It reads the gates without a lock, decides, and then takes only the places and paces that are unchanged. An
 attempt that has ended never runs again, so a place that was free and is unchanged is still free.
@@ -19,9 +19,10 @@ from django_backwave.core.ring import Hints, Ring
 from django_backwave.core.routes import Route, Routes
 from django_backwave.core.turns import Turns
 from django_backwave.core.work import Claimed
+from django_backwave.store.claim_types import ClaimRequest, ClaimResult, Started
 from django_backwave.store.engines import engine
 from django_backwave.store.limits import gates, lanes
-from django_backwave.store.orders import Order, Started, Taken, in_lane
+from django_backwave.store.pending import in_lane
 from django_backwave.store.unreadable import past_unreadable
 
 #: After so many takes in a row that lost a place to another worker, the next waits this many seconds.
@@ -31,7 +32,7 @@ RACES, AFTER_RACES = 3, 0.025
 type Gates = Mapping[str, Sequence[Gate]]
 
 
-class Setup(NamedTuple):
+class ClaimerSetup(NamedTuple):
     """What the takers of one worker share."""
 
     worker: str
@@ -43,19 +44,19 @@ class Setup(NamedTuple):
     asks: bool  # it asks other workers for a queue's turn
 
 
-class _Take(NamedTuple):
+class _Claim(NamedTuple):
     """One take's request, and the lanes of the jobs that it has moved."""
 
-    order: Order
+    request: ClaimRequest
     using: str
     now: datetime | None
     moved: list[str]
 
 
-class Taker:
+class LimitClaimer:
     """Serves the lanes of one limit in one queue, in turn."""
 
-    def __init__(self, queue: str, limit: str, setup: Setup) -> None:
+    def __init__(self, queue: str, limit: str, setup: ClaimerSetup) -> None:
         self._setup = setup
         self.ring = Ring(setup.random, setup.monotonic, naps=setup.naps)
         self._hints = Hints()
@@ -65,67 +66,69 @@ class Taker:
         self.missing = set[str]()  # the limits that had no row at the last read
 
     @past_unreadable
-    def take(self, order: Order, *, using: str, now: datetime | None = None) -> Taken:
+    def claim(self, request: ClaimRequest, *, using: str, now: datetime | None = None) -> ClaimResult:
         """Start up to ``order.limit`` jobs."""
-        take = _Take(order, using, now, [])
+        claim = _Claim(request, using, now, [])
         self._hints.expire(self._setup.monotonic())
-        usual = {lane: self._setup.routes.usual(lane) for lane in self.ring.window(order.limit)}
-        routes, found = self._look(usual, take)
+        usual = {lane: self._setup.routes.usual(lane) for lane in self.ring.window(request.limit)}
+        routes, found = self._look(usual, claim)
         odd = {lane for lane in found if routes[lane] != usual[lane]}
         was_open = _are_open(found)
 
-        grants = self._grants(self._allot(found, odd, take), found, take)
-        self._pass_turns(grants, found, take)
-        started = self._start(grants, take)
+        grants = self._grants(self._allot(found, odd, claim), found, claim)
+        self._pass_turns(grants, found, claim)
+        started = self._start(grants, claim)
         jobs, wrong = self._check(started, routes)
-        went_back = self._send_back(wrong, take)
+        went_back = self._send_back(wrong, claim)
 
         self._rotate(grants, started)
         self._rest_shut(found)
         self._all_flows = was_open and bool(jobs) and not odd and not wrong
-        self.ring.in_round = len(jobs) < order.limit and self._may_find_more(found)
-        lined = tuple((order.queue, lane) for lane in take.moved)
+        self.ring.in_round = len(jobs) < request.limit and self._may_find_more(found)
+        moved_to_lanes = tuple((request.queue, lane) for lane in claim.moved)
         more, again_in = self.ring.in_round, self._again_in(found)
-        return Taken(jobs, [], lined=lined, strays=not went_back, more=more, again_in=again_in)
+        return ClaimResult(
+            jobs, [], moved_to_lanes=moved_to_lanes, needs_release=not went_back, more=more, again_in=again_in
+        )
 
     # Which gates?
 
-    def _look(self, usual: Mapping[str, Route | None], take: _Take) -> tuple[dict[str, Route], Gates]:
+    def _look(self, usual: Mapping[str, Route | None], claim: _Claim) -> tuple[dict[str, Route], Gates]:
         """Return the lanes' routes and gates. While all flows, the lanes' names tell, which saves a read."""
         window, routes = list(usual), {lane: route for lane, route in usual.items() if route}
         if self._all_flows and len(routes) == len(window):
-            found = self._read_gates(routes, take)
+            found = self._read_gates(routes, claim)
             if len(found) == len(window) and _are_open(found):
                 return routes, found
-        routes = self._read_routes(window, take)
-        found = self._read_gates(routes, take)
+        routes = self._read_routes(window, claim)
+        found = self._read_gates(routes, claim)
         for lane in routes:
             if lane not in found:
                 self.ring.rest(lane)
         return routes, found
 
-    def _read_routes(self, window: list[str], take: _Take) -> dict[str, Route]:
+    def _read_routes(self, window: list[str], claim: _Claim) -> dict[str, Route]:
         """Return the route of each lane's first job. Forget the empty lanes, and divide the mixed ones."""
         if not window:
             return {}
-        heads = engine(take.using).read_heads(
-            take.order.queue, window, self._hints.of(window), using=take.using, now=take.now
+        heads = engine(claim.using).read_heads(
+            claim.request.queue, window, self._hints.of(window), using=claim.using, now=claim.now
         )
         names, code, routes = {head.lane: head.name for head in heads}, self._setup.routes, {}
         for lane in window:
             if lane not in names:
                 self._found_empty(lane)
-            elif not (code.has_other_tenants(names[lane], lane) and self._divide(lane, take)):
+            elif not (code.has_other_tenants(names[lane], lane) and self._divide(lane, claim)):
                 routes[lane] = code.of_name(names[lane], lane)
         return routes
 
-    def _read_gates(self, routes: Mapping[str, Route], take: _Take) -> Gates:
+    def _read_gates(self, routes: Mapping[str, Route], claim: _Claim) -> Gates:
         """Return the gates of the lanes whose limits all have rows."""
         if not routes:
             return {}
         names = set(chain.from_iterable(routes.values()))
         limits = set(map(limit_of, names))
-        sight = engine(take.using).read_gates(sorted(names | limits), take.using, take.now)
+        sight = engine(claim.using).read_gates(sorted(names | limits), claim.using, claim.now)
         self.missing = limits - sight.rows.keys()
         known = sight.gates(names, paced=self._setup.paced)
         self._turns.leave_kept(known.values())
@@ -137,21 +140,21 @@ class Taker:
 
     # Who may start?
 
-    def _allot(self, found: Gates, odd: set[str], take: _Take) -> list[str]:
+    def _allot(self, found: Gates, odd: set[str], claim: _Claim) -> list[str]:
         """Return a lane for each start that the slots and the gates allow."""
         # One start a lane, if others have not been looked at yet, or if its first job is of other code and
         # so says nothing about the second.
         once = found if len(found) < self.ring.awake else odd
-        turns = allot(found, take.order.limit, once=once)
-        if not take.order.without:
+        turns = allot(found, claim.request.limit, once=once)
+        if not claim.request.skip_names:
             return turns
         for lane in dict.fromkeys(turns):
-            if lanes.evict_paused(take.order, lane, using=take.using):
+            if lanes.evict_paused(claim.request, lane, using=claim.using):
                 self.ring.served(lane)
                 turns = [each for each in turns if each != lane]
         return turns
 
-    def _grants(self, turns: list[str], found: Gates, take: _Take) -> list[Grant]:
+    def _grants(self, turns: list[str], found: Gates, claim: _Claim) -> list[Grant]:
         """Choose the places for each start, and insert the rows that don't exist yet."""
         places, new = dict[Gate, list[PlaceRow]](), list[PlaceRow]()
         for gate, wanted in Counter(gate for lane in turns for gate in found[lane]).items():
@@ -159,26 +162,26 @@ class Taker:
             places[gate] = sorted(free + more, key=lambda _: self._setup.random())
             new += more
         paces = [gate.row for gate in places if gate.rate and not gate.has_row]
-        gates.add(paces, new, using=take.using)
+        gates.add(paces, new, using=claim.using)
         return [
             Grant.of(lane, found[lane], [places[gate].pop() for gate in found[lane] if gate.numbers.at_once])
             for lane in turns
         ]
 
-    def _pass_turns(self, grants: list[Grant], found: Gates, take: _Take) -> None:
+    def _pass_turns(self, grants: list[Grant], found: Gates, claim: _Claim) -> None:
         """Tell others whose turn it is. Before the start, so that no claimed job waits for that."""
         starts = Counter(gate for grant in grants for gate in grant.gates)
         for gate, turn in [*self._turns.taken(starts), *self._turns.asked(found.values())]:
-            gates.pass_turn(gate.row, turn, using=take.using)
+            gates.pass_turn(gate.row, turn, using=claim.using)
 
     # The start, and the guarantee.
 
-    def _start(self, grants: list[Grant], take: _Take) -> Started:
+    def _start(self, grants: list[Grant], claim: _Claim) -> Started:
         if not grants:
             return []
-        past, began = self._hints.of(each.lane for each in grants), self._setup.monotonic()
-        started = engine(take.using).start(
-            take.order, grants, past, worker=self._setup.worker, using=take.using, now=take.now
+        start_after, began = self._hints.of(each.lane for each in grants), self._setup.monotonic()
+        started = engine(claim.using).start(
+            claim.request, grants, start_after, worker=self._setup.worker, using=claim.using, now=claim.now
         )
         took = self._setup.monotonic() - began
         for grant, job in started:
@@ -197,29 +200,35 @@ class Taker:
             paces = tuple((gate.row.key, gate.row.next_takes) for gate in grant.paces)
             closes = grant.gates[0].row.key if code.may_close(job.name) else None
             its = jobs if code.of_job(job) == routes[grant.lane] else wrong
-            its.append(job._replace(may_wait=False, fence=grant.fence, gate=closes, paces=paces))
+            its.append(
+                job._replace(
+                    may_prefetch=False, fencing_number=grant.fencing_number, gate=closes, paces=paces
+                )
+            )
         return jobs, wrong
 
-    def _send_back(self, wrong: list[Claimed], take: _Take) -> bool:
+    def _send_back(self, wrong: list[Claimed], claim: _Claim) -> bool:
         """Put started jobs into their own lanes, unrun; return whether all went."""
         if not wrong:
             return True
         code = self._setup.routes
         homes = [(job, code.own_lane(job.name, job.payload, job.lane)) for job in wrong]
-        take.moved.extend(lane for _, lane in homes)
-        went = lanes.line_up(homes, worker=self._setup.worker, using=take.using, now=take.now)
-        gates.give_back(wrong, using=take.using)
+        claim.moved.extend(lane for _, lane in homes)
+        went = lanes.move_to_lanes(homes, worker=self._setup.worker, using=claim.using, now=claim.now)
+        gates.give_back(wrong, using=claim.using)
         mixed = {
             job.lane for job in wrong if job.lane and tenant_of(code.of_job(job)[0]) != tenant_of(job.lane)
         }
         for lane in sorted(mixed):
-            self._divide(lane, take)
+            self._divide(lane, claim)
         return went
 
-    def _divide(self, lane: str, take: _Take) -> bool:
+    def _divide(self, lane: str, claim: _Claim) -> bool:
         """Move a lane's first jobs to the lanes of their tenants, and return whether any went."""
-        moved = lanes.sort(in_lane(take.order.queue, lane, take.using), self._setup.routes, using=take.using)
-        take.moved.extend(moved)
+        moved = lanes.sort(
+            in_lane(claim.request.queue, lane, claim.using), self._setup.routes, using=claim.using
+        )
+        claim.moved.extend(moved)
         self.ring.served(lane)
         return bool(moved)
 

@@ -1,0 +1,46 @@
+"""The queries for jobs that have not started, and the index steps from one queue or priority to the next."""
+
+from collections.abc import Iterator, Sequence
+
+from django_backwave.core.states import READY, WAITING
+from django_backwave.models import Job
+from django_backwave.models.readable import Readable
+from django_backwave.store.unreadable import require
+
+
+def waiting_jobs(using: str) -> Readable[Job]:
+    """Return the jobs that wait for others, or in a lane."""
+    return Job.objects.using(using).filter(state=WAITING)
+
+
+def in_lane(queue: str, lane: str, using: str) -> Readable[Job]:
+    """Return the jobs of a lane, in the order in which they start."""
+    return waiting_jobs(using).filter(queue=queue, lane=lane).order_by("-priority", "due_at", "pk")
+
+
+def ready_jobs(using: str) -> Readable[Job]:
+    """Return the rows of the claim's index."""
+    return Job.objects.using(using).filter(state=READY)
+
+
+def priorities(queue: str, using: str) -> Iterator[int]:
+    """Yield the distinct priorities of a queue's ready jobs, highest first, one index step each."""
+    jobs = ready_jobs(using).filter(queue=queue).order_by("-priority").values_list("priority", flat=True)
+    priority = jobs.first()
+    while priority is not None:
+        require(isinstance(priority, int))
+        yield priority
+        priority = jobs.filter(priority__lt=priority).first()
+
+
+def ready_queues(queues: Sequence[str] | None, using: str) -> Iterator[str]:
+    """Yield these queues, or all that have ready jobs, one index step each."""
+    if queues is not None:
+        yield from queues
+        return
+    names = ready_jobs(using).order_by("queue").values_list("queue", flat=True)
+    name = names.first()
+    while name is not None:
+        require(isinstance(name, str))
+        yield name
+        name = names.filter(queue__gt=name).first()
