@@ -1,6 +1,6 @@
 """Knows which schedules' jobs are being built, so that a key function or hook that hangs stops no other.
 
-A thread can't be interrupted. The timekeeper leaves it behind, and goes on in a new one.
+A thread can't be interrupted. The scheduler leaves it behind, and goes on in a new one.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""The work of each chore. The pump runs it when ``core/driver/chores.py`` says that it is due."""
+"""The work of each chore. The poller runs it when ``core/driver/chores.py`` says that it is due."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from django_backwave.store.limits import gates
 from django_backwave.worker import clock
 
 if TYPE_CHECKING:
-    from django_backwave.worker.pump import Pump
+    from django_backwave.worker.poller import Poller
     from django_backwave.worker.worker import Worker
 
 
 class Chores:
     """One method for each chore."""
 
-    def __init__(self, worker: Worker, pump: Pump) -> None:
-        self._worker, self._pump = worker, pump
+    def __init__(self, worker: Worker, poller: Poller) -> None:
+        self._worker, self._poller = worker, poller
         self._latches = Sweeper()
         self._pruned: dict[JobState, datetime] = {}  # how far earlier prunes have come
         self._sequence = ""  # and the search for sequences without a flush
@@ -42,12 +42,12 @@ class Chores:
         """End expired leases, cancel expired jobs, and tell children of ends."""
         worker = self._worker
         leases = expire.expire(jitter=clock.random, using=worker.using)
-        worker.notifier.leases_expired(leases)
-        worker.bookkeeper.leases_expired(leases)
+        worker.reporter.leases_expired(leases)
+        worker.tally_writer.leases_expired(leases)
         if leases:  # their jobs are due now, and nothing else wakes an idle worker
-            self._pump.put(Woken(clock.monotonic(), None))
+            self._poller.put(Woken(clock.monotonic(), None))
         late = expire.expire_waiting(using=worker.using)
-        worker.notifier.jobs_expired(late)
+        worker.reporter.jobs_expired(late)
         swept = self._latches.sweep(using=worker.using)
         if swept.told:
             worker.feed(Woken(clock.monotonic(), None))  # at once, or a drain could end first
@@ -65,7 +65,7 @@ class Chores:
         )
         for part in (retention.prune_operations, jobs, retention.forget, gates.prune):
             counts.append(part(using=worker.using))
-            self._pump.round_at = clock.monotonic()
+            self._poller.round_at = clock.monotonic()
         retention.prune_workers(using=worker.using)
         received = inbox.prune(keep=worker.keep_received, using=worker.using)
         self._sequence = sequences.revive(after=self._sequence, using=worker.using)

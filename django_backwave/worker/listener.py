@@ -1,6 +1,6 @@
-"""Listens for PostgreSQL's notifications, and wakes the pump.
+"""Listens for PostgreSQL's notifications, and wakes the poller.
 
-It saves time and does nothing else: the pump polls anyway, and while there is nothing to hear the worker
+It saves time and does nothing else: the poller polls anyway, and while there is nothing to hear the worker
 works without. So whatever happens here ends no worker.
 """
 
@@ -121,7 +121,7 @@ class Listener:
 
     def _wake(self, payloads: set[str]) -> None:
         for payload in payloads:
-            self._worker.pump.put(Woken(clock.monotonic(), payload or None))
+            self._worker.poller.put(Woken(clock.monotonic(), payload or None))
 
     def _wait_to_retry(self, error: Exception) -> None:
         """Log once that the worker only polls, and wait before the next try."""

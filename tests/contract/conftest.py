@@ -23,7 +23,7 @@ from django_backwave.compat import (
 )
 from django_backwave.store.settle import settle
 from django_backwave.worker import clock
-from django_backwave.worker.notifier import Notifier
+from django_backwave.worker.reporter import Reporter
 from django_backwave.worker.running.execution import Execution
 from tests.contract import handlers
 from tests.factories import claim
@@ -89,27 +89,27 @@ def heard() -> Iterator[list[tuple[str, type, Any, Any]]]:
 
 
 def run_due(*queues: str) -> None:
-    """Run what is due, once: claimed from the store, settled through the fence, told by the notifier.
+    """Run what is due, once: claimed from the store, settled through the fence, told by the reporter.
 
-    It does what a worker's pump does, in this thread and its transaction. For other backends, which run a
+    It does what a worker's poller does, in this thread and its transaction. For other backends, which run a
     task when it is enqueued or never, it finds nothing to do.
     """
-    notifier = Notifier()
-    notifier.start()
+    reporter = Reporter()
+    reporter.start()
     try:
         for queue in queues or ("default",):
             for job in claim(queue, 10, worker=WORKER, lease=60, using="default"):
                 at = clock.monotonic()
                 switch = StopSwitch(lease_ends=at + 60, clock=clock.monotonic)
                 execution = Execution(
-                    job, WORKER, switch, claimed_at=at, using="default", completed=bool, began=notifier.began
+                    job, WORKER, switch, claimed_at=at, using="default", completed=bool, began=reporter.began
                 )
                 _run(execution)
                 verdicts = settle([execution.report], worker=WORKER, unroutable_grace=60, using="default")
-                notifier.settled([(execution, verdicts[job.key])], grace=60)
+                reporter.settled([(execution, verdicts[job.key])], grace=60)
     finally:
-        notifier.stop(10)
-    assert not notifier.thread.is_alive()
+        reporter.stop(10)
+    assert not reporter.thread.is_alive()
 
 
 def _run(execution: Execution) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 from uuid import UUID
 
 from django_backwave.core.driver.chores import SWEEP
-from django_backwave.core.driver.driver import Driver, Options
+from django_backwave.core.driver.driver import Driver, WorkerOptions
 from django_backwave.core.outcome import Outcome, Succeeded
 from django_backwave.core.protocol import (
     Chore,
@@ -86,7 +86,7 @@ class Bench:
     """
 
     def __init__(self, *, random: float = 0.5, **options: Any) -> None:
-        self.options = Options(**options)
+        self.options = WorkerOptions(**options)
         self.now = START
         self.open: list[StoreCommand] = []
         self._numbers = 0

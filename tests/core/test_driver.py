@@ -7,7 +7,7 @@ import pytest
 from django_backwave.core.driver import driver as module
 from django_backwave.core.driver.chores import PRUNE, SWEEP
 from django_backwave.core.driver.dispatch import Rotation
-from django_backwave.core.driver.driver import LINGER, LOCKED_RETRY, MORE_QUEUES, Driver, Options
+from django_backwave.core.driver.driver import LINGER, LOCKED_RETRY, MORE_QUEUES, Driver, WorkerOptions
 from django_backwave.core.driver.pauses import LOOK_AGAIN, LOOK_CAP, LOOK_SHARE, Pauses
 from django_backwave.core.driver.scan_timer import SCAN_CAP, SCAN_SHARE, ScanTimer
 from django_backwave.core.outcome import Released
@@ -572,7 +572,7 @@ def test_a_renewal_of_what_has_ended_meanwhile_is_ignored():
 @pytest.mark.parametrize(
     ("lease", "own", "seconds"), [(60, None, 5), (9, None, 3), (60, 3, 1), (6, 30, 2), (60, 10**6, 5)]
 )
-def test_the_heart_beats_three_times_a_lease_and_every_five_seconds(lease, own, seconds):
+def test_a_heartbeat_comes_three_times_a_lease_and_every_five_seconds(lease, own, seconds):
     bench = Bench(lease=lease)
     bench.running(1, lease_seconds=own)
 
@@ -798,7 +798,7 @@ def test_a_worker_rests_while_every_command_is_under_way():
 
 
 def test_nothing_is_looked_for_before_the_pauses_are_known():
-    driver = Driver(Options(), now=START, random=lambda: 0.5)
+    driver = Driver(WorkerOptions(), now=START, random=lambda: 0.5)
 
     assert driver.step(Tick(START)) == [SWEEP]
     assert driver.step(Paused(START, frozenset(), frozenset())) == [Scan(None)]
@@ -1052,7 +1052,7 @@ def fail_for(bench, seconds):
 
 
 def test_results_are_kept_while_none_can_be_written():
-    """Somebody has locked the history, or a disk is full: the heart goes on, and no job must run again."""
+    """Somebody has locked the history, or a disk is full: heartbeats go on, and no job must run again."""
     bench = Bench(concurrency=2, lease=10.0)
     jobs = bench.running(2)
     bench.finished(*jobs)

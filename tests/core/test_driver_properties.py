@@ -23,7 +23,7 @@ from django_backwave.core.driver.driver import (
     STOP_GRACE,
     TROUBLE_CAP,
     Driver,
-    Options,
+    WorkerOptions,
 )
 from django_backwave.core.driver.holding import TIMEOUT_GRACE
 from django_backwave.core.driver.prefetch import MOST, PATIENCE, Prefetch
@@ -118,7 +118,7 @@ class World(RuleBasedStateMachine):
         self.stopped_at: float | None = None
         self.exited = False
         self.driver = Driver(
-            Options(
+            WorkerOptions(
                 concurrency=self.concurrency,
                 lease=LEASE,
                 drain=self.drain,
@@ -551,7 +551,7 @@ class World(RuleBasedStateMachine):
     # … and of its silence.
 
     @invariant()
-    def the_heart_covers_all_that_is_held_and_not_lost(self) -> None:
+    def the_heartbeat_covers_all_that_is_held_and_not_lost(self) -> None:
         if not self.exited:
             assert set(self.driver.beating()) == self.held - self.lost
 

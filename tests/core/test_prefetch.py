@@ -261,11 +261,11 @@ def withdrawn(bench, *jobs):
 def test_quick_jobs_are_claimed_ahead_of_the_slots():
     bench, jobs = ahead_of_the_slots()
 
-    assert bench.driver.beating() == [job.key for job in jobs], "the heart covers what waits as well"
+    assert bench.driver.beating() == [job.key for job in jobs], "the heartbeat covers what waits as well"
 
 
 def test_completed_jobs_whose_ends_nobody_has_heard_of_are_more_than_there_are_slots():
-    """Those ahead begin as handlers end, while the pump waits for the database and hears of no end."""
+    """Those ahead begin as handlers end, while the poller waits for the database and hears of no end."""
     bench, [*completed, last] = ahead_of_the_slots()
 
     for job in completed:

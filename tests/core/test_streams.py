@@ -32,7 +32,7 @@ class Arrivals:
         self._coming = [self.bench.now + every * number for number in range(jobs)]
 
     def run(self, seconds: float) -> None:
-        """Do what a worker's pump does."""
+        """Do what a worker's poller does."""
         bench, end = self.bench, self.bench.now + seconds
         while bench.now < end:
             while self._coming and self._coming[0] <= bench.now:

@@ -3,16 +3,16 @@
 import time
 
 from django_backwave.core.tally import Kind
-from django_backwave.worker.bookkeeper import Bookkeeper
+from django_backwave.worker.tally_writer import TallyWriter
 
 MINUTE = int(time.time() // 3600 * 60) - 1
 KINDS = [Kind(MINUTE, f"job{n % 15}", f"tenant{n // 15}", "succeeded", "", 3) for n in range(3000)]
 
 
-def write(self, write=Bookkeeper.write):
+def write(self, write=TallyWriter.write):
     if len(self._sums) < len(KINDS):
         self.keep((kind, (1, 0.005, 0.0)) for kind in KINDS)
     return write(self)
 
 
-Bookkeeper.write = write
+TallyWriter.write = write

@@ -1,6 +1,6 @@
 """Loaded by a worker: it writes its tally often."""
 
-from django_backwave.worker import bookkeeper
+from django_backwave.worker import tally_writer
 
-bookkeeper.WRITE_EVERY = 0.2
-bookkeeper.AT_THE_END = 60.0
+tally_writer.WRITE_EVERY = 0.2
+tally_writer.AT_THE_END = 60.0

@@ -1,4 +1,4 @@
-"""The tally's rows, and what the bookkeeper counts and keeps."""
+"""The tally's rows, and what the tally writer counts and keeps."""
 
 from unittest.mock import Mock
 
@@ -13,8 +13,8 @@ from django_backwave.models import Tally
 from django_backwave.store import tally
 from django_backwave.store.reads.tally import course
 from django_backwave.worker import clock as worker_clock
-from django_backwave.worker.bookkeeper import Bookkeeper
-from django_backwave.worker.database.courtesy import Turn
+from django_backwave.worker.database.sqlite import WriteLock
+from django_backwave.worker.tally_writer import TallyWriter
 from tests.factories import FAILED, GRACE, NOW, SUCCEEDED, after, claimed, report, second_connection, send
 from tests.monitoring.support import counted, sums
 from tests.why.support import NAME
@@ -27,7 +27,7 @@ ONE = Kind(MINUTE, NAME, "default", "succeeded", "", 5), (1, 0.0, 0.0)
 
 @pytest.fixture
 def keeper():
-    return Bookkeeper("default", turn=Turn("default"), log=Mock())
+    return TallyWriter("default", write_lock=WriteLock("default"), log=Mock())
 
 
 def test_a_roll_up_changes_no_sum_even_if_a_minute_comes_late():

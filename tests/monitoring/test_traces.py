@@ -448,6 +448,6 @@ def test_handlers_make_spans_and_the_worker_itself_makes_none():
         process.wait_for("next=dead-lettered")
         for library in ("otel", "sentry"):
             process.wait_for(f"span {library} thread=backwave-", "SELECT")
-    for thread in ("pump", "heart", "timekeeper", "bookkeeper"):
+    for thread in ("poller", "heartbeat", "scheduler", "tally-writer"):
         assert not process.said(f"thread=backwave-{thread}")
     assert process.said("event ") == ["event run tests.worker.handlers.fail\n"]

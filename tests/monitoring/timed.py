@@ -7,7 +7,7 @@ import sys
 import time
 
 from django_backwave import job
-from django_backwave.worker.bookkeeper import Bookkeeper
+from django_backwave.worker.tally_writer import TallyWriter
 
 spent, began = [], time.process_time()
 if not os.environ["BACKWAVE_TEST_LOG"]:
@@ -35,4 +35,4 @@ def tell():
     sys.stderr.write(f"seconds={whole:.2f} share={sum(spent) / whole:.4f}\n")
 
 
-Bookkeeper.settled, Bookkeeper._round = timed(Bookkeeper.settled), timed(Bookkeeper._round)
+TallyWriter.settled, TallyWriter._round = timed(TallyWriter.settled), timed(TallyWriter._round)

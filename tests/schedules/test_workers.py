@@ -14,7 +14,7 @@ from django.db import OperationalError, connection, transaction
 
 from django_backwave import JobState, schedules
 from django_backwave.models import Job, Schedule, Worker
-from django_backwave.worker import timekeeper
+from django_backwave.worker import scheduler
 from django_backwave.worker.timetable import Look
 from tests.processes import wait_until
 from tests.schedules.handlers import tick
@@ -83,13 +83,13 @@ def test_a_missing_table_holds_up_no_job_and_looks_go_on_afterwards():
 
 def test_the_rests_between_looks():
     looks = [Look(rest=2.0), Look(rest=900.0), *[OperationalError()] * 8, Look(rest=None), OperationalError()]
-    with idle_worker() as idle, mock.patch.object(timekeeper, "trouble"):
-        idle.timekeeper._timetable.look = mock.Mock(side_effect=looks)
+    with idle_worker() as idle, mock.patch.object(scheduler, "trouble"):
+        idle.scheduler._timetable.look = mock.Mock(side_effect=looks)
         rests = []
         for _ in looks:
             connection.ensure_connection()
             rests.append(
-                (idle.timekeeper._round(idle.timekeeper._timetable), connection.connection is not None)
+                (idle.scheduler._round(idle.scheduler._timetable), connection.connection is not None)
             )
 
     assert rests == [(2, True), (5, True), *((rest, False) for rest in (1, 2, 4, 8, 16, 32, 60, 60, 60, 1))]
@@ -101,11 +101,11 @@ def test_a_worker_retires_schedules_only_after_others_had_time_to_start():
         id="code:gone", rule="@daily", since=long_ago, done_until=long_ago, next_at=long_ago
     )
     with idle_worker() as idle:
-        keeper, retired = idle.timekeeper, []
+        keeper, retired = idle.scheduler, []
         for _ in range(2):
             keeper._round(keeper._timetable)
             retired.append(Schedule.objects.get(pk="code:gone").retired_at is not None)
-            keeper._retire_at -= timekeeper.RETIRE_EVERY
+            keeper._retire_at -= scheduler.RETIRE_EVERY
 
     assert retired == [False, True]
 

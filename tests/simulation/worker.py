@@ -1,7 +1,7 @@
 """A virtual worker: the real driver, and around it what the real worker's threads do, in virtual time.
 
-`Process` is one incarnation, with a pump, a heart and slots as in `django_backwave.worker`; `Host` starts it
-again after its end.
+`Process` is one incarnation, with a poller, a heartbeat and slots as in `django_backwave.worker`.
+`Host` starts it again after its end.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from django_backwave.client.context import StopSwitch
 from django_backwave.core.driver.dispatch import is_lanes
-from django_backwave.core.driver.driver import Driver, Options
+from django_backwave.core.driver.driver import Driver, WorkerOptions
 from django_backwave.core.outcome import (
     Cancelled,
     ErrorInfo,
@@ -126,7 +126,7 @@ class Process:
         happens = self.world.faults.happens
         self.old_code = happens("old-code", *self.place) is not None
         recycle = happens("recycle", *self.place)
-        self.options = Options(
+        self.options = WorkerOptions(
             queues=host.queues,
             concurrency=host.concurrency,
             lease=host.lease,
@@ -140,7 +140,7 @@ class Process:
         self.running: list[Execution] = []
         self._free = host.concurrency
         self._waiting: deque[Execution] = deque()
-        self._errands: deque[tuple[StoreCommand, frozenset[str]]] = deque()  # each with what was paused then
+        self._commands: deque[tuple[StoreCommand, frozenset[str]]] = deque()  # each with what was paused then
         self._inbox: list[Event] = []
         self._pumping = False
         self._paused: frozenset[str] = frozenset()
@@ -180,7 +180,7 @@ class Process:
     @property
     def idle(self) -> bool:
         """Whether it holds nothing and has nothing under way."""
-        return self.driver._held.idle and not (self._pumping or self._errands or self.running)
+        return self.driver._held.idle and not (self._pumping or self._commands or self.running)
 
     def feed(self, event: Event) -> None:
         """Step the driver, and see to its commands."""
@@ -193,7 +193,7 @@ class Process:
         if interval < self._interval:
             self._interval = interval
             self._plan_beat()
-        self._pump()
+        self._poller()
 
     def die(self, why: str) -> None:
         """End at once."""
@@ -248,7 +248,7 @@ class Process:
                 self._gone()
                 self.host.exited(self)
             case _:
-                self._errands.append((command, self._paused))
+                self._commands.append((command, self._paused))
 
     # The slots.
 
@@ -446,7 +446,7 @@ class Process:
         """Return all processes that live."""
         return [host.process for host in self.host.hosts if host.process is not None and host.process.alive]
 
-    # The pump.
+    # The poller.
 
     def _put(self, event: Event) -> None:
         self._inbox.append(event)
@@ -463,22 +463,22 @@ class Process:
         if reports and self.alive:
             self.feed(Finished(self.now(), reports))
 
-    def _pump(self) -> None:
-        if self._pumping or not self._errands or not self.alive:
+    def _poller(self) -> None:
+        if self._pumping or not self._commands or not self.alive:
             return
         self._pumping = True
-        command, paused = self._errands.popleft()
+        command, paused = self._commands.popleft()
         commands = [command]
-        following = self._errands[0][0] if self._errands else None
+        following = self._commands[0][0] if self._commands else None
         if isinstance(command, Settle) and isinstance(following, Claim) and not is_lanes(following.queue):
-            command, paused = self._errands.popleft()
+            command, paused = self._commands.popleft()
             commands.append(command)
-        kind, work = self._errand(commands)
+        kind, work = self._command(commands)
         sent_at = self.now()
         reports = commands[0].reports if isinstance(commands[0], Settle) else ()
         self._call(kind, work, lambda ended: self._pumped(commands, ended, sent_at), reports, paused)
 
-    def _errand(self, commands: list[StoreCommand]) -> tuple[str, Any]:
+    def _command(self, commands: list[StoreCommand]) -> tuple[str, Any]:
         """Return what to do at the store: its kind, and the call."""
         match commands[0]:
             case Scan(queues) if self.world.plan.limits:
@@ -545,7 +545,7 @@ class Process:
                 self._forget(event)
         if self.alive and not self._pumping:
             self._read_inbox()
-            self._pump()
+            self._poller()
 
     def _events(self, commands: list[StoreCommand], ended: Ended, sent_at: float) -> list[Event]:
         now, value = self.now(), ended.value
@@ -596,7 +596,7 @@ class Process:
         )
         self.world.call(call)
 
-    # The heart.
+    # The heartbeat.
 
     def _plan_beat(self) -> None:
         self._beats += 1

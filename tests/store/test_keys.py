@@ -24,7 +24,7 @@ from django_backwave.store.expire import expire, expire_dead
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.operate.adjust import change
 from django_backwave.store.retention import prune
-from django_backwave.worker import pump
+from django_backwave.worker import poller
 from tests.api.keyed import Size
 from tests.app.models import Invoice
 from tests.factories import FAILED, LEASE, NOW, SUCCEEDED, WORKER, after, claim, report, row, send
@@ -609,9 +609,9 @@ def test_workers_forget_by_themselves(monkeypatch):
         grace=1.0,
         options=SimpleNamespace(lease=60.0, drain=False, strict=False),
     )
-    errands = pump.Pump(worker)
+    commands = poller.Poller(worker)
 
-    told = [errands._answer(PRUNE, 0.0).more for _ in range(3)]
+    told = [commands._answer(PRUNE, 0.0).more for _ in range(3)]
 
     assert told == [True, False, False]
     assert not Key.objects.exists()

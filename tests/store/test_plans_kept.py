@@ -43,7 +43,7 @@ def owned(alias, **options):
 
 @pytest.fixture
 def own():
-    """Give an alias to which this thread has a connection as the pump has one."""
+    """Give an alias to which this thread has a connection as the poller has one."""
     with second_connection() as alias:
         yield owned(alias)
 

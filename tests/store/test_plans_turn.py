@@ -1,4 +1,4 @@
-"""A turn of the pump reads the rows that it is about, also when statistics know of no running job (G12).
+"""A turn of the poller reads the rows that it is about, also when statistics know of no running job (G12).
 
 On a table that was filled and analysed before any worker came, the planner takes the index of leases for all
 but empty. A plan that leads over it, or that hashes the whole table, is right once and ten times slower from

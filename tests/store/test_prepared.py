@@ -26,7 +26,7 @@ from django_backwave.store.enqueue import insert_many, insert_one
 from django_backwave.store.operate.actions import requeue
 from django_backwave.store.prepared import Command, carry_out, resolve
 from django_backwave.store.retention import prune_operations
-from django_backwave.worker import pump
+from django_backwave.worker import poller
 from tests.factories import LEASE, NOW, WORKER, after, claim, new_job, report, row, second_connection, send
 from tests.store.races import PATIENCE, behind, needs_row_locks, race, together
 
@@ -469,7 +469,7 @@ def test_a_prune_by_hand_forgets_them_all(monkeypatch):
     assert Operation.objects.count() == 0
 
 
-def test_a_workers_errand_forgets_a_slice_and_says_when_there_is_more(monkeypatch):
+def test_a_workers_command_forgets_a_slice_and_says_when_there_is_more(monkeypatch):
     monkeypatch.setattr(retention, "SLICE", 2)
     monkeypatch.setattr(retention, "prune_operations", partial(prune_operations, limit=2))
     worker = SimpleNamespace(
@@ -480,10 +480,10 @@ def test_a_workers_errand_forgets_a_slice_and_says_when_there_is_more(monkeypatc
         name="w",
         options=SimpleNamespace(lease=60.0, drain=False, strict=False),
     )
-    errands = pump.Pump(worker)
+    commands = poller.Poller(worker)
     for _ in range(3):
         carried(command())
-    assert errands._answer(PRUNE, 0.0).more is True
+    assert commands._answer(PRUNE, 0.0).more is True
     assert Operation.objects.count() == 1
-    assert errands._answer(PRUNE, 0.0).more is False
+    assert commands._answer(PRUNE, 0.0).more is False
     assert Operation.objects.count() == 0

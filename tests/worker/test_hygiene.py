@@ -276,14 +276,14 @@ def test_another_threads_trouble_with_the_server_replaces_the_connection_once(
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_handlers_follow_the_pump_to_a_new_connection(thread):
-    seen, pump = [], connections["default"]
-    pump.close()
+def test_handlers_follow_the_poller_to_a_new_connection(thread):
+    seen, poller = [], connections["default"]
+    poller.close()
     failover = trouble.Failover(worker=None)
     for reconnects in (False, False, True):
         if reconnects:
-            pump.close()
-        failover.follow(pump)
+            poller.close()
+        failover.follow(poller)
         thread.run(remember(seen, raw_connection))
 
     assert seen[0] is seen[1] is not seen[2]

@@ -26,8 +26,8 @@ from django_backwave.core.protocol import Report, Verdict
 from django_backwave.signals import job_abandoned, job_retrying, job_stale
 from django_backwave.store.expire import expire
 from django_backwave.worker import clock, signalling
-from django_backwave.worker import notifier as notifier_module
-from django_backwave.worker.notifier import Notifier
+from django_backwave.worker import reporter as reporter_module
+from django_backwave.worker.reporter import Reporter
 from django_backwave.worker.running.execution import Execution
 from tests.app.models import Entry
 from tests.core.bench import claimed
@@ -63,18 +63,18 @@ def heard():
 
 
 @pytest.fixture
-def notifier():
-    """Run a notifier; ``said()`` waits until it has told everything."""
-    notifier = Notifier()
-    notifier.start()
-    notifier.said = lambda: (notifier.stop(5.0), notifier.thread.is_alive())[1] is False
-    yield notifier
-    notifier.stop(5.0)
+def reporter():
+    """Run a reporter; ``said()`` waits until it has told everything."""
+    reporter = Reporter()
+    reporter.start()
+    reporter.said = lambda: (reporter.stop(5.0), reporter.thread.is_alive())[1] is False
+    yield reporter
+    reporter.stop(5.0)
 
 
 @pytest.fixture
-def run(monkeypatch, notifier):
-    """Return a function that runs a handler, settles it with a verdict, and waits for the notifier."""
+def run(monkeypatch, reporter):
+    """Return a function that runs a handler, settles it with a verdict, and waits for the reporter."""
 
     def run(handler, verdict=Verdict.APPLIED, **changes):
         task = BackWaveTask.unchecked(func=handler, job_name=NAME)
@@ -82,11 +82,11 @@ def run(monkeypatch, notifier):
         job = claimed(name=NAME, **changes)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
         execution = Execution(
-            job, "host:1:a", switch, claimed_at=0.0, using="default", completed=bool, began=notifier.began
+            job, "host:1:a", switch, claimed_at=0.0, using="default", completed=bool, began=reporter.began
         )
         contextvars.copy_context().run(execution.run)
-        notifier.settled([(execution, verdict)], grace=0.0)
-        assert notifier.said()
+        reporter.settled([(execution, verdict)], grace=0.0)
+        assert reporter.said()
         return execution
 
     return run
@@ -199,16 +199,16 @@ def test_a_job_that_is_quarantined(run, heard):
     assert (result.state, result.args, result.started_at) == (JobState.QUARANTINED, [], None)
 
 
-def test_a_handler_that_runs_on_after_its_time_out_has_finished_after_its_start(notifier, heard):
+def test_a_handler_that_runs_on_after_its_time_out_has_finished_after_its_start(reporter, heard):
     job, now = claimed(max_attempts=1), clock.monotonic()
     switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
     execution = Execution(job, "host:1:a", switch, claimed_at=now - 20, using="default", completed=bool)
     execution.started_at = now - 10
     execution.overdue = Report(job, timed_out(5.0, still_running=True), jitter=0.0, started_after=10.0)
 
-    notifier.settled([(execution, Verdict.APPLIED)], grace=0.0)
+    reporter.settled([(execution, Verdict.APPLIED)], grace=0.0)
 
-    assert notifier.said()
+    assert reporter.said()
     [(name, _, given)] = heard
     result = given["task_result"]
     assert name == "finished"
@@ -231,13 +231,13 @@ def test_an_outcome_that_the_database_refuses_is_told_as_the_failure_that_it_bec
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize(("most", "signals"), [(3, ["abandoned"]), (1, ["abandoned", "finished"])])
-def test_a_lapsed_lease(notifier, heard, most, signals):
+def test_a_lapsed_lease(reporter, heard, most, signals):
     """The sweep tells of it, and of the job's end if it was the last."""
     job = lapsed(max_attempts=most)
 
-    notifier.leases_expired(expire(jitter=lambda: 0.0, using="default", now=NOW))
+    reporter.leases_expired(expire(jitter=lambda: 0.0, using="default", now=NOW))
 
-    assert notifier.said()
+    assert reporter.said()
     assert names(heard) == signals
     given = heard[0][2]
     assert (given["job_id"], given["attempt"], given["worker"]) == (job.job_id, 1, WORKER)
@@ -253,7 +253,7 @@ def test_a_lapsed_lease(notifier, heard, most, signals):
 
 
 @pytest.mark.parametrize("error", [ValueError("broken"), SystemExit(3), KeyboardInterrupt()], ids=repr)
-def test_a_broken_receiver_harms_nothing(run, heard, notifier, error):
+def test_a_broken_receiver_harms_nothing(run, heard, reporter, error):
     def break_(**_):
         raise error
 
@@ -261,7 +261,7 @@ def test_a_broken_receiver_harms_nothing(run, heard, notifier, error):
     task_started.connect(break_)
     try:
         run(failing)
-        assert notifier.thread.is_alive() is False  # it has ended in order, when it was told to
+        assert reporter.thread.is_alive() is False  # it has ended in order, when it was told to
     finally:
         job_retrying.disconnect(break_)
         task_started.disconnect(break_)
@@ -269,7 +269,7 @@ def test_a_broken_receiver_harms_nothing(run, heard, notifier, error):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_receivers_use_the_database_and_leave_nothing_open(run, heard, notifier):
+def test_receivers_use_the_database_and_leave_nothing_open(run, heard, reporter):
     ends = queue.SimpleQueue()
 
     def write(**_):
@@ -283,7 +283,7 @@ def test_receivers_use_the_database_and_leave_nothing_open(run, heard, notifier)
         run(fine)
     finally:
         task_started.disconnect(write)
-    assert ends.get(timeout=PATIENCE) == "backwave-notifier"
+    assert ends.get(timeout=PATIENCE) == "backwave-reporter"
     assert list(Entry.objects.values_list("key", flat=True)) == ["told"]
 
 
@@ -375,7 +375,7 @@ def test_a_result_is_built_when_somebody_listens(run, built, heard):
     assert built == ["of_claim", "of_end"]
 
 
-def test_who_hears_of_starts_is_asked_once_for_each_claim(run, notifier, only_handler, request):
+def test_who_hears_of_starts_is_asked_once_for_each_claim(run, reporter, only_handler, request):
     """And at each start where nothing is claimed, as above."""
     starts = []
 
@@ -383,13 +383,13 @@ def test_who_hears_of_starts_is_asked_once_for_each_claim(run, notifier, only_ha
         starts.append(given)
 
     only_handler(logging.ERROR)
-    notifier.listen()
+    reporter.listen()
     task_started.connect(receive)
     request.addfinalizer(lambda: task_started.disconnect(receive))
     execution = run(fine)
     assert not starts
 
-    second = Notifier()
+    second = Reporter()
     second.start()
     second.listen()
     second.began(execution)
@@ -454,7 +454,7 @@ def test_log_lines_are_written_in_the_handlers_context(run):
 
 @pytest.mark.parametrize("is_heard", [False, True])
 def test_a_success_has_the_same_line_whether_or_not_it_has_a_signal(run, caplog, monkeypatch, is_heard):
-    monkeypatch.setattr(notifier_module, "successes_are_heard", lambda: is_heard)
+    monkeypatch.setattr(reporter_module, "successes_are_heard", lambda: is_heard)
     with caplog.at_level(logging.INFO, "django_backwave.worker"):
         execution = run(fine, queue="my mail")
 
@@ -462,9 +462,9 @@ def test_a_success_has_the_same_line_whether_or_not_it_has_a_signal(run, caplog,
     assert record.args == (execution.job.job_id, NAME, '"my mail"', 1, "succeeded", execution.seconds, "")
 
 
-def test_what_waits_for_a_slow_receiver_is_bounded(monkeypatch, notifier, caplog):
+def test_what_waits_for_a_slow_receiver_is_bounded(monkeypatch, reporter, caplog):
     """Successes give way first: of an attempt that ended otherwise there is more to tell."""
-    monkeypatch.setattr(notifier_module, "MOST_UNTOLD", 8)
+    monkeypatch.setattr(reporter_module, "MOST_UNTOLD", 8)
     go, busy, heard = threading.Event(), threading.Event(), []
 
     def receive(task_result, **_):
@@ -480,7 +480,7 @@ def test_what_waits_for_a_slow_receiver_is_bounded(monkeypatch, notifier, caplog
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
         execution = Execution(job, "host:1:a", switch, claimed_at=0.0, using="default", completed=bool)
         execution.run()
-        notifier.settled([(execution, Verdict.APPLIED)], grace=0.0)
+        reporter.settled([(execution, Verdict.APPLIED)], grace=0.0)
 
     task_finished.connect(receive)
     try:
@@ -491,7 +491,7 @@ def test_what_waits_for_a_slow_receiver_is_bounded(monkeypatch, notifier, caplog
         for _ in range(20):
             end(failing)
         go.set()
-        assert notifier.said()
+        assert reporter.said()
     finally:
         task_finished.disconnect(receive)
 
@@ -524,8 +524,8 @@ def test_what_a_failed_handler_held_is_freed_once_it_is_told_of(run, monkeypatch
 # What does not come back.
 
 
-def test_a_receiver_that_hangs_is_told_of_once_by_nobody_who_waits(notifier, caplog, monkeypatch):
-    monkeypatch.setattr(notifier_module, "HANGING", 0.0)
+def test_a_receiver_that_hangs_is_told_of_once_by_nobody_who_waits(reporter, caplog, monkeypatch):
+    monkeypatch.setattr(reporter_module, "HANGING", 0.0)
     begun, go = threading.Event(), threading.Event()
 
     def hang(_):
@@ -533,14 +533,14 @@ def test_a_receiver_that_hangs_is_told_of_once_by_nobody_who_waits(notifier, cap
         go.wait(PATIENCE)
 
     with caplog.at_level(logging.ERROR, "django_backwave.worker"):
-        notifier._put(hang)
+        reporter._put(hang)
         assert begun.wait(PATIENCE)
         for _ in range(3):
-            notifier.tell_if_hanging()
+            reporter.tell_if_hanging()
         wait_until(lambda: caplog.messages)
         go.set()
-        assert notifier.said()
-        notifier.tell_if_hanging()
+        assert reporter.said()
+        reporter.tell_if_hanging()
 
     [message] = caplog.messages
     assert message.startswith(
@@ -550,7 +550,7 @@ def test_a_receiver_that_hangs_is_told_of_once_by_nobody_who_waits(notifier, cap
 
 def test_many_failures_that_wait_to_be_told_hold_no_exceptions(run, caplog, monkeypatch):
     """Each holds all that its handler had loaded."""
-    monkeypatch.setattr(notifier_module, "MOST_ERRORS", -1)
+    monkeypatch.setattr(reporter_module, "MOST_ERRORS", -1)
     with caplog.at_level(logging.WARNING, "django_backwave.worker"):
         run(failing)
 

@@ -81,7 +81,7 @@ LONGEST_KEPT = 3600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Options:
+class WorkerOptions:
     """A worker's options. Durations are seconds; ``queues`` None means all."""
 
     queues: tuple[str, ...] | None = None
@@ -102,7 +102,7 @@ class Options:
 class Driver:
     """Steps from event to commands. Not thread-safe: the worker around it takes turns."""
 
-    def __init__(self, options: Options, *, now: float, random: Callable[[], float]) -> None:
+    def __init__(self, options: WorkerOptions, *, now: float, random: Callable[[], float]) -> None:
         """``random`` draws a number in [0, 1)."""
         self.options = options
         self._random = random
@@ -166,8 +166,8 @@ class Driver:
 
     def wake_at(self, now: float) -> float:
         """Return the monotonic time of the next Tick that is needed if nothing else happens."""
-        errands = max(self._quiet_until, min(self._errands_at(now), default=now + BEAT_EVERY))
-        times = [errands, self._held.next_lapse(), self._held.next_alarm(stopping=self._told_to_stop)]
+        store_at = max(self._quiet_until, min(self._store_commands_at(now), default=now + BEAT_EVERY))
+        times = [store_at, self._held.next_lapse(), self._held.next_alarm(stopping=self._told_to_stop)]
         if self._waiting and not self._withdrawing:
             times.append(self._waits_since() + PATIENCE)
         if self._stop_at is not None:
@@ -176,7 +176,7 @@ class Driver:
             times += [deadline for deadline in deadlines if deadline > now]
         return min(times)
 
-    def _errands_at(self, now: float) -> list[float]:
+    def _store_commands_at(self, now: float) -> list[float]:
         """Return when there will be something to do at the database."""
         times: list[float] = []
         if not self._held.settling:
@@ -451,10 +451,10 @@ class Driver:
     def _plan(self, now: float) -> list[Command]:
         commands = self._held.time_outs(now, stopping=self._told_to_stop, random=self._random)
         if now >= self._quiet_until:
-            commands += self._errands(now)
+            commands += self._store_commands(now)
         return commands + self._hand_back(now) + self._held.lapsed(now) + self._end(now)
 
-    def _errands(self, now: float) -> list[Command]:
+    def _store_commands(self, now: float) -> list[Command]:
         """Decide what to ask of the database. A settle and a claim go together: they share a round trip."""
         fresh = self._fresh_reports(now)
         others = [*self._chores(now), *self._scan(now)]

@@ -33,9 +33,9 @@ def under(name: str, column: str) -> Q:
 
 @contextmanager
 def unless_locked(using: str) -> Iterator[None]:
-    """Write in a transaction that is dropped if it has to wait for a row: the pump has other work to do.
+    """Write in a transaction that is dropped if it has to wait for a row: the poller has other work to do.
 
-    If it can't even begin, as on a locked SQLite, the error is raised, and the pump repeats its errand.
+    If it can't even begin, as on a locked SQLite, the error is raised, and the poller tries again.
     """
     begun = False
     try:

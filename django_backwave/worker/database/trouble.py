@@ -46,7 +46,7 @@ def met_by_handler(error: BaseException, using: str) -> None:
 
 
 class Failover:
-    """Follows the pump to its next server. ``recorded``: the worker's last recorded attempt, and when."""
+    """Follows the poller to its next server. ``recorded``: the worker's last recorded attempt, and when."""
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
@@ -54,7 +54,7 @@ class Failover:
         self.recorded: tuple[AttemptKey, float] | None = None
 
     def follow(self, connection: BaseDatabaseWrapper) -> None:
-        """Connect the pump, and check for a failover if the connection is new. Raises connection errors."""
+        """Connect the poller, and check for a failover if the connection is new. Raises connection errors."""
         connection.ensure_connection()
         before, now = self._opened_at, opened_at(connection)
         if before is not None and before != now:
@@ -72,7 +72,7 @@ class Failover:
         surely_kept = clock.monotonic() - at < kept_for / 2
         if surely_kept and not is_recorded(key, worker=worker.name, using=worker.using):
             self.recorded = None
-            worker.notifier.log(
+            worker.reporter.log(
                 logging.ERROR,
                 "action=commits_lost job=%s attempt=%s: this worker recorded the attempt, and after a "
                 "reconnect it is gone. Unless somebody deleted the job, the database has lost commits, as "

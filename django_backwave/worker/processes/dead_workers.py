@@ -17,12 +17,12 @@ from django_backwave.store.database.errors import one_line
 from django_backwave.store.expire import SLICE, ExpiredLease, expire_dead
 from django_backwave.store.heartbeat import withdraw
 from django_backwave.store.release import holds_unknown
-from django_backwave.worker.bookkeeper import Bookkeeper
 from django_backwave.worker.database import trouble
 from django_backwave.worker.database.connections import cut, drop_connection
-from django_backwave.worker.database.courtesy import Turn
 from django_backwave.worker.database.sessions import own_connection
-from django_backwave.worker.notifier import Notifier
+from django_backwave.worker.database.sqlite import WriteLock
+from django_backwave.worker.reporter import Reporter
+from django_backwave.worker.tally_writer import TallyWriter
 
 logger = get_logger("worker")
 
@@ -59,7 +59,7 @@ class DeadWorkers:
         self._lease = lease
         self._jitter = jitter
         self._left: list[_Dead] = []
-        self._bookkeeper = Bookkeeper(using, turn=Turn(using), log=logger.log)
+        self._tally_writer = TallyWriter(using, write_lock=WriteLock(using), log=logger.log)
 
     def add(self, name: str, now: float, *, ordered: bool) -> None:
         """Take charge of what a worker of this name has left, for as long as one lease."""
@@ -89,7 +89,7 @@ class DeadWorkers:
                 for dead in workers:
                     self._settle_one(dead)
                     dead.settle_at, dead.wait = min(now + dead.wait, dead.until), dead.wait * 2
-                self._bookkeeper.write()  # what it can't write now goes with the next look
+                self._tally_writer.write()  # what it can't write now goes with the next look
         except Exception as error:  # of the database; whatever it is, it is tried again
             for dead in workers:
                 dead.settle_at = max(dead.settle_at, now + WAIT_TROUBLE)
@@ -124,7 +124,7 @@ class DeadWorkers:
         more = True
         while more:
             ended = expire_dead(dead.name, ordered=dead.ordered, jitter=self._jitter, using=self._using)
-            self._bookkeeper.leases_expired(ended)
+            self._tally_writer.leases_expired(ended)
             _tell(ended, ordered=dead.ordered)
             more = len(ended) == SLICE
         withdraw(dead.name, using=self._using)
@@ -144,7 +144,7 @@ def _tell(ended: list[ExpiredLease], *, ordered: bool) -> None:
             )
     elif ended:
         # Its thread lives for this only: receivers may hang, and the supervisor must not.
-        notifier = Notifier()
-        notifier.start()
-        notifier.leases_expired(ended)
-        notifier.stop(TELL_PATIENCE)
+        reporter = Reporter()
+        reporter.start()
+        reporter.leases_expired(ended)
+        reporter.stop(TELL_PATIENCE)

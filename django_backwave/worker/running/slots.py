@@ -1,6 +1,6 @@
 """The slots: as many attempts run at once as there are slots, in threads or on the event loop; others wait.
 
-The thread that ends an attempt starts the next one, without asking the pump. Until then, a waiting attempt
+The thread that ends an attempt starts the next one, without asking the poller. Until then, a waiting attempt
 can be withdrawn.
 """
 

@@ -1,4 +1,4 @@
-"""The bookkeeper: counts ended attempts in memory, and writes the tally in a thread of its own.
+"""The tally writer: counts ended attempts in memory, and writes the tally in a thread of its own.
 
 No lease and no settle waits for that write. Its connection is open only meanwhile.
 """
@@ -22,8 +22,8 @@ from django_backwave.store.entries import entry_of
 from django_backwave.store.expire import ExpiredLease
 from django_backwave.worker import clock
 from django_backwave.worker.database.connections import drop_connection
-from django_backwave.worker.database.courtesy import Turn
 from django_backwave.worker.database.sessions import own_connection
+from django_backwave.worker.database.sqlite import WriteLock
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.untraced import own_thread
 
@@ -36,15 +36,15 @@ MOST_KEPT = 20_000
 _SUCCESS, _CANCEL = (AttemptOutcome.SUCCEEDED.value, ""), (AttemptOutcome.CANCELLED.value, "")
 
 
-class Bookkeeper:
+class TallyWriter:
     """Counts each attempt that got a row in the history or ended its job. Safe from any thread."""
 
-    def __init__(self, using: str, *, turn: Turn, log: Callable[..., None]) -> None:
-        self._using, self._turn, self._log = using, turn, log
+    def __init__(self, using: str, *, write_lock: WriteLock, log: Callable[..., None]) -> None:
+        self._using, self._write_lock, self._log = using, write_lock, log
         self._lock = threading.Lock()
         self._sums: defaultdict[tuple[Any, ...], list[float]] = defaultdict(lambda: [0, 0.0, 0.0])
         self._stopped = threading.Event()
-        self.thread = own_thread("bookkeeper", self._run)
+        self.thread = own_thread("tally-writer", self._run)
         self.round_at = clock.monotonic()
         self.connection: Any = None  # the main thread cuts it if it hangs
 
@@ -111,10 +111,10 @@ class Bookkeeper:
         if not unwritten:
             return False
         try:
-            with self._turn.taken():
+            with self._write_lock.held():
                 tally.add(unwritten, using=self._using)
             unwritten = {}
-            with self._turn.taken():
+            with self._write_lock.held():
                 tally.roll_up(using=self._using)
         except tally.GateTaken:
             return bool(unwritten)

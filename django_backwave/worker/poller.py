@@ -1,4 +1,4 @@
-"""The pump: the one thread that claims, settles and sweeps, on a connection of its own.
+"""The poller: the one thread that claims, settles and sweeps, on a connection of its own.
 
 It waits for events, steps the driver with them, and carries out the driver's commands for the store; each
 answer is an event again.
@@ -43,27 +43,27 @@ from django_backwave.worker import clock
 from django_backwave.worker.chores import Chores
 from django_backwave.worker.database import trouble
 from django_backwave.worker.database.connections import drop_connection, tidy
-from django_backwave.worker.database.courtesy import Courtesy
 from django_backwave.worker.database.sessions import own_connection
+from django_backwave.worker.database.sqlite import WriteThrottle
 from django_backwave.worker.lanes import Lanes
 
 if TYPE_CHECKING:
     from django_backwave.worker.worker import Worker
 
-#: The longest time, in seconds, that the pump rests: each round shows that it lives.
+#: The longest time, in seconds, that the poller rests: each round shows that it lives.
 LONGEST_REST = 1.0
 
 
-class Pump:
-    """Feeds the driver and does its errands at the store."""
+class Poller:
+    """Feeds the driver and does its commands at the store."""
 
     def __init__(self, worker: Worker) -> None:
-        """Serve a worker; ``run`` is the body of the pump's thread."""
+        """Serve a worker; ``run`` is the body of the poller's thread."""
         self._worker = worker
         self._inbox: queue.SimpleQueue[Event | Report] = queue.SimpleQueue()
-        self._errands: deque[StoreCommand] = deque()
+        self._commands: deque[StoreCommand] = deque()
         self._thread: threading.Thread | None = None
-        self._courtesy = Courtesy(worker.using)
+        self._throttle = WriteThrottle(worker.using)
         self._one_statement = engine(worker.using).settle_and_claim is not None
         self._troubled: set[str] = set()  # what has failed lately
         self._chores = Chores(worker, self)
@@ -79,12 +79,12 @@ class Pump:
         self.connection: Any = None  # the main thread cuts it if it hangs
 
     def put(self, event: Event | Report) -> None:
-        """Give the pump something to feed to the driver: events, and handlers' ends. Safe from any thread."""
+        """Queue an event or a handler's report for the driver. Safe from any thread."""
         self._inbox.put(event)
 
     def submit(self, command: StoreCommand) -> None:
         """Queue a command for the store."""
-        self._errands.append(command)
+        self._commands.append(command)
         if threading.current_thread() is not self._thread:
             self._inbox.put(Tick(clock.monotonic()))  # it may be resting
 
@@ -99,19 +99,19 @@ class Pump:
             drop_connection(self._worker.using)
 
     def _round(self) -> None:
-        """Take in what has happened, and do one errand: their answers may order others without end."""
-        rest = 0.0 if self._errands else min(LONGEST_REST, self._worker.rest())
+        """Take in what has happened, and do one command: their answers may order others without end."""
+        rest = 0.0 if self._commands else min(LONGEST_REST, self._worker.rest())
         for event in self.events(rest):
             self._worker.feed(event)
         tidy(self._worker.using)
-        if self._errands and not self._worker.exited.is_set():
+        if self._commands and not self._worker.exited.is_set():
             self.connection = connections[self._worker.using]
-            with self._worker.turn.taken(), self._courtesy.writing():
-                events = self._carry_out(self._errands.popleft())
+            with self._worker.write_lock.held(), self._throttle.writing():
+                events = self._carry_out(self._commands.popleft())
             for event in events:
                 self._worker.feed(event)
-            self._worker.exited.wait(self._courtesy.rest())
-        if self._troubled and not self._errands and self._worker.backs_off():
+            self._worker.exited.wait(self._throttle.rest())
+        if self._troubled and not self._commands and self._worker.backs_off():
             # An idle session may be ended during the back-off, which would fail the next try too.
             drop_connection(self._worker.using)
         self.round_at = clock.monotonic()
@@ -119,7 +119,7 @@ class Pump:
     def events(self, rest: float) -> list[Event]:
         """Wait for events, but no longer than ``rest`` seconds; handlers' ends become one event.
 
-        Safe from any thread. A caller other than the pump must then put a Tick, to wake the pump.
+        Safe from any thread. A caller other than the poller must then put a Tick, to wake the poller.
         """
         events: list[Event] = []
         reports: list[Report] = []
@@ -140,9 +140,9 @@ class Pump:
 
     def _carry_out(self, command: StoreCommand) -> list[Event]:
         joined = None
-        joins = self._one_statement and isinstance(command, Settle) and self._errands
-        if joins and isinstance(self._errands[0], Claim) and not is_lanes(self._errands[0].queue):
-            joined = self._errands.popleft()
+        joins = self._one_statement and isinstance(command, Settle) and self._commands
+        if joins and isinstance(self._commands[0], Claim) and not is_lanes(self._commands[0].queue):
+            joined = self._commands.popleft()
         sent_at = clock.monotonic()
         try:
             self.failover.follow(connections[self._worker.using])
@@ -159,7 +159,7 @@ class Pump:
         # Others may work while these do not, on a full disk, say.
         if self._troubled & {_name(command), _name(joined)}:
             self._troubled.clear()
-            self._worker.notifier.log(logging.INFO, "action=database_back worker=%s", self._worker.name)
+            self._worker.reporter.log(logging.INFO, "action=database_back worker=%s", self._worker.name)
         return events
 
     def _settle_and_claim(self, settling: Settle, claim: Claim, sent_at: float) -> list[Event]:
@@ -194,13 +194,13 @@ class Pump:
                 self.lanes.handed_back(released)
                 more = holds_unknown(known, worker=worker.name, using=using)
                 if released:
-                    worker.notifier.log(logging.WARNING, "action=released_unknown count=%s", len(released))
+                    worker.reporter.log(logging.WARNING, "action=released_unknown count=%s", len(released))
                 return ChoreDone(clock.monotonic(), command, more=more)
             case Chore():
                 return ChoreDone(clock.monotonic(), command, more=self._chores.do(command))
 
     def _claimed(self, command: Claim, result: ClaimResult, sent_at: float) -> ClaimAnswered:
-        self._worker.notifier.jobs_expired(result.expired)
+        self._worker.reporter.jobs_expired(result.expired)
         request = ClaimRequest.of(command, lease=self._worker.options.lease)
         return self.lanes.move_to_lanes(result, request).as_event(
             command, sent_at=sent_at, now=clock.monotonic()
@@ -210,7 +210,7 @@ class Pump:
         self._troubled.add(_name(command))
         trouble.met(error, self._worker.using)
         drop_connection(self._worker.using)
-        self._worker.notifier.log(
+        self._worker.reporter.log(
             logging.WARNING,
             "action=database_trouble command=%s error=%s: %s",
             _name(command),

@@ -1,4 +1,4 @@
-"""Courtesy: where one connection writes at a time, leave the others time to write.
+"""Shares SQLite's single write lock: among a worker's threads, and with other processes.
 
 Writers poll for SQLite's lock, so a few busy workers could keep a web request out until it fails with
 "database is locked". After each write, a worker therefore rests for as long as it held the lock, plus several
@@ -22,7 +22,7 @@ PER_WAIT, LONGEST = 4.0, 1.0
 PATIENCE = 1.0
 
 
-class Turn:
+class WriteLock:
     """Lets the threads of one worker write in turn on SQLite.
 
     That is quicker than polling for the database's lock. It protects nothing: after ``PATIENCE`` seconds, a
@@ -33,7 +33,7 @@ class Turn:
         self._lock = None if has_row_locks(using) else threading.Lock()
 
     @contextmanager
-    def taken(self, *, within: float = PATIENCE) -> Iterator[None]:
+    def held(self, *, within: float = PATIENCE) -> Iterator[None]:
         """Hold the turn during the block, unless it doesn't come ``within`` this many seconds."""
         if self._lock is None:
             yield
@@ -46,7 +46,7 @@ class Turn:
                 self._lock.release()
 
 
-class Courtesy:
+class WriteThrottle:
     """Measures the writes of one thread on one connection, and says for how long it should rest."""
 
     def __init__(self, using: str) -> None:

@@ -1,6 +1,6 @@
-"""The heart: renews the leases of what the worker holds, in a thread and on a connection of its own.
+"""The heartbeat: renews the leases of what the worker holds, in a thread and on a connection of its own.
 
-It waits for nothing but its own statements: not for a flush, and for the pump only where one connection
+It waits for nothing but its own statements: not for a flush, and for the poller only where one connection
 writes at a time, and only for a moment.
 """
 
@@ -48,11 +48,11 @@ PROGRESS_EVERY = 1.0
 RETRY_AFTER = 1 / 5
 
 
-class Heart:
+class Heartbeat:
     """Beats until the worker has ended."""
 
     def __init__(self, worker: Worker) -> None:
-        """Serve a worker; ``run`` is the body of the heart's thread."""
+        """Serve a worker; ``run`` is the body of the heartbeat's thread."""
         self._worker = worker
         self._wake = threading.Event()
         self._started_at: datetime | None = None
@@ -122,7 +122,7 @@ class Heart:
         told = worker.told()
         self.connection = connections[worker.using]
         try:
-            with self._turn():
+            with self._write_lock():
                 sent_at = clock.monotonic()
                 renewals = renew(
                     worker.beating(),
@@ -142,20 +142,20 @@ class Heart:
                 self._news = True
             trouble.met(error, worker.using)
             drop_connection(worker.using)
-            worker.notifier.log(
+            worker.reporter.log(
                 logging.WARNING, "action=heartbeat_failed error=%s: %s", type(error).__name__, one_line(error)
             )
 
-    def _turn(self) -> AbstractContextManager[None]:
-        """Take turns with the pump, and wait for it no longer than the leases allow."""
-        return self._worker.turn.taken(within=self.interval / 4)
+    def _write_lock(self) -> AbstractContextManager[None]:
+        """Take turns with the poller, and wait for it no longer than the leases allow."""
+        return self._worker.write_lock.held(within=self.interval / 4)
 
     def _read_pauses(self) -> None:
         now = pauses(using=self._worker.using)
         if now != self._pauses:
             queues, names = (",".join(sorted(each)) or "none" for each in now)
             why = " ".join(each.text for each in all_paused(using=self._worker.using)[:MOST_NAMED]) or "none"
-            self._worker.notifier.log(
+            self._worker.reporter.log(
                 logging.INFO, "action=pauses_changed queues=%s names=%s why=%s", queues, names, why
             )
         self._pauses = now
@@ -168,7 +168,7 @@ class Heart:
         away_since = worker.link.away_since
         if now - self._announced_at >= ANNOUNCE_EVERY or away_since != self._announced_away:
             self._started_at = self._started_at or database_clock.read(worker.using)
-            with self._turn():
+            with self._write_lock():
                 announce(
                     name=worker.name,
                     host=socket.gethostname(),
@@ -177,9 +177,9 @@ class Heart:
                     queues=worker.options.queues,
                     excluded=sorted(worker.options.excluded),
                     names=registry.served_names(),
-                    schedules=sorted(worker.timekeeper.declared) if worker.timekeeper else None,
-                    rules=worker.timekeeper.rules if worker.timekeeper else None,
-                    limits=sorted(worker.pump.lanes.declared),
+                    schedules=sorted(worker.scheduler.declared) if worker.scheduler else None,
+                    rules=worker.scheduler.rules if worker.scheduler else None,
+                    limits=sorted(worker.poller.lanes.declared),
                     link_away_for=now - away_since if away_since else None,
                     concurrency=worker.options.concurrency,
                     version=__version__,

@@ -1,4 +1,4 @@
-"""The pump's rounds: whatever it is busy with, it hears of what happens, and shows that it lives."""
+"""The poller's rounds: whatever it is busy with, it hears of what happens, and shows that it lives."""
 
 from __future__ import annotations
 
@@ -14,45 +14,45 @@ from tests.worker.support import idle_worker
 
 
 @pytest.mark.django_db
-def test_answers_that_order_errands_without_end_do_not_keep_it_from_its_rounds(monkeypatch):
+def test_answers_that_order_commands_without_end_do_not_keep_it_from_its_rounds(monkeypatch):
     """This happens when the database is so slow that each report is overdue when the last is written."""
     heard = []
     with idle_worker() as worker:
-        pump = worker.pump
+        poller = worker.poller
         carried = []
 
         def carry_out(command):
             carried.append(command)
-            assert len(carried) < 9, "it does one errand after the other, and hears of nothing"
-            pump.submit(command)
+            assert len(carried) < 9, "it does one command after the other, and hears of nothing"
+            poller.submit(command)
             return []
 
-        monkeypatch.setattr(pump, "_carry_out", carry_out)
+        monkeypatch.setattr(poller, "_carry_out", carry_out)
         monkeypatch.setattr(worker, "feed", heard.append)
-        pump.submit(Scan(None))
+        poller.submit(Scan(None))
         for number in range(3):
-            pump.put(Withdrawn(float(number), []))
-            pump.round_at = 0.0
+            poller.put(Withdrawn(float(number), []))
+            poller.round_at = 0.0
 
-            pump._round()
+            poller._round()
 
             assert heard[-1] == Withdrawn(float(number), [])
-            assert pump.round_at > 0
+            assert poller.round_at > 0
 
 
 @pytest.mark.django_db(transaction=True)
 def test_no_connection_rests_through_a_back_off(monkeypatch):
-    """An errand that follows a failed one opens a connection, which may be ended before the next try."""
+    """A command that follows a failed one opens a connection, which may be ended before the next try."""
     now = clock.monotonic() - 10
     monkeypatch.setattr(clock, "monotonic", lambda: now)
-    monkeypatch.setattr("django_backwave.worker.pump.scan", Mock(side_effect=OperationalError("ended")))
+    monkeypatch.setattr("django_backwave.worker.poller.scan", Mock(side_effect=OperationalError("ended")))
     with idle_worker() as worker:
 
-        def do(*errands):
-            for errand in errands:
-                worker.pump.submit(errand)
-            while worker.pump._errands:
-                worker.pump._round()
+        def do(*commands):
+            for command in commands:
+                worker.poller.submit(command)
+            while worker.poller._commands:
+                worker.poller._round()
 
         do(Scan(None), SWEEP)
         assert connection.connection is None

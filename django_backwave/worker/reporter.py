@@ -1,4 +1,4 @@
-"""The notifier: log lines and signals about attempts, sent by a thread of its own after the write.
+"""The reporter: log lines and signals about attempts, sent by a thread of its own after the write.
 
 Whatever a log handler or a receiver does, or however long it takes, no settle waits for it. Both run in a
 copy of the handler's context.
@@ -64,7 +64,7 @@ HANGING = 30.0
 _SUCCEEDED = AttemptOutcome.SUCCEEDED.value
 
 
-class Notifier:
+class Reporter:
     """Runs what it is given, in order, in its own thread."""
 
     def __init__(self, *, before: Callable[[], None] = lambda: None) -> None:
@@ -74,7 +74,7 @@ class Notifier:
         self.hears_starts: bool | None = None  # not known: ask at each
         self._busy_since: float | None = None
         self._told_of: float | None = None
-        self.thread = threading.Thread(target=self._serve, name="backwave-notifier", daemon=True)
+        self.thread = threading.Thread(target=self._serve, name="backwave-reporter", daemon=True)
 
     def start(self) -> None:
         """Start the thread."""

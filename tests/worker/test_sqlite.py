@@ -12,9 +12,9 @@ from django.db import connection, connections, transaction
 
 from django_backwave.core.protocol import Renewal, Scan
 from django_backwave.store.database.locking import has_row_locks
-from django_backwave.worker import heart
-from django_backwave.worker.database import courtesy
-from django_backwave.worker.database.courtesy import PER_WAIT, Courtesy, Turn
+from django_backwave.worker import heartbeat
+from django_backwave.worker.database import sqlite
+from django_backwave.worker.database.sqlite import PER_WAIT, WriteLock, WriteThrottle
 from tests.worker.support import idle_worker
 
 #: Seconds until what must happen has happened.
@@ -22,10 +22,10 @@ DEADLINE = 30.0
 
 
 @pytest.fixture
-def turn(monkeypatch):
-    """A turn as SQLite has it, whatever the database; the test says how long anybody waits for it."""
-    monkeypatch.setattr(courtesy, "has_row_locks", lambda using: False)
-    return Turn("default")
+def write_lock(monkeypatch):
+    """A write lock as SQLite has it, whatever the database; the test says how long anybody waits for it."""
+    monkeypatch.setattr(sqlite, "has_row_locks", lambda using: False)
+    return WriteLock("default")
 
 
 def in_thread(act):
@@ -34,15 +34,15 @@ def in_thread(act):
     return thread
 
 
-def test_one_writes_after_the_other(turn, monkeypatch):
-    monkeypatch.setattr(courtesy, "PATIENCE", DEADLINE)
+def test_one_writes_after_the_other(write_lock, monkeypatch):
+    monkeypatch.setattr(sqlite, "PATIENCE", DEADLINE)
     order = []
 
     def second():
-        with turn.taken():
+        with write_lock.held():
             order.append("second")
 
-    with turn.taken():
+    with write_lock.held():
         thread = in_thread(second)
         thread.join(0.05)
         order.append("first")
@@ -51,56 +51,56 @@ def test_one_writes_after_the_other(turn, monkeypatch):
     assert order == ["first", "second"]
 
 
-def test_who_has_waited_long_enough_goes_on_without_a_turn(turn, monkeypatch):
+def test_who_has_waited_long_enough_goes_on_without_the_lock(write_lock, monkeypatch):
     """A write that hangs in the database must not stop the heartbeat."""
-    monkeypatch.setattr(courtesy, "PATIENCE", 0.01)
+    monkeypatch.setattr(sqlite, "PATIENCE", 0.01)
     went_on = threading.Event()
 
     def second():
-        with turn.taken():
+        with write_lock.held():
             went_on.set()
 
-    with turn.taken():
+    with write_lock.held():
         thread = in_thread(second)
         assert went_on.wait(DEADLINE)
         thread.join(DEADLINE)
-    monkeypatch.setattr(courtesy, "PATIENCE", DEADLINE)
-    with turn.taken():
+    monkeypatch.setattr(sqlite, "PATIENCE", DEADLINE)
+    with write_lock.held():
         pass
 
 
-def test_a_turn_ends_with_an_error(turn):
-    with pytest.raises(ZeroDivisionError), turn.taken():
+def test_the_lock_is_freed_by_an_error(write_lock):
+    with pytest.raises(ZeroDivisionError), write_lock.held():
         raise ZeroDivisionError
-    with turn.taken():
+    with write_lock.held():
         pass
 
 
 @pytest.mark.django_db
 def test_nobody_waits_where_rows_have_locks():
-    turn = Turn("default")
+    write_lock = WriteLock("default")
     inside = threading.Event()
 
     def second():
-        with turn.taken():
+        with write_lock.held():
             inside.set()
 
-    with turn.taken():
+    with write_lock.held():
         in_thread(second)
         assert inside.wait(DEADLINE if has_row_locks("default") else 0.05) is has_row_locks("default")
 
 
 class Spy:
-    """A turn that knows whether somebody has it."""
+    """A write lock that knows whether somebody has it."""
 
     def __init__(self):
-        self.held = False
+        self.is_held = False
 
     @contextmanager
-    def taken(self, *, within=None):
-        self.held = True
+    def held(self, *, within=None):
+        self.is_held = True
         yield
-        self.held = False
+        self.is_held = False
 
 
 @pytest.fixture
@@ -110,75 +110,79 @@ def worker():
 
 
 @pytest.mark.django_db
-def test_the_heart_and_the_pump_write_in_their_turns(worker, monkeypatch):
-    worker.turn = Spy()
+def test_the_heartbeat_and_the_poller_write_in_their_turns(worker, monkeypatch):
+    worker.write_lock = Spy()
     held = []
-    monkeypatch.setattr(heart, "renew", lambda *_, **__: held.append(("heart", worker.turn.held)) or {})
-    monkeypatch.setattr(heart, "announce", lambda **_: held.append(("row", worker.turn.held)))
-    monkeypatch.setattr(worker.pump, "_carry_out", lambda _: held.append(("pump", worker.turn.held)) or [])
+    monkeypatch.setattr(
+        heartbeat, "renew", lambda *_, **__: held.append(("heartbeat", worker.write_lock.is_held)) or {}
+    )
+    monkeypatch.setattr(heartbeat, "announce", lambda **_: held.append(("row", worker.write_lock.is_held)))
+    monkeypatch.setattr(
+        worker.poller, "_carry_out", lambda _: held.append(("poller", worker.write_lock.is_held)) or []
+    )
 
-    worker.heart._beat()
-    worker.pump.submit(Scan(None))
-    worker.pump._round()
+    worker.heartbeat._beat()
+    worker.poller.submit(Scan(None))
+    worker.poller._round()
 
-    assert set(held) == {("heart", True), ("row", True), ("pump", True)}
-    assert not worker.turn.held
+    assert set(held) == {("heartbeat", True), ("row", True), ("poller", True)}
+    assert not worker.write_lock.is_held
 
 
 @pytest.mark.django_db
-def test_the_heart_waits_for_the_pump_only_as_long_as_the_leases_allow(worker, monkeypatch):
+def test_the_heartbeat_waits_for_the_poller_only_as_long_as_the_leases_allow(worker, monkeypatch):
     """A lease counts from when its renewal was sent, not from when the wait began."""
     now, renewed = [100.0], []
-    monkeypatch.setattr(heart.clock, "monotonic", lambda: now[0])
+    monkeypatch.setattr(heartbeat.clock, "monotonic", lambda: now[0])
 
     @contextmanager
-    def taken(*, within):
+    def held(*, within):
         renewed.append(within)
         now[0] += within
         yield
 
-    worker.turn = SimpleNamespace(taken=taken)
-    monkeypatch.setattr(heart, "renew", lambda *_, **__: {})
+    worker.write_lock = SimpleNamespace(held=held)
+    monkeypatch.setattr(heartbeat, "renew", lambda *_, **__: {})
     monkeypatch.setattr(worker, "feed", lambda event: renewed.append(getattr(event, "sent_at", None)))
 
-    worker.heart._beat()
+    worker.heartbeat._beat()
 
     # Two waits and one interval end before the lease does.
-    assert renewed[0] * 2 + worker.heart.interval < 1.0
+    assert renewed[0] * 2 + worker.heartbeat.interval < 1.0
     assert renewed[1] == pytest.approx(100.0 + renewed[0])
 
 
 @pytest.mark.django_db
-def test_the_heart_beats_again_soon_after_it_met_a_locked_row(worker, monkeypatch):
+def test_a_heartbeat_comes_again_soon_after_it_met_a_locked_row(worker, monkeypatch):
     now, rests = [100.0], []
-    monkeypatch.setattr(heart.clock, "monotonic", lambda: now[0])
+    monkeypatch.setattr(heartbeat.clock, "monotonic", lambda: now[0])
     monkeypatch.setattr(worker, "feed", lambda event: None)
 
     def wait(seconds):
         rests.append(seconds)
         now[0] += seconds + 1e-6
 
-    monkeypatch.setattr(worker.heart._wake, "wait", wait)
+    monkeypatch.setattr(worker.heartbeat._wake, "wait", wait)
     for renewal in (Renewal.UNKNOWN, Renewal.RENEWED):
-        monkeypatch.setattr(heart, "renew", Mock(return_value={"a job": renewal}))
-        worker.heart._beat()
-        worker.heart._rest()
+        monkeypatch.setattr(heartbeat, "renew", Mock(return_value={"a job": renewal}))
+        worker.heartbeat._beat()
+        worker.heartbeat._rest()
 
-    assert rests == pytest.approx([worker.heart.interval / 5, worker.heart.interval])
+    assert rests == pytest.approx([worker.heartbeat.interval / 5, worker.heartbeat.interval])
 
 
 @pytest.fixture
 def ticking(monkeypatch):
     """A clock that a test moves."""
     now = [100.0]
-    monkeypatch.setattr(courtesy.clock, "monotonic", lambda: now[0])
+    monkeypatch.setattr(sqlite.clock, "monotonic", lambda: now[0])
     return now
 
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.only_on("sqlite")
 def test_it_rests_as_long_as_it_had_the_lock_and_longer_after_a_wait(ticking):
-    resting = Courtesy("default")
+    resting = WriteThrottle("default")
 
     def write():
         with transaction.atomic(), connection.cursor() as cursor:

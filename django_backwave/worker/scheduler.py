@@ -1,4 +1,4 @@
-"""The timekeeper: looks at the schedules in a thread and on a connection of its own.
+"""The scheduler: looks at the schedules in a thread and on a connection of its own.
 
 So a slow key function, a locked key or a missing table holds up neither claims nor leases. A thread that
 stays in a key function or a hook is left behind, so that it holds up no other schedule either.
@@ -23,8 +23,8 @@ from django_backwave.worker import clock
 from django_backwave.worker.builds import Builds
 from django_backwave.worker.database import trouble
 from django_backwave.worker.database.connections import drop_connection, tidy
-from django_backwave.worker.database.courtesy import Courtesy
 from django_backwave.worker.database.sessions import own_connection
+from django_backwave.worker.database.sqlite import WriteThrottle
 from django_backwave.worker.timetable import Look, Timetable
 from django_backwave.worker.untraced import own_thread
 
@@ -47,11 +47,11 @@ LEAVE_AFTER = 1.0
 RETIRE_EVERY = 600.0
 
 
-class Timekeeper:
+class Scheduler:
     """Looks until the worker has ended."""
 
     def __init__(self, worker: Worker) -> None:
-        """Serve a worker; ``run`` is the body of the timekeeper's thread."""
+        """Serve a worker; ``run`` is the body of the scheduler's thread."""
         self._worker = worker
         self.declared = declared()
         self.rules = {id: each.rule.text for id, each in self.declared.items()}
@@ -60,7 +60,7 @@ class Timekeeper:
         self._timetable = Timetable(
             self.declared, using=worker.using, writing=self._writing, builds=self._builds
         )
-        self._courtesy = Courtesy(worker.using)
+        self._throttle = WriteThrottle(worker.using)
         self._backoff = 0.0
         self.round_at = clock.monotonic()
         self.connection: Any = None  # the main thread cuts it if it hangs
@@ -111,7 +111,7 @@ class Timekeeper:
             trouble.met_by_handler(error, worker.using)
             self._close(own=True)
             line = "action=schedules_unavailable error=%s: %s"
-            worker.notifier.log(logging.WARNING, line, type(error).__name__, one_line(error))
+            worker.reporter.log(logging.WARNING, line, type(error).__name__, one_line(error))
             self._backoff = min(max(1.0, 2 * self._backoff), LONGEST_REST)
             return self._backoff
         self._backoff = 0.0
@@ -127,7 +127,7 @@ class Timekeeper:
                 line = (
                     "action=schedule_retired schedule=%s: no worker declares it; nothing will be made up for"
                 )
-                self._worker.notifier.log(logging.WARNING, line, schedule_id)
+                self._worker.reporter.log(logging.WARNING, line, schedule_id)
 
     def _close(self, *, own: bool) -> None:
         """Close the connections that hooks have opened, and perhaps our own."""
@@ -137,23 +137,23 @@ class Timekeeper:
 
     @contextmanager
     def _writing(self) -> Iterator[None]:
-        with self._worker.turn.taken(), self._courtesy.writing():
+        with self._worker.write_lock.held(), self._throttle.writing():
             yield
-        self._worker.exited.wait(self._courtesy.rest())
+        self._worker.exited.wait(self._throttle.rest())
 
     def _tell(self, look: Look) -> None:
         worker = self._worker
         for queue in {each.job.queue for each in look.dealt}:
-            worker.pump.put(Woken(clock.monotonic(), queue))
-        worker.notifier.scheduled(look.dealt)
+            worker.poller.put(Woken(clock.monotonic(), queue))
+        worker.reporter.scheduled(look.dealt)
         for schedule_id, error in look.failures.items():
             line = "action=schedule_failed schedule=%s error=%s: its job is not enqueued; workers try again"
-            worker.notifier.log(logging.ERROR, line, schedule_id, type(error).__name__, exc_info=error)
+            worker.reporter.log(logging.ERROR, line, schedule_id, type(error).__name__, exc_info=error)
         for schedule_id, rule in look.outvoted.items():
             line = "action=schedule_disputed schedule=%s: this worker declares %r, but all follow %r"
-            worker.notifier.log(logging.WARNING, line, schedule_id, self.rules[schedule_id], rule)
+            worker.reporter.log(logging.WARNING, line, schedule_id, self.rules[schedule_id], rule)
         if look.rewound:
-            worker.notifier.log(
+            worker.reporter.log(
                 logging.ERROR,
                 "action=schedules_rewound count=%s: the database's clock has gone back by more than a day, "
                 "so these schedules count from now",
