@@ -15,7 +15,7 @@ from django_backwave.core.states import JobState
 given_up = Signal()
 
 #: True while the log lines and signals about an attempt's end are sent.
-telling_of_attempts = ContextVar("telling_of_attempts", default=False)
+reporting_attempt = ContextVar("reporting_attempt", default=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

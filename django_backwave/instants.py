@@ -1,4 +1,4 @@
-"""Instants at the rim: inside the package they are aware and in UTC, users see them as Django does."""
+"""Converts instants: inside the package they are aware and in UTC, users see them as Django does."""
 
 import zoneinfo
 from datetime import UTC, datetime
@@ -7,7 +7,7 @@ from django.conf import settings
 from django.utils import timezone
 
 
-def to_rim(value: datetime) -> datetime:
+def for_users(value: datetime) -> datetime:
     """Return an aware instant as users see it: aware in UTC under USE_TZ, else naive local time."""
     if settings.USE_TZ:
         return value

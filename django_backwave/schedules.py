@@ -243,7 +243,7 @@ def run_now(name: str, *, actor: str = "") -> JobResult:
     backend = backend_for(schedule.task, job.queue)
     [result] = results_of(backend, schedule.task, [job], [landed], read=True, using=using)
     if result.created:
-        backend.tell_enqueued([result])
+        backend.signal_enqueued([result])
     return result
 
 

@@ -27,7 +27,7 @@ from django_backwave.core.limits import Gate, Numbers, lane_of, limit_of, tenant
 from django_backwave.core.typed import cleaned
 from django_backwave.durations import NOTHING, duration
 from django_backwave.exceptions import InvalidJob
-from django_backwave.instants import to_rim
+from django_backwave.instants import for_users
 from django_backwave.models import Job, Limit
 from django_backwave.store.database import clock
 from django_backwave.store.limits.gates import under
@@ -250,7 +250,7 @@ def _cells(gate: Gate, running: int) -> tuple[Any, Any, Any]:
     text = _("%(running)s; each may run %(most)s") if gate.row.each else _("%(running)s of %(most)s")
     places: Any = NOTHING if at_once is None else text % {"running": running, "most": at_once}
     closed = (
-        display.instant_and_relative(to_rim(until), gate.at) if until and gate.closed_for > 0 else NOTHING
+        display.instant_and_relative(for_users(until), gate.at) if until and gate.closed_for > 0 else NOTHING
     )
     return (
         display.badge(_("stopped"), "bad") if at_once == 0 else places,

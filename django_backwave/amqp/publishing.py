@@ -64,7 +64,7 @@ def publish(
         >>> message.routing_key, message.body
         ('order.paid', {'order': 7})
     """
-    with Enqueuing() as told:
+    with Enqueuing() as enqueuing:
         using, id, shared = _database(using), new_id(), outbound.properties(properties)
         if sequence is not None:
             checked_word(sequence, "A message's sequence", SEQUENCE_LENGTH, 'For example: "order-17".')
@@ -73,8 +73,8 @@ def publish(
         of_job = hooks.headers_for(send if sequence is None else sequences.flush)
         if sequence is None:
             job = builtin.new_job(send, [message.stored()], id=id, headers=of_job)
-            builtin.insert([job], told, using=using)
-            told.receipt(id)
+            builtin.insert([job], enqueuing, using=using)
+            enqueuing.receipt(id)
         else:  # one flush sends the messages of many traces, so each keeps its own
             stored = traced(message, decode_json(of_job or "{}")).stored()
             outgoing.append(sequence, stored, sequences.flush_of(sequence, headers=of_job), using=using)
@@ -111,14 +111,14 @@ def publish_many(
         >>> [message.body for message in run_jobs()[0].messages]
         [{'order': 7}, {'order': 8}]
     """
-    with Enqueuing() as told:
+    with Enqueuing() as enqueuing:
         using, shared = _database(using), outbound.properties(properties)
         parts = [_numbered(part, new_id()) for part in _parts(messages, shared)]
         if parts:
             of_jobs = hooks.headers_for(send, len(parts))
             jobs = [builtin.new_job(send, part, id=id, headers=of_jobs) for id, part in parts]
-            builtin.insert(jobs, told, using=using)
-            told.receipt(jobs[0].id)
+            builtin.insert(jobs, enqueuing, using=using)
+            enqueuing.receipt(jobs[0].id)
     return [message["id"] for _, part in parts for message in part]
 
 

@@ -11,7 +11,7 @@ from django_backwave.core.policy import Backoff
 from django_backwave.exceptions import BrokerUnavailable, Snooze
 from django_backwave.store import enqueue
 from django_backwave.store.database import clock
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 
 #: Seconds to wait for confirms, and the most between two tries while RabbitMQ takes nothing.
 CONFIRM_WITHIN, LONGEST_SNOOZE = 30.0, 300.0
@@ -29,7 +29,7 @@ def send(context: JobContext, messages: list[dict[str, Any]]) -> None:
     """Send messages together. If only some get through, new jobs take the others under the same ids."""
     outbound = [traced(Outbound(**each), context.headers) for each in messages]
     answers = links.current().send(outbound, within=CONFIRM_WITHIN, waits=context.raise_if_stopped)
-    passing("publish: confirmed")
+    failpoint("publish: confirmed")
     failed = [(message, error) for message, error in zip(messages, answers, strict=True) if error]
     later = [message for message, error in failed if isinstance(error, BrokerUnavailable)]
     if not failed:

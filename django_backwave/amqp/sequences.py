@@ -19,7 +19,7 @@ from django_backwave.durations import seconds_between
 from django_backwave.models import Outgoing
 from django_backwave.store import outgoing
 from django_backwave.store.database import clock
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.outgoing import Step
 from django_backwave.store.reads import messages
 
@@ -60,7 +60,7 @@ def flush(context: JobContext, sequence: str) -> None:
 def _refusal(row: Outgoing, context: JobContext) -> str | None:
     link = links.current()
     [error] = link.send([Outbound(**row.message)], within=CONFIRM_WITHIN, waits=context.raise_if_stopped)
-    passing("publish: confirmed")
+    failpoint("publish: confirmed")
     if error is None:
         return None
     line = "action=sequence_stuck sequence=%s error=%s: %s"

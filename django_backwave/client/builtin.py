@@ -36,9 +36,9 @@ def new_job(task: BackWaveTask, argument: Any, **fields: Any) -> NewJob:
     return NewJob(**{"id": new_id(), "payload": payload, **task.shared_fields(), **fields})
 
 
-def insert(jobs: Sequence[NewJob], told: Enqueuing, *, using: str) -> datetime:
+def insert(jobs: Sequence[NewJob], enqueuing: Enqueuing, *, using: str) -> datetime:
     """Insert jobs in the caller's transaction on a database, and return when that was."""
-    told.sends(using, lambda: [of_plain(job, OURS, database=using) for job in jobs])
+    enqueuing.sends(using, lambda: [of_plain(job, OURS, database=using) for job in jobs])
     if len(jobs) == 1:
         return enqueue.insert_one(jobs[0], using=using)
     return enqueue.insert_many(jobs, using=using)

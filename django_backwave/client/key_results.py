@@ -70,8 +70,10 @@ def conflict(
     asked = "" if job.intent is None else job.intent.on_conflict.value
     if refused.earlier is not None:
         kind = KeyBusy if landed.admission is Admission.BUSY else DuplicateKey
-        told = f"is also used by call {refused.earlier}, and on_conflict={asked!r} allows only one of them."
-        return kind(f"{where} {told} Nothing was enqueued.", None)
+        message = (
+            f"is also used by call {refused.earlier}, and on_conflict={asked!r} allows only one of them."
+        )
+        return kind(f"{where} {message} Nothing was enqueued.", None)
     [result] = results_of(backend, task, [job], [landed], using=using)
     if landed.admission is Admission.TAKEN:
         return DuplicateKey(

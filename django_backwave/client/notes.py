@@ -13,7 +13,7 @@ from django_backwave.core.bounds import (
     TAG_KEY_LENGTH,
     TAG_VALUE_LENGTH,
 )
-from django_backwave.instants import to_rim
+from django_backwave.instants import for_users
 
 #: A label, or a key and its value: as users write tags, and read them.
 type Tag = str | tuple[str, str]
@@ -124,7 +124,7 @@ class Progress(NamedTuple):
         """Return the progress in a row's column, None if there is none."""
         try:
             progress = cls.checked(value["done"], value["total"], value["message"])
-            return progress._replace(at=to_rim(datetime.fromisoformat(value["at"])))
+            return progress._replace(at=for_users(datetime.fromisoformat(value["at"])))
         except (KeyError, TypeError, ValueError, OverflowError):
             return None
 
@@ -152,11 +152,11 @@ def _count(value: Any, what: str) -> float:
 class Notes:
     """Keeps a handler's tags and progress until its worker writes them. Safe from any thread."""
 
-    __slots__ = ("_progress", "_told", "_words", "_written", "scopes")
+    __slots__ = ("_on_progress", "_progress", "_words", "_written", "scopes")
 
-    def __init__(self, *, told: Callable[[], object] | None = None) -> None:
-        """``told`` is called when there is progress to write."""
-        self._told = told
+    def __init__(self, *, on_progress: Callable[[], object] | None = None) -> None:
+        """``on_progress`` is called when there is progress to write."""
+        self._on_progress = on_progress
         self._words: dict[Word, None] = {}
         self._progress: Progress | None = None
         self._written: Progress | None = None
@@ -174,8 +174,8 @@ class Notes:
     def say(self, progress: Progress) -> None:
         """Keep a progress in the place of the one before."""
         self._progress = progress
-        if self._told is not None:
-            self._told()
+        if self._on_progress is not None:
+            self._on_progress()
 
     @property
     def tags(self) -> tuple[Word, ...]:

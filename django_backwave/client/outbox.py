@@ -38,7 +38,7 @@ from django_backwave.logs import get_logger
 from django_backwave.store import outbox as store
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import is_outage, one_line
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.transactions import dropping_lost
 from django_backwave.store.enqueue import refuse_never_due
 from django_backwave.store.reads import outbox
@@ -54,7 +54,7 @@ LONGEST_SNOOZE = 60.0
 
 
 def enqueue(
-    task: AnyTask, jobs: Sequence[NewJob], told: Enqueuing, *, backend: str, using: str
+    task: AnyTask, jobs: Sequence[NewJob], enqueuing: Enqueuing, *, backend: str, using: str
 ) -> results.Enqueued:
     """Write jobs to the outbox of a database, and return the results that they will have."""
     intent = jobs[0].intent
@@ -70,11 +70,11 @@ def enqueue(
     after = tuple(map(Parent, ahead))
     carriers = [_carrier(job, at, backend, after) for job in jobs]
     if intent or after:
-        told.sends(using, lambda: [of_plain(each, OURS, database=using) for each in carriers])
+        enqueuing.sends(using, lambda: [of_plain(each, OURS, database=using) for each in carriers])
         written_at = store.insert(carriers, jobs, using=using)
     else:
-        written_at = insert(carriers, told, using=using)
-    return results.Enqueued(task, jobs, written_at, backend=backend, receipt=told.receipt(jobs[0].id))
+        written_at = insert(carriers, enqueuing, using=using)
+    return results.Enqueued(task, jobs, written_at, backend=backend, receipt=enqueuing.receipt(jobs[0].id))
 
 
 def _carrier(job: NewJob, at: datetime, backend: str, after: tuple[Parent, ...]) -> NewJob:
@@ -102,7 +102,7 @@ def deliver(context: JobContext, text: str) -> str:
         if isinstance(error, EnqueueOutcomeUnknown) or is_outage(error):
             _put_off(context, home, error)
         raise
-    passing("deliver: enqueued")
+    failpoint("deliver: enqueued")
     return result.id
 
 

@@ -20,7 +20,7 @@ from django_backwave.core.policy import duration
 from django_backwave.core.work import NewJob, from_json, to_json
 from django_backwave.exceptions import InvalidJob
 from django_backwave.ids import made_at
-from django_backwave.instants import to_rim
+from django_backwave.instants import for_users
 
 if TYPE_CHECKING:
     from django_backwave.client.results import JobResult
@@ -71,7 +71,7 @@ class PreparedEnqueue:
     @property
     def deadline(self) -> datetime:
         """Until when it can be enqueued, by the database's clock."""
-        return to_rim(self.until)
+        return for_users(self.until)
 
     def enqueue(self) -> JobResult:
         """Enqueue it in the caller's transaction, unless that was done; return the result either way.

@@ -143,35 +143,35 @@ class _Wait:
         return state
 
     def _undelivered(self, database: str, delivery: Job) -> JobPruned:
-        told = (
+        message = (
             f"There is no job {self._handle}: its delivery from the outbox in {database!r} was "
             f"{delivery.job_state.label}. Ask why(), and requeue that delivery if the job is still wanted."
         )
-        return JobPruned(told, self._handle, None, None)
+        return JobPruned(message, self._handle, None, None)
 
     def _ended(self) -> JobResult | None:
         try:
             result = self._handle.get_result()
         except TaskResultDoesNotExist:
             raise self._pruned() from None
-        told = f"Job {self._handle} is {result.state.label}: {result.cause}"
+        message = f"Job {self._handle} is {result.state.label}: {result.cause}"
         match result.state:
             case JobState.SUCCEEDED:
                 return result
             case JobState.CANCELLED:
-                raise JobCancelled(told, self._handle, result)
+                raise JobCancelled(message, self._handle, result)
             case JobState.DEAD_LETTERED | JobState.QUARANTINED:
-                raise JobFailed(told, self._handle, result)
+                raise JobFailed(message, self._handle, result)
         return None  # somebody has sent it back just now
 
     def _pruned(self) -> JobPruned:
         latest, settled_as = _latest(self._handle, self._using)
-        told = f"There is no job {self._handle} any more: it was pruned, or its enqueue was rolled back."
+        message = f"There is no job {self._handle} any more: it was pruned, or its enqueue was rolled back."
         if settled_as is not None:
-            told = f"There is no job {self._handle} any more: it ended {settled_as.label}, and was pruned."
+            message = f"There is no job {self._handle} any more: it ended {settled_as.label}, and was pruned."
         elif latest is not None:
-            told += f" The latest generation of its key is {latest.generation}: job {latest.id}."
-        return JobPruned(told, self._handle, latest, settled_as)
+            message += f" The latest generation of its key is {latest.generation}: job {latest.id}."
+        return JobPruned(message, self._handle, latest, settled_as)
 
     def tries_to_listen(self) -> bool:
         """Whether to listen now, and not to pause. Raises WaitTimeout if the time is up."""

@@ -14,7 +14,7 @@ import sentry_sdk
 import sentry_sdk.scope
 import sentry_sdk.tracing_utils
 
-from django_backwave.audience import GivenUp, given_up, telling_of_attempts
+from django_backwave.audience import GivenUp, given_up, reporting_attempt
 from django_backwave.client.context import JobContext
 from django_backwave.compat import AnyTask, tasks_logger
 from django_backwave.contrib import tracing
@@ -157,7 +157,7 @@ def _capture(error: BaseException) -> None:
 def _sifted(event: Any, hint: Any) -> Any:
     """Drop an event that only repeats ``_report``, and take the variables out of this package's frames."""
     record = hint.get("log_record")
-    if record and record.name in _TELLERS and record.levelno >= logging.ERROR and telling_of_attempts.get():
+    if record and record.name in _TELLERS and record.levelno >= logging.ERROR and reporting_attempt.get():
         return None
     for part in ("exception", "threads"):
         for value in (event.get(part) or {}).get("values") or ():

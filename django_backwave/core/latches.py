@@ -24,7 +24,7 @@ class IfFailed(StrEnum):
 HOLD = "hold"
 
 #: ``Job.latching``: children wait for this job; it has ended, and some of them have not been told yet.
-ARMED, OWED = 1, 2
+BLOCKING, MUST_UNBLOCK = 1, 2
 
 #: ``Latch.ended_as`` of a latch that an operator has opened.
 BY_HAND = -1

@@ -172,7 +172,7 @@ class Gate:
         return free, [PlaceRow(self.row.key, number, self.least_fence) for number in numbers]
 
 
-class Sight(NamedTuple):
+class LimitSnapshot(NamedTuple):
     """Rows of limits, lanes and places, and the database's time when they were read."""
 
     at: datetime

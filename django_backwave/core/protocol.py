@@ -290,7 +290,7 @@ class Withdraw:
 
 
 @dataclass(frozen=True, slots=True)
-class Tell:
+class StopHandler:
     """Tell a running handler why it should stop."""
 
     key: AttemptKey
@@ -330,4 +330,4 @@ class Exit:
 
 
 StoreCommand = Scan | Claim | Settle | Chore | ReleaseUnknown
-Command = StoreCommand | Start | Withdraw | Tell | Extend | Overdue | Stuck | Exit
+Command = StoreCommand | Start | Withdraw | StopHandler | Extend | Overdue | Stuck | Exit

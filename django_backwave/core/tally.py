@@ -28,7 +28,7 @@ class Span(IntEnum):
     """The time that a row covers. Readers add the FRESH rows to those of the span that they want."""
 
     COPIES = -3  # for ever, and not of attempts: the messages of a broker queue that were left out
-    GATE = -2  # the row that writers lock; it counts nothing
+    LOCK = -2  # the row that writers lock; it counts nothing
     FRESH = -1  # a minute that has not been added to the three below yet
     EVER = 0
     MINUTE = 1

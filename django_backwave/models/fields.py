@@ -12,7 +12,7 @@ from django.db.models import ExpressionWrapper, F, OrderBy
 from django.db.models.expressions import Combinable
 
 from django_backwave.core.jsontext import decode_json, encode_json
-from django_backwave.instants import to_rim, to_utc
+from django_backwave.instants import for_users, to_utc
 
 # Type checkers know fields as generic in what is set and what is got; at run time they are not.
 if TYPE_CHECKING:
@@ -156,4 +156,4 @@ class InstantField(_DateTimeField):
         if connection.vendor == "postgresql" and settings.USE_TZ:
             return value.astimezone(UTC)
         value = value.replace(tzinfo=UTC)  # whatever zone the backend assumed, the column is UTC
-        return value if settings.USE_TZ else to_rim(value)
+        return value if settings.USE_TZ else for_users(value)

@@ -76,7 +76,7 @@ class DatabaseBusy(Exception):
     """The transaction could not begin, or the job's row stayed locked: nothing was written."""
 
 
-class Gate:
+class CompletionState:
     """How far an atomic completion has come.
 
     ``open``: its transaction has begun and not ended. ``written``: the fenced UPDATE matched, so COMMIT may
@@ -90,7 +90,7 @@ class Gate:
 
 @contextmanager
 def completing(
-    gate: Gate,
+    completion: CompletionState,
     job: Claimed,
     *,
     worker: str,
@@ -106,17 +106,17 @@ def completing(
 
     Raises DatabaseBusy if the transaction cannot begin, or a stranger keeps the job's row locked; LeaseGone
     if the fence refuses; NotAtomic if the block has taken the transaction away; whatever the block raises
-    rolls back, too. Any exception that leaves while ``gate.written`` holds says nothing of whether COMMIT
-    landed: only the history knows.
+    rolls back, too. After any exception with ``completion.written`` set, only the history says whether
+    COMMIT has landed.
     """
-    with _busy_at_commit(gate), handlers_transaction(using, waits), _opened(gate):
+    with _busy_at_commit(completion), handlers_transaction(using, waits), _opened(completion):
         if not _may_begin(job, worker, using, now):
             raise LeaseGone
         with kept_open(using):
             yield
         if not _complete(report(), worker=worker, using=using, now=now):
             raise LeaseGone
-        gate.written = True
+        completion.written = True
 
 
 @contextmanager
@@ -127,25 +127,25 @@ def handlers_transaction(using: str, waits: Callable[[], object] = lambda: None)
 
 
 @contextmanager
-def _busy_at_commit(gate: Gate) -> Iterator[None]:
+def _busy_at_commit(completion: CompletionState) -> Iterator[None]:
     """Turn a refused COMMIT into a wait: SQLite's readers have the lock, or the NOTIFY queue is full."""
     try:
         yield
     except OperationalError as error:
         applied = getattr(error, "disposition", None) is not Disposition.KNOWN_NOT_APPLIED
-        if applied or not gate.written or not (lock_timed_out(error) or notify_queue_full(error)):
+        if applied or not completion.written or not (lock_timed_out(error) or notify_queue_full(error)):
             raise
-        gate.written = False
+        completion.written = False
         raise DatabaseBusy(f"the commit was refused: {one_line(error)}") from error
 
 
 @contextmanager
-def _opened(gate: Gate) -> Iterator[None]:
-    gate.open = True
+def _opened(completion: CompletionState) -> Iterator[None]:
+    completion.open = True
     try:
         yield
     finally:
-        gate.open = False
+        completion.open = False
 
 
 @contextmanager

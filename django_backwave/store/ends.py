@@ -15,7 +15,7 @@ from django.db.models import BooleanField, Case, Expression, F, Q, SmallIntegerF
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Concat
 
-from django_backwave.core.latches import OWED
+from django_backwave.core.latches import MUST_UNBLOCK
 from django_backwave.core.outcome import CANCEL_CAUSE, DISCARD_CAUSE, EXPIRED_CAUSE, Decision
 from django_backwave.core.states import CANCELLED, PENDING, JobState
 from django_backwave.models import Job
@@ -29,25 +29,25 @@ DISCARDED = Q(state=CANCELLED, cause__startswith=DISCARD_CAUSE)
 
 def following(using: str, where: Q | None = None) -> dict[str, Any]:
     """Return what an UPDATE must also write for jobs that end: all rows, or those matching ``where``."""
-    values: dict[str, Any] = {"latching": RawSQL(_owing("", "true"), [], SmallIntegerField())}  # noqa: S611
-    if is_postgres(using) and notify.tells():
+    values: dict[str, Any] = {"latching": RawSQL(_flagging("", "true"), [], SmallIntegerField())}  # noqa: S611
+    if is_postgres(using) and notify.enabled():
         values["awaited"] = RawSQL(_notifying("%s", "", "true"), [notify.ENDED], BooleanField())  # noqa: S611
     if where is None:
         return values
     return {name: Case(When(where, then=value), default=F(name)) for name, value in values.items()}
 
 
-def following_sql(has_ended: str, *, tells: bool) -> str:
+def following_sql(has_ended: str, *, notifies: bool) -> str:
     """Return the same as a part of SET, for rows ``j`` that meet a condition. It needs ``PARAMETERS``."""
-    awaited = _notifying("%(ended)s", "j.", has_ended) if tells else "j.awaited"
-    return f"awaited = {awaited}, latching = {_owing('j.', has_ended)}"
+    awaited = _notifying("%(ended)s", "j.", has_ended) if notifies else "j.awaited"
+    return f"awaited = {awaited}, latching = {_flagging('j.', has_ended)}"
 
 
 PARAMETERS = {"ended": notify.ENDED}
 
 
-def _owing(row: str, has_ended: str) -> str:
-    return f"CASE WHEN {row}latching IS NOT NULL AND ({has_ended}) THEN {OWED} ELSE {row}latching END"
+def _flagging(row: str, has_ended: str) -> str:
+    return f"CASE WHEN {row}latching IS NOT NULL AND ({has_ended}) THEN {MUST_UNBLOCK} ELSE {row}latching END"
 
 
 def _notifying(channel: str, row: str, has_ended: str) -> str:

@@ -3,12 +3,11 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from django_backwave.core.limits import Head, Sight
+from django_backwave.core.limits import Head, LimitSnapshot
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.work import AttemptKey
 from django_backwave.store.claim_types import ClaimResult, Started
 from django_backwave.store.database.locking import is_postgres
-from django_backwave.store.entries import CompletionResult
 from django_backwave.store.portable import lanes
 from django_backwave.store.portable.claim import claim
 from django_backwave.store.portable.complete import complete
@@ -23,6 +22,7 @@ from django_backwave.store.postgres.insert import insert as insert_arrays
 from django_backwave.store.postgres.insert import insert_latches as latch_arrays
 from django_backwave.store.postgres.renew import renew as renew_batch
 from django_backwave.store.postgres.scan import scan as scan_at_once
+from django_backwave.store.settlements import CompletionResult
 
 
 class Engine(NamedTuple):
@@ -37,7 +37,7 @@ class Engine(NamedTuple):
     complete: Callable[..., CompletionResult]
     list_lanes: Callable[..., tuple[list[str], bool]]
     read_heads: Callable[..., list[Head]]
-    read_gates: Callable[..., Sight]
+    read_gates: Callable[..., LimitSnapshot]
     start: Callable[..., Started]
     settle_and_claim: Callable[..., tuple[dict[AttemptKey, Verdict], ClaimResult]] | None = None
 

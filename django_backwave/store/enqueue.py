@@ -16,7 +16,7 @@ from django_backwave.instants import to_utc
 from django_backwave.models import Job, Tag
 from django_backwave.store.database import clock, compiled, notify
 from django_backwave.store.database.compiled import Statement, inserting
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import Moved, is_postgres, writing
 from django_backwave.store.database.transactions import (
     committing,
@@ -106,7 +106,7 @@ def write(
         return Written(jobs, _write_one(job, at, wakes=wakes, using=using))
     for batch in _batches(jobs):
         engine(using).insert(batch, at, using)
-    passing("enqueue: row written")
+    failpoint("enqueue: row written")
     insert_tags({job.id: job.tags for job in jobs if job.tags}, using=using)
     if wakes:
         wake(jobs, using=using)
@@ -120,7 +120,7 @@ def _write_one(job: NewJob, at: clock.When, *, wakes: bool, using: str) -> datet
     # An instant that is known is not asked for: after a commit, an error would say that there was none.
     returns = not isinstance(at, datetime)
     returned = _insert(Job.values_of(job, at), tags, notifies=notifies, returns=returns, using=using)
-    passing("enqueue: row written")
+    failpoint("enqueue: row written")
     return at if isinstance(at, datetime) else to_utc(returned[0][0])
 
 

@@ -20,11 +20,11 @@ from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.models.readable import is_sound
 from django_backwave.store import ends
 from django_backwave.store.database import clock, notify
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import is_postgres, unlocked, writing
 from django_backwave.store.ends import ExpiredJob, cancel_expired
-from django_backwave.store.entries import attempt_row, trim_attempts
 from django_backwave.store.reactions import react
+from django_backwave.store.settlements import attempt_row, trim_attempts
 from django_backwave.store.unreadable import past_unreadable, require
 
 #: How many leases one sweep disposes of at most.
@@ -128,10 +128,10 @@ def _dispose(
             history.append(attempt_row(key, lease.worker, lease.started_at, decision, at))
             if decision.hands_back:
                 back.add(lease.queue)
-    passing("expire: rows written")
+    failpoint("expire: rows written")
     # A row with that number can only be a leftover made by hand: it must not stop every sweep.
     Attempt.objects.using(using).bulk_create(history, ignore_conflicts=True)
-    passing("expire: history written")
+    failpoint("expire: history written")
     react([row.key.job_id for row in expired if row.state in GIVEN_UP], using=using, now=at)
     trim_attempts([row.key for row in expired], using=using)
     notify.wake(back, using=using)

@@ -18,7 +18,7 @@ from django_backwave.store import keys
 from django_backwave.store.atomic import DatabaseBusy, handlers_transaction, kept_open
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import in_doubt, is_outage, lock_timed_out, one_line
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import has_row_locks, patience, writing
 from django_backwave.store.database.upsert import insert_new
 from django_backwave.store.enqueue import insert_one
@@ -50,7 +50,7 @@ def receiving(messages: Mapping[UUID, int], *, using: str) -> Iterator[set[UUID]
         with _busy_in_outage():
             with_job = _handed_over(messages, using)
             new = remember({id: digest for id, digest in messages.items() if id not in with_job}, using=using)
-        passing("receive: row written")
+        failpoint("receive: row written")
         with kept_open(using):
             yield new
         # After a caught error, PostgreSQL's COMMIT would roll back, and MySQL may have done so already.

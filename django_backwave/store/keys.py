@@ -36,7 +36,7 @@ from django_backwave.models import Job, Key, Tag
 from django_backwave.store import generations
 from django_backwave.store.database import clock, compiled, held_keys
 from django_backwave.store.database.compiled import Statement, inserting, updating
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import Moved, unlocked, waiting, writing
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.ends import cancel_expired
@@ -95,7 +95,7 @@ def enqueue(
         with suppress(Moved), writing(using):
             rows, at = _locked_rows(jobs, using, now)
             refuse_never_due(jobs, at)
-            passing("key: row locked")
+            failpoint("key: row locked")
             while True:
                 plan = _Plan([copy(row) for row in rows], {job.id for job in jobs}, at, using, copies=copies)
                 landed = [plan.add(n, job, skip_refused=skip_refused) for n, job in enumerate(jobs)]
@@ -373,7 +373,7 @@ class _Plan:
             _change(changed[0].pk, {name: getattr(changed[0], name) for name in _CHANGING}, using=using)
         elif changed:
             upsert(Key, changed, _CHANGING, using=using)
-        passing("key: generation noted")
+        failpoint("key: generation noted")
         if self.news:
             write(self.news, at, wakes=wakes, using=using)
         for job_id, job in self.replaced.items():
@@ -384,7 +384,7 @@ class _Plan:
             if not pending.filter(lane=None).update(**work):
                 pending.update(**work, lane=job.lane, state=job.state)
             Tag.objects.using(using).filter(job_id=job_id).delete()
-            passing("replace: row written")
+            failpoint("replace: row written")
         insert_tags({job_id: job.tags for job_id, job in self.replaced.items() if job.tags}, using=using)
         if wakes:
             wake(self.replaced.values(), using=using)

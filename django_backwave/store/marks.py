@@ -14,7 +14,7 @@ from django_backwave.models.fields import EncodedJSON
 from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.store import fence
 from django_backwave.store.database import clock
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import waiting, writing
 
 
@@ -34,7 +34,7 @@ def begin(
     with writing(using):
         if not _held(key, worker, using=using, now=now):
             return None
-        passing("once: row locked")
+        failpoint("once: row locked")
         # In no order: ``first()`` asks for one, and a connection that sorts nothing would read all marks.
         mark = next(iter(Mark.objects.using(using).filter(job_id=key.job_id, name=name)), None)
         if mark is not None:
@@ -42,7 +42,7 @@ def begin(
         begun_at = clock.read(using, now)
         mark = Mark(job_id=key.job_id, name=name, attempt=key.attempt, begun_at=begun_at)
         mark.save(force_insert=True, using=using)
-        passing("once: mark written")
+        failpoint("once: mark written")
     return Marked(first=True)
 
 
@@ -56,10 +56,10 @@ def finish(
     with writing(using):
         if not _held(key, worker, using=using, now=now):
             return False
-        passing("once: row locked")
+        failpoint("once: row locked")
         open_marks = Mark.objects.using(using).filter(job_id=key.job_id, name=name, done_at=None)
         open_marks.update(attempt=key.attempt, done_at=clock.read(using, now), result=EncodedJSON(result))
-        passing("once: mark written")
+        failpoint("once: mark written")
     return True
 
 

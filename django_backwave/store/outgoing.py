@@ -18,7 +18,7 @@ from django_backwave.models import Action, Outgoing
 from django_backwave.models.readable import is_unreadable
 from django_backwave.store import keys
 from django_backwave.store.database import clock
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import has_row_locks, unlocked, waiting, writing
 from django_backwave.store.enqueue import refuse_foreign_transaction
 
@@ -39,7 +39,7 @@ def append(sequence: str, message: dict[str, Any], flush: NewJob, *, using: str)
         if landed.admission is Admission.RETURN and first(sequence, using=using) is None:
             hurry([flush], using=using)  # it may be due much later, for a message that is gone
         Outgoing.objects.using(using).create(sequence=sequence, message=message, created_at=clock.read(using))
-        passing("outgoing: row written")
+        failpoint("outgoing: row written")
 
 
 def ensure(flushes: Iterable[NewJob], *, using: str) -> None:

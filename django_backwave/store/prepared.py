@@ -23,7 +23,7 @@ from django_backwave.models import Job, Key, Operation
 from django_backwave.store import keys
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import is_postgres, patience, waiting, writing
 from django_backwave.store.database.transactions import committing, in_transaction
 from django_backwave.store.database.upsert import insert_new
@@ -71,7 +71,7 @@ def carry_out(command: Command, *, using: str, now: datetime | None = None) -> C
             if insert_new([_row(command, at)], using):
                 landed = _enqueue(command, at, using, now)
                 _record(command, landed, using)
-                passing("operation: recorded")
+                failpoint("operation: recorded")
                 return Carried(landed, now=True)
             row = _found(command, using)
         return Carried(_landed(command, _checked(command, row), using))
@@ -259,7 +259,7 @@ def _traces(command: Command, using: str) -> Resolution:
 def _settle(command: Command, at: datetime, using: str) -> Resolution:
     if not insert_new([_row(command, at)], using):
         return _resolution(_checked(command, _found(command, using)))
-    passing("resolve: tombstone written")
+    failpoint("resolve: tombstone written")
     if command.plain and not insert_new([_barrier(command.job, at)], using):
         _record(command, _of_job(Job.objects.using(using).get(pk=command.job.id)), using)
         return Resolution.APPLIED

@@ -19,7 +19,7 @@ from django_backwave.logs import get_logger
 from django_backwave.models import Job
 from django_backwave.models.readable import Unreadable, at_risk
 from django_backwave.store.database import clock, notify
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.tags import insert_tags
 
 logger = get_logger("store")
@@ -46,7 +46,7 @@ def react(job_ids: Collection[UUID], *, using: str, now: datetime | None = None)
         at = clock.read(using, now)
         Job.objects.using(using).bulk_create(Job(**Job.values_of(job, at)) for job in new)
         insert_tags({job.id: job.tags for job in new}, using=using)
-        passing("react: jobs written")
+        failpoint("react: jobs written")
         notify.wake({job.queue for job in new}, using=using)
 
 

@@ -13,7 +13,7 @@ from django_backwave.models import Lease
 from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.store import ends, fence
 from django_backwave.store.database import clock, notify
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import unlocked, writing
 
 
@@ -58,5 +58,5 @@ def _hand_back(key: AttemptKey, decision: Decision, worker: str, using: str, now
     kept = {"failures": F("failures"), "cause": decision.cause or F("cause")}
     values = ends.decided(decision, clock.read(using, now), using) | kept
     count = fence.held([key.job_id], key.attempt, worker, using=using, now=now).update(**values)
-    passing("release: row written")
+    failpoint("release: row written")
     return count

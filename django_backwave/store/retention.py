@@ -19,7 +19,7 @@ from django_backwave.models.fields import by_instant
 from django_backwave.models.readable import Readable
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import has_row_locks, patience, unlocked, writing
 from django_backwave.store.ends import DISCARDED
 from django_backwave.store.keys import remember_outcomes
@@ -285,7 +285,7 @@ def _delete_these(old: Q, ids: list[UUID], using: str) -> int:
     # State and age again: where rows cannot be locked, one may have been requeued meanwhile.
     jobs = Job.objects.using(using).filter(old, pk__in=ids).only("pk")
     count = jobs.delete()[1].get(Job._meta.label, 0)  # what hangs on them first
-    passing("prune: jobs deleted")
+    failpoint("prune: jobs deleted")
     return count
 
 
@@ -303,7 +303,7 @@ def prune_operations(*, limit: int = SLICE, using: str, now: datetime | None = N
     with writing(using):
         ids = list(unlocked(old.order_by("deadline")[:limit], using=using).values_list("pk", flat=True))
         count = Operation.objects.using(using).filter(pk__in=ids).delete()[0] if ids else 0
-        passing("prune: operations deleted")
+        failpoint("prune: operations deleted")
     return count
 
 
@@ -362,7 +362,7 @@ def _forget(old: Q, order: str, limit: int, using: str) -> list[UUID]:
         ids = list(unlocked(keys, using=using).values_list("pk", flat=True))
         if ids:
             _delete_keys(ids, using)
-            passing("forget: keys deleted")
+            failpoint("forget: keys deleted")
     return ids
 
 

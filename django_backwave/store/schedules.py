@@ -19,7 +19,7 @@ from django_backwave.models import Attempt, Job, Schedule
 from django_backwave.models.fields import by_instant
 from django_backwave.store import enqueue, keys
 from django_backwave.store.database import clock, notify
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import patience, unlocked, writing
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.keys import Landed
@@ -115,7 +115,7 @@ def apply(moves: Sequence[Move], *, using: str) -> dict[str, list[Dealt]]:
         held = keys.held_by_others([job for move in moves for job in move.jobs.values()], using=using)
         moves = [move for move in moves if held.isdisjoint(job.id for job in move.jobs.values())]
         landed = iter(land([job for move in moves for job in move.jobs.values()], using=using))
-        passing("schedule: jobs written")
+        failpoint("schedule: jobs written")
         made = {
             move.before.id: [Dealt(move.before.id, *each, next(landed)) for each in move.jobs.items()]
             for move in moves

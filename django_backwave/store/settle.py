@@ -20,10 +20,10 @@ from django_backwave.store.database import notify
 from django_backwave.store.database.errors import refuses_data
 from django_backwave.store.database.locking import by_primary_key, unlocked, writing
 from django_backwave.store.engines import engine
-from django_backwave.store.entries import CompletionResult, Entry, entry_of
-from django_backwave.store.latches.tell import tell
+from django_backwave.store.latches.unblock import unblock_children
 from django_backwave.store.limits import gates
 from django_backwave.store.reactions import react
+from django_backwave.store.settlements import CompletionResult, Settlement, settlement_of
 
 
 def settle(
@@ -40,24 +40,24 @@ def settle(
     progress that no heartbeat has written, go with its outcome. One row that the database
     refuses is recorded as a failed attempt with that cause; the others are not delayed by it.
     """
-    _tell_gates(reports, using, now)
+    _update_gates(reports, using, now)
     ordered = _ordered(reports)
     verdicts = _resolved(ordered, worker=worker, using=using)
-    entries = [
-        entry_of(report, unroutable_grace=unroutable_grace)
+    settlements = [
+        settlement_of(report, unroutable_grace=unroutable_grace)
         for report in ordered
         if report.job.key not in verdicts
     ]
-    if not entries:
+    if not settlements:
         return verdicts
-    verdicts |= _write_or_split(entries, worker=worker, using=using, now=now)
-    _wake_others(entries, verdicts, using=using)
-    verdicts = _with_unmatched(verdicts, entries, worker=worker, using=using, now=now)
+    verdicts |= _write_or_split(settlements, worker=worker, using=using, now=now)
+    _wake_others(settlements, verdicts, using=using)
+    verdicts = _with_unmatched(verdicts, settlements, worker=worker, using=using, now=now)
     # A job that got its first child while it ran was passed over like a locked one.
     again = [
-        each.report._replace(passed_over=True) for each in entries if verdicts[each.key] is Verdict.LOCKED
+        each.report._replace(passed_over=True) for each in settlements if verdicts[each.key] is Verdict.LOCKED
     ]
-    if again and not _may_be_followed(entries):
+    if again and not _may_be_followed(settlements):
         verdicts |= settle(again, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
     return verdicts
 
@@ -77,24 +77,24 @@ def settle_and_claim(
     """
     together = engine(using).settle_and_claim
     in_doubt = any(isinstance(report.outcome, InDoubt) for report in reports)
-    entries = [entry_of(report, unroutable_grace=unroutable_grace) for report in _ordered(reports)]
-    if together is not None and not in_doubt and not _may_be_followed(entries):
-        _tell_gates(reports, using, now)
+    settlements = [settlement_of(report, unroutable_grace=unroutable_grace) for report in _ordered(reports)]
+    if together is not None and not in_doubt and not _may_be_followed(settlements):
+        _update_gates(reports, using, now)
         looked = with_windows(request, using=using, now=now)
         try:
-            verdicts, result = together(entries, looked, worker=worker, using=using, now=now)
+            verdicts, result = together(settlements, looked, worker=worker, using=using, now=now)
         except Exception as error:
             if not refuses_data(error):
                 raise
         else:
-            _wake_others(entries, verdicts, using=using)
-            verdicts = _with_unmatched(verdicts, entries, worker=worker, using=using, now=now)
+            _wake_others(settlements, verdicts, using=using)
+            verdicts = _with_unmatched(verdicts, settlements, worker=worker, using=using, now=now)
             return verdicts, sorted_result(looked, result)
     verdicts = settle(reports, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
     return verdicts, claim(request, worker=worker, using=using, now=now)
 
 
-def _tell_gates(reports: Sequence[Report], using: str, now: datetime | None) -> None:
+def _update_gates(reports: Sequence[Report], using: str, now: datetime | None) -> None:
     """Carry out ``SlowDown`` before the outcome frees its place, or the next job would meet the same 429.
 
     A job that this worker can't route has used no start.
@@ -108,41 +108,43 @@ def _tell_gates(reports: Sequence[Report], using: str, now: datetime | None) -> 
     gates.give_back((each.job for each in reports if isinstance(each.outcome, Unroutable)), using=using)
 
 
-def _may_be_followed(entries: Sequence[Entry]) -> bool:
+def _may_be_followed(settlements: Sequence[Settlement]) -> bool:
     """Whether children or reactions may have to commit with these outcomes."""
     return any(
         each.report.job.latching or each.report.passed_over or each.decision.state in GIVEN_UP
-        for each in entries
+        for each in settlements
     )
 
 
 def _write(
-    entries: list[Entry], *, worker: str, using: str, now: datetime | None
+    settlements: list[Settlement], *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, Verdict]:
     """Write outcomes. Only a batch that something may follow pays for a transaction around that."""
-    if not _may_be_followed(entries):
-        return engine(using).settle(entries, worker=worker, using=using, now=now)
+    if not _may_be_followed(settlements):
+        return engine(using).settle(settlements, worker=worker, using=using, now=now)
     with writing(using):
-        verdicts = engine(using).settle(entries, parents=True, worker=worker, using=using, now=now)
-        written = [each for each in entries if each.key in verdicts]
-        tell(
+        verdicts = engine(using).settle(settlements, parents=True, worker=worker, using=using, now=now)
+        written = [each for each in settlements if each.key in verdicts]
+        unblock_children(
             [each.job_id for each in written if each.decision.state is not JobState.SUCCEEDED],
             succeeded=[each.job_id for each in written if each.decision.state is JobState.SUCCEEDED],
             using=using,
             now=now,
         )
-        applied = (each for each in entries if verdicts.get(each.key) is Verdict.APPLIED)
+        applied = (each for each in settlements if verdicts.get(each.key) is Verdict.APPLIED)
         react([each.job_id for each in applied if each.decision.state in GIVEN_UP], using=using, now=now)
     return verdicts
 
 
-def _wake_others(entries: Sequence[Entry], verdicts: Mapping[AttemptKey, Verdict], *, using: str) -> None:
+def _wake_others(
+    settlements: Sequence[Settlement], verdicts: Mapping[AttemptKey, Verdict], *, using: str
+) -> None:
     """Tell idle workers of what was handed back: this one is full, or ends."""
     notify.wake(
         {
-            entry.report.job.queue
-            for entry in entries
-            if entry.decision.hands_back and verdicts.get(entry.key) is Verdict.APPLIED
+            settlement.report.job.queue
+            for settlement in settlements
+            if settlement.decision.hands_back and verdicts.get(settlement.key) is Verdict.APPLIED
         },
         using=using,
     )
@@ -172,80 +174,90 @@ def complete(report: Report, *, worker: str, using: str, now: datetime | None = 
     Waits for the row if somebody else has locked it. Returns whether the fence let it through; if not,
     nothing was written, and the caller must roll back.
     """
-    entry = entry_of(report, unroutable_grace=0.0)
-    completion = engine(using).complete(entry, worker=worker, using=using, now=now)
-    if completion is CompletionResult.OWES:
+    settlement = settlement_of(report, unroutable_grace=0.0)
+    completion = engine(using).complete(settlement, worker=worker, using=using, now=now)
+    if completion is CompletionResult.HAS_CHILDREN:
         with by_primary_key(using):
-            tell([], succeeded=[entry.job_id], using=using, now=now)
+            unblock_children([], succeeded=[settlement.job_id], using=using, now=now)
     return completion is not CompletionResult.REFUSED
 
 
 def _write_or_split(
-    entries: list[Entry], *, worker: str, using: str, now: datetime | None
+    settlements: list[Settlement], *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, Verdict]:
     try:
-        return _write(entries, worker=worker, using=using, now=now)
+        return _write(settlements, worker=worker, using=using, now=now)
     except Exception as error:
         if not refuses_data(error):
             raise
-        if len(entries) > 1:
-            one_by_one = [_write_or_split([entry], worker=worker, using=using, now=now) for entry in entries]
+        if len(settlements) > 1:
+            one_by_one = [
+                _write_or_split([settlement], worker=worker, using=using, now=now)
+                for settlement in settlements
+            ]
             return {key: verdict for each in one_by_one for key, verdict in each.items()}
-        written = _write_failure(_refused(entries[0], error), worker=worker, using=using, now=now)
+        written = _write_failure(_refused(settlements[0], error), worker=worker, using=using, now=now)
         return {key: Verdict.REFUSED if it is Verdict.APPLIED else it for key, it in written.items()}
 
 
 def _write_failure(
-    entry: Entry, *, worker: str, using: str, now: datetime | None
+    settlement: Settlement, *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, Verdict]:
     """Write a refused outcome as a failure; without its history if even that is refused.
 
     A row with the attempt's number, made by hand, must not keep a job running forever.
     """
     try:
-        return _write([entry], worker=worker, using=using, now=now)
+        return _write([settlement], worker=worker, using=using, now=now)
     except Exception as error:
         if not refuses_data(error):
             raise
-        return _write([entry.bare()], worker=worker, using=using, now=now)
+        return _write([settlement.bare()], worker=worker, using=using, now=now)
 
 
-def _refused(entry: Entry, error: Exception) -> Entry:
+def _refused(settlement: Settlement, error: Exception) -> Settlement:
     """Turn an outcome that the database refuses into a failure that it will take."""
     kind = type(error)
-    told = ascii(str(error))[1:1001]
+    text = ascii(str(error))[1:1001]
     info = replace(
         REFUSED.error,
         class_path=f"{kind.__module__}.{kind.__qualname__}",
-        message=f"{REFUSED.error.message}: {told}",
+        message=f"{REFUSED.error.message}: {text}",
     )
-    return entry_of(entry.report._replace(outcome=replace(REFUSED, error=info)), unroutable_grace=0.0)
+    return settlement_of(
+        settlement.report._replace(outcome=replace(REFUSED, error=info)), unroutable_grace=0.0
+    )
 
 
 def _with_unmatched(
     verdicts: dict[AttemptKey, Verdict],
-    entries: list[Entry],
+    settlements: list[Settlement],
     *,
     worker: str,
     using: str,
     now: datetime | None,
 ) -> dict[AttemptKey, Verdict]:
-    rest = [entry for entry in entries if entry.key not in verdicts]
+    rest = [settlement for settlement in settlements if settlement.key not in verdicts]
     return verdicts | _unmatched(rest, worker=worker, using=using, now=now) if rest else verdicts
 
 
 def _unmatched(
-    entries: list[Entry], *, worker: str, using: str, now: datetime | None
+    settlements: list[Settlement], *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, Verdict]:
     """Tell stale reports from rows that were only locked, and from writes that had been applied before.
 
     A report sent before may have been applied by a COMMIT whose reply was lost. That commit may still be
     under way, so its row is locked first; then the attempt's row in the history says it.
     """
-    held = fence.still_held([entry.key for entry in entries], worker, using=using, now=now)
-    verdicts = {entry.key: Verdict.LOCKED if entry.key in held else Verdict.STALE for entry in entries}
+    held = fence.still_held([settlement.key for settlement in settlements], worker, using=using, now=now)
+    verdicts = {
+        settlement.key: Verdict.LOCKED if settlement.key in held else Verdict.STALE
+        for settlement in settlements
+    }
     doubtful = [
-        entry.key for entry in entries if entry.report.sent_before and verdicts[entry.key] is Verdict.STALE
+        settlement.key
+        for settlement in settlements
+        if settlement.report.sent_before and verdicts[settlement.key] is Verdict.STALE
     ]
     if doubtful:
         verdicts |= _applied_before(doubtful, success=Verdict.APPLIED, worker=worker, using=using)
@@ -256,7 +268,7 @@ def _applied_before(
     keys: list[AttemptKey], *, success: Verdict, worker: str, using: str
 ) -> dict[AttemptKey, Verdict]:
     """Return what the history says of attempts; ``success`` is the verdict on a recorded success."""
-    told = {AttemptOutcome.SUCCEEDED.value: success, AttemptOutcome.CANCELLED.value: Verdict.CANCELLED}
+    verdict_of = {AttemptOutcome.SUCCEEDED.value: success, AttemptOutcome.CANCELLED.value: Verdict.CANCELLED}
     job_ids = [key.job_id for key in keys]
     with writing(using):
         jobs = Job.objects.using(using).filter(pk__in=job_ids).order_by("pk")
@@ -268,7 +280,9 @@ def _applied_before(
             .exclude(outcome=AttemptOutcome.ABANDONED.value)
             .values_list("job_id", "number", "outcome")
         )
-        applied = {AttemptKey(job_id, n): told.get(outcome, Verdict.APPLIED) for job_id, n, outcome in rows}
+        applied = {
+            AttemptKey(job_id, n): verdict_of.get(outcome, Verdict.APPLIED) for job_id, n, outcome in rows
+        }
     return {
         key: applied[key]
         if key in applied

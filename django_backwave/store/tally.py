@@ -1,4 +1,4 @@
-"""Writes the tally. One writer at a time holds the gate, and nobody waits for it."""
+"""Writes the tally. One writer at a time locks ``LOCK_ROW``, and nobody waits for it."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,7 +13,7 @@ from django_backwave.models import Tally
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import patience, unlocked, writing
 
-GATE = UUID(int=1)
+LOCK_ROW = UUID(int=1)
 
 #: Seconds to wait for a row that a stranger has locked.
 PATIENCE = 0.5
@@ -27,19 +27,19 @@ MOST = 2**53
 _NUMBERS = ("count", "seconds", "waited")
 
 
-class GateTaken(Exception):
+class TallyLocked(Exception):
     """Another process is writing, so nothing was written."""
 
 
 def add(sums: Sums, *, using: str) -> None:
-    """Add to the fresh minutes, all or nothing. Raises GateTaken."""
-    with _gate(using):
+    """Add to the fresh minutes, all or nothing. Raises TallyLocked."""
+    with _locked(using):
         rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, Span.EVER)).readable()
         _add(Span.FRESH, bounded(sums, rows.values_list("name", "queue", "error").distinct()), using)
 
 
 def add_copies(queue: str, *, same: int, different: int, using: str) -> None:
-    """Count the copies of a broker queue. It needs no gate, because no roll-up moves these rows."""
+    """Count the copies of a broker queue. It needs no lock, because no roll-up moves these rows."""
     counts = {SAME: same, DIFFERENT: different}
     sums: Sums = {Kind(0, queue, "", content): [count, 0, 0] for content, count in counts.items() if count}
     with writing(using):
@@ -47,7 +47,7 @@ def add_copies(queue: str, *, same: int, different: int, using: str) -> None:
 
 
 def roll_up(*, using: str) -> None:
-    """Move finished minutes into the longer spans, and delete old rows. Raises GateTaken.
+    """Move finished minutes into the longer spans, and delete old rows. Raises TallyLocked.
 
     So a total changes once a minute and not with each write, which matters while a backup holds old versions.
     """
@@ -55,7 +55,7 @@ def roll_up(*, using: str) -> None:
     finished = rows.filter(span=Span.FRESH).exclude(minute=minute).readable()
     if not finished.exists():
         return
-    with _gate(using):
+    with _locked(using):
         moved = list(finished.values_list("pk", *Kind._fields, *_NUMBERS)[:SLICE])
         for span in (Span.MINUTE, Span.HOUR, Span.EVER):
             _add(span, summed((Kind(*row[1:-3]).within(span), row[-3:]) for row in moved), using)
@@ -69,13 +69,13 @@ def roll_up(*, using: str) -> None:
 
 
 @contextmanager
-def _gate(using: str) -> Iterator[None]:
-    gate = Tally.objects.using(using).filter(pk=GATE)
+def _locked(using: str) -> Iterator[None]:
+    gate = Tally.objects.using(using).filter(pk=LOCK_ROW)
     if not gate.exists():
-        gate.bulk_create([Tally(id=GATE, span=Span.GATE)], ignore_conflicts=True)
+        gate.bulk_create([Tally(id=LOCK_ROW, span=Span.LOCK)], ignore_conflicts=True)
     with writing(using), patience(PATIENCE, using):
         if not unlocked(gate, using=using).values_list("pk"):
-            raise GateTaken
+            raise TallyLocked
         yield
 
 

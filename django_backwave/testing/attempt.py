@@ -93,7 +93,7 @@ class Attempt(Execution):
 
     def _begin(self) -> None:
         moving = clock.current()
-        self._began_at = None if moving is None else moving.tell(self.using)
+        self._began_at = None if moving is None else moving.utc_now(self.using)
         super()._begin()
 
     def _in_transaction(self) -> bool:
@@ -127,18 +127,18 @@ class Attempt(Execution):
 
     def _learn(self, renewal: Renewal) -> None:
         if renewal is Renewal.CANCEL_REQUESTED:
-            self.tell(StopReason.CANCEL)
+            self.request_stop(StopReason.CANCEL)
         elif renewal is Renewal.LOST:
-            self.tell(StopReason.LEASE_LOST)
+            self.request_stop(StopReason.LEASE_LOST)
         timeout = self.job.timeout_seconds
         if timeout is not None and self._ran_for() >= timeout:
-            self.tell(StopReason.TIMEOUT)
+            self.request_stop(StopReason.TIMEOUT)
 
     def _ran_for(self) -> float:
         moving = clock.current()
         if moving is None or self._began_at is None:
             return 0.0
-        return (moving.tell(self.using) - self._began_at).total_seconds()
+        return (moving.utc_now(self.using) - self._began_at).total_seconds()
 
     @property
     def _lease(self) -> float:

@@ -42,11 +42,11 @@ def run_schedules(
     using, made = jobs_database(), list[JobResult]()
     with ExitStack() as stack:
         moving = clock.current() or stack.enter_context(clock.virtual_clock())
-        end = end_of(until, moving.tell(using))
+        end = end_of(until, moving.utc_now(using))
         ids = [find(each.id if isinstance(each, Schedule) else each).row.id for each in schedules]
         timetable = Timetable(declared(), only=ids, random=lambda: 0.0, using=using)
         while True:
-            look, now = timetable.look(), moving.tell(using)
+            look, now = timetable.look(), moving.utc_now(using)
             made += _new_jobs(look)
             if look.rest == 0:
                 continue
@@ -69,5 +69,5 @@ def _new_jobs(look: Look) -> Iterator[JobResult]:
         if landed.admission is Admission.NEW:
             backend = backend_for(task_of(job.name), job.queue)
             result = backend.get_result(str(job.id))
-            backend.tell_enqueued([result])
+            backend.signal_enqueued([result])
             yield result

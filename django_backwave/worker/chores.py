@@ -49,7 +49,7 @@ class Chores:
         late = expire.expire_waiting(using=worker.using)
         worker.reporter.jobs_expired(late)
         swept = self._latches.sweep(using=worker.using)
-        if swept.told:
+        if swept.unblocked:
             worker.feed(Woken(clock.monotonic(), None))  # at once, or a drain could end first
         return swept.more or expire.SLICE in (len(leases), len(late))
 

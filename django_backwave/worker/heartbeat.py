@@ -76,7 +76,7 @@ class Heartbeat:
         self._beat_at = -math.inf
         self._wake.set()
 
-    def progress_told(self) -> None:
+    def beat_soon(self) -> None:
         """Beat soon, because a handler has told its progress. Never waits."""
         if not self._news:
             self._news = True
@@ -119,7 +119,7 @@ class Heartbeat:
         worker = self._worker
         self._beat_at = clock.monotonic()
         self._news = False  # what is told from here on is for the next beat
-        told = worker.told()
+        progress = worker.unwritten_progress()
         self.connection = connections[worker.using]
         try:
             with self._write_lock():
@@ -128,17 +128,17 @@ class Heartbeat:
                     worker.beating(),
                     worker=worker.name,
                     lease=worker.options.lease,
-                    progress={key: text for key, (_, text) in told.items()},
+                    progress={key: text for key, (_, text) in progress.items()},
                     using=worker.using,
                 )
             self._met_lock = Renewal.UNKNOWN in renewals.values()
-            if worker.wrote(told, renewals):
+            if worker.wrote(progress, renewals):
                 self._news = True
             worker.feed(Renewed(clock.monotonic(), renewals, sent_at))
             self._read_pauses()
             self._announce()
         except Exception as error:
-            if told:
+            if progress:
                 self._news = True
             trouble.met(error, worker.using)
             drop_connection(worker.using)

@@ -89,7 +89,7 @@ class Lanes:
         for (queue, limit), group in groupby(sorted(found), lambda each: (each[0], limit_of(each[1]))):
             if limit not in self._claimers[queue]:
                 self._claimers[queue][limit] = LimitClaimer(queue, limit, self._setup)
-            self._claimers[queue][limit].ring.add(lane for _, lane in group)
+            self._claimers[queue][limit].rotation.add(lane for _, lane in group)
 
     def claim(self, request: ClaimRequest, *, now: datetime | None = None) -> ClaimResult:
         """Start jobs from a queue's lanes, limit after limit."""
@@ -120,7 +120,7 @@ class Lanes:
         result = claimer.claim(request, using=self._using, now=now)
         if claimer.missing & self.declared.keys():  # somebody has deleted a row
             self._is_declared = False
-        if not claimer.ring:
+        if not claimer.rotation:
             del claimers[limit]
         elif result.jobs:  # else it keeps its turn, because other limits' lanes may wait at the same gate
             claimers[limit] = claimers.pop(limit)

@@ -19,9 +19,9 @@ from django.db import DatabaseError, connections
 from django_backwave.audience import (
     GivenUp,
     given_up,
+    reporting_attempt,
     starts_are_heard,
     successes_are_heard,
-    telling_of_attempts,
 )
 from django_backwave.core.outcome import (
     Decision,
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 logger = get_logger("worker")
 
 #: The longest queue. Starts and successes, the most frequent items, are dropped at half of it.
-MOST_UNTOLD = 20_000
+MOST_QUEUED = 20_000
 
 #: While more waits than this no exceptions are kept, because each holds all that its handler had loaded:
 #: failures are told without a traceback, and the history has it.
@@ -70,10 +70,10 @@ class Reporter:
     def __init__(self, *, before: Callable[[], None] = lambda: None) -> None:
         self._before = before
         self._queue: queue.SimpleQueue[Item | None] = queue.SimpleQueue()
-        self._untold = 0  # what was left out since the last time that this was told of
+        self._dropped = 0  # what was left out since the last time that this was told of
         self.hears_starts: bool | None = None  # not known: ask at each
         self._busy_since: float | None = None
-        self._told_of: float | None = None
+        self._logged_hang: float | None = None
         self.thread = threading.Thread(target=self._serve, name="backwave-reporter", daemon=True)
 
     def start(self) -> None:
@@ -101,12 +101,12 @@ class Reporter:
             if usual and not heard:  # as most ends are: there is no signal to send, and nothing to decide
                 execution.error = None
                 if logged:
-                    self._put(partial(_tell_success, execution), execution.context, usual=True)
+                    self._put(partial(_report_success, execution), execution.context, usual=True)
                 continue
             if self._queue.qsize() > MOST_ERRORS:
                 execution.error = None
-            tell = partial(_tell_end, execution, report, verdict, grace)
-            self._put(tell, execution.context, usual=usual)
+            call = partial(_report_end, execution, report, verdict, grace)
+            self._put(call, execution.context, usual=usual)
 
     def listen(self) -> None:
         """Check once for a whole claim whether ``task_started`` has a receiver."""
@@ -121,17 +121,17 @@ class Reporter:
     def leases_expired(self, leases: list[ExpiredLease]) -> None:
         """Report lapsed leases."""
         if leases:
-            self._put(partial(_tell_expired, leases))
+            self._put(partial(_report_expired_leases, leases))
 
     def jobs_expired(self, jobs: list[ExpiredJob]) -> None:
         """Report jobs that have not started in time."""
         if jobs:
-            self._put(lambda _: _log_late(jobs))
+            self._put(lambda _: _log_expired_jobs(jobs))
 
     def scheduled(self, dealt: list[Dealt]) -> None:
         """Report what came of schedules' occurrences."""
         if dealt:
-            self._put(partial(_tell_scheduled, dealt), usual=True)
+            self._put(partial(_report_scheduled, dealt), usual=True)
 
     def overdue(self, execution: Execution) -> None:
         """Report a handler that ignores its time-out."""
@@ -141,69 +141,69 @@ class Reporter:
         """Report a handler that has ended after it was reported as timed out."""
         self._put(lambda _: _log_too_late(execution, report))
 
-    def tell_if_hanging(self) -> None:
+    def log_if_hanging(self) -> None:
         """Log once that a receiver or log handler hangs. This never blocks."""
         since = self._busy_since
-        if since is not None and clock.monotonic() - since > HANGING and since != self._told_of:
-            self._told_of = since
+        if since is not None and clock.monotonic() - since > HANGING and since != self._logged_hang:
+            self._logged_hang = since
             line = "action=notify_stuck: a receiver of a signal, or a log handler, does not return; log lines"
             line += " and signals about jobs are delayed, but jobs keep running"
             threading.Thread(target=logger.error, args=[line], daemon=True).start()
 
     def _put(
         self,
-        tell: Callable[[Signaller], None],
+        call: Callable[[Signaller], None],
         context: contextvars.Context | None = None,
         *,
         usual: bool = False,
     ) -> None:
         """Queue a call, or drop it if the queue is full."""
-        if self._queue.qsize() >= (MOST_UNTOLD // 2 if usual else MOST_UNTOLD):
-            self._untold += 1
+        if self._queue.qsize() >= (MOST_QUEUED // 2 if usual else MOST_QUEUED):
+            self._dropped += 1
         else:
-            self._queue.put((tell, context))
+            self._queue.put((call, context))
 
     def _serve(self) -> None:
         signaller = Signaller()
         base = contextvars.copy_context()
         try:
             while (item := self._queue.get()) is not None:
-                tell, context = item
+                call, context = item
                 self._busy_since = clock.monotonic()
                 try:
                     self._before()
-                    (base.copy() if context is None else context).run(tell, signaller)
+                    (base.copy() if context is None else context).run(call, signaller)
                 except DatabaseError as error:
                     logger.warning("action=notify_failed error=%s: a signal is lost", type(error).__name__)
                 except BaseException:  # SystemExit would end the thread, and with it the worker
                     logger.exception("action=notify_failed")
                 self._busy_since = None
-                self._tell_of_untold()
+                self._log_dropped()
         finally:
             connections.close_all()
 
-    def _tell_of_untold(self) -> None:
+    def _log_dropped(self) -> None:
         """Return how much was left out, once there is room again."""
-        if self._untold and self._queue.qsize() < MOST_UNTOLD // 4:
-            untold, self._untold = self._untold, 0
+        if self._dropped and self._queue.qsize() < MOST_QUEUED // 4:
+            dropped, self._dropped = self._dropped, 0
             logger.warning(
                 "action=notify_behind untold=%s: log lines and signals were dropped, because a signal "
                 "receiver or log handler is too slow",
-                untold,
+                dropped,
             )
 
 
-def _tell_success(execution: Execution, _: Signaller) -> None:
-    telling_of_attempts.set(True)
+def _report_success(execution: Execution, _: Signaller) -> None:
+    reporting_attempt.set(True)
     _log_attempt(execution, logging.INFO, _SUCCEEDED)
 
 
-def _tell_end(
+def _report_end(
     execution: Execution, report: Report, verdict: Verdict, grace: float, signaller: Signaller
 ) -> None:
     report = report.as_written(verdict)
     decision = decide(report.outcome, report.job, jitter=report.jitter, unroutable_grace=grace)
-    telling_of_attempts.set(True)  # the context is a copy for this call alone
+    reporting_attempt.set(True)  # the context is a copy for this call alone
     if execution.error is not None:
         forget_variables(execution.error)
     if decision.state in GIVEN_UP and verdict in (Verdict.APPLIED, Verdict.REFUSED):
@@ -224,19 +224,19 @@ def _tell_end(
         execution.error = None  # its traceback holds all that the handler held
 
 
-def _tell_expired(leases: list[ExpiredLease], signaller: Signaller) -> None:
-    telling_of_attempts.set(True)
+def _report_expired_leases(leases: list[ExpiredLease], signaller: Signaller) -> None:
+    reporting_attempt.set(True)
     for lease in leases:
         if lease.state in GIVEN_UP:
             cause = "its worker died or froze, and the lease ran out"
             job = GivenUp(id=str(lease.key.job_id), name=lease.name, outcome="abandoned", cause=cause)
             given_up.send_robust(None, job=job)
-    _log_expired(leases)
+    _log_expired_leases(leases)
     for lease in leases:
         signaller.abandoned(lease)
 
 
-def _tell_scheduled(dealt: list[Dealt], signaller: Signaller) -> None:
+def _report_scheduled(dealt: list[Dealt], signaller: Signaller) -> None:
     for schedule_id, occurrence, job, landed in dealt:
         values = schedule_id, occurrence.isoformat(), landed.job_id
         if landed.job_id == job.id:
@@ -250,16 +250,16 @@ def _tell_scheduled(dealt: list[Dealt], signaller: Signaller) -> None:
 def _log_end(execution: Execution, report: Report, verdict: Verdict, decision: Decision) -> None:
     job, outcome = report.job, report.outcome
     level, note = logging.INFO, ""
-    word: str = decision.outcome.value
+    outcome_name: str = decision.outcome.value
     error = None
     if verdict is Verdict.STALE:
         # The fence at work, no fault: another attempt holds the job, or it has ended.
-        word, note = "stale", f" refused={decision.outcome.value}"
+        outcome_name, note = "stale", f" refused={decision.outcome.value}"
     elif verdict is Verdict.CANCELLED:
-        word = AttemptOutcome.CANCELLED.value
+        outcome_name = AttemptOutcome.CANCELLED.value
     elif verdict is Verdict.LANDED:
         # A callback failed after COMMIT, or the reply to COMMIT was lost.
-        word, note, error = _SUCCEEDED, " note=error_after_commit", execution.error
+        outcome_name, note, error = _SUCCEEDED, " note=error_after_commit", execution.error
         level = logging.WARNING
     elif isinstance(outcome, Failed | TimedOut | InDoubt):
         dead = decision.state is JobState.DEAD_LETTERED
@@ -273,11 +273,11 @@ def _log_end(execution: Execution, report: Report, verdict: Verdict, decision: D
         note = f" next={'quarantined' if quarantined else 'released'} cause={quoted(outcome.reason)}"
     elif isinstance(outcome, Snoozed):
         note = f" next={_next(decision.due_in, dead=False)}"
-    _log_attempt(execution, level, word, note, error)
+    _log_attempt(execution, level, outcome_name, note, error)
 
 
 def _log_attempt(
-    execution: Execution, level: int, word: str, note: str = "", error: BaseException | None = None
+    execution: Execution, level: int, outcome_name: str, note: str = "", error: BaseException | None = None
 ) -> None:
     job = execution.job
     logger.log(
@@ -287,7 +287,7 @@ def _log_attempt(
         job.name,
         job.queue,
         job.attempt,
-        word,
+        outcome_name,
         execution.seconds,
         note,
         exc_info=error,
@@ -296,7 +296,7 @@ def _log_attempt(
 
 def _log_overdue(execution: Execution) -> None:
     job = execution.job
-    telling_of_attempts.set(True)
+    reporting_attempt.set(True)
     logger.error(
         "action=handler_overdue job=%s name=%s attempt=%s timeout=%s: the handler ignored its time-out; it "
         "keeps its slot, and a retry may overlap it",
@@ -320,7 +320,7 @@ def _log_too_late(execution: Execution, report: Report) -> None:
     execution.error = None
 
 
-def _log_late(jobs: list[ExpiredJob]) -> None:
+def _log_expired_jobs(jobs: list[ExpiredJob]) -> None:
     for job in jobs:
         logger.warning("action=job_expired job=%s name=%s next=cancelled", job.job_id, job.name)
 
@@ -329,7 +329,7 @@ def _next(due_in: float | None, dead: bool) -> str:
     return "dead-lettered" if dead or due_in is None else f'"in {due_in:.1f} s"'
 
 
-def _log_expired(leases: list[ExpiredLease]) -> None:
+def _log_expired_leases(leases: list[ExpiredLease]) -> None:
     for lease in leases:
         dead = lease.state is JobState.DEAD_LETTERED
         logger.log(

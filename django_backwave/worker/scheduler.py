@@ -115,7 +115,7 @@ class Scheduler:
             self._backoff = min(max(1.0, 2 * self._backoff), LONGEST_REST)
             return self._backoff
         self._backoff = 0.0
-        self._tell(look)
+        self._report(look)
         self._close(own=look.rest is None)
         return LONGEST_REST if look.rest is None else min(look.rest, LOOK_EVERY)
 
@@ -141,7 +141,7 @@ class Scheduler:
             yield
         self._worker.exited.wait(self._throttle.rest())
 
-    def _tell(self, look: Look) -> None:
+    def _report(self, look: Look) -> None:
         worker = self._worker
         for queue in {each.job.queue for each in look.dealt}:
             worker.poller.put(Woken(clock.monotonic(), queue))

@@ -18,8 +18,8 @@ from django_backwave.core.states import AttemptOutcome
 from django_backwave.core.tally import UNTIMED, Kind, Sums, error_in
 from django_backwave.store import tally
 from django_backwave.store.database.errors import one_line, refuses_data
-from django_backwave.store.entries import entry_of
 from django_backwave.store.expire import ExpiredLease
+from django_backwave.store.settlements import settlement_of
 from django_backwave.worker import clock
 from django_backwave.worker.database.connections import drop_connection
 from django_backwave.worker.database.sessions import own_connection
@@ -116,7 +116,7 @@ class TallyWriter:
             unwritten = {}
             with self._write_lock.held():
                 tally.roll_up(using=self._using)
-        except tally.GateTaken:
+        except tally.TallyLocked:
             return bool(unwritten)
         except Exception as error:
             # A commit without an answer is not repeated, so nothing counts twice.
@@ -161,6 +161,6 @@ def _recorded(report: Report, verdict: Verdict, grace: float) -> tuple[str, str]
             return _SUCCESS
         case Verdict.CANCELLED:
             return _CANCEL
-    entry = entry_of(report.as_written(verdict), unroutable_grace=grace)
-    counts = entry.recorded or entry.decision.state.is_terminal
-    return (entry.decision.outcome.value, error_in(entry.decision)) if counts else None
+    settlement = settlement_of(report.as_written(verdict), unroutable_grace=grace)
+    counts = settlement.recorded or settlement.decision.state.is_terminal
+    return (settlement.decision.outcome.value, error_in(settlement.decision)) if counts else None

@@ -132,7 +132,7 @@ def test_a_handler_goes_on_without_a_reason_to_stop():
 def test_a_handler_that_must_stop_is_stopped(reason):
     """`except Exception` in the handler does not swallow it."""
     here = context()
-    here._switch.tell(reason)
+    here._switch.request_stop(reason)
 
     with pytest.raises(Stopped) as caught:
         here.raise_if_stopped()
@@ -171,7 +171,7 @@ def test_a_renewed_lease_revives_after_a_local_expiry():
 
 def test_a_lease_that_was_told_to_be_lost_stays_lost():
     stop = switch(Clock())
-    stop.tell(StopReason.LEASE_LOST)
+    stop.request_stop(StopReason.LEASE_LOST)
 
     stop.extend(10_000.0)
 
@@ -183,7 +183,7 @@ def test_a_lease_that_has_ended_with_the_success_is_never_lost():
     """Nor if a heartbeat has found the row ended before the worker knew why."""
     clock = Clock()
     stop = switch(clock)
-    stop.tell(StopReason.LEASE_LOST)
+    stop.request_stop(StopReason.LEASE_LOST)
 
     stop.complete()
 
@@ -196,10 +196,10 @@ def test_the_most_important_reason_is_given():
     """A lost lease before a cancel, a cancel before a shutdown; a cancel is known in any case."""
     stop = switch(Clock())
 
-    stop.tell(StopReason.SHUTDOWN)
+    stop.request_stop(StopReason.SHUTDOWN)
     assert stop.reason is StopReason.SHUTDOWN
-    stop.tell(StopReason.CANCEL)
+    stop.request_stop(StopReason.CANCEL)
     assert stop.reason is StopReason.CANCEL
-    stop.tell(StopReason.LEASE_LOST)
+    stop.request_stop(StopReason.LEASE_LOST)
     assert stop.reason is StopReason.LEASE_LOST
     assert stop.cancel_requested

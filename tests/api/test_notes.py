@@ -78,7 +78,7 @@ def test_a_tag_reads_as_it_is_typed(word):
 
 def test_the_newest_progress_wins_and_is_news_until_it_was_written():
     hints = []
-    notes = Notes(told=lambda: hints.append(notes.news.done))
+    notes = Notes(on_progress=lambda: hints.append(notes.news.done))
     told = context(notes=notes)
 
     told.progress(1, 10)

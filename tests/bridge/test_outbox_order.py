@@ -136,7 +136,7 @@ def test_a_direct_enqueue_takes_its_place_whatever_the_databases_clocks_say(skew
     def arguments():
         return [each.payload["args"] for each in Job.objects.using("other")]
 
-    with store_clock.told_by(tell):
+    with store_clock.virtual(tell):
         first = price.enqueue(1)
         seconds += 1
         direct.enqueue(2)

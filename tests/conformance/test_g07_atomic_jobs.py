@@ -10,7 +10,7 @@ from django.db import connection
 from django_backwave.core.outcome import Succeeded
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store.atomic import Gate, LeaseGone, completing
+from django_backwave.store.atomic import CompletionState, LeaseGone, completing
 from django_backwave.store.expire import expire
 from tests.app.models import Entry
 from tests.factories import (
@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.guarantee("G7"), pytest.mark.django_db(transaction=Tru
 
 def complete(job, during=lambda: None, *, worker_name=WORKER, now=NOW):
     """Run an atomic job that writes an entry, and what comes `during` it."""
-    gate = Gate()
+    gate = CompletionState()
     success = Succeeded('"done"')
     with completing(
         gate, job, worker=worker_name, report=lambda: report(job, success), using="default", now=now

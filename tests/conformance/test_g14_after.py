@@ -11,7 +11,7 @@ from django_backwave.models import Job, Latch
 from django_backwave.store.claim_types import ClaimRequest
 from django_backwave.store.enqueue import insert_children
 from django_backwave.store.heartbeat import renew
-from django_backwave.store.latches import shut, tell
+from django_backwave.store.latches import shut, unblock
 from django_backwave.store.settle import settle_and_claim
 from django_backwave.testing import run_jobs
 from tests.factories import FAILED, NOW, STRANGER, WORKER, new_job, report, second_connection, send
@@ -159,7 +159,7 @@ def test_an_open_enqueue_does_not_lock_a_running_parent(monkeypatch, just_claime
 
 @pytest.mark.needs("row_locks")
 def test_a_locked_child_delays_no_outcome_and_no_other_debt():
-    child, other = one(many(tell.SLICE + 50)), one()
+    child, other = one(many(unblock.SLICE + 50)), one()
     others_child = one(other, if_failed="run_anyway")
 
     with locked(Job.objects.get(pk=child.id)):
@@ -178,7 +178,7 @@ def test_a_locked_child_delays_no_outcome_and_no_other_debt():
 @pytest.mark.needs("row_locks")
 def test_locked_children_hide_no_others():
     parent = one()
-    children = many(tell.SLICE + 2, parent)
+    children = many(unblock.SLICE + 2, parent)
 
     with locked(*Job.objects.filter(pk__in=[each.id for each in children[:-1]])):
         finish(parent)

@@ -26,8 +26,8 @@ from django_backwave.core.protocol import (
     Scanned,
     Settle,
     Start,
+    StopHandler,
     StopReason,
-    Tell,
     Tick,
     Verdict,
     Withdrawn,
@@ -506,7 +506,7 @@ def test_a_cancel_is_told_to_the_handler():
     [job] = bench.running()
 
     commands = bench.renewed({job: Renewal.CANCEL_REQUESTED})
-    assert of_kind(commands, Tell) == [Tell(job.key, StopReason.CANCEL)]
+    assert of_kind(commands, StopHandler) == [StopHandler(job.key, StopReason.CANCEL)]
     assert len(of_kind(commands, Extend)) == 1
 
 
@@ -516,7 +516,7 @@ def test_a_lost_lease_is_told_and_renewed_no_more():
     job, other = bench.running(2)
 
     commands = bench.renewed({job: Renewal.LOST, other: Renewal.RENEWED})
-    assert of_kind(commands, Tell) == [Tell(job.key, StopReason.LEASE_LOST)]
+    assert of_kind(commands, StopHandler) == [StopHandler(job.key, StopReason.LEASE_LOST)]
     assert bench.driver.beating() == [other.key]
 
 
@@ -544,9 +544,9 @@ def test_a_lease_that_is_over_by_the_own_clock_is_told_once():
     """G10: the database is out of reach, and nobody else can tell it. A late renewal still counts."""
     bench = Bench(lease=30.0)
     [job] = bench.running()
-    assert bench.until(Tell, within=60.0) == Tell(job.key, StopReason.LEASE_LOST)
+    assert bench.until(StopHandler, within=60.0) == StopHandler(job.key, StopReason.LEASE_LOST)
     assert bench.now == START + 30
-    assert of_kind(bench.tick(1), Tell) == []
+    assert of_kind(bench.tick(1), StopHandler) == []
     assert bench.driver.beating() == [job.key]
 
     assert of_kind(bench.renewed({job: Renewal.RENEWED}), Extend) == [Extend(job.key, bench.now + 30)]
@@ -566,7 +566,7 @@ def test_a_renewal_of_what_has_ended_meanwhile_is_ignored():
     bench.finished(job)
     bench.settled()
 
-    assert of_kind(bench.renewed({job: Renewal.LOST}), Tell) == []
+    assert of_kind(bench.renewed({job: Renewal.LOST}), StopHandler) == []
 
 
 @pytest.mark.parametrize(
@@ -720,9 +720,9 @@ def test_handlers_are_told_when_the_time_to_finish_is_up():
     first, second = bench.running(2)
     bench.stop()
 
-    assert bench.until(Tell, within=10.0) == Tell(first.key, StopReason.SHUTDOWN)
+    assert bench.until(StopHandler, within=10.0) == StopHandler(first.key, StopReason.SHUTDOWN)
     assert bench.now == START + 10.0
-    assert of_kind(bench.tick(1), Tell) == [], "once is enough"
+    assert of_kind(bench.tick(1), StopHandler) == [], "once is enough"
     bench.finished(first, second)
     assert bench.settled() == [Exit(())]
 
@@ -732,7 +732,7 @@ def test_who_has_not_stopped_after_three_seconds_more_is_left_behind():
     bench = Bench(shutdown_timeout=10.0)
     stopped, stuck = bench.running(2)
     bench.stop()
-    bench.until(Tell, within=10.0)
+    bench.until(StopHandler, within=10.0)
     bench.finished(stopped)
     bench.settled()
 

@@ -54,11 +54,11 @@ from django_backwave.core.protocol import (
     Settle,
     Settled,
     Start,
+    StopHandler,
     StopReason,
     StopRequested,
     StoreCommand,
     Stuck,
-    Tell,
     Tick,
     Verdict,
     Withdraw,
@@ -404,7 +404,7 @@ class World(RuleBasedStateMachine):
 
         commands = self.feed(Renewed(self.now, answers, self.now - 0.001))
 
-        told = {(each.key, each.reason) for each in commands if isinstance(each, Tell)}
+        told = {(each.key, each.reason) for each in commands if isinstance(each, StopHandler)}
         assert {(key, StopReason.LEASE_LOST) for key in lost} <= told
         assert {(key, StopReason.CANCEL) for key in cancelled} <= told
         assert renewed == {each.key for each in commands if isinstance(each, Extend)}
@@ -438,7 +438,7 @@ class World(RuleBasedStateMachine):
         self.events += not isinstance(event, Tick)
         commands = self.driver.step(event)
         if self.exited:  # a heartbeat may still come back, to handlers that were left behind
-            assert all(isinstance(command, Tell | Extend) for command in commands)
+            assert all(isinstance(command, StopHandler | Extend) for command in commands)
         for command in commands:
             self.check(command, event)
         return commands
@@ -449,14 +449,14 @@ class World(RuleBasedStateMachine):
                 self.check_start(job)
             case Withdraw(keys):
                 self.withdraw(keys, event)
-            case Tell(key, StopReason.SHUTDOWN):
+            case StopHandler(key, StopReason.SHUTDOWN):
                 assert key in self.code_running
                 self.told_to_stop.add(key)
-            case Tell(key, StopReason.TIMEOUT):
+            case StopHandler(key, StopReason.TIMEOUT):
                 assert key in self.running.keys() - self.timed_out.keys() - self.told_to_stop, "told once"
                 assert self.time_outs[key] <= self.now
                 self.timed_out[key] = self.now
-            case Tell(key) | Extend(key):
+            case StopHandler(key) | Extend(key):
                 assert key in self.code_running | self.ended.keys()
             case Overdue(made):
                 key = made.job.key

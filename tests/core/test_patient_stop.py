@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from django_backwave.core.protocol import Claim, Exit, Scan, StopReason, StopRequested, Tell
+from django_backwave.core.protocol import Claim, Exit, Scan, StopHandler, StopReason, StopRequested
 from tests.core.bench import Bench, of_kind
 
 
@@ -15,7 +15,7 @@ def test_it_waits_for_however_long_its_handlers_take():
     bench.now += 3600
     commands += bench.tick()
     assert [each for kind in (Claim, Scan, Exit) for each in of_kind(commands, kind)] == []
-    assert Tell(job.key, StopReason.SHUTDOWN) not in commands
+    assert StopHandler(job.key, StopReason.SHUTDOWN) not in commands
 
     bench.finished(job)
     assert of_kind(bench.settled(), Exit) == [Exit(())]
@@ -29,4 +29,4 @@ def test_a_stop_after_it_has_its_time_to_stop():
 
     bench.stop()
     bench.now += 5.0
-    assert Tell(job.key, StopReason.SHUTDOWN) in bench.tick()
+    assert StopHandler(job.key, StopReason.SHUTDOWN) in bench.tick()

@@ -23,8 +23,8 @@ from django_backwave.core.protocol import (
     Scan,
     Settle,
     Start,
+    StopHandler,
     StopReason,
-    Tell,
     Withdraw,
     Withdrawn,
 )
@@ -570,8 +570,8 @@ def test_a_cancel_and_the_loss_of_a_lease_reach_what_waits():
 
     commands = bench.renewed({jobs[8]: Renewal.CANCEL_REQUESTED, jobs[9]: Renewal.LOST})
 
-    assert Tell(jobs[8].key, StopReason.CANCEL) in commands
-    assert Tell(jobs[9].key, StopReason.LEASE_LOST) in commands
+    assert StopHandler(jobs[8].key, StopReason.CANCEL) in commands
+    assert StopHandler(jobs[9].key, StopReason.LEASE_LOST) in commands
     assert jobs[9].key not in bench.driver.beating()
 
 
@@ -633,11 +633,11 @@ def test_nothing_but_what_was_given_up_on_leaves_a_worker_idle():
     holding.began(one.job.key, 5.0, START)
 
     [told] = holding.time_outs(START + 5, stopping=False, random=float)
-    assert told == Tell(one.job.key, StopReason.TIMEOUT)
+    assert told == StopHandler(one.job.key, StopReason.TIMEOUT)
     assert holding.time_outs(START + 6, stopping=False, random=float) == []
     overdue, lost = holding.time_outs(holding.next_alarm(stopping=True), stopping=True, random=float)
 
-    assert (overdue.report.job, lost) == (one.job, Tell(one.job.key, StopReason.LEASE_LOST))
+    assert (overdue.report.job, lost) == (one.job, StopHandler(one.job.key, StopReason.LEASE_LOST))
     assert not holding.idle
     holding.sending([one])
     del holding.settling[one.job.key]
@@ -651,7 +651,7 @@ def test_a_lease_that_is_over_is_told_once_and_first_of_those_that_end_first():
     assert holding.next_lapse() == START + 1
     assert holding.lapsed(START) == []
 
-    assert holding.lapsed(START + 1) == [Tell(first.job.key, StopReason.LEASE_LOST)]
+    assert holding.lapsed(START + 1) == [StopHandler(first.job.key, StopReason.LEASE_LOST)]
     assert holding.lapsed(START + 2) == []
     assert holding.next_lapse() == START + 60
     second.lost = True
@@ -667,7 +667,7 @@ def test_leases_that_are_renewed_are_looked_at_again_when_the_earlier_end_has_co
 
     assert holding.lapsed(START + 60) == []
     assert holding.next_lapse() == START + 80
-    assert holding.lapsed(START + 80) == [Tell(one.job.key, StopReason.LEASE_LOST)]
+    assert holding.lapsed(START + 80) == [StopHandler(one.job.key, StopReason.LEASE_LOST)]
 
 
 def test_an_attempt_that_has_ended_alarms_nobody():

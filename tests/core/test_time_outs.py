@@ -20,9 +20,9 @@ from django_backwave.core.protocol import (
     Scan,
     Settle,
     Start,
+    StopHandler,
     StopReason,
     Stuck,
-    Tell,
     Verdict,
 )
 from tests.core.bench import Bench, of_kind, only, report
@@ -34,7 +34,7 @@ def begun(bench, count=1, timeout=TIMEOUT, **changes):
     """Start jobs whose handlers have begun, with a time-out."""
     jobs = bench.running(count, **changes)
     for job in jobs:
-        assert of_kind(bench.feed(Began(bench.now, job.key, timeout)), Tell) == []
+        assert of_kind(bench.feed(Began(bench.now, job.key, timeout)), StopHandler) == []
     return jobs
 
 
@@ -64,9 +64,9 @@ def test_a_handler_is_told_once_when_its_time_is_over():
     bench = Bench()
     [job] = begun(bench)
 
-    assert of_kind(bench.tick(TIMEOUT - 0.001), Tell) == []
-    assert of_kind(bench.tick(0.001), Tell) == [Tell(job.key, StopReason.TIMEOUT)]
-    assert of_kind(bench.tick(1), Tell) == []
+    assert of_kind(bench.tick(TIMEOUT - 0.001), StopHandler) == []
+    assert of_kind(bench.tick(0.001), StopHandler) == [StopHandler(job.key, StopReason.TIMEOUT)]
+    assert of_kind(bench.tick(1), StopHandler) == []
 
 
 def test_the_worker_wakes_up_for_it():
@@ -74,7 +74,7 @@ def test_the_worker_wakes_up_for_it():
     [job] = begun(bench)
     began_at = bench.now
 
-    assert bench.until(Tell, within=60) == Tell(job.key, StopReason.TIMEOUT)
+    assert bench.until(StopHandler, within=60) == StopHandler(job.key, StopReason.TIMEOUT)
     assert bench.now == began_at + TIMEOUT
     bench.until(Overdue, within=60)
     assert bench.now == began_at + TIMEOUT + TIMEOUT_GRACE
@@ -88,7 +88,7 @@ def test_a_database_in_trouble_keeps_no_time_out_waiting():
     bench.failed(Claim)
 
     assert bench.driver.wake_at(bench.now) < bench.driver._quiet_until
-    assert bench.until(Tell, within=0.2).key == job.key
+    assert bench.until(StopHandler, within=0.2).key == job.key
 
 
 def test_the_time_counts_from_the_begin_and_not_from_the_claim():
@@ -99,7 +99,7 @@ def test_the_time_counts_from_the_begin_and_not_from_the_claim():
 
     bench.feed(Began(bench.now, job.key, TIMEOUT))
 
-    assert bench.until(Tell, within=60).key == job.key
+    assert bench.until(StopHandler, within=60).key == job.key
 
 
 def test_without_a_time_out_nothing_is_told():
@@ -107,7 +107,7 @@ def test_without_a_time_out_nothing_is_told():
     bench.running()
 
     bench.renewed({})
-    assert of_kind(bench.tick(50), Tell | Overdue) == []
+    assert of_kind(bench.tick(50), StopHandler | Overdue) == []
 
 
 def test_who_stops_in_time_reports_by_himself():
@@ -139,7 +139,9 @@ def test_who_does_not_stop_is_reported_once():
     assert told.report.outcome.error.class_path == TIMED_OUT_CLASS
     assert "30 s" in told.report.outcome.error.message
     assert "still runs" in told.report.outcome.error.message
-    assert of_kind(commands, Tell) == [Tell(job.key, StopReason.LEASE_LOST)], "no lease covers it any more"
+    assert of_kind(commands, StopHandler) == [StopHandler(job.key, StopReason.LEASE_LOST)], (
+        "no lease covers it any more"
+    )
     assert of_kind(bench.tick(60), Overdue) == []
 
 
@@ -201,7 +203,7 @@ def test_a_completed_block_ends_the_time_out():
     bench.feed(Completed(bench.now, job.key))
 
     bench.tick(TIMEOUT)
-    assert of_kind(bench.tick(TIMEOUT_GRACE), Tell | Overdue) == []
+    assert of_kind(bench.tick(TIMEOUT_GRACE), StopHandler | Overdue) == []
 
 
 def late_success(bench, job):
@@ -276,7 +278,7 @@ def test_more_than_half_of_the_slots_end_the_worker():
     bench.tick(24)
     assert not {Scan, Claim} & bench.kinds()
 
-    assert {tell.reason for tell in of_kind(bench.tick(1), Tell)} == {StopReason.SHUTDOWN}
+    assert {tell.reason for tell in of_kind(bench.tick(1), StopHandler)} == {StopReason.SHUTDOWN}
     assert only(bench.finished(well, outcome=Released()), Settle).reports[0].outcome == Released()
     assert {job.key for job in only(bench.settled(), Exit).stuck} == {job.key for job in stuck}
 
@@ -328,8 +330,8 @@ def test_who_was_told_of_a_shutdown_is_told_of_no_time_out():
     begun(bench, timeout=2.0)
     bench.stop()
 
-    assert only(bench.tick(1.0), Tell).reason is StopReason.SHUTDOWN
-    assert of_kind(bench.tick(1.5), Tell | Overdue) == []
+    assert only(bench.tick(1.0), StopHandler).reason is StopReason.SHUTDOWN
+    assert of_kind(bench.tick(1.5), StopHandler | Overdue) == []
     assert only(bench.tick(STOP_GRACE), Exit)
 
 

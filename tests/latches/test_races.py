@@ -34,7 +34,7 @@ def test_the_last_two_parents_end_at_one_instant():
 def test_without_the_childs_lock_that_race_loses_it(monkeypatch):
     child, both = one(many(2)), Barrier(2)
     monkeypatch.setattr(rows, "lock_free", rows.states)
-    monkeypatch.setitem(failpoint._armed, "tell: children freed", lambda: both.wait(PATIENCE))
+    monkeypatch.setitem(failpoint._armed, "unblock: children freed", lambda: both.wait(PATIENCE))
 
     together(*(lambda job=job: end(job) for job in claim("default", 2)))
     sweep()

@@ -6,7 +6,7 @@ import pytest
 from django.db import DatabaseError, connection, connections, transaction
 
 from django_backwave import JobState, operations
-from django_backwave.core.latches import ARMED, IfFailed, Parent
+from django_backwave.core.latches import BLOCKING, IfFailed, Parent
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Latch
 from django_backwave.store import retention
@@ -75,7 +75,7 @@ def test_a_child_takes_no_key_that_its_transaction_has_not_named():
         one(key="a", queue_name="pay")
         child = one(parents)
         assert not together(lambda: one(key="b", queue_name="pay"))[0].created
-    assert [Job.objects.get(pk=each.id).latching for each in parents] == [ARMED, None]
+    assert [Job.objects.get(pk=each.id).latching for each in parents] == [BLOCKING, None]
     with transaction.atomic():
         one(parents[0])
         assert not together(lambda: one(key="a", queue_name="pay"))[0].created

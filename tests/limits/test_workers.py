@@ -16,7 +16,7 @@ from django.db.models import Max, Min
 from django.db.models.functions import Now
 
 from django_backwave import JobState, enqueue_many, operations
-from django_backwave.core import ring
+from django_backwave.core import lane_rotation
 from django_backwave.models import Job, Lease, Limit, Worker
 from django_backwave.store.postgres.plans import PLANNER_SETTINGS
 from tests.databases import chosen
@@ -216,7 +216,7 @@ def test_nobody_reads_the_jobs_of_a_full_lane():
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize(("slow", "grows"), [(0, False), (10**6, True)])
 def test_an_old_snapshot_does_not_make_each_start_slower(monkeypatch, slow, grows):
-    monkeypatch.setattr(ring, "SLOW", slow)
+    monkeypatch.setattr(lane_rotation, "SLOW", slow)
     many(resize, "a" * 300)
     hand = Hand(monotonic=iter(n / 10**6 for n in range(10**6)).__next__)
     with second_connection() as other, transaction.atomic(using=other):

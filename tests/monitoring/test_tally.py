@@ -106,13 +106,13 @@ def test_it_counts_what_is_recorded_or_ends_a_job(keeper, outcome, started, row,
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.only_on("postgres", "mysql")
-@pytest.mark.parametrize("span", [Span.GATE, Span.FRESH])
+@pytest.mark.parametrize("span", [Span.LOCK, Span.FRESH])
 def test_numbers_are_kept_while_a_row_is_locked(keeper, span):
     counted(1)
     keeper.keep([ONE])
     with second_connection() as other, transaction.atomic(using=other):
         Tally.objects.using(other).select_for_update().get(pk=Tally.objects.get(span=span).pk)
-        assert keeper.write() is (span is Span.GATE)
+        assert keeper.write() is (span is Span.LOCK)
     assert sums() == {DONE: 1}
     keeper.write()
     assert sums() == {DONE: 2}

@@ -43,10 +43,10 @@ def keeper(**options):
 
 def live(clock, span, *timetables):
     """Let time pass while these workers look whenever they want to."""
-    end = clock.tell("default") + span
+    end = clock.utc_now("default") + span
     while True:
         rest = min(look(each)[-1].rest or 60 for each in timetables)
-        left = end - clock.tell("default")
+        left = end - clock.utc_now("default")
         if not left:
             return
         clock.advance(min(left, rest * SECOND))

@@ -226,7 +226,9 @@ def test_a_key_that_a_view_holds_delays_only_its_schedule(clock, committed):
 @pytest.mark.parametrize("paused", [False, True])
 def test_an_idle_look_is_one_statement_and_asks_no_rule(django_assert_num_queries, paused):
     ticking("0 0 29 2 *")
-    with mock.patch("django_backwave.store.database.clock._told_by", None):  # the real clock costs a query
+    with mock.patch(
+        "django_backwave.store.database.clock._virtual_now", None
+    ):  # the real clock costs a query
         worker = keeper()
         if paused:
             schedules.pause("tick")

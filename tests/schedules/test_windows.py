@@ -22,7 +22,7 @@ def hourly_sync(): ...
 
 def come_late(clock, timetable, hours):
     """Look once in each of the next hours, up to two seconds after it has begun."""
-    start, chance = clock.tell("default"), random.Random(34)
+    start, chance = clock.utc_now("default"), random.Random(34)
     for hour in range(1, hours + 1):
         clock.move_to(start + hour * HOUR + 2 * chance.random() * SECOND)
         look(timetable)

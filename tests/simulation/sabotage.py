@@ -20,7 +20,7 @@ from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job, Lease
 from django_backwave.models.lease import LeaseQuerySet
-from django_backwave.store import atomic, claim, enqueue, entries, expire, fence, retention, settle
+from django_backwave.store import atomic, claim, enqueue, expire, fence, retention, settle, settlements
 from django_backwave.store.operate import actions
 from django_backwave.store.portable import settle as portable
 from django_backwave.store.postgres.complete import _complete_sql
@@ -110,8 +110,8 @@ def _forgets(real: Any) -> Any:
 def _notes_what_is_stale(real: Any) -> Any:
     """Write the history of reports that the fence has refused."""
 
-    def unmatched(entries: Any, *, worker: str, using: str, now: Any) -> Any:
-        verdicts = real(entries, worker=worker, using=using, now=now)
+    def unmatched(settlements: Any, *, worker: str, using: str, now: Any) -> Any:
+        verdicts = real(settlements, worker=worker, using=using, now=now)
         rows = [
             Attempt(job_id=key.job_id, number=key.attempt, worker=worker, outcome="failed",
                     finished_at="2026-03-01T12:00:00Z")
@@ -160,7 +160,7 @@ def _commits_anyway() -> Iterator[None]:
 @contextmanager
 def _failures_are_free() -> Iterator[None]:
     with (
-        mock.patch.object(entries, "decide", _decides_free_of_charge),
+        mock.patch.object(settlements, "decide", _decides_free_of_charge),
         mock.patch.object(expire, "decide", _decides_free_of_charge),
     ):
         yield
@@ -193,7 +193,7 @@ def _raises(*_: Any, **__: Any) -> Any:
 
 
 def _says_applied(unmatched: Any, **_: Any) -> Any:
-    return {entry.key: Verdict.APPLIED for entry in unmatched}
+    return {settlement.key: Verdict.APPLIED for settlement in unmatched}
 
 
 SABOTAGES = [

@@ -36,12 +36,12 @@ def flag_nobody(ids, latches, *, using, real=shut._flag_some):
 @pytest.mark.parametrize(
     ("oracle", "target", "broken"),
     [
-        ("latch", "tell._free", free_all),
+        ("latch", "unblock._free", free_all),
         ("latch", "shut.for_requeued", lambda *_, **__: None),
         ("latch", "shut.call_back", lambda *_, **__: None),
         ("liveness", "shut._flag_some", flag_nobody),
         ("liveness", "sweep._flag", lambda *_: None),
-        ("cancel", "tell.opens", lambda *_: False),
+        ("cancel", "unblock.opens", lambda *_: False),
     ],
 )
 def test_an_oracle_notices(database, monkeypatch, oracle, target, broken):

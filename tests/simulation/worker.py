@@ -50,11 +50,11 @@ from django_backwave.core.protocol import (
     Settle,
     Settled,
     Start,
+    StopHandler,
     StopReason,
     StopRequested,
     StoreCommand,
     Stuck,
-    Tell,
     Tick,
     Verdict,
     Withdraw,
@@ -107,7 +107,7 @@ class Execution:
     completed: bool = False
     ended: bool = False
     stopping: bool = False
-    gate: atomic.Gate | None = None
+    gate: atomic.CompletionState | None = None
 
     @property
     def started_after(self) -> float | None:
@@ -230,7 +230,7 @@ class Process:
                 self._submit(job, lease_ends, claimed_at)
             case Withdraw(keys):
                 self._withdraw(keys)
-            case Tell(key, reason):
+            case StopHandler(key, reason):
                 self._tell(key, reason)
             case Extend(key, lease_ends):
                 execution = self.executions.get(key)
@@ -341,7 +341,7 @@ class Process:
         if execution.ended:
             return
         job = execution.job
-        execution.gate = gate = atomic.Gate()
+        execution.gate = gate = atomic.CompletionState()
         report = self._report(execution, Succeeded(f'"{job.attempt}"'))
         self.world.oracles.sends([report], self.name)
 
@@ -392,7 +392,7 @@ class Process:
 
     def _tell(self, key: AttemptKey, reason: StopReason) -> None:
         execution = self.executions.get(key)
-        if execution is None or execution.ended or not execution.switch.tell(reason):
+        if execution is None or execution.ended or not execution.switch.request_stop(reason):
             return
         self.world.saw(f"told to stop: {reason.value}")
         place = (execution.spec.number, execution.job.attempt)

@@ -26,7 +26,7 @@ from django_backwave.core.work import to_json
 from django_backwave.models import Attempt, Job, Pause
 from django_backwave.rules import rule_of
 from django_backwave.store import inbox, keys, marks, prepared, retention, schedules
-from django_backwave.store.atomic import Gate, completing
+from django_backwave.store.atomic import CompletionState, completing
 from django_backwave.store.database import failpoint
 from django_backwave.store.enqueue import insert_children, insert_many, insert_one
 from django_backwave.store.expire import expire
@@ -102,7 +102,7 @@ def transactions() -> dict[str, Transaction]:
 
     def complete(job):
         with completing(
-            Gate(),
+            CompletionState(),
             job,
             worker=WORKER,
             report=lambda: report(job, Succeeded('"done"'), tags=(("shop", "north"),)),
@@ -232,8 +232,8 @@ def transactions() -> dict[str, Transaction]:
         ),
         "once: mark written": finish,
         "enqueue: latches written": Transaction(lambda: ready().pk, child_of),
-        "tell: latches opened": Transaction(a_running_parent, send),
-        "tell: children freed": Transaction(a_running_parent, send),
+        "unblock: latches opened": Transaction(a_running_parent, send),
+        "unblock: children freed": Transaction(a_running_parent, send),
         "announce: latches written": Transaction(
             lambda: child_of(claimed().job_id), lambda _: Sweeper().sweep(using="default", now=NOW)
         ),

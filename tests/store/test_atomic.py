@@ -23,7 +23,7 @@ from django_backwave.core.states import JobState
 from django_backwave.exceptions import NotAtomic
 from django_backwave.models import Attempt, Job
 from django_backwave.store import atomic
-from django_backwave.store.atomic import GAP, DatabaseBusy, Gate, LeaseGone, completing
+from django_backwave.store.atomic import GAP, CompletionState, DatabaseBusy, LeaseGone, completing
 from django_backwave.store.database import clock
 from django_backwave.store.expire import expire
 from django_backwave.store.heartbeat import renew
@@ -54,7 +54,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 def complete(job, during=bool, *, gate=None, now=NOW, worker=WORKER, output='"done"'):
     """Run an atomic job that writes an entry, and return its gate."""
-    gate = gate or Gate()
+    gate = gate or CompletionState()
     with completing(
         gate,
         job,
@@ -70,7 +70,7 @@ def complete(job, during=bool, *, gate=None, now=NOW, worker=WORKER, output='"do
 
 def refused(job, error, during=bool, **options):
     """Run an atomic job that must end in this error, and see that it has left nothing."""
-    gate = Gate()
+    gate = CompletionState()
     with pytest.raises(error) as caught:
         complete(job, during, gate=gate, **options)
     assert not gate.written
@@ -508,7 +508,7 @@ def test_a_deferred_constraint_fails_the_attempt_and_says_why():
     """It is that failure, whether the database speaks before COMMIT or in it."""
     job = claimed()
     before = contents()
-    gate = Gate()
+    gate = CompletionState()
 
     with pytest.raises(IntegrityError) as caught:
         complete(
@@ -526,7 +526,7 @@ def test_a_deferred_constraint_fails_the_attempt_and_says_why():
 
 def test_an_error_after_the_commit_changes_nothing():
     job = claimed()
-    gate = Gate()
+    gate = CompletionState()
 
     def later():
         raise ProgrammingError("after the commit")

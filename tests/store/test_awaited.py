@@ -14,7 +14,7 @@ from django_backwave.core.states import JobState
 from django_backwave.ids import new_id
 from django_backwave.models import Job
 from django_backwave.store import waits
-from django_backwave.store.atomic import Gate, completing
+from django_backwave.store.atomic import CompletionState, completing
 from django_backwave.store.claim import claim
 from django_backwave.store.claim_types import ClaimRequest
 from django_backwave.store.database.notify import ENDED, Subscription
@@ -91,7 +91,7 @@ def succeeded(job):
 
 def completed(job):
     final = report(job, Succeeded("1"))
-    with completing(Gate(), job, worker=WORKER, report=lambda: final, using="default", now=NOW):
+    with completing(CompletionState(), job, worker=WORKER, report=lambda: final, using="default", now=NOW):
         pass
 
 

@@ -16,7 +16,7 @@ from django.test.utils import CaptureQueriesContext
 from django_backwave import JobState, job
 from django_backwave.core.outcome import Succeeded
 from django_backwave.models import Job, Key
-from django_backwave.store.atomic import Gate, completing
+from django_backwave.store.atomic import CompletionState, completing
 from django_backwave.store.database import clock
 from django_backwave.store.settle import settle
 from django_backwave.worker.database.sessions import own_connection
@@ -123,7 +123,9 @@ class TestEnqueue:
 
 
 def run_atomic(claimed):
-    with completing(Gate(), claimed, worker=WORKER, report=lambda: report(claimed), using="default"):
+    with completing(
+        CompletionState(), claimed, worker=WORKER, report=lambda: report(claimed), using="default"
+    ):
         entry = Entry.objects.get()
         entry.value = claimed.name
         entry.save()

@@ -15,7 +15,7 @@ from django_backwave.core.protocol import Renewal, Verdict
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job, Tag
 from django_backwave.store import heartbeat
-from django_backwave.store.atomic import Gate, LeaseGone, completing
+from django_backwave.store.atomic import CompletionState, LeaseGone, completing
 from django_backwave.store.enqueue import insert_many, insert_one
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.retention import prune
@@ -210,7 +210,7 @@ def test_a_job_and_its_tags_are_rolled_back_together():
 
 def complete(job, worker=WORKER, now=NOW):
     with completing(
-        Gate(),
+        CompletionState(),
         job,
         worker=worker,
         report=lambda: report(job, tags=BOTH, progress=said(10)),

@@ -47,7 +47,7 @@ pytestmark = pytest.mark.django_db
 
 @pytest.fixture(autouse=True)
 def _at_now():
-    with clock.told_by(lambda _: NOW):
+    with clock.virtual(lambda _: NOW):
         yield
 
 
@@ -205,7 +205,7 @@ def test_an_earlier_cancel_is_not_blamed():
     job = cancelled("ana")
     assert texts(job, after(60)) == ["It was cancelled 1 min ago by ana."]
 
-    with clock.told_by(lambda _: after(60)):
+    with clock.virtual(lambda _: after(60)):
         operations.requeue([job.pk])
         operations.cancel([job.pk])
         assert why(job).reasons[0].values["actor"] is None

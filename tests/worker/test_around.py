@@ -38,7 +38,7 @@ def attempt(monkeypatch, settings):
         )
         hooks.LOG.clear()
         if told:
-            switch.tell(told)
+            switch.request_stop(told)
         is_async = inspect.iscoroutinefunction(handler)
         report = asyncio.run(execution.arun()) if is_async else execution.run()
         assert execution.report is report
@@ -153,7 +153,7 @@ def test_none_swallows_a_stop(attempt):
     """G8."""
 
     def handler(context):
-        context._switch.tell(StopReason.CANCEL)
+        context._switch.request_stop(StopReason.CANCEL)
         raise Stopped(StopReason.CANCEL)
 
     outcome, log = attempt(handler, "swallows", takes_context=True)

@@ -38,7 +38,7 @@ def attempt(monkeypatch):
         monkeypatch.setattr(registry, "resolve", {NAME: task}.get)
         switch = StopSwitch(lease_ends=lease, clock=lambda: 0.0)
         for reason in told:
-            switch.tell(reason)
+            switch.request_stop(reason)
         name = options.get("job_name", NAME)
         job = claimed(name=name, payload=payload, timeout_seconds=timeout_seconds)
         return Execution(job, "host:1:a", switch, claimed_at=0.0, using="default", completed=bool).run()
@@ -78,13 +78,13 @@ def test_a_reason_that_comes_while_an_async_handler_is_being_placed_cancels_it()
     cancelled = []
 
     class Placed(StopSwitch):
-        def tell(self, reason):
+        def request_stop(self, reason):
             attempt.interrupt = lambda: cancelled.append(reason)
-            return super().tell(reason)
+            return super().request_stop(reason)
 
     switch = Placed(lease_ends=60.0, clock=lambda: 0.0)
     attempt = Execution(claimed(), "host:1:a", switch, claimed_at=0.0, using="default", completed=bool)
-    attempt.tell(StopReason.CANCEL)
+    attempt.request_stop(StopReason.CANCEL)
 
     assert cancelled == [StopReason.CANCEL]
 
@@ -257,7 +257,7 @@ def test_who_was_told_to_stop_and_stops_has_not_failed(attempt, monkeypatch, err
 
     def handler(context):
         for reason in told:
-            context._switch.tell(reason)
+            context._switch.request_stop(reason)
         raise error
 
     report = attempt(handler, takes_context=True)
@@ -272,7 +272,7 @@ def test_who_stops_at_the_time_out_has_timed_out(attempt, error, told):
 
     def handler(context):
         for reason in told:
-            context._switch.tell(reason)
+            context._switch.request_stop(reason)
         raise error
 
     outcome = attempt(handler, takes_context=True, timeout_seconds=1.5).outcome
@@ -289,7 +289,7 @@ def test_who_stops_at_the_time_out_has_timed_out(attempt, error, told):
 )
 def test_another_exception_is_a_failure_also_after_being_told(attempt, error):
     def handler(context):
-        context._switch.tell(StopReason.SHUTDOWN)
+        context._switch.request_stop(StopReason.SHUTDOWN)
         raise error
 
     failure(attempt(handler, takes_context=True))
@@ -303,7 +303,7 @@ def test_who_succeeds_after_being_told_has_succeeded(attempt):
     """G8."""
 
     def handler(context):
-        context._switch.tell(StopReason.CANCEL)
+        context._switch.request_stop(StopReason.CANCEL)
         return "done"
 
     assert attempt(handler, takes_context=True).outcome == Succeeded('"done"')

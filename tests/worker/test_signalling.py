@@ -464,7 +464,7 @@ def test_a_success_has_the_same_line_whether_or_not_it_has_a_signal(run, caplog,
 
 def test_what_waits_for_a_slow_receiver_is_bounded(monkeypatch, reporter, caplog):
     """Successes give way first: of an attempt that ended otherwise there is more to tell."""
-    monkeypatch.setattr(reporter_module, "MOST_UNTOLD", 8)
+    monkeypatch.setattr(reporter_module, "MOST_QUEUED", 8)
     go, busy, heard = threading.Event(), threading.Event(), []
 
     def receive(task_result, **_):
@@ -536,11 +536,11 @@ def test_a_receiver_that_hangs_is_told_of_once_by_nobody_who_waits(reporter, cap
         reporter._put(hang)
         assert begun.wait(PATIENCE)
         for _ in range(3):
-            reporter.tell_if_hanging()
+            reporter.log_if_hanging()
         wait_until(lambda: caplog.messages)
         go.set()
         assert reporter.said()
-        reporter.tell_if_hanging()
+        reporter.log_if_hanging()
 
     [message] = caplog.messages
     assert message.startswith(

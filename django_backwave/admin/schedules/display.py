@@ -18,7 +18,7 @@ from django_backwave.client.schedules import Schedule
 from django_backwave.core.schedules import Row
 from django_backwave.durations import NOTHING
 from django_backwave.exceptions import InvalidSchedule
-from django_backwave.instants import to_rim
+from django_backwave.instants import for_users
 from django_backwave.models import Job
 from django_backwave.rules.times import Every
 from django_backwave.store.reads.schedules import Condition, Status
@@ -123,7 +123,7 @@ class Shown:
         if self.status.other_times:
             facts.append((_("Other workers say"), ", ".join(self.status.other_times)))
         facts += [
-            (_("Last time"), display.instant(row.last_at and to_rim(row.last_at))),
+            (_("Last time"), display.instant(row.last_at and for_users(row.last_at))),
             (_("Last job"), self.last()),
         ]
         if schedule is not None:

@@ -13,7 +13,7 @@ from django_backwave.amqp.outbound import data_of
 from django_backwave.amqp.rabbit.connection import NOT_FOUND, words_of
 from django_backwave.core.bridge import Outbound
 from django_backwave.exceptions import BrokerUnavailable, MessageRefused, MessageReturned
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 
 #: The code with which RabbitMQ closes connections at its shutdown, or at an operator's order.
 _FORCED = 320
@@ -71,7 +71,7 @@ class Channel:
             return
         self._tag += 1
         self._unconfirmed[self._tag] = sending, number
-        passing("publish: written")
+        failpoint("publish: written")
 
     def _opened(self, channel: Any) -> None:
         channel.add_on_return_callback(self._came_back)

@@ -47,10 +47,10 @@ from django_backwave.core.protocol import (
     Settle,
     Settled,
     Start,
+    StopHandler,
     StopReason,
     StopRequested,
     Stuck,
-    Tell,
     Verdict,
     Withdraw,
     Withdrawn,
@@ -129,7 +129,7 @@ class Driver:
         self._most = BATCH  # reports that one settle writes: fewer after a failure
         self._stopping = False
         self._stop_at: float | None = None
-        self._told_to_stop = False
+        self._handlers_stopped = False
         self._exited = False
 
     # The worker calls these.
@@ -167,7 +167,7 @@ class Driver:
     def wake_at(self, now: float) -> float:
         """Return the monotonic time of the next Tick that is needed if nothing else happens."""
         store_at = max(self._quiet_until, min(self._store_commands_at(now), default=now + BEAT_EVERY))
-        times = [store_at, self._held.next_lapse(), self._held.next_alarm(stopping=self._told_to_stop)]
+        times = [store_at, self._held.next_lapse(), self._held.next_alarm(stopping=self._handlers_stopped)]
         if self._waiting and not self._withdrawing:
             times.append(self._waits_since() + PATIENCE)
         if self._stop_at is not None:
@@ -364,12 +364,12 @@ class Driver:
                 # A settle under way may just have ended the lease itself: its verdict will tell.
                 if key not in self._held.settling:
                     held.lost = True
-                    commands.append(Tell(key, StopReason.LEASE_LOST))
+                    commands.append(StopHandler(key, StopReason.LEASE_LOST))
                 continue
             self._held.renewed(held, event.sent_at + self._lease(held.job))
             commands.append(Extend(key, held.lease_ends))
             if renewal is Renewal.CANCEL_REQUESTED:
-                commands.append(Tell(key, StopReason.CANCEL))
+                commands.append(StopHandler(key, StopReason.CANCEL))
         return commands
 
     def _scanned(self, event: Scanned) -> None:
@@ -394,8 +394,8 @@ class Driver:
             self._scan_timer.by(now)
         elif queue not in self._pauses.queues and self.options.serves(queue):
             self._rotation.add([queue])
-            self._scan_timer.told(queue)
-            self._streams.told(queue, now)
+            self._scan_timer.notified(queue)
+            self._streams.notified(queue, now)
 
     def _paused(self, event: Paused) -> list[Command]:
         for queue in (*event.queues, *map(lanes_of, event.queues)):
@@ -449,7 +449,7 @@ class Driver:
     # Deciding what to do now.
 
     def _plan(self, now: float) -> list[Command]:
-        commands = self._held.time_outs(now, stopping=self._told_to_stop, random=self._random)
+        commands = self._held.time_outs(now, stopping=self._handlers_stopped, random=self._random)
         if now >= self._quiet_until:
             commands += self._store_commands(now)
         return commands + self._hand_back(now) + self._held.lapsed(now) + self._end(now)
@@ -548,9 +548,9 @@ class Driver:
         if not self._ending:
             return commands
         running = self._held.code_running()
-        if self._stop_at is not None and now >= self._stop_at and not self._told_to_stop:
-            self._told_to_stop = True
-            commands += [Tell(job.key, StopReason.SHUTDOWN) for job in running]
+        if self._stop_at is not None and now >= self._stop_at and not self._handlers_stopped:
+            self._handlers_stopped = True
+            commands += [StopHandler(job.key, StopReason.SHUTDOWN) for job in running]
         # Nothing depends any more on how overdue handlers end, and they may never.
         if self._over(now, idle=len(running) == len(self._held.overdue)):
             self._exited = True

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from itertools import chain
 
 from django_backwave.core.outcome import timed_out
-from django_backwave.core.protocol import Command, Overdue, Report, StopReason, Tell
+from django_backwave.core.protocol import Command, Overdue, Report, StopHandler, StopReason
 from django_backwave.core.work import AttemptKey, Claimed
 
 #: Seconds that a handler gets to stop after its time-out, before it is reported as timed out anyway.
@@ -25,11 +25,11 @@ class Held:
     report: Report | None = None
     write_at: float = 0.0
     lost: bool = False
-    told_of_end: bool = False
+    stopped_for_lease: bool = False
     timeout: float = 0.0
     began_at: float = 0.0
     alarm_at: float = NEVER  # when its time-out is over, and after that the time to stop
-    told_of_time_out: bool = False
+    stopped_for_time_out: bool = False
     alone_since: float = NEVER  # when its report has first failed by itself to be written
     outdone_since: float = NEVER  # when it has first done so after another one was written
     suspect: bool = False  # it has done so for longer than its lease
@@ -128,20 +128,22 @@ class Holding:
         """Tell handlers whose lease is over by our own clock: nobody else may be able to (G10)."""
         if now < self._none_lapses_before:
             return []  # as at almost every step, of which a busy worker makes thousands a second
-        over = [held for held in self.running.values() if held.lease_ends <= now and self._untold(held)]
+        over = [
+            held for held in self.running.values() if held.lease_ends <= now and self._counts_on_lease(held)
+        ]
         for held in over:
-            held.told_of_end = True
-        untold = (held.lease_ends for held in self.running.values() if self._untold(held))
-        self._none_lapses_before = min(untold, default=NEVER)
-        return [Tell(held.key, StopReason.LEASE_LOST) for held in over]
+            held.stopped_for_lease = True
+        ends = (held.lease_ends for held in self.running.values() if self._counts_on_lease(held))
+        self._none_lapses_before = min(ends, default=NEVER)
+        return [StopHandler(held.key, StopReason.LEASE_LOST) for held in over]
 
     def next_lapse(self) -> float:
         """Return when to ask again: no lease ends before of a handler that has not been told so."""
         return self._none_lapses_before if self.running else NEVER
 
     @staticmethod
-    def _untold(held: Held) -> bool:
-        return not (held.lost or held.told_of_end)
+    def _counts_on_lease(held: Held) -> bool:
+        return not (held.lost or held.stopped_for_lease)
 
     # Time-outs.
 
@@ -158,12 +160,12 @@ class Holding:
         commands: list[Command] = []
         due = [held for held in self._alarmed(stopping=stopping) if held.alarm_at <= now]
         for held in due:
-            if held.told_of_time_out:
+            if held.stopped_for_time_out:
                 commands += self._give_up_on(held, now, random)
             else:
-                held.told_of_time_out = True
+                held.stopped_for_time_out = True
                 held.alarm_at = now + TIMEOUT_GRACE
-                commands.append(Tell(held.key, StopReason.TIMEOUT))
+                commands.append(StopHandler(held.key, StopReason.TIMEOUT))
         return commands
 
     def next_alarm(self, *, stopping: bool) -> float:
@@ -172,7 +174,7 @@ class Holding:
 
     def _alarmed(self, *, stopping: bool) -> Iterator[Held]:
         for held in self._timed.values():
-            if held.told_of_time_out or not stopping:
+            if held.stopped_for_time_out or not stopping:
                 yield held
 
     def _give_up_on(self, held: Held, now: float, random: Callable[[], float]) -> list[Command]:
@@ -187,4 +189,4 @@ class Holding:
         self.trailing[key] = held.job
         self.overdue.add(key)
         # Whatever the handler does from now on, no lease covers it.
-        return [Overdue(report), Tell(key, StopReason.LEASE_LOST)]
+        return [Overdue(report), StopHandler(key, StopReason.LEASE_LOST)]

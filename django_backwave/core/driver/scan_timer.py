@@ -31,7 +31,7 @@ class ScanTimer:
         self._random = random
         self._idle = 0
         self._took = math.inf  # seconds of the latest scan
-        self._told: set[str] = set()  # queues of which a wake-up has told
+        self._notified: set[str] = set()  # queues of which a wake-up has told
         self._followed_at = -math.inf  # when a stream was claimed from last
         self._calm = False  # no job has come up since the latest scan was sent …
         self.fresh = False  # … and this is what it was when that scan was answered
@@ -92,17 +92,17 @@ class ScanTimer:
         if not busy:
             self.soon(now)
 
-    def told(self, queue: str) -> None:
+    def notified(self, queue: str) -> None:
         """Record a notification for a queue."""
-        self._told.add(queue)
+        self._notified.add(queue)
 
     def came_short(self, queue: str, now: float, *, busy: bool) -> None:
         """Record that a queue had less than was asked of it.
 
         After a notification, scan again soon: not every enqueue sends one.
         """
-        if queue in self._told:
-            self._told.discard(queue)
+        if queue in self._notified:
+            self._notified.discard(queue)
             self._idle = 0
             self.soon(now)
         if not busy:  # what has ended since the latest scan may have enqueued more

@@ -36,7 +36,7 @@ class Streams:
     def __init__(self) -> None:
         self._rows: dict[str, _Row] = {}
 
-    def told(self, queue: str, now: float) -> None:
+    def notified(self, queue: str, now: float) -> None:
         """Record a notification for a queue."""
         self._rows = {name: row for name, row in self._rows.items() if now - row.last_at < ENDS_AFTER}
         self._rows.setdefault(queue, _Row(now))

@@ -21,7 +21,7 @@ from django_backwave.instants import to_utc
 from django_backwave.models.fields import InstantField
 
 #: Replaces the databases' clocks in tests.
-_told_by: Callable[[str], datetime] | None = None
+_virtual_now: Callable[[str], datetime] | None = None
 
 
 class _Instant(Func):
@@ -71,7 +71,7 @@ class Now(timedelta):
 def for_insert(using: str, now: datetime | None = None) -> When:
     """Return "now" for a compiled INSERT, without a round trip where that can return the database's time."""
     connection = connections[using]
-    is_real = now is None and _told_by is None and connection.vendor != "sqlite"
+    is_real = now is None and _virtual_now is None and connection.vendor != "sqlite"
     return Now() if is_real and connection.features.can_return_columns_from_insert else read(using, now)
 
 
@@ -89,8 +89,8 @@ _INSTANT, STATEMENT = _Instant(), _Statement()
 
 
 def _expression(real: Expression, using: str, now: datetime | None) -> Expression:
-    if now is None and _told_by is not None:
-        now = _told_by(using)
+    if now is None and _virtual_now is not None:
+        now = _virtual_now(using)
     if now is None and connections[using].vendor != "sqlite":
         return real
     return Value(now or _local(), output_field=InstantField())
@@ -116,8 +116,8 @@ def statement_sql(now: datetime | None) -> str:
 
 def read(using: str, now: datetime | None = None) -> datetime:
     """Return the database's time as an aware datetime in UTC."""
-    if now is None and _told_by is not None:
-        return _told_by(using)
+    if now is None and _virtual_now is not None:
+        return _virtual_now(using)
     connection = connections[using]
     if now is not None or connection.vendor == "sqlite":
         return now or _local()
@@ -134,22 +134,22 @@ def read(using: str, now: datetime | None = None) -> datetime:
 
 
 @contextmanager
-def told_by(tell: Callable[[str], datetime] | None) -> Iterator[None]:
+def virtual(source: Callable[[str], datetime] | None) -> Iterator[None]:
     """Replace the databases' clocks in this process with a function, or restore them with None.
 
     PostgreSQL's raw statements ignore it, so a test must still pass ``now`` to a worker's doors.
     """
-    global _told_by
-    before, _told_by = _told_by, tell
+    global _virtual_now
+    before, _virtual_now = _virtual_now, source
     try:
         yield
     finally:
-        _told_by = before
+        _virtual_now = before
 
 
 def is_virtual() -> bool:
     """Whether the time is told by a function, and so concerns no worker."""
-    return _told_by is not None
+    return _virtual_now is not None
 
 
 def ahead(using: str) -> float:

@@ -37,8 +37,8 @@ POINTS = (
     "once: row locked",
     "once: mark written",
     "enqueue: latches written",
-    "tell: latches opened",
-    "tell: children freed",
+    "unblock: latches opened",
+    "unblock: children freed",
     "announce: latches written",
     "react: jobs written",
     "lane: jobs taken",
@@ -60,7 +60,7 @@ BETWEEN = (
 _armed: dict[str, Callable[[], None]] = {}
 
 
-def passing(point: str) -> None:
+def failpoint(point: str) -> None:
     """Do nothing, unless a test has armed this place."""
     if action := _armed.get(point):
         action()

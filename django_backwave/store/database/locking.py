@@ -88,17 +88,17 @@ def patience(seconds: float, using: str) -> Iterator[None]:
     """Wait for nobody's lock longer than this many seconds; on PostgreSQL this needs a transaction."""
     connection = connections[using]
     millis = max(1, round(seconds * 1000))
-    ask, tell = _PATIENCE[connection.vendor]
+    read, write = _PATIENCE[connection.vendor]
     with connection.cursor() as cursor:
-        cursor.execute(ask)
+        cursor.execute(read)
         before = cursor.fetchone()[0]
-        cursor.execute(tell.format(f"{millis:d}", f"{math.ceil(millis / 1000):d}"))
+        cursor.execute(write.format(f"{millis:d}", f"{math.ceil(millis / 1000):d}"))
     try:
         yield
     finally:
         # A transaction that has failed takes it back by itself.
         with suppress(DatabaseError, InterfaceError), connection.cursor() as cursor:
-            cursor.execute(tell.format(before, before))
+            cursor.execute(write.format(before, before))
 
 
 #: How each vendor is asked for how long a statement waits for a lock, and told. The first unit is

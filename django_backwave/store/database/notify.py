@@ -87,7 +87,7 @@ def permitted(payload: str, *, using: str) -> bool:
     """Whether to send a notification now: it is counted."""
     if not is_postgres(using) or clock.is_virtual():
         return False
-    return tells() and _throttle.permits(using, payload)
+    return enabled() and _throttle.permits(using, payload)
 
 
 def wake(payloads: Iterable[str], *, using: str) -> None:
@@ -98,7 +98,7 @@ def wake(payloads: Iterable[str], *, using: str) -> None:
             cursor.execute("SELECT pg_notify(%s, name) FROM unnest(%s::text[]) AS name", [CHANNEL, permits])
 
 
-def tells() -> bool:
+def enabled() -> bool:
     """Whether this process sends notifications now; if not, no statement of ours asks for one."""
     return bool(conf.value("NOTIFY")) and clock.monotonic() >= _paused_until
 

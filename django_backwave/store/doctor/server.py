@@ -116,7 +116,7 @@ def check_clock(limits: Limits, *, using: str) -> Iterator[Result]:
 
 def check_notifications(limits: Limits, *, using: str) -> Iterator[Result]:
     """Report a NOTIFY queue that fills up; the question frees what all listeners have read."""
-    if connections[using].vendor != "postgresql" or not notify.tells():
+    if connections[using].vendor != "postgresql" or not notify.enabled():
         return
     share = notify.queue_usage(using)
     if share >= limits.notify_share:

@@ -10,7 +10,7 @@ from uuid import UUID
 from django.db import transaction
 from django.db.models import QuerySet
 
-from django_backwave.core.latches import ARMED, BY_HAND, HOLD, IfFailed, Parent, cancels, opens
+from django_backwave.core.latches import BLOCKING, BY_HAND, HOLD, IfFailed, Parent, cancels, opens
 from django_backwave.core.states import (
     CANCELLED,
     PENDING,
@@ -26,7 +26,7 @@ from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Key, Latch
 from django_backwave.store.database import compiled, held_keys
 from django_backwave.store.database.compiled import Statement, inserting, selecting, updating
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import NOBODY, Moved, is_postgres, unlocked, waiting
 from django_backwave.store.engines import engine
 from django_backwave.store.latches import pins, rows
@@ -62,7 +62,7 @@ def for_new(children: Sequence[NewJob], *, savepoint: bool, using: str) -> bool:
         engine(using).insert_latches(
             [(id, None, None) for id in states], child_ids, str(first.if_failed), using
         )
-    passing("enqueue: latches written")
+    failpoint("enqueue: latches written")
     return True
 
 
@@ -79,7 +79,7 @@ def _latch_to_any(
     ]
     engine(using).insert_latches(parents, child_ids, str(first.if_failed), using)
     pins.pin(states.keys() - armed, using=using)
-    passing("enqueue: latches written")
+    failpoint("enqueue: latches written")
     # A parent that has succeeded since it was read may have met the pruner before it was pinned.
     fresh = {id for id, _, is_fresh in parents if is_fresh}
     later, _ = _read_parents(first.name, [parent for parent in first.after if parent.id in fresh], using)
@@ -135,7 +135,7 @@ def _flag(ids: Collection[UUID], using: str) -> None:
 @compiled.once
 def _flag_some(ids: Collection[UUID], latches: list[dict[str, Any]], *, using: str) -> Statement:
     """Flag locked jobs as parents, and insert some latches along with that."""
-    flag = updating(rows.jobs(ids, using).filter(latching=None), latching=ARMED)
+    flag = updating(rows.jobs(ids, using).filter(latching=None), latching=BLOCKING)
     return flag.along_with(inserting([Latch(**each) for each in latches], using=using), using=using)
 
 

@@ -11,23 +11,23 @@ from uuid import UUID
 
 from django.db.models import QuerySet
 
-from django_backwave.core.latches import ARMED, HOLD, OWED, IfFailed
+from django_backwave.core.latches import BLOCKING, HOLD, MUST_UNBLOCK, IfFailed
 from django_backwave.core.states import CANCELLED, TERMINAL
 from django_backwave.models import Job, Latch
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import unlocked, writing
-from django_backwave.store.latches import rows, tell
+from django_backwave.store.latches import rows, unblock
 from django_backwave.store.unreadable import past_unreadable
 
 
 class Swept(NamedTuple):
-    """``told``: children may have become ready. ``more``: the next sweep should follow at once."""
+    """``unblocked``: children may have become ready. ``more``: the next sweep should follow at once."""
 
-    told: bool
+    unblocked: bool
     more: bool
 
 
-class _Ring:
+class _Pager:
     """Walks rows by id, a slice at a time, so rows that stay can't hide those behind them."""
 
     def __init__(self, size: int) -> None:
@@ -45,34 +45,40 @@ class Sweeper:
     """One worker's sweeps. With nothing to do, a sweep is three reads of small indexes."""
 
     def __init__(self) -> None:
-        self._fresh, self._armed, self._owed = _Ring(rows.BATCH), _Ring(rows.BATCH), _Ring(tell.SLICE)
+        self._fresh, self._blocking, self._to_unblock = (
+            _Pager(rows.BATCH),
+            _Pager(rows.BATCH),
+            _Pager(unblock.SLICE),
+        )
         self._again = False  # this round over the debts has left work, or made some
         self._in_a_hurry = False
 
     @past_unreadable
     def sweep(self, *, using: str, now: datetime | None = None) -> Swept:
         """Announce a slice of fresh latches, or pay a slice of debts, or both."""
-        jobs, told = Job.objects.using(using), tell.Told()
-        if self._owed.past is None:
+        jobs, unblocked = Job.objects.using(using), unblock.Unblocked()
+        if self._to_unblock.past is None:
             fresh = Latch.objects.using(using).filter(fresh__in=[True])  # a bare boolean finds no index
             fresh = fresh.only("parent_id").readable()
-            told = announce(self._fresh.next(fresh, "parent_id"), using=using, now=now)
-            self._again |= bool(told.latches)
+            unblocked = announce(self._fresh.next(fresh, "parent_id"), using=using, now=now)
+            self._again |= bool(unblocked.latches)
             if self._fresh.past is not None:
-                return Swept(told=bool(told.latches), more=True)
+                return Swept(unblocked=bool(unblocked.latches), more=True)
         if not self._in_a_hurry:
-            _find_unmarked(self._armed.next(jobs.filter(latching=ARMED), "state"), using)
-        paid = pay(self._owed.next(jobs.filter(latching=OWED), "latching"), using=using, now=now)
-        self._again |= paid.latches >= tell.SLICE or bool(paid.cancelled)
-        self._in_a_hurry = self._again or self._owed.past is not None
-        self._again &= self._owed.past is not None
-        return Swept(told=bool(told.latches or paid.latches), more=self._in_a_hurry)
+            _find_unmarked(self._blocking.next(jobs.filter(latching=BLOCKING), "state"), using)
+        done = unblock_some(
+            self._to_unblock.next(jobs.filter(latching=MUST_UNBLOCK), "latching"), using=using, now=now
+        )
+        self._again |= done.latches >= unblock.SLICE or bool(done.cancelled)
+        self._in_a_hurry = self._again or self._to_unblock.past is not None
+        self._again &= self._to_unblock.past is not None
+        return Swept(unblocked=bool(unblocked.latches or done.latches), more=self._in_a_hurry)
 
 
-def announce(fresh: dict[int, UUID], *, using: str, now: datetime | None = None) -> tell.Told:
+def announce(fresh: dict[int, UUID], *, using: str, now: datetime | None = None) -> unblock.Unblocked:
     """Flag the parents of fresh latches. A parent that is gone counts as cancelled."""
     if not fresh:
-        return tell.Told()
+        return unblock.Unblocked()
     latches, parents = Latch.objects.using(using), set(fresh.values())
     with writing(using):
         mine = rows.lock_free(parents, using)
@@ -80,38 +86,38 @@ def announce(fresh: dict[int, UUID], *, using: str, now: datetime | None = None)
         latches.filter(pk__in=list(unlocked(theirs, using=using).values_list("pk", flat=True))).update(
             fresh=None
         )
-        passing("announce: latches written")
+        failpoint("announce: latches written")
         _flag(mine, using)
         others = parents - mine.keys()
         gone = dict.fromkeys(others - rows.states(others, using).keys(), CANCELLED)
-        return tell.open_latches(gone, gone=True, using=using, now=now)
+        return unblock.open_latches(gone, gone=True, using=using, now=now)
 
 
-def pay(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) -> tell.Told:
+def unblock_some(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) -> unblock.Unblocked:
     """Tell a slice of the children of these debts."""
     if not job_ids:
-        return tell.Told()
+        return unblock.Unblocked()
     with writing(using):
-        return tell.tell(rows.lock_free(job_ids, using), using=using, now=now)
+        return unblock.unblock_children(rows.lock_free(job_ids, using), using=using, now=now)
 
 
-def _find_unmarked(armed: dict[UUID, int], using: str) -> None:
+def _find_unmarked(blocking: dict[UUID, int], using: str) -> None:
     """Mark the debts of a release that ends jobs without looking at their flag."""
-    flags = tell.flags({pk: state for pk, state in armed.items() if state in TERMINAL}, using)
-    if unmarked := [pk for pk, flag in flags.items() if flag != ARMED]:
+    flags = unblock.flags({pk: state for pk, state in blocking.items() if state in TERMINAL}, using)
+    if unmarked := [pk for pk, flag in flags.items() if flag != BLOCKING]:
         with writing(using):
             _flag(rows.lock_free(unmarked, using), using)
 
 
 def _flag(states: dict[UUID, int], using: str) -> None:
-    for has_ended, ids in tell.grouped((pk, state in TERMINAL) for pk, state in states.items()).items():
-        flag = OWED if has_ended else ARMED
+    for has_ended, ids in unblock.grouped((pk, state in TERMINAL) for pk, state in states.items()).items():
+        flag = MUST_UNBLOCK if has_ended else BLOCKING
         rows.jobs(ids, using).exclude(latching=flag).update(latching=flag)
 
 
 def give_up(old: QuerySet[Job], *, using: str) -> None:
     """Have the sweep cancel the children that still wait for these failed jobs, so that every job ends."""
-    ids = list(old.filter(latching=ARMED).values_list("pk", flat=True)[: tell.SLICE])
+    ids = list(old.filter(latching=BLOCKING).values_list("pk", flat=True)[: unblock.SLICE])
     if not ids:
         return
     with writing(using):

@@ -14,8 +14,8 @@ from datetime import datetime
 from itertools import chain
 from typing import NamedTuple
 
+from django_backwave.core.lane_rotation import Hints, LaneRotation
 from django_backwave.core.limits import Gate, Grant, PlaceRow, allot, limit_of, tenant_of
-from django_backwave.core.ring import Hints, Ring
 from django_backwave.core.routes import Route, Routes
 from django_backwave.core.turns import Turns
 from django_backwave.core.work import Claimed
@@ -58,7 +58,7 @@ class LimitClaimer:
 
     def __init__(self, queue: str, limit: str, setup: ClaimerSetup) -> None:
         self._setup = setup
-        self.ring = Ring(setup.random, setup.monotonic, naps=setup.naps)
+        self.rotation = LaneRotation(setup.random, setup.monotonic, naps=setup.naps)
         self._hints = Hints()
         self._turns = Turns(f"{limit}/{queue}", asks=setup.asks)
         self._all_flows = True  # the last take met no shut gate and no job of other code, and started jobs
@@ -70,7 +70,7 @@ class LimitClaimer:
         """Start up to ``order.limit`` jobs."""
         claim = _Claim(request, using, now, [])
         self._hints.expire(self._setup.monotonic())
-        usual = {lane: self._setup.routes.usual(lane) for lane in self.ring.window(request.limit)}
+        usual = {lane: self._setup.routes.usual(lane) for lane in self.rotation.window(request.limit)}
         routes, found = self._look(usual, claim)
         odd = {lane for lane in found if routes[lane] != usual[lane]}
         was_open = _are_open(found)
@@ -84,9 +84,9 @@ class LimitClaimer:
         self._rotate(grants, started)
         self._rest_shut(found)
         self._all_flows = was_open and bool(jobs) and not odd and not wrong
-        self.ring.in_round = len(jobs) < request.limit and self._may_find_more(found)
+        self.rotation.in_round = len(jobs) < request.limit and self._may_find_more(found)
         moved_to_lanes = tuple((request.queue, lane) for lane in claim.moved)
-        more, again_in = self.ring.in_round, self._again_in(found)
+        more, again_in = self.rotation.in_round, self._again_in(found)
         return ClaimResult(
             jobs, [], moved_to_lanes=moved_to_lanes, needs_release=not went_back, more=more, again_in=again_in
         )
@@ -104,7 +104,7 @@ class LimitClaimer:
         found = self._read_gates(routes, claim)
         for lane in routes:
             if lane not in found:
-                self.ring.rest(lane)
+                self.rotation.rest(lane)
         return routes, found
 
     def _read_routes(self, window: list[str], claim: _Claim) -> dict[str, Route]:
@@ -128,9 +128,9 @@ class LimitClaimer:
             return {}
         names = set(chain.from_iterable(routes.values()))
         limits = set(map(limit_of, names))
-        sight = engine(claim.using).read_gates(sorted(names | limits), claim.using, claim.now)
-        self.missing = limits - sight.rows.keys()
-        known = sight.gates(names, paced=self._setup.paced)
+        snapshot = engine(claim.using).read_gates(sorted(names | limits), claim.using, claim.now)
+        self.missing = limits - snapshot.rows.keys()
+        known = snapshot.gates(names, paced=self._setup.paced)
         self._turns.leave_kept(known.values())
         return {
             lane: [known[name] for name in route]
@@ -144,13 +144,13 @@ class LimitClaimer:
         """Return a lane for each start that the slots and the gates allow."""
         # One start a lane, if others have not been looked at yet, or if its first job is of other code and
         # so says nothing about the second.
-        once = found if len(found) < self.ring.awake else odd
+        once = found if len(found) < self.rotation.awake else odd
         turns = allot(found, claim.request.limit, once=once)
         if not claim.request.skip_names:
             return turns
         for lane in dict.fromkeys(turns):
             if lanes.evict_paused(claim.request, lane, using=claim.using):
-                self.ring.served(lane)
+                self.rotation.served(lane)
                 turns = [each for each in turns if each != lane]
         return turns
 
@@ -229,7 +229,7 @@ class LimitClaimer:
             in_lane(claim.request.queue, lane, claim.using), self._setup.routes, using=claim.using
         )
         claim.moved.extend(moved)
-        self.ring.served(lane)
+        self.rotation.served(lane)
         return bool(moved)
 
     # Whose turn is next?
@@ -239,30 +239,30 @@ class LimitClaimer:
         self._races = self._races + 1 if len(started) < len(grants) else 0
         # A lane that loses a race keeps its turn. One that always loses has a locked row, and must make way.
         for grant in grants if self._races > RACES else (grant for grant, _ in started):
-            self.ring.served(grant.lane)
+            self.rotation.served(grant.lane)
         for lane in dict.fromkeys(grant.lane for grant, job in started if job is None):
             self._found_empty(lane)
 
     def _found_empty(self, lane: str) -> None:
         if not self._hints.drop(lane):  # else the hint may have hidden jobs
-            self.ring.forget(lane)
+            self.rotation.forget(lane)
 
     def _rest_shut(self, found: Gates) -> None:
         """Rest the lanes whose tenant's gate is shut. Behind a shared gate lanes keep their order."""
         for lane, its in found.items():
             if shut := [gate for gate in its if not gate.shared and not gate.room(1)]:
-                self.ring.rest(lane, max(gate.opens_in for gate in shut))
+                self.rotation.rest(lane, max(gate.opens_in for gate in shut))
 
     def _may_find_more(self, found: Gates) -> bool:
         """Whether another take is worth it now. Each one rests, forgets or serves lanes, so a round ends."""
         all_wait = any(gate.shared and not gate.room(1) for gate in _all(found))
-        return bool(self.ring.awake) and not all_wait and self._races <= RACES
+        return bool(self.rotation.awake) and not all_wait and self._races <= RACES
 
     def _again_in(self, found: Gates) -> float:
         """Return the seconds after which a take may find something, even if no job ends."""
         opens_in = (max(gate.opens_in for gate in its) for its in found.values())
         waits = (*opens_in, AFTER_RACES * self._races, self._turns.looks_in)
-        return min(self.ring.opens_in, *(seconds or math.inf for seconds in waits))
+        return min(self.rotation.opens_in, *(seconds or math.inf for seconds in waits))
 
 
 def _all(found: Gates) -> set[Gate]:

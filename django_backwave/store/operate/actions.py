@@ -18,7 +18,7 @@ from django_backwave.core.states import PENDING, REQUEUEABLE, UNFINISHED, JobSta
 from django_backwave.models import Action, Job
 from django_backwave.store import keys
 from django_backwave.store.database import clock, notify
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import waiting
 from django_backwave.store.ends import DISCARDED, cancelling
 from django_backwave.store.latches import rows, shut
@@ -50,7 +50,7 @@ def cancel(
         Job.objects.using(using).filter(pk__in=states, state__in=UNFINISHED).update(
             cancel_requested_at=Coalesce("cancel_requested_at", at), **cancelling(pending, at, using=using)
         )
-        passing("cancel: rows written")
+        failpoint("cancel: rows written")
         results = {job_id: _cancel_result(state) for job_id, state in states.items()}
         done = {job_id: results[job_id].value for job_id in states if states[job_id] in UNFINISHED}
         record("cancel", done, actor=actor, at=at, using=using)
@@ -110,7 +110,7 @@ def requeue(
         shut.for_requeued(requeued, using=using)
         for children in _children_let_go(requeued, using):
             shut.call_back(requeued, children, using=using)
-        passing("requeue: rows written")
+        failpoint("requeue: rows written")
         results = {job_id: _requeue_result(state, job_id in busy) for job_id, state in states.items()}
         results |= dict.fromkeys(spared, RequeueResult.DISCARDED)
         results |= dict.fromkeys(never, RequeueResult.NOT_REQUEUEABLE)

@@ -11,7 +11,7 @@ from django_backwave.core.states import PENDING, READY, WAITING, JobState
 from django_backwave.instants import to_utc
 from django_backwave.models import Job
 from django_backwave.store.database import clock, notify
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.latches import shut
 from django_backwave.store.operate import locks
 from django_backwave.store.operate.actions import locked_states, record
@@ -88,7 +88,7 @@ def _adjust(
     """Write these values where a job waits to run, and record it; return the state of each before."""
     states = locked_states(job_ids, using)
     Job.objects.using(using).filter(pk__in=states, state__in=PENDING).update(**values)
-    passing("adjust: rows written")
+    failpoint("adjust: rows written")
     done = {job_id: told for job_id, state in states.items() if state in PENDING}
     if done:
         notify.wake({notify.ANYWHERE}, using=using)

@@ -17,7 +17,7 @@ from django_backwave.instants import to_utc
 from django_backwave.models import Job, Key, Tag
 from django_backwave.store import keys
 from django_backwave.store.database import clock
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.operate import locks
 from django_backwave.store.operate.actions import record
 
@@ -55,7 +55,7 @@ def run_again(
         allowed = [old for old in olds if results[old.pk] is RunAgainResult.ENQUEUED]
         news = _copies(allowed, rows, using)
         landed = keys.enqueue(news, copies=True, using=using, now=now) if news else []
-        passing("run again: jobs written")
+        failpoint("run again: jobs written")
         begun = {
             old.pk: RunAgain(RunAgainResult.ENQUEUED, end.job_id, end.generation)
             for old, end in zip(allowed, landed, strict=True)

@@ -15,7 +15,7 @@ from django_backwave.core.bounds import ACTOR_LENGTH
 from django_backwave.core.states import GIVEN_UP
 from django_backwave.models import Action, Job
 from django_backwave.store.database import clock
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.ends import discarding
 from django_backwave.store.latches import shut
 from django_backwave.store.operate import locks
@@ -43,7 +43,7 @@ def discard(
         at = clock.instant(using, now)
         Job.objects.using(using).filter(pk__in=going, state__in=GIVEN_UP).update(**discarding(at, using))
         shut.end_holds(going, using=using)
-        passing("discard: rows written")
+        failpoint("discard: rows written")
         done = DiscardResult.DISCARDED
         values = {"at": at, "actor": actor[:ACTOR_LENGTH], "result": done.value, "detail": note or None}
         Action.objects.using(using).bulk_create(

@@ -8,7 +8,7 @@ from django_backwave.core.actions import PauseResult, ResumeResult
 from django_backwave.core.bounds import ACTOR_LENGTH
 from django_backwave.models import Action, Pause
 from django_backwave.store.database import clock
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import writing
 
 QUEUE, NAME = Pause.Kind.QUEUE, Pause.Kind.NAME
@@ -39,7 +39,7 @@ def pause(
         values = {"at": clock.instant(using, now), "actor": actor[:ACTOR_LENGTH]}
         _row, created = Pause.objects.using(using).get_or_create(kind=kind, target=target, defaults=values)
         result = PauseResult.PAUSED if created else PauseResult.ALREADY_PAUSED
-        passing("pause: row written")
+        failpoint("pause: row written")
         _record("pause", kind, target, result, actor=actor, using=using, now=now)
     return result
 
@@ -51,7 +51,7 @@ def resume(
     with writing(using):
         deleted, _ = Pause.objects.using(using).filter(kind=kind, target=target).delete()
         result = ResumeResult.RESUMED if deleted else ResumeResult.NOT_PAUSED
-        passing("resume: row deleted")
+        failpoint("resume: row deleted")
         _record("resume", kind, target, result, actor=actor, using=using, now=now)
     return result
 

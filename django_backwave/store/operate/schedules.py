@@ -11,7 +11,7 @@ from django_backwave.models import Action, Schedule
 from django_backwave.rules import stored_rule
 from django_backwave.store import schedules
 from django_backwave.store.database import clock
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import waiting, writing
 from django_backwave.store.enqueue import refuse_foreign_transaction
 from django_backwave.store.keys import Landed
@@ -121,7 +121,7 @@ def _write(before: Row, after: Row, at: datetime, using: str) -> None:
     elif before.paused_at or before.in_force != after.in_force:
         after = after.restarted(stored_rule(after.in_force), at)
     schedules.overwrite([after], using=using)
-    passing("schedule: row changed")
+    failpoint("schedule: row changed")
 
 
 def _record(

@@ -20,7 +20,7 @@ from django_backwave.models.readable import stored_type
 from django_backwave.store.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, selecting
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import unlocked, writing
 from django_backwave.store.ends import cancel_expired
 from django_backwave.store.paused_names import IndexRange
@@ -134,7 +134,7 @@ def lease_jobs(
             mine = Lease.objects.using(using).of(ids).held_by(worker, attempt + 1)
             held = set(mine.values_list("pk", flat=True))
             picks = [pick for pick in picks if pick.job.job_id in held]
-        passing("claim: group taken")
+        failpoint("claim: group taken")
         claimed += [pick.job._replace(attempt=attempt + 1, may_prefetch=pick.may_prefetch) for pick in picks]
     return claimed
 

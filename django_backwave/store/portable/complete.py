@@ -8,30 +8,30 @@ from django_backwave.models import Lease
 from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.store import fence
 from django_backwave.store.database import clock
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import by_primary_key, waiting
-from django_backwave.store.entries import CompletionResult, Entry, row_values, write_history
+from django_backwave.store.settlements import CompletionResult, Settlement, row_values, write_history
 
 
-def complete(entry: Entry, *, worker: str, using: str, now: datetime | None) -> CompletionResult:
+def complete(settlement: Settlement, *, worker: str, using: str, now: datetime | None) -> CompletionResult:
     """Wait for the job's row, and write a success if the fence lets it through."""
-    leases, at = _guarded(entry, worker, using, now), clock.read(using, now)
-    values, completion = row_values([entry], at, using), CompletionResult.DONE
+    leases, at = _guarded(settlement, worker, using, now), clock.read(using, now)
+    values, completion = row_values([settlement], at, using), CompletionResult.DONE
     with by_primary_key(using):
         if not leases.filter(latching=None).update(**values):  # so a job without children pays nothing
             if not leases.update(**values):
                 return CompletionResult.REFUSED
-            completion = CompletionResult.OWES
-    passing("complete: row written")
-    write_history([entry], worker, at, door="complete", using=using)
+            completion = CompletionResult.HAS_CHILDREN
+    failpoint("complete: row written")
+    write_history([settlement], worker, at, stage="complete", using=using)
     return completion
 
 
-def _guarded(entry: Entry, worker: str, using: str, now: datetime | None) -> LeaseQuerySet:
-    leases: LeaseQuerySet = Lease.objects.using(using).of([entry.job_id])
+def _guarded(settlement: Settlement, worker: str, using: str, now: datetime | None) -> LeaseQuerySet:
+    leases: LeaseQuerySet = Lease.objects.using(using).of([settlement.job_id])
     if connections[using].vendor == "sqlite":
         # Since the check at the beginning nobody could write, so a lease that ran out is still ours.
-        return leases.held_by(worker, entry.key.attempt)
+        return leases.held_by(worker, settlement.key.attempt)
     # MySQL's clock stops at the start of a statement, so wait for the lock in a separate one.
     list(waiting(leases, using=using).values_list("pk"))
-    return fence.held([entry.job_id], entry.key.attempt, worker, using=using, now=now)
+    return fence.held([settlement.job_id], settlement.key.attempt, worker, using=using, now=now)

@@ -11,7 +11,7 @@ from django.db import connections
 from django.db.models import Q
 
 from django_backwave.core.bounds import LAST_ATTEMPT
-from django_backwave.core.limits import Grant, Head, LimitRow, PlaceRow, Sight
+from django_backwave.core.limits import Grant, Head, LimitRow, LimitSnapshot, PlaceRow
 from django_backwave.core.protocol import QueuePosition
 from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.core.work import Claimed
@@ -21,7 +21,7 @@ from django_backwave.models.fields import InstantField
 from django_backwave.store.claim_types import ClaimRequest, Started
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, selecting
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import NOBODY, unlocked, writing
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.pending import waiting_jobs
@@ -76,7 +76,7 @@ def _head(lane: str, job_id: object, name: str, due_at: object) -> Head:
     return Head(lane, UUID(str(job_id)), name, datetime.fromisoformat(str(due_at)).replace(tzinfo=UTC))
 
 
-def read_gates(keys: Collection[str], using: str, now: datetime | None) -> Sight:
+def read_gates(keys: Collection[str], using: str, now: datetime | None) -> LimitSnapshot:
     """Read these rows of limits and lanes, with their places."""
     rows = {
         key: LimitRow(key, to_utc(at), until and to_utc(until), *rest)
@@ -86,7 +86,7 @@ def read_gates(keys: Collection[str], using: str, now: datetime | None) -> Sight
         PlaceRow(gate, number, fence, state == RUNNING)
         for gate, number, fence, state in _places(keys, using=using)
     ]
-    return Sight(clock.read(using, now), rows, places)
+    return LimitSnapshot(clock.read(using, now), rows, places)
 
 
 @compiled.once
@@ -118,7 +118,7 @@ def start(
         claimed = lease_jobs(
             waiting_jobs(using), filter(None, picked), worker=worker, lease=request.lease, at=at, using=using
         )
-        passing("lane: jobs taken")
+        failpoint("lane: jobs taken")
         jobs = {job.job_id: job for job in claimed}
         started = [
             (grant, jobs.get(pick.job.job_id) if pick else None)

@@ -12,27 +12,27 @@ from django_backwave.core.work import AttemptKey
 from django_backwave.models import Lease
 from django_backwave.store import fence
 from django_backwave.store.database import clock
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import unlocked, writing
-from django_backwave.store.entries import Entry, row_values, write_history
+from django_backwave.store.settlements import Settlement, row_values, write_history
 
 #: Outputs of up to this many characters share an UPDATE. A batch of longer ones could exceed MySQL's packet.
 SHORT_OUTPUT = 4000
 
 
 def settle(
-    entries: list[Entry], *, parents: bool = False, worker: str, using: str, now: datetime | None
+    settlements: list[Settlement], *, parents: bool = False, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, Verdict]:
     """Write the entries that pass the fence, and return their verdicts; jobs with children only if asked."""
-    write = partial(_write_groups, entries, parents=parents, worker=worker, using=using, now=now)
+    write = partial(_write_groups, settlements, parents=parents, worker=worker, using=using, now=now)
     try:
         matched = write(group_key=_same_values)
     except _TornGroup:
-        matched = write(group_key=lambda entry: entry.key)  # one row each: the count is the verdict
+        matched = write(group_key=lambda settlement: settlement.key)  # one row each: the count is the verdict
     cancelled = JobState.CANCELLED
     return {
-        entry.key: Verdict.CANCELLED if entry.decision.state is cancelled else Verdict.APPLIED
-        for entry in matched
+        settlement.key: Verdict.CANCELLED if settlement.decision.state is cancelled else Verdict.APPLIED
+        for settlement in matched
     }
 
 
@@ -41,52 +41,54 @@ class _TornGroup(Exception):
 
 
 def _write_groups(
-    entries: list[Entry],
+    settlements: list[Settlement],
     *,
-    group_key: Callable[[Entry], Hashable],
+    group_key: Callable[[Settlement], Hashable],
     parents: bool,
     worker: str,
     using: str,
     now: datetime | None,
-) -> list[Entry]:
-    groups: defaultdict[Hashable, list[Entry]] = defaultdict(list)
-    matched: list[Entry] = []
+) -> list[Settlement]:
+    groups: defaultdict[Hashable, list[Settlement]] = defaultdict(list)
+    matched: list[Settlement] = []
     with writing(using):
-        for entry in _free_entries(entries, parents, using):
-            groups[group_key(entry)].append(entry)
+        for settlement in _lock_free(settlements, parents, using):
+            groups[group_key(settlement)].append(settlement)
         at = clock.read(using, now)
         for group in groups.values():
             attempt = group[0].key.attempt
-            leases = fence.held([entry.job_id for entry in group], attempt, worker, using=using, now=now)
+            leases = fence.held([each.job_id for each in group], attempt, worker, using=using, now=now)
             count = leases.update(**row_values(group, at, using))
             if 0 < count < len(group):
                 raise _TornGroup
             matched += group if count else []
-        passing("settle: rows written")
-        write_history(matched, worker, at, door="settle", using=using)
+        failpoint("settle: rows written")
+        write_history(matched, worker, at, stage="settle", using=using)
     return matched
 
 
-def _free_entries(entries: list[Entry], parents: bool, using: str) -> list[Entry]:
+def _lock_free(settlements: list[Settlement], parents: bool, using: str) -> list[Settlement]:
     """Lock the rows that nobody else has locked, and return their entries as a cancel changes them."""
-    leases = Lease.objects.using(using).of([entry.job_id for entry in entries]).order_by("pk")
+    leases = Lease.objects.using(using).of([settlement.job_id for settlement in settlements]).order_by("pk")
     rows = unlocked(leases, using=using).values_list("pk", "cancel_requested_at", "latching")
     cancels = {pk: asked for pk, asked, latching in rows if parents or latching is None}
     return [
-        entry if cancels[entry.job_id] is None else _under_cancel(entry)
-        for entry in entries
-        if entry.job_id in cancels
+        each if cancels[each.job_id] is None else _under_cancel(each)
+        for each in settlements
+        if each.job_id in cancels
     ]
 
 
-def _same_values(entry: Entry) -> Hashable:
-    output = entry.decision.output if len(entry.decision.output or "") > SHORT_OUTPUT else None
-    decision = entry.decision._replace(outcome=AttemptOutcome.SUCCEEDED, error=None, output=output)
-    return (entry.key.attempt, entry.progress, decision)
+def _same_values(settlement: Settlement) -> Hashable:
+    output = settlement.decision.output if len(settlement.decision.output or "") > SHORT_OUTPUT else None
+    decision = settlement.decision._replace(outcome=AttemptOutcome.SUCCEEDED, error=None, output=output)
+    return (settlement.key.attempt, settlement.progress, decision)
 
 
-def _under_cancel(entry: Entry) -> Entry:
-    decision = under_cancel(entry.decision)
+def _under_cancel(settlement: Settlement) -> Settlement:
+    decision = under_cancel(settlement.decision)
     if decision.state is JobState.CANCELLED:  # the attempt then counts as cancelled, and not as a failure
-        decision = decision._replace(outcome=AttemptOutcome.CANCELLED, failures=entry.report.job.failures)
-    return entry._replace(decision=decision)
+        decision = decision._replace(
+            outcome=AttemptOutcome.CANCELLED, failures=settlement.report.job.failures
+        )
+    return settlement._replace(decision=decision)

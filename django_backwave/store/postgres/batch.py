@@ -13,15 +13,15 @@ from django_backwave.core.protocol import Verdict
 from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.store.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.ends import ExpiredJob
-from django_backwave.store.entries import Entry, trim
 from django_backwave.store.postgres import plans
 from django_backwave.store.postgres.claim import Aware, claim_part, claimed_of
 from django_backwave.store.postgres.parts import NUMBER, TEXT
 from django_backwave.store.postgres.settle import settle_part
+from django_backwave.store.settlements import Settlement, trim
 
 
 def run(
-    entries: Sequence[Entry],
+    settlements: Sequence[Settlement],
     request: ClaimRequest | None,
     *,
     parents: bool = False,
@@ -30,7 +30,7 @@ def run(
     now: datetime | None,
 ) -> tuple[dict[AttemptKey, Verdict], ClaimResult]:
     """Write the entries that the fence lets through, and claim what is ordered, in one statement."""
-    parts = [settle_part(entries, using, now, parents=parents)] if entries else []
+    parts = [settle_part(settlements, using, now, parents=parents)] if settlements else []
     parts += [claim_part(request, using, now)] if request else []
     sql = "WITH RECURSIVE " + ", ".join(part.tables for part in parts)
     sql += " UNION ALL ".join(part.select for part in parts)
@@ -38,8 +38,8 @@ def run(
     for part in parts:
         values |= part.values
     what = "_and_".join(part.what for part in parts)
-    verdicts, result = _answer(plans.fetch(what, sql, values, using=using), entries)
-    trim(entries, verdicts, using=using)
+    verdicts, result = _answer(plans.fetch(what, sql, values, using=using), settlements)
+    trim(settlements, verdicts, using=using)
     return verdicts, result
 
 
@@ -48,13 +48,13 @@ def claim(request: ClaimRequest, **how: Any) -> ClaimResult:
     return run((), request, **how)[1]
 
 
-def settle(entries: Sequence[Entry], **how: Any) -> dict[AttemptKey, Verdict]:
+def settle(settlements: Sequence[Settlement], **how: Any) -> dict[AttemptKey, Verdict]:
     """Settle without a claim."""
-    return run(entries, None, **how)[0]
+    return run(settlements, None, **how)[0]
 
 
 def _answer(
-    rows: list[tuple[Any, ...]], entries: Sequence[Entry]
+    rows: list[tuple[Any, ...]], settlements: Sequence[Settlement]
 ) -> tuple[dict[AttemptKey, Verdict], ClaimResult]:
     jobs: list[Claimed] = []
     expired: list[ExpiredJob] = []
@@ -69,14 +69,14 @@ def _answer(
             jobs.append(job)
         else:
             moved_to_lanes.append((job.queue, job.lane))
-    return _verdicts(settled, entries), ClaimResult(
+    return _verdicts(settled, settlements), ClaimResult(
         jobs, expired, skipped, moved_to_lanes=tuple(moved_to_lanes)
     )
 
 
-def _verdicts(settled: str, entries: Sequence[Entry]) -> dict[AttemptKey, Verdict]:
+def _verdicts(settled: str, settlements: Sequence[Settlement]) -> dict[AttemptKey, Verdict]:
     """Read which entries the fence let through: their places, counted from 1, negative if cancelled."""
     return {
-        entries[abs(place) - 1].key: Verdict.APPLIED if place > 0 else Verdict.CANCELLED
+        settlements[abs(place) - 1].key: Verdict.APPLIED if place > 0 else Verdict.CANCELLED
         for place in map(int, settled.split())
     }

@@ -49,7 +49,7 @@ def claim_part(request: ClaimRequest, using: str, now: datetime | None) -> Part:
         hinted=request.windows is None and bool(request.start_after),
         many=bool(request.more_queues),
         prefetches=prefetches,
-        tells=notify.tells(),
+        notifies=notify.enabled(),
     )
     select = " SELECT * FROM claimed"
     if prefetches:
@@ -114,7 +114,7 @@ def _claim_sql(
     hinted: bool,
     many: bool,
     prefetches: bool,
-    tells: bool,
+    notifies: bool,
 ) -> str:
     # MATERIALIZED: else the planner may run the LIMIT again and claim too many. There is no sort above the
     # LATERAL: it would lock `limit` rows of every priority and hide them from other workers.
@@ -144,7 +144,7 @@ def _claim_sql(
                    {moment} + make_interval(secs => {clock.LEASE}) END,
                finished_at = CASE WHEN pick.late THEN {moment} ELSE j.finished_at END,
                cause = CASE WHEN pick.late THEN %(expired)s ELSE j.cause END,
-               {ends.following_sql("pick.late", tells=tells)}
+               {ends.following_sql("pick.late", notifies=notifies)}
           FROM {"chosen" if prefetches else "pick"} pick
          WHERE j.id = pick.id AND j.id = ANY(ARRAY(SELECT id FROM {"chosen" if prefetches else "pick"}))
         RETURNING pick.late, {returned(moment)})"""

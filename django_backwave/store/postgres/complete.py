@@ -10,46 +10,46 @@ from django_backwave.core.states import SUCCEEDED
 from django_backwave.models import Attempt, Job
 from django_backwave.store import ends, fence
 from django_backwave.store.database import clock, notify
-from django_backwave.store.database.failpoint import passing
-from django_backwave.store.entries import CompletionResult, Entry, trim
+from django_backwave.store.database.failpoint import failpoint
+from django_backwave.store.settlements import CompletionResult, Settlement, trim
 from django_backwave.store.tags import insert_tags
 
 #: Milliseconds that the fenced UPDATE waits for a stranger's lock on the job's row.
 LOCK_WAIT = 10_000
 
 
-def complete(entry: Entry, *, worker: str, using: str, now: datetime | None) -> CompletionResult:
+def complete(settlement: Settlement, *, worker: str, using: str, now: datetime | None) -> CompletionResult:
     """Check deferred constraints, wait for the job's row, and write a success if the fence lets it."""
     if clock.is_virtual():  # ``run_jobs`` gives its handlers no ``now``
         now = clock.read(using, now)
     quote = connections[using].ops.quote_name
     tables = quote(Job._meta.db_table), quote(Attempt._meta.db_table)
-    sql = _complete_sql(*tables, clock.instant_sql(now), tells=notify.tells())
+    sql = _complete_sql(*tables, clock.instant_sql(now), notifies=notify.enabled())
     # A constraint that fails here is the handler's failure. At COMMIT its outcome would be in doubt.
     checks = ["SET CONSTRAINTS ALL IMMEDIATE", f"SET LOCAL lock_timeout = {LOCK_WAIT:d}"]
     values = {
-        "id": entry.job_id,
-        "attempt": entry.key.attempt,
+        "id": settlement.job_id,
+        "attempt": settlement.key.attempt,
         "worker": worker,
         "now": now,
-        "failures": entry.decision.failures,
-        "cause": entry.decision.cause,
-        "output": entry.decision.output,
-        "outcome": entry.decision.outcome.value,
-        "progress": entry.progress,
-        "started_at": entry.started_at,
+        "failures": settlement.decision.failures,
+        "cause": settlement.decision.cause,
+        "output": settlement.decision.output,
+        "outcome": settlement.decision.outcome.value,
+        "progress": settlement.progress,
+        "started_at": settlement.started_at,
         **ends.PARAMETERS,
     }
     with connections[using].cursor() as cursor:
         row = _row_after(checks, sql, values, cursor)
     if row is None:
         return CompletionResult.REFUSED
-    passing("complete: row written")
-    passing("complete: history written")
-    insert_tags({entry.job_id: entry.tags}, using=using)
-    passing("complete: tags written")
-    trim([entry], [entry.key], using=using)
-    return CompletionResult.OWES if row[0] else CompletionResult.DONE
+    failpoint("complete: row written")
+    failpoint("complete: history written")
+    insert_tags({settlement.job_id: settlement.tags}, using=using)
+    failpoint("complete: tags written")
+    trim([settlement], [settlement.key], using=using)
+    return CompletionResult.HAS_CHILDREN if row[0] else CompletionResult.DONE
 
 
 def _row_after(checks: list[str], sql: str, values: dict[str, Any], cursor: Any) -> Any:
@@ -66,14 +66,15 @@ def _row_after(checks: list[str], sql: str, values: dict[str, Any], cursor: Any)
 
 
 @cache
-def _complete_sql(jobs: str, attempts: str, instant: str, *, tells: bool) -> str:
+def _complete_sql(jobs: str, attempts: str, instant: str, *, notifies: bool) -> str:
     return f"""
         WITH done AS (
             UPDATE {jobs} j
                SET state = {SUCCEEDED}, failures = %(failures)s, cause = %(cause)s, output = %(output)s,
                    worker = '', lease_expires_at = NULL, unroutable_since = NULL, finished_at = {instant},
                    started_at = COALESCE(%(started_at)s, j.started_at),
-                   progress = COALESCE(%(progress)s, j.progress), {ends.following_sql("true", tells=tells)}
+                   progress = COALESCE(%(progress)s, j.progress),
+                   {ends.following_sql("true", notifies=notifies)}
               FROM (SELECT %(id)s::uuid AS id, %(attempt)s::int AS attempt) v
              WHERE {fence.GUARD.format(instant=instant)}
             RETURNING j.id, j.attempt, j.finished_at, j.latching

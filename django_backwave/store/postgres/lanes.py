@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 from functools import cache
 
 from django_backwave.core.bounds import LAST_ATTEMPT, LAST_COUNT
-from django_backwave.core.limits import Grant, Head, LimitRow, PlaceRow, Sight
+from django_backwave.core.limits import Grant, Head, LimitRow, LimitSnapshot, PlaceRow
 from django_backwave.core.protocol import QueuePosition
 from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.models import Job, Limit, Place
@@ -74,7 +74,7 @@ def _hint_values(start_after: Mapping[str, QueuePosition]) -> dict[str, str]:
     }
 
 
-def read_gates(keys: Collection[str], using: str, now: datetime | None) -> Sight:
+def read_gates(keys: Collection[str], using: str, now: datetime | None) -> LimitSnapshot:
     """Read these rows of limits and lanes, with their places. There must be at least one key."""
     found = plans.fetch(
         "gates", _gates_sql(clock.moment_sql(now)), {"keys": arrays.texts(keys), "now": now}, using=using
@@ -86,7 +86,7 @@ def read_gates(keys: Collection[str], using: str, now: datetime | None) -> Sight
                 key, spent_at.replace(tzinfo=UTC), until and until.replace(tzinfo=UTC), *rest
             )
         places += [PlaceRow(key, number, fence, state == RUNNING) for number, fence, state in held or ()]
-    return Sight(found[0][0].replace(tzinfo=UTC), rows, places)
+    return LimitSnapshot(found[0][0].replace(tzinfo=UTC), rows, places)
 
 
 @cache

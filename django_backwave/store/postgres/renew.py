@@ -26,7 +26,7 @@ def renew(
     """Return the renewed attempts, each with whether its cancel was requested."""
     connection = connections[using]
     table = connection.ops.quote_name(Job._meta.db_table)
-    sql = _renew_sql(table, clock.instant_sql(now), told=bool(progress))
+    sql = _renew_sql(table, clock.instant_sql(now), with_progress=bool(progress))
     keys = sorted(held)
     values: dict[str, Any] = {
         "ids": arrays.uuids(key.job_id for key in keys),
@@ -44,8 +44,8 @@ def renew(
 
 
 @cache
-def _renew_sql(jobs: str, instant: str, *, told: bool) -> str:
-    progress = ", progress = COALESCE(m.progress, j.progress)" if told else ""
+def _renew_sql(jobs: str, instant: str, *, with_progress: bool) -> str:
+    progress = ", progress = COALESCE(m.progress, j.progress)" if with_progress else ""
     return f"""
         WITH mine AS MATERIALIZED (
             SELECT v.*

@@ -12,26 +12,28 @@ from django_backwave.core.states import CANCELLED, SUCCEEDED, AttemptOutcome
 from django_backwave.models import Attempt, Job, Tag
 from django_backwave.store import ends, fence
 from django_backwave.store.database import clock, notify
-from django_backwave.store.entries import Entry
 from django_backwave.store.postgres import arrays
 from django_backwave.store.postgres.parts import Part, summary
+from django_backwave.store.settlements import Settlement
 
 
-def settle_part(entries: Sequence[Entry], using: str, now: datetime | None, *, parents: bool) -> Part:
+def settle_part(
+    settlements: Sequence[Settlement], using: str, now: datetime | None, *, parents: bool
+) -> Part:
     """Return the part of a statement that writes these entries; jobs with children only if ``parents``."""
     quote = connections[using].ops.quote_name
-    tagged = [entry for entry in entries if entry.tags]
+    tagged = [settlement for settlement in settlements if settlement.tags]
     tables = _settle_sql(
         quote(Job._meta.db_table),
         quote(Attempt._meta.db_table),
         quote(Tag._meta.db_table) if tagged else None,
         clock.instant_sql(now),
         clock.moment_sql(now),
-        tells=notify.tells(),
+        notifies=notify.enabled(),
         parents=parents,
     )
     values = {
-        **_arrays(entries),
+        **_arrays(settlements),
         **_tag_arrays(tagged),
         "cancel_cause": CANCEL_CAUSE,
         "cancelled": AttemptOutcome.CANCELLED.value,
@@ -44,7 +46,7 @@ def settle_part(entries: Sequence[Entry], using: str, now: datetime | None, *, p
 
 
 def _reported(column: str, kind: str, row: str = "m") -> str:
-    """Return SQL for a report's value. Equal values are sent once, and ``word`` is their index."""
+    """Return SQL for a value of a row's variant. The SQL calls the variant's number ``word``."""
     return f"(%({column})s::{kind}[])[{row}.word]"
 
 
@@ -53,7 +55,7 @@ _HAS_ENDED = f"m.cancelled OR m.state >= {SUCCEEDED}"
 
 @cache
 def _settle_sql(
-    jobs: str, attempts: str, tags: str | None, instant: str, moment: str, *, tells: bool, parents: bool
+    jobs: str, attempts: str, tags: str | None, instant: str, moment: str, *, notifies: bool, parents: bool
 ) -> str:
     # LATERAL with a lock: a plain join with unnest makes the planner scan the table for each batch.
     # ``tags`` is None for a batch without any: most are, and pay for nothing.
@@ -94,7 +96,7 @@ def _settle_sql(
                    progress = COALESCE({_reported("progresses", "text")}, j.progress),
                    unroutable_since = CASE WHEN {_reported("unroutables", "bool")}
                                       THEN COALESCE(j.unroutable_since, {moment}) END,
-                   {ends.following_sql(_HAS_ENDED, tells=tells)}
+                   {ends.following_sql(_HAS_ENDED, notifies=notifies)}
               FROM mine m WHERE j.id = m.id AND j.id = ANY(ARRAY(SELECT id FROM mine))
         ), history AS (
             INSERT INTO {attempts} (job_id, number, worker, started_at, finished_at, outcome,
@@ -107,39 +109,40 @@ def _settle_sql(
         ){tagged if tags else ""}"""
 
 
-def _tag_arrays(tagged: Sequence[Entry]) -> dict[str, str]:
-    words = [(entry.key, key, value) for entry in tagged for key, value in entry.tags]
+def _tag_arrays(tagged: Sequence[Settlement]) -> dict[str, str]:
+    tags = [(each.key, key, value) for each in tagged for key, value in each.tags]
     return {
-        "tag_ids": arrays.uuids(key.job_id for key, _, _ in words),
-        "tag_numbers": arrays.numbers(key.attempt for key, _, _ in words),
-        "tag_keys": arrays.texts(word for _, word, _ in words),
-        "tag_values": arrays.texts(word for _, _, word in words),
+        "tag_ids": arrays.uuids(attempt.job_id for attempt, _, _ in tags),
+        "tag_numbers": arrays.numbers(attempt.attempt for attempt, _, _ in tags),
+        "tag_keys": arrays.texts(key for _, key, _ in tags),
+        "tag_values": arrays.texts(value for _, _, value in tags),
     }
 
 
 _NO_ERROR = ErrorInfo(class_path="", message="", traceback="")
 
 
-def _arrays(entries: Sequence[Entry]) -> dict[str, str]:
+def _arrays(settlements: Sequence[Settlement]) -> dict[str, str]:
     """Return a batch as arrays, with each distinct decision only once.
 
     The jobs of a busy worker mostly were claimed together, and have succeeded with nothing to tell.
     """
-    said: dict[tuple[Decision, bool, str | None, datetime], int] = {}
-    words = [
-        said.setdefault(
-            (entry.decision, entry.recorded, entry.progress, entry.report.job.claimed_at), len(said) + 1
+    numbers: dict[tuple[Decision, bool, str | None, datetime], int] = {}
+    variants = [
+        numbers.setdefault(
+            (settlement.decision, settlement.recorded, settlement.progress, settlement.report.job.claimed_at),
+            len(numbers) + 1,
         )
-        for entry in entries
+        for settlement in settlements
     ]
-    decisions, recordeds, progresses, claims = zip(*said, strict=True)
+    decisions, recordeds, progresses, claims = zip(*numbers, strict=True)
     errors = [decision.error or _NO_ERROR for decision in decisions]
     return {
-        "ids": arrays.uuids([entry.report.job.job_id for entry in entries]),
-        "numbers": arrays.numbers([entry.report.job.attempt for entry in entries]),
-        "words": arrays.numbers(words),
+        "ids": arrays.uuids([settlement.report.job.job_id for settlement in settlements]),
+        "numbers": arrays.numbers([settlement.report.job.attempt for settlement in settlements]),
+        "words": arrays.numbers(variants),
         # Added up over there: to do it here takes longer than all the other columns.
-        "started_afters": arrays.numbers([entry.report.started_after for entry in entries]),
+        "started_afters": arrays.numbers([settlement.report.started_after for settlement in settlements]),
         "claims": arrays.instants(claims),
         "states": arrays.numbers([decision.state.value for decision in decisions]),
         "outcomes": arrays.texts([decision.outcome.value for decision in decisions]),

@@ -8,7 +8,7 @@ from uuid import UUID
 from django.db import connections
 from django.db.models import OuterRef, Q, Subquery
 
-from django_backwave.core.latches import ARMED, concerned
+from django_backwave.core.latches import BLOCKING, concerned
 from django_backwave.core.states import REQUEUEABLE, TERMINAL, WAITING
 from django_backwave.durations import seconds_between
 from django_backwave.models import Job
@@ -78,7 +78,7 @@ def _holding(using: str) -> Any:
     Starting from the children, a database would first read all of them.
     """
     jobs = Job.objects.using(using)
-    failed = jobs.filter(latching=ARMED, state__in=REQUEUEABLE).values("pk")
+    failed = jobs.filter(latching=BLOCKING, state__in=REQUEUEABLE).values("pk")
     waiting = jobs.filter(pk=OuterRef("child_id"), state=WAITING).only("queue").readable()
     latches = rows.shut(using).filter(parent_id__in=failed).annotate(queue=Subquery(waiting.values("queue")))
     return latches.filter(queue__isnull=False)

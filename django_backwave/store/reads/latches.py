@@ -9,7 +9,7 @@ from uuid import UUID
 
 from django.db.models import OuterRef, QuerySet, Subquery
 
-from django_backwave.core.latches import ARMED, HOLD, IfFailed, Side, concerned
+from django_backwave.core.latches import BLOCKING, HOLD, IfFailed, Side, concerned
 from django_backwave.core.states import (
     CANCELLED,
     GIVEN_UP,
@@ -59,7 +59,7 @@ def counts(job_id: UUID, side: Side, *, using: str) -> Counter[JobState]:
 def held_by_failures(*, using: str) -> QuerySet[Job]:
     """Return the jobs that wait for a failed parent, and so for an operator."""
     jobs = Job.objects.using(using)
-    failed = jobs.filter(latching=ARMED, state__in=REQUEUEABLE).values("pk")
+    failed = jobs.filter(latching=BLOCKING, state__in=REQUEUEABLE).values("pk")
     return jobs.filter(
         rows.AFTER_OTHERS, pk__in=rows.shut(using).filter(parent_id__in=failed).values("child_id")
     )

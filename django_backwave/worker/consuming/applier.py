@@ -23,7 +23,7 @@ from django_backwave.instants import to_utc
 from django_backwave.store import inbox
 from django_backwave.store.atomic import DatabaseBusy
 from django_backwave.store.database.errors import is_outage, one_line
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.transactions import isolate_callbacks
 from django_backwave.worker import clock
 from django_backwave.worker.consuming.calls import call
@@ -156,7 +156,7 @@ class Applier[Delivery: Delivered]:
                     logger.info(line, self._receiver.queue, len(run), type(error).__name__, one_line(error))
                     continue
                 called = [(run[0], error)]
-            passing("receive: committed")
+            failpoint("receive: committed")
             self._settle(run, called)
             return
         for each in run:
@@ -242,7 +242,7 @@ class Applier[Delivery: Delivered]:
                 f"{id or delivery.message.id or 'no id'} ({type(error).__name__}: {one_line(error):.200})"
             )
             return None
-        passing("hand over: committed")
+        failpoint("hand over: committed")
         if is_new:
             self._ack([delivery])
         return is_new

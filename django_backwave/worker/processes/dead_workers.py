@@ -36,7 +36,7 @@ SHORT_LEASE = 10.0
 SILENCE = 30.0
 
 #: Seconds that receivers of signals have.
-TELL_PATIENCE = 5.0
+SIGNAL_PATIENCE = 5.0
 
 
 @dataclass(slots=True)
@@ -125,12 +125,12 @@ class DeadWorkers:
         while more:
             ended = expire_dead(dead.name, ordered=dead.ordered, jitter=self._jitter, using=self._using)
             self._tally_writer.leases_expired(ended)
-            _tell(ended, ordered=dead.ordered)
+            _report(ended, ordered=dead.ordered)
             more = len(ended) == SLICE
         withdraw(dead.name, using=self._using)
 
 
-def _tell(ended: list[ExpiredLease], *, ordered: bool) -> None:
+def _report(ended: list[ExpiredLease], *, ordered: bool) -> None:
     """Log each lease that was settled; of abandoned ones send the signals, too, as a worker does."""
     if ordered:
         for lease in ended:
@@ -147,4 +147,4 @@ def _tell(ended: list[ExpiredLease], *, ordered: bool) -> None:
         reporter = Reporter()
         reporter.start()
         reporter.leases_expired(ended)
-        reporter.stop(TELL_PATIENCE)
+        reporter.stop(SIGNAL_PATIENCE)

@@ -238,11 +238,11 @@ class Coroutines:
                 task.cancel()
             report = await self._undisturbed(task)
             execution.interrupt = None
-        told: set[asyncio.Task[Any]] = set()
+        cancelled: set[asyncio.Task[Any]] = set()
         while started:
-            for one in started.tasks - told:  # once: a second time would end its clean-up
+            for one in started.tasks - cancelled:  # once: a second time would end its clean-up
                 one.cancel()
-            told |= started.tasks
+            cancelled |= started.tasks
             await self._undisturbed(started.wait())
         # A task may count as cancelled although it has returned: a TaskGroup that fails cancels its parent.
         return report or execution.report or execution.never_ran()

@@ -83,7 +83,7 @@ class OnceBlock:
         return second_connection(self._using, lease=lease)
 
     def _stop(self) -> NoReturn:
-        self._switch.tell(StopReason.LEASE_LOST)
+        self._switch.request_stop(StopReason.LEASE_LOST)
         raise Stopped(StopReason.LEASE_LOST)
 
 

@@ -21,11 +21,11 @@ from django_backwave.store import ends
 from django_backwave.store.database import clock
 from django_backwave.store.database.columns import insert_columns
 from django_backwave.store.database.expressions import ValueByKey
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.tags import insert_tags, trim_tags
 
 
-class Entry(NamedTuple):
+class Settlement(NamedTuple):
     """An attempt that is settled: its report, and what to write for it as long as no cancel was requested.
 
     ``recorded``: whether it gets a row in the history. ``progress`` is JSON text.
@@ -49,12 +49,12 @@ class Entry(NamedTuple):
         after = self.report.started_after
         return None if after is None else clock.after(self.report.job.claimed_at, after)
 
-    def bare(self) -> Entry:
+    def bare(self) -> Settlement:
         """Return what is written of it where its history is refused: the end of the job alone."""
         return self._replace(recorded=False, tags=(), progress=None)
 
 
-def entry_of(report: Report, *, unroutable_grace: float) -> Entry:
+def settlement_of(report: Report, *, unroutable_grace: float) -> Settlement:
     """Decide what to write for a report."""
     job, outcome = report.job, report.outcome
     decision = decide(outcome, job, jitter=report.jitter, unroutable_grace=unroutable_grace)
@@ -63,7 +63,7 @@ def entry_of(report: Report, *, unroutable_grace: float) -> Entry:
         # Nobody has looked for its handler: the time for which there has been none goes on.
         decision = decision._replace(unroutable=True)
     recorded = decision.recorded or report.started_after is not None
-    return Entry(job.key, report, decision, recorded, report.tags, report.progress)
+    return Settlement(job.key, report, decision, recorded, report.tags, report.progress)
 
 
 class CompletionResult(Enum):
@@ -71,7 +71,7 @@ class CompletionResult(Enum):
 
     REFUSED = auto()
     DONE = auto()
-    OWES = auto()  # done, and it has children to tell
+    HAS_CHILDREN = auto()  # done, and it has children to tell
 
 
 class _AttemptRow(NamedTuple):
@@ -120,7 +120,7 @@ def trim_attempts(keys: Collection[AttemptKey], *, using: str) -> None:
                 attempts.filter(number__lt=oldest_kept).delete()
 
 
-def row_values(group: list[Entry], at: datetime, using: str) -> dict[str, Any]:
+def row_values(group: list[Settlement], at: datetime, using: str) -> dict[str, Any]:
     """Return what to write to the rows of a group; only their starts and outputs may differ."""
     decision = group[0].decision
     values = ends.decided(decision, at, using) | {
@@ -129,22 +129,28 @@ def row_values(group: list[Entry], at: datetime, using: str) -> dict[str, Any]:
         if decision.unroutable
         else None,
     }
-    starts = {entry.job_id: started for entry in group if (started := entry.started_at) is not None}
+    starts = {
+        settlement.job_id: started for settlement in group if (started := settlement.started_at) is not None
+    }
     if starts:
         values["started_at"] = ValueByKey("started_at", starts)
-    if any(entry.decision.output != decision.output for entry in group):
-        values["output"] = ValueByKey("output", {entry.job_id: _output(entry) for entry in group})
+    if any(settlement.decision.output != decision.output for settlement in group):
+        values["output"] = ValueByKey(
+            "output", {settlement.job_id: _output(settlement) for settlement in group}
+        )
     if group[0].progress is not None:
         values["progress"] = EncodedJSON(group[0].progress)
     return values
 
 
-def _output(entry: Entry) -> EncodedJSON | None:
-    return None if entry.decision.output is None else EncodedJSON(entry.decision.output)
+def _output(settlement: Settlement) -> EncodedJSON | None:
+    return None if settlement.decision.output is None else EncodedJSON(settlement.decision.output)
 
 
-def write_history(matched: Sequence[Entry], worker: str, at: datetime, *, door: str, using: str) -> None:
-    """Insert the attempts and tags of entries that passed the fence. ``door`` names the failpoints."""
+def write_history(
+    matched: Sequence[Settlement], worker: str, at: datetime, *, stage: str, using: str
+) -> None:
+    """Insert the attempts and tags of entries that passed the fence. ``stage`` names the failpoints."""
     rows = [
         _AttemptRow.of(each.job_id, each.key.attempt, worker, each.started_at, each.decision, at)
         for each in matched
@@ -152,14 +158,16 @@ def write_history(matched: Sequence[Entry], worker: str, at: datetime, *, door: 
     ]
     if rows:
         insert_columns(Attempt, dict(zip(_AttemptRow._fields, zip(*rows, strict=True), strict=True)), using)
-    passing(f"{door}: history written")
-    insert_tags({entry.job_id: entry.tags for entry in matched if entry.tags}, using=using)
-    passing(f"{door}: tags written")
-    trim(matched, {entry.key for entry in matched}, using=using)
+    failpoint(f"{stage}: history written")
+    insert_tags(
+        {settlement.job_id: settlement.tags for settlement in matched if settlement.tags}, using=using
+    )
+    failpoint(f"{stage}: tags written")
+    trim(matched, {settlement.key for settlement in matched}, using=using)
 
 
-def trim(entries: Sequence[Entry], matched: Collection[AttemptKey], *, using: str) -> None:
+def trim(settlements: Sequence[Settlement], matched: Collection[AttemptKey], *, using: str) -> None:
     """Delete the oldest attempts and tags of jobs that have too many. A first attempt never has."""
     trim_attempts(matched, using=using)
-    tagged = (entry for entry in entries if entry.tags and entry.key in matched)
-    trim_tags([entry.job_id for entry in tagged if entry.key.attempt > 1], using=using)
+    tagged = (settlement for settlement in settlements if settlement.tags and settlement.key in matched)
+    trim_tags([settlement.job_id for settlement in tagged if settlement.key.attempt > 1], using=using)

@@ -13,13 +13,13 @@ from uuid import UUID
 from django.db.models import Expression, Q
 from django.db.models.functions import Greatest
 
-from django_backwave.core.latches import ARMED, OWED, concerned, opens
+from django_backwave.core.latches import BLOCKING, MUST_UNBLOCK, concerned, opens
 from django_backwave.core.states import READY, SUCCEEDED, WAITING, JobState
 from django_backwave.models import Latch
 from django_backwave.store import ends
 from django_backwave.store.database import clock, compiled, notify
 from django_backwave.store.database.compiled import Statement, selecting, updating
-from django_backwave.store.database.failpoint import passing
+from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.latches import rows
 
 #: About this many latches are opened in one transaction.
@@ -29,7 +29,7 @@ SLICE = 250
 LOOKS = 40
 
 
-class Told(NamedTuple):
+class Unblocked(NamedTuple):
     """How many latches were opened, how many children that cancelled, and whether no latch was left out."""
 
     latches: int = 0
@@ -37,27 +37,27 @@ class Told(NamedTuple):
     is_all: bool = False
 
 
-def tell(
+def unblock_children(
     job_ids: Collection[UUID], *, succeeded: Collection[UUID] = (), using: str, now: datetime | None = None
-) -> Told:
+) -> Unblocked:
     """Pay the debts of those locked jobs that have any, as far as one slice goes.
 
     ``succeeded``: further jobs, whose state need not be read.
     """
-    states = dict(_owing(list(job_ids), using=using)) | dict.fromkeys(succeeded, SUCCEEDED)
+    states = dict(_to_unblock(list(job_ids), using=using)) | dict.fromkeys(succeeded, SUCCEEDED)
     if not states:
-        return Told()
-    told = open_latches(states, using=using, now=now)
-    unpaid = {id: state for id, state in states.items() if not (told.is_all and state == SUCCEEDED)}
-    for flag, ids in grouped(flags(unpaid, using).items()).items():
-        if flag != OWED:
+        return Unblocked()
+    unblocked = open_latches(states, using=using, now=now)
+    unfinished = {id: state for id, state in states.items() if not (unblocked.is_all and state == SUCCEEDED)}
+    for flag, ids in grouped(flags(unfinished, using).items()).items():
+        if flag != MUST_UNBLOCK:
             _lower_flags(ids, flag=flag, using=using)
-    return told
+    return unblocked
 
 
 @compiled.once
-def _owing(ids: Collection[UUID], *, using: str) -> Statement:
-    return selecting(rows.jobs(ids, using).filter(latching=OWED).values_list("pk", "state"))
+def _to_unblock(ids: Collection[UUID], *, using: str) -> Statement:
+    return selecting(rows.jobs(ids, using).filter(latching=MUST_UNBLOCK).values_list("pk", "state"))
 
 
 @compiled.once
@@ -66,7 +66,7 @@ def _lower_flags(ids: Collection[UUID], *, flag: int | None, using: str) -> Stat
 
 
 def _lowering(ids: Collection[UUID], flag: int | None, using: str) -> Statement:
-    return updating(rows.jobs(ids, using).filter(latching=OWED), latching=flag)
+    return updating(rows.jobs(ids, using).filter(latching=MUST_UNBLOCK), latching=flag)
 
 
 def flags(states: Mapping[UUID, int], using: str) -> dict[UUID, int | None]:
@@ -75,20 +75,22 @@ def flags(states: Mapping[UUID, int], using: str) -> dict[UUID, int | None]:
     A failed parent stays armed while children wait for it, so a requeue need not look at them.
     """
     return {
-        pk: OWED if owes else ARMED if holds else None
+        pk: MUST_UNBLOCK if has_due else BLOCKING if has_shut else None
         for state, ids in grouped(states.items()).items()
-        for pk, owes, holds in _debts(ids, concerned(state), using=using)
+        for pk, has_due, has_shut in _shut_latches(ids, concerned(state), using=using)
     }
 
 
 @compiled.once
-def _debts(ids: Collection[UUID], if_failed: Collection[str], *, using: str) -> Statement:
+def _shut_latches(ids: Collection[UUID], if_failed: Collection[str], *, using: str) -> Statement:
     shut = rows.shut(using)
-    untold = rows.any_of(shut.filter(if_failed__in=if_failed), "parent_id")
-    return selecting(rows.jobs(ids, using).values_list("pk", untold, rows.any_of(shut, "parent_id")))
+    due = rows.any_of(shut.filter(if_failed__in=if_failed), "parent_id")
+    return selecting(rows.jobs(ids, using).values_list("pk", due, rows.any_of(shut, "parent_id")))
 
 
-def open_latches(states: Mapping[UUID, int], *, gone: bool = False, using: str, now: datetime | None) -> Told:
+def open_latches(
+    states: Mapping[UUID, int], *, gone: bool = False, using: str, now: datetime | None
+) -> Unblocked:
     """Open a slice of the latches that parents in these states concern, and free or cancel the children.
 
     Parents that are ``gone`` concern all their latches. If the slice has all, those that succeeded are out of
@@ -102,12 +104,12 @@ def open_latches(states: Mapping[UUID, int], *, gone: bool = False, using: str, 
         latches &= set(map(_Due._make, _still_shut([each.pk for each in latches], using=using)))
     ordered = sorted(latches)
     by_state = grouped((each.pk, states[each.parent_id]) for each in ordered)
-    paid = [id for id, state in states.items() if state == SUCCEEDED and is_all]
-    opened = _open(by_state.pop(SUCCEEDED, []), SUCCEEDED, paid, using=using)
+    finished = [id for id, state in states.items() if state == SUCCEEDED and is_all]
+    opened = _open(by_state.pop(SUCCEEDED, []), SUCCEEDED, finished, using=using)
     opened += sum(_open(pks, state, [], using=using) for state, pks in by_state.items())
     if not latches:
-        return Told(is_all=is_all)
-    passing("tell: latches opened")
+        return Unblocked(is_all=is_all)
+    failpoint("unblock: latches opened")
     at, cancelled = clock.instant(using, now), 0
     doomed = {
         each.child_id: each.parent_id for each in ordered if not opens(each.if_failed, states[each.parent_id])
@@ -117,8 +119,8 @@ def open_latches(states: Mapping[UUID, int], *, gone: bool = False, using: str, 
         waiting = rows.jobs(ids, using).filter(rows.AFTER_OTHERS)
         cancelled += waiting.update(**ends.ended(JobState.CANCELLED, cause, at, using))
     _free({each.child_id for each in latches} - doomed.keys(), at, using)
-    passing("tell: children freed")
-    return Told(opened, cancelled, is_all)
+    failpoint("unblock: children freed")
+    return Unblocked(opened, cancelled, is_all)
 
 
 class _Due(NamedTuple):
@@ -161,9 +163,9 @@ def _still_shut(pks: Collection[int], *, using: str) -> Statement:
 
 
 @compiled.once
-def _open(pks: Collection[int], state: int, paid: Collection[UUID], *, using: str) -> Statement:
+def _open(pks: Collection[int], state: int, finished: Collection[UUID], *, using: str) -> Statement:
     opening = updating(rows.shut(using).filter(pk__in=pks), ended_as=state, fresh=None)
-    return opening.along_with(_lowering(paid, None, using), using=using)
+    return opening.along_with(_lowering(finished, None, using), using=using)
 
 
 def _free(child_ids: Collection[UUID], at: Expression, using: str) -> None:
@@ -180,8 +182,8 @@ def _free(child_ids: Collection[UUID], at: Expression, using: str) -> None:
 @compiled.once
 def _children(ids: Collection[UUID], *, using: str) -> Statement:
     # No condition on the state: by old statistics PostgreSQL would walk the index of all waiting jobs.
-    holds = rows.any_of(rows.shut(using), "child_id")
-    return selecting(rows.jobs(ids, using).values_list("pk", "queue", "state", "lane", holds))
+    has_shut = rows.any_of(rows.shut(using), "child_id")
+    return selecting(rows.jobs(ids, using).values_list("pk", "queue", "state", "lane", has_shut))
 
 
 @compiled.once

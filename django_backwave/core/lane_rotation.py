@@ -20,7 +20,7 @@ READ_AGAIN = 100
 SLOW = 0.02
 
 
-class Ring:
+class LaneRotation:
     """Lanes in turn: the one that has waited longest comes first.
 
     A *round* is the takes that it needs to fill the free slots. A lane that can't start a job rests until
