@@ -1,76 +1,120 @@
-"""Chooses the engine that runs a worker's busy statements, so that the doors name no database vendor."""
+"""Chooses the engine for a worker's busiest statements, so that the rest of the store names no vendor."""
 
-from collections.abc import Callable
-from typing import NamedTuple
+from collections.abc import Collection, Mapping, Sequence
+from datetime import datetime
+from typing import Protocol
+from uuid import UUID
 
-from django_backwave.core.limits import Head, LimitSnapshot
-from django_backwave.core.protocol import Verdict
-from django_backwave.core.work import AttemptKey
-from django_backwave.store.claim_types import ClaimResult, Started
+from django_backwave.core.latches import NewLatch
+from django_backwave.core.limits import Grant, Head, LimitSnapshot
+from django_backwave.core.protocol import QueuePosition, Verdict
+from django_backwave.core.work import AttemptKey, NewJob
+from django_backwave.store.claim_types import ClaimRequest, ClaimResult, Started
 from django_backwave.store.database.locking import is_postgres
-from django_backwave.store.portable import lanes
-from django_backwave.store.portable.claim import claim
-from django_backwave.store.portable.complete import complete
-from django_backwave.store.portable.insert import insert, insert_latches
-from django_backwave.store.portable.renew import renew
-from django_backwave.store.portable.scan import scan
-from django_backwave.store.portable.settle import settle
-from django_backwave.store.postgres import batch
-from django_backwave.store.postgres import lanes as lanes_at_once
-from django_backwave.store.postgres.complete import complete as complete_at_once
-from django_backwave.store.postgres.insert import insert as insert_arrays
-from django_backwave.store.postgres.insert import insert_latches as latch_arrays
-from django_backwave.store.postgres.renew import renew as renew_batch
-from django_backwave.store.postgres.scan import scan as scan_at_once
-from django_backwave.store.settlements import CompletionResult
+from django_backwave.store.portable import engine as portable
+from django_backwave.store.postgres import engine as postgres
+from django_backwave.store.settlements import CompletionResult, Settlement
 
 
-class Engine(NamedTuple):
-    """One function for each statement. ``settle_and_claim``, if there is one, takes one round trip."""
+class SettleAndClaim(Protocol):
+    """Does what ``Engine.settle`` and then ``Engine.claim`` do, in one statement."""
 
-    insert: Callable[..., None]
-    insert_latches: Callable[..., None]
-    scan: Callable[..., dict[str, float]]
-    claim: Callable[..., ClaimResult]
-    renew: Callable[..., dict[AttemptKey, bool]]
-    settle: Callable[..., dict[AttemptKey, Verdict]]
-    complete: Callable[..., CompletionResult]
-    list_lanes: Callable[..., tuple[list[str], bool]]
-    read_heads: Callable[..., list[Head]]
-    read_gates: Callable[..., LimitSnapshot]
-    start: Callable[..., Started]
-    settle_and_claim: Callable[..., tuple[dict[AttemptKey, Verdict], ClaimResult]] | None = None
+    def __call__(
+        self,
+        settlements: Sequence[Settlement],
+        request: ClaimRequest,
+        *,
+        worker: str,
+        using: str,
+        now: datetime | None,
+    ) -> tuple[dict[AttemptKey, Verdict], ClaimResult]:
+        """Return the results of both."""
 
 
-PORTABLE = Engine(
-    insert,
-    insert_latches,
-    scan,
-    claim,
-    renew,
-    settle,
-    complete,
-    lanes.list_lanes,
-    lanes.read_heads,
-    lanes.read_gates,
-    lanes.start,
-)
-POSTGRES = Engine(
-    insert_arrays,
-    latch_arrays,
-    scan_at_once,
-    batch.claim,
-    renew_batch,
-    batch.settle,
-    complete_at_once,
-    lanes_at_once.list_lanes,
-    lanes_at_once.read_heads,
-    lanes_at_once.read_gates,
-    lanes_at_once.start,
-    batch.run,
-)
+class Engine(Protocol):
+    """The functions of ``portable/engine.py`` and ``postgres/engine.py``. mypy holds both to these."""
+
+    def insert(self, jobs: Sequence[NewJob], at: datetime, using: str) -> None:
+        """Insert jobs that were enqueued at an instant."""
+
+    def insert_latches(
+        self, parents: Sequence[NewLatch], children: Sequence[UUID], if_failed: str, using: str
+    ) -> None:
+        """Insert a latch for each pair of parent and child."""
+
+    def scan(self, queues: Sequence[str] | None, *, using: str, now: datetime | None) -> dict[str, float]:
+        """Return the queues with ready jobs, each with the seconds until its first is due."""
+
+    def claim(self, request: ClaimRequest, *, worker: str, using: str, now: datetime | None) -> ClaimResult:
+        """Lease due jobs, and return them in any order."""
+
+    def renew(
+        self,
+        held: Mapping[AttemptKey, datetime | None],
+        progress: Mapping[AttemptKey, str],
+        *,
+        worker: str,
+        lease: float,
+        using: str,
+        now: datetime | None,
+    ) -> dict[AttemptKey, bool]:
+        """Renew leases, and return the renewed attempts, each with whether its cancel was requested."""
+
+    def settle(
+        self,
+        settlements: Sequence[Settlement],
+        *,
+        with_parents: bool = False,
+        worker: str,
+        using: str,
+        now: datetime | None,
+    ) -> dict[AttemptKey, Verdict]:
+        """Write the settlements that pass the fence, and return a verdict for those only.
+
+        It skips locked rows, and jobs that have children unless ``with_parents`` is set.
+        """
+
+    @property
+    def settle_and_claim(self) -> SettleAndClaim | None:
+        """None if the database needs separate statements."""
+
+    def complete(
+        self, settlement: Settlement, *, worker: str, using: str, now: datetime | None
+    ) -> CompletionResult:
+        """Write an atomic job's success through the fence, in the handler's transaction."""
+
+    def list_lanes(self, queue: str, below: str | None, size: int, using: str) -> tuple[list[str], bool]:
+        """Return a page of a queue's lanes, last first, and whether there may be more."""
+
+    def read_heads(
+        self,
+        queue: str,
+        lanes: Sequence[str],
+        start_after: Mapping[str, QueuePosition],
+        *,
+        using: str,
+        now: datetime | None,
+    ) -> list[Head]:
+        """Return the next job of each lane that has one."""
+
+    def read_gates(self, keys: Collection[str], using: str, now: datetime | None) -> LimitSnapshot:
+        """Read the rows of these gates and their places, without a lock."""
+
+    def start(
+        self,
+        request: ClaimRequest,
+        grants: Sequence[Grant],
+        start_after: Mapping[str, QueuePosition],
+        *,
+        worker: str,
+        using: str,
+        now: datetime | None,
+    ) -> Started:
+        """Lease a job from its lane for each grant that is still valid."""
 
 
 def engine(using: str) -> Engine:
     """Return the engine for a database alias."""
-    return POSTGRES if is_postgres(using) else PORTABLE
+    if is_postgres(using):
+        return postgres
+    return portable

@@ -123,7 +123,7 @@ def _write(
     if not _may_be_followed(settlements):
         return engine(using).settle(settlements, worker=worker, using=using, now=now)
     with writing(using):
-        verdicts = engine(using).settle(settlements, parents=True, worker=worker, using=using, now=now)
+        verdicts = engine(using).settle(settlements, with_parents=True, worker=worker, using=using, now=now)
         written = [each for each in settlements if each.key in verdicts]
         unblock_children(
             [each.job_id for each in written if each.decision.state is not JobState.SUCCEEDED],

@@ -1,7 +1,7 @@
 """Writes outcomes: locks the free rows, sends one fenced UPDATE for each group, then writes the history."""
 
 from collections import defaultdict
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
 from datetime import datetime
 from functools import partial
 
@@ -21,10 +21,17 @@ SHORT_OUTPUT = 4000
 
 
 def settle(
-    settlements: list[Settlement], *, parents: bool = False, worker: str, using: str, now: datetime | None
+    settlements: Sequence[Settlement],
+    *,
+    with_parents: bool = False,
+    worker: str,
+    using: str,
+    now: datetime | None,
 ) -> dict[AttemptKey, Verdict]:
     """Write the entries that pass the fence, and return their verdicts; jobs with children only if asked."""
-    write = partial(_write_groups, settlements, parents=parents, worker=worker, using=using, now=now)
+    write = partial(
+        _write_groups, settlements, with_parents=with_parents, worker=worker, using=using, now=now
+    )
     try:
         matched = write(group_key=_same_values)
     except _TornGroup:
@@ -41,10 +48,10 @@ class _TornGroup(Exception):
 
 
 def _write_groups(
-    settlements: list[Settlement],
+    settlements: Sequence[Settlement],
     *,
     group_key: Callable[[Settlement], Hashable],
-    parents: bool,
+    with_parents: bool,
     worker: str,
     using: str,
     now: datetime | None,
@@ -52,7 +59,7 @@ def _write_groups(
     groups: defaultdict[Hashable, list[Settlement]] = defaultdict(list)
     matched: list[Settlement] = []
     with writing(using):
-        for settlement in _lock_free(settlements, parents, using):
+        for settlement in _lock_free(settlements, with_parents, using):
             groups[group_key(settlement)].append(settlement)
         at = clock.read(using, now)
         for group in groups.values():
@@ -67,11 +74,11 @@ def _write_groups(
     return matched
 
 
-def _lock_free(settlements: list[Settlement], parents: bool, using: str) -> list[Settlement]:
+def _lock_free(settlements: Sequence[Settlement], with_parents: bool, using: str) -> list[Settlement]:
     """Lock the rows that nobody else has locked, and return their entries as a cancel changes them."""
     leases = Lease.objects.using(using).of([settlement.job_id for settlement in settlements]).order_by("pk")
     rows = unlocked(leases, using=using).values_list("pk", "cancel_requested_at", "latching")
-    cancels = {pk: asked for pk, asked, latching in rows if parents or latching is None}
+    cancels = {pk: asked for pk, asked, latching in rows if with_parents or latching is None}
     return [
         each if cancels[each.job_id] is None else _under_cancel(each)
         for each in settlements

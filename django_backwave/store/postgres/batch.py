@@ -20,17 +20,17 @@ from django_backwave.store.postgres.settle import settle_part
 from django_backwave.store.settlements import Settlement, trim
 
 
-def run(
+def settle_and_claim(
     settlements: Sequence[Settlement],
     request: ClaimRequest | None,
     *,
-    parents: bool = False,
+    with_parents: bool = False,
     worker: str,
     using: str,
     now: datetime | None,
 ) -> tuple[dict[AttemptKey, Verdict], ClaimResult]:
     """Write the entries that the fence lets through, and claim what is ordered, in one statement."""
-    parts = [settle_part(settlements, using, now, parents=parents)] if settlements else []
+    parts = [settle_part(settlements, using, now, with_parents=with_parents)] if settlements else []
     parts += [claim_part(request, using, now)] if request else []
     sql = "WITH RECURSIVE " + ", ".join(part.tables for part in parts)
     sql += " UNION ALL ".join(part.select for part in parts)
@@ -43,14 +43,23 @@ def run(
     return verdicts, result
 
 
-def claim(request: ClaimRequest, **how: Any) -> ClaimResult:
+def claim(request: ClaimRequest, *, worker: str, using: str, now: datetime | None) -> ClaimResult:
     """Claim without a settle."""
-    return run((), request, **how)[1]
+    return settle_and_claim((), request, worker=worker, using=using, now=now)[1]
 
 
-def settle(settlements: Sequence[Settlement], **how: Any) -> dict[AttemptKey, Verdict]:
+def settle(
+    settlements: Sequence[Settlement],
+    *,
+    with_parents: bool = False,
+    worker: str,
+    using: str,
+    now: datetime | None,
+) -> dict[AttemptKey, Verdict]:
     """Settle without a claim."""
-    return run(settlements, None, **how)[0]
+    return settle_and_claim(
+        settlements, None, with_parents=with_parents, worker=worker, using=using, now=now
+    )[0]
 
 
 def _answer(

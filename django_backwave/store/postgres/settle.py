@@ -18,9 +18,9 @@ from django_backwave.store.settlements import Settlement
 
 
 def settle_part(
-    settlements: Sequence[Settlement], using: str, now: datetime | None, *, parents: bool
+    settlements: Sequence[Settlement], using: str, now: datetime | None, *, with_parents: bool
 ) -> Part:
-    """Return the part of a statement that writes these entries; jobs with children only if ``parents``."""
+    """Return the part of a statement that writes these; jobs with children only if ``with_parents``."""
     quote = connections[using].ops.quote_name
     tagged = [settlement for settlement in settlements if settlement.tags]
     tables = _settle_sql(
@@ -30,7 +30,7 @@ def settle_part(
         clock.instant_sql(now),
         clock.moment_sql(now),
         notifies=notify.enabled(),
-        parents=parents,
+        with_parents=with_parents,
     )
     values = {
         **_arrays(settlements),
@@ -55,7 +55,14 @@ _HAS_ENDED = f"m.cancelled OR m.state >= {SUCCEEDED}"
 
 @cache
 def _settle_sql(
-    jobs: str, attempts: str, tags: str | None, instant: str, moment: str, *, notifies: bool, parents: bool
+    jobs: str,
+    attempts: str,
+    tags: str | None,
+    instant: str,
+    moment: str,
+    *,
+    notifies: bool,
+    with_parents: bool,
 ) -> str:
     # LATERAL with a lock: a plain join with unnest makes the planner scan the table for each batch.
     # ``tags`` is None for a batch without any: most are, and pay for nothing.
@@ -78,7 +85,8 @@ def _settle_sql(
              CROSS JOIN LATERAL (
                 SELECT j.cancel_requested_at IS NOT NULL AS asked
                   FROM {jobs} j
-                 WHERE {fence.GUARD.format(instant=instant)} {"" if parents else "AND j.latching IS NULL"}
+                 WHERE {fence.GUARD.format(instant=instant)}
+                   {"" if with_parents else "AND j.latching IS NULL"}
                    FOR NO KEY UPDATE SKIP LOCKED) held
         ), settled AS (
             UPDATE {jobs} j

@@ -1,0 +1,23 @@
+"""Gathers this folder's functions into an ``Engine``."""
+
+from django_backwave.store.postgres.batch import claim, settle, settle_and_claim
+from django_backwave.store.postgres.complete import complete
+from django_backwave.store.postgres.insert import insert, insert_latches
+from django_backwave.store.postgres.lanes import list_lanes, read_gates, read_heads, start
+from django_backwave.store.postgres.renew import renew
+from django_backwave.store.postgres.scan import scan
+
+__all__ = [
+    "claim",
+    "complete",
+    "insert",
+    "insert_latches",
+    "list_lanes",
+    "read_gates",
+    "read_heads",
+    "renew",
+    "scan",
+    "settle",
+    "settle_and_claim",
+    "start",
+]
