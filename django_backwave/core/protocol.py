@@ -15,42 +15,39 @@ from django_backwave.core.work import AttemptKey, Claimed
 
 
 class Report(NamedTuple):
-    """The outcome of one attempt, on its way to the store.
-
-    ``jitter``: a random number in [0, 1) for the next delay. ``started_after``: seconds from the
-    claim to the handler's start on the worker's monotonic clock, None if it never started.
-    ``sent_before``: an earlier write of this report ended without an answer, so it may have been
-    applied. ``settled``: the store has it already, written in the handler's own transaction.
-    ``tags``: pairs of key and value to write with it. ``progress``: JSON text that no heartbeat has written.
-    ``took``: seconds for which the attempt held its slot, None if it had none or nobody has measured it.
-    ``passed_over``: an earlier write skipped its row, which was locked or has got children since the claim.
-    """
+    """The outcome of one attempt, on its way to the store."""
 
     job: Claimed
     outcome: Outcome
-    jitter: float
-    started_after: float | None
-    sent_before: bool = False
-    settled: bool = False
-    tags: tuple[tuple[str, str], ...] = ()
-    progress: str | None = None
-    took: float | None = None
-    passed_over: bool = False
+    jitter: float  # a random number in [0, 1), for the delay before a retry
+    started_after: float | None  # monotonic seconds from the claim to the handler's start; None: no start
+    sent_before: bool = False  # an earlier settle of this report got no answer, so it may have been applied
+    settled: bool = False  # already written, in the handler's own transaction
+    tags: tuple[tuple[str, str], ...] = ()  # pairs of key and value to write with the outcome
+    progress: str | None = None  # JSON text that no heartbeat has written yet
+    took: float | None = None  # seconds for which the attempt held its slot; None: no slot, or not measured
+    passed_over: bool = False  # an earlier settle skipped the job: locked, or given children since the claim
 
     def as_written(self, verdict: Verdict) -> Report:
-        """Return what the store has written of it, by its verdict."""
+        """Return the report as the store wrote it: a failure, if the database refused the outcome."""
         return self._replace(outcome=REFUSED) if verdict is Verdict.REFUSED else self
 
 
 class Verdict(Enum):
-    """The fence's answer to a report."""
+    """What a settle did with one report."""
 
+    #: The outcome is written as reported.
     APPLIED = "applied"
-    CANCELLED = "cancelled"  # applied, as CANCELLED: somebody had requested that
-    LANDED = "landed"  # a commit in doubt: the success had been recorded by it
-    REFUSED = "refused"  # applied, as a failure: the database does not take what was to be written
-    STALE = "stale"  # refused for ever: nothing was written anywhere
-    LOCKED = "locked"  # somebody else holds the row's lock; the lease is live: try again
+    #: The job is written as CANCELLED instead, because somebody had requested its cancel.
+    CANCELLED = "cancelled"
+    #: Nothing was left to write: the handler's atomic commit got no answer, but had recorded the success.
+    LANDED = "landed"
+    #: The database rejected the outcome's data, so a failed attempt is written instead.
+    REFUSED = "refused"
+    #: Nothing is written, and nothing ever will be: the attempt no longer holds the lease.
+    STALE = "stale"
+    #: Nothing is written yet: the job's row is locked, or it got children since the claim. Try again.
+    LOCKED = "locked"
 
 
 class Renewal(Enum):
@@ -63,7 +60,7 @@ class Renewal(Enum):
 
 
 class StopReason(Enum):
-    """Why a running handler is told to stop."""
+    """Why a running handler is asked to stop."""
 
     CANCEL = "cancel requested"
     LEASE_LOST = "lease lost"
@@ -206,7 +203,7 @@ class Paused:
 class StopRequested:
     """The worker should stop: claim nothing more, wait, hand back.
 
-    ``patient``: wait for however long what it holds may take, as at ``max_jobs``.
+    ``patient``: wait for the jobs that it holds without the shutdown time-out, as at ``max_jobs``.
     """
 
     now: float
@@ -284,14 +281,14 @@ class Start(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Withdraw:
-    """Take back those of these attempts whose handlers have not started; Withdrawn is the answer."""
+    """Don't start those of these attempts that still wait for a slot. ``Withdrawn`` is the answer."""
 
     keys: frozenset[AttemptKey]
 
 
 @dataclass(frozen=True, slots=True)
 class StopHandler:
-    """Tell a running handler why it should stop."""
+    """Ask a running handler to stop, for this reason."""
 
     key: AttemptKey
     reason: StopReason
@@ -299,7 +296,7 @@ class StopHandler:
 
 @dataclass(frozen=True, slots=True)
 class Extend:
-    """Tell a running handler that its lease now ends later."""
+    """Move the end of a lease, as its running handler sees it, to ``lease_ends``."""
 
     key: AttemptKey
     lease_ends: float
@@ -317,14 +314,14 @@ class Overdue:
 
 @dataclass(frozen=True, slots=True)
 class Stuck:
-    """Record that the worker ends, and has failed: too many of its slots are overdue."""
+    """Record that the worker stops with a failure, because overdue handlers hold too many of its slots."""
 
     overdue: int
 
 
 @dataclass(frozen=True, slots=True)
 class Exit:
-    """Everything is written that will be: end. ``stuck``: attempts whose code still runs."""
+    """End the worker: nothing more will be written. ``stuck``: attempts whose code still runs."""
 
     stuck: tuple[Claimed, ...]
 

@@ -975,7 +975,7 @@ def test_a_long_look_is_not_begun_anew_before_its_end():
         now = START + number * LOOK_AGAIN
         command = pauses.claim("mail", 10, 10, now)
         assert command.start_after == tuple(places(number - 1) if number > 1 else ())
-        assert pauses.looked(ClaimAnswered(now, command, [], now, start_after=tuple(places(number))))
+        assert pauses.answered(ClaimAnswered(now, command, [], now, start_after=tuple(places(number))))
 
 
 @pytest.mark.parametrize(("took", "rest"), [(1.0, LOOK_AGAIN), (10.0, 10.0 * LOOK_SHARE), (3600.0, LOOK_CAP)])
@@ -984,7 +984,7 @@ def test_the_longer_the_way_past_paused_names_the_more_rarely_it_is_gone(took, r
     pauses.learn(Paused(START, frozenset(), frozenset({"a"})))
     for now in (START, START + took):
         command = pauses.claim("mail", 1, 1, now)
-        pauses.looked(ClaimAnswered(now, command, [], now, start_after=tuple(places(1))))
+        pauses.answered(ClaimAnswered(now, command, [], now, start_after=tuple(places(1))))
 
     assert pauses.claim("mail", 1, 1, now + rest - 0.1).start_after
     assert not pauses.claim("mail", 1, 1, now + rest).start_after

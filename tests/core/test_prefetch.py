@@ -590,7 +590,7 @@ def test_what_waits_is_known_to_a_release_of_what_is_not():
 def held(holding, number=1, **changes):
     job = claimed(number, **changes)
     one = Held(job.key, job, START + 60, START)
-    holding.take(one)
+    holding.add(one)
     return one
 
 

@@ -1,1 +1,1 @@
-"""What a worker does next, decided without clock, chance or database; `driver` has the whole."""
+"""Decides what a worker does next, without a clock, randomness or a database. Start at ``driver.py``."""

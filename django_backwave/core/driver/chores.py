@@ -1,4 +1,4 @@
-"""When to sweep, to prune, and to hand back what a claim took whose answer was lost."""
+"""When to sweep, to prune, and to hand back the jobs of a claim whose answer was lost."""
 
 from collections.abc import Callable, Collection
 from typing import NamedTuple
@@ -8,7 +8,7 @@ from django_backwave.core.work import AttemptKey
 
 
 class Timing(NamedTuple):
-    """When a chore is due: about ``every`` this many seconds, or ``again`` seconds after a full slice."""
+    """When a chore is due: about ``every`` so many seconds, or after ``again`` seconds if work was left."""
 
     every: float
     again: float
@@ -28,7 +28,7 @@ LOCKED_RETRY = 0.25
 
 
 class Upkeep:
-    """The worker's chores at the database, one of a kind under way at most."""
+    """Times the worker's chores and ``ReleaseUnknown``. At most one of each is under way."""
 
     def __init__(self, now: float, random: Callable[[], float]) -> None:
         """``random`` draws a number in [0, 1)."""
@@ -75,7 +75,7 @@ class Upkeep:
     # Handing back the jobs of a claim whose reply was lost. This must not overlap another claim.
 
     def doubt(self, until: float) -> None:
-        """Hand back what is not known now, and again while a lost claim may still commit."""
+        """Record a claim that got no answer, and may commit up to ``until``. Ask for a release at once."""
         self._doubt_until = until
         self._release_wanted = True
 
@@ -84,7 +84,7 @@ class Upkeep:
         return now < self._doubt_until
 
     def want_release(self) -> None:
-        """Hand back what is not known as soon as that may be."""
+        """Ask for a ``ReleaseUnknown`` as soon as one may be sent."""
         self._release_wanted = True
 
     @property
@@ -93,7 +93,7 @@ class Upkeep:
         return self._release_wanted or self.releasing
 
     def release(self, now: float, known: Collection[AttemptKey]) -> list[Command]:
-        """Return the release that is due, of all but the attempts known."""
+        """Return a ``ReleaseUnknown`` if one is due. It spares the ``known`` attempts."""
         if not self._release_wanted or self.releasing or now < self._release_at:
             return []
         self._release_wanted = False

@@ -26,7 +26,7 @@ def queue_of(name: str) -> str:
 class Rotation:
     """The queues believed to have due jobs, each served in its turn.
 
-    Belief is only a hint: an empty claim corrects it, and a scan finds what it missed.
+    This is only a hint: an empty claim corrects it, and a scan finds what it missed.
     """
 
     def __init__(self, order: Sequence[str] = ()) -> None:
@@ -39,12 +39,12 @@ class Rotation:
         return bool(self._turns)
 
     def add(self, names: Iterable[str]) -> None:
-        """Take up queues at the end of the round; those already in it keep their turn."""
+        """Add queues at the end of the round; those already in it keep their turn."""
         for name in names:
             self._turns.setdefault(name)
 
     def add_first(self, names: Sequence[str]) -> None:
-        """Take up queues before those that have been served: they have waited for a scan already."""
+        """Add new queues at the front of the round: they have already waited for a scan."""
         for name in reversed([name for name in names if name not in self._turns]):
             self._turns[name] = None
             self._turns.move_to_end(name, last=False)
@@ -66,19 +66,19 @@ class Rotation:
         return name
 
     def others(self, count: int) -> tuple[str, ...]:
-        """Return the next queues in the round, up to so many, except for the one that was served last."""
+        """Return up to ``count`` queues that follow the one from ``next()``, stopping at the first lanes."""
         last = next(reversed(self._turns))
         names = (name for name in self._in_order() if name != last)
         return tuple(islice(takewhile(lambda name: not is_lanes(name), names), count))
 
     def served(self, names: Iterable[str]) -> None:
-        """Put queues at the end of the round: they had their turn along with another."""
+        """Put queues at the end of the round: they had their turn in another queue's claim."""
         for name in names:
             if name in self._turns:
                 self._turns.move_to_end(name)
 
     def resume(self, name: str) -> None:
-        """Give a queue its turn back: there was something in it that could not be taken yet."""
+        """Put a queue back at the front: its claim had to skip jobs for want of a free slot."""
         if name in self._turns:
             self._turns.move_to_end(name, last=False)
 

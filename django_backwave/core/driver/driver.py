@@ -1,14 +1,19 @@
 """The worker's whole logic, sans I/O: ``step(event)`` returns the commands to carry out.
 
-It holds what the worker holds, and decides when to scan, claim, settle, sweep and end. It reads no clock
-(events carry monotonic times), draws no random number (a source is handed in) and knows no database, so that
-the same logic runs in production, in tests on a virtual clock, and in a simulator.
+The driver tracks the worker's attempts, and decides when to scan, claim, settle, sweep and exit. It reads no
+clock (events carry monotonic times), draws no random number (a source is handed in) and knows no database, so
+that the same logic runs in production, in tests on a virtual clock, and in a simulator.
 
-It keeps these rules. A claim asks for at most the free slots plus the room ahead, and is answered once. A job
-that may not wait is claimed only for a free slot. At most one settle, one claim and one scan are under way. A
-report is written with a full batch, with a claim other than a stream's, when nothing else runs, or after
-``LINGER`` seconds. The heartbeat renews every job that runs, waits or is being written. Waiting jobs are
-handed back at a stop, at a pause, and after a while.
+A *slot* runs one handler. A *prefetched* job is claimed before a slot is free, and waits for one. The *room*
+is how many more jobs the worker may claim now. The driver keeps these rules:
+
+- A claim asks for at most the free slots plus ``Prefetch.room``, and is answered once.
+- A job that can't be prefetched is claimed only for a free slot.
+- At most one settle, one claim and one scan are under way.
+- A report is written when a batch is full, along with a claim (except a stream's, see ``streams.py``), when
+  nothing else runs, or after ``LINGER`` seconds.
+- The heartbeat renews the lease of every job that runs, waits for a slot, or has an unwritten report.
+- Prefetched jobs are handed back at a stop, at a pause, and after ``PATIENCE`` seconds.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -58,25 +63,25 @@ from django_backwave.core.protocol import (
 )
 from django_backwave.core.work import AttemptKey, Claimed
 
-#: Reports that one settle writes at most, and jobs that one claim asks for.
+#: The most reports that one settle writes, and the most jobs that one claim asks for.
 BATCH = 250
 
-#: Queues besides its own that a claim may take from, so that many short ones do not make many claims.
+#: How many further queues may fill up a claim, so that many short queues don't need a claim each.
 MORE_QUEUES = 49
 
-#: The longest time, in seconds, that a report or a free slot waits for company.
+#: The longest time, in seconds, that a report or a free slot waits for others to form a batch.
 LINGER = 0.02
 
 #: The longest time, in seconds, between two heartbeats, so that cancel is quick.
 BEAT_EVERY = 5.0
 
-#: Seconds that handlers told to stop at shutdown are waited for, and then their reports.
+#: Seconds to wait at shutdown: for handlers that were asked to stop, and then for their reports' settle.
 STOP_GRACE, FLUSH_GRACE = 3.0, 5.0
 
 #: The first and the longest wait, in seconds, after a database error.
 TROUBLE_FIRST, TROUBLE_CAP = 0.25, 5.0
 
-#: Seconds after which a report that fails is given up even if no other has been written meanwhile.
+#: Seconds after which the lease of an unwritable report is given up, even if all other writes fail too.
 LONGEST_KEPT = 3600.0
 
 
@@ -95,12 +100,12 @@ class WorkerOptions:
     shutdown_timeout: float = 25.0
 
     def serves(self, queue: str) -> bool:
-        """Whether the worker takes jobs of this queue."""
+        """Whether the worker claims jobs of this queue."""
         return (self.queues is None or queue in self.queues) and queue not in self.excluded
 
 
 class Driver:
-    """Steps from event to commands. Not thread-safe: the worker around it takes turns."""
+    """Turns each event into commands. Not thread-safe: the worker calls it under a lock."""
 
     def __init__(self, options: WorkerOptions, *, now: float, random: Callable[[], float]) -> None:
         """``random`` draws a number in [0, 1)."""
@@ -108,25 +113,23 @@ class Driver:
         self._random = random
         self._held = Holding()
         self._rotation = Rotation(options.queues or () if options.strict else ())
-        self._with_lanes: dict[str, None] = {}  # queues, the one that was served longest ago first
+        self._with_lanes: dict[str, None] = {}  # queues that have lanes, least recently served first
         self._pauses = Pauses()
         self._watermarks = Watermarks()
         self._streams = Streams()
         self._prefetch = Prefetch(options.concurrency)
-        self._free_slots_only = (
-            False  # claims passed over jobs that may not wait: the next is for free slots only
-        )
+        self._free_slots_only = False  # prefetching is off: a claim skipped jobs that can't be prefetched
         self._withdrawing = False
         self._claiming: Claim | None = None
         self._scan_timer = ScanTimer(now, poll=options.poll, random=random)
         self._upkeep = Upkeep(now, random)
         self._started = 0
-        self._room_since: float | None = now
-        self._trouble = 0
-        self._quiet_until = now
-        self._unwritten = False  # the last settle failed
-        self._wrote_at = now  # when a report was written last of a handler that had started
-        self._most = BATCH  # reports that one settle writes: fewer after a failure
+        self._room_since: float | None = now  # since when there has been room that no claim has asked for
+        self._trouble = 0  # database errors in a row
+        self._quiet_until = now  # the end of the wait after such an error
+        self._settle_failed = False  # whether the last settle failed
+        self._wrote_at = now  # when a settle last wrote the report of a handler that had started
+        self._settle_size = BATCH  # halved after each failed settle, to find the report that fails
         self._stopping = False
         self._stop_at: float | None = None
         self._handlers_stopped = False
@@ -191,7 +194,7 @@ class Driver:
             times += self._upkeep.chores_at()
         return times
 
-    # Taking in what happened.
+    # Recording what happened.
 
     def _handle(self, event: Event) -> list[Command]:  # noqa: C901 - a flat table of the events
         match event:
@@ -232,8 +235,9 @@ class Driver:
     def _claimed(self, event: ClaimAnswered) -> list[Command]:
         self._claiming = None
         self._database_answered()
-        more = self._looked(event)
-        # Until jobs come that may wait: else each claim ahead would only lock those that may not.
+        more = self._record_search(event)
+        # Once a claim has skipped jobs, stop prefetching until a claim returns a job that may be prefetched.
+        # Otherwise each claim would only lock the same jobs and skip them again.
         self._free_slots_only = event.skipped > 0 or (
             self._free_slots_only and not any(job.may_prefetch for job in event.jobs)
         )
@@ -247,26 +251,27 @@ class Driver:
         if event.jobs or event.not_run:
             self._saw_work(event.now)
         commands: list[Command] = []
-        # Those that may not wait first: there is a free slot for each.
+        # Jobs that can't be prefetched start first, so that they get the free slots.
         for job in sorted(event.jobs, key=attrgetter("may_prefetch")):
             key = job.key
             if key in self._held:
-                continue  # a commit was lost, and so the number given twice: it runs here already
+                # The database lost a commit, and gave out this attempt's number again. It already runs here.
+                continue
             ends = event.sent_at + self._lease(job)
-            self._held.take(Held(key, job, ends, event.now))
+            self._held.add(Held(key, job, ends, event.now))
             commands.append(Start(job, ends, event.now))
         self._started += len(event.jobs)
         self._room_since = event.now if self._room() > 0 else None
-        # Hand back waiting jobs that were paused during the claim.
+        # Hand back prefetched jobs that were paused during the claim.
         return commands + self._withdraw(self._pauses.covered(event.jobs))
 
-    def _looked(self, event: ClaimAnswered) -> bool:
-        """Keep how far a claim has come, and return whether it stopped before the end."""
+    def _record_search(self, event: ClaimAnswered) -> bool:
+        """Record where a claim stopped, and return whether its queue may have more jobs beyond that."""
         if event.needs_release:
             self._upkeep.want_release()
         if not is_lanes(event.command.queue):
             self._watermarks.answered(event)
-            return self._pauses.looked(event)
+            return self._pauses.answered(event)
         if event.jobs:
             queue = queue_of(event.command.queue)
             self._with_lanes[queue] = self._with_lanes.pop(queue, None)
@@ -285,8 +290,8 @@ class Driver:
         """Choose the next queue after a claim. ``more``: the claim didn't reach the end of its queue."""
         command = event.command
         if event.skipped:
-            # The next claim is for free slots: one that began elsewhere would fill them, and pass over these
-            # again after that, for as long as other queues are full.
+            # The skipped jobs need free slots, so their queue goes first in the next claim. Otherwise busy
+            # queues would fill the slots each time, and these jobs would starve.
             self._rotation.resume(command.queue)
         elif len(event.jobs) + event.not_run < command.limit and not more:
             for queue in (command.queue, *command.more_queues):
@@ -294,7 +299,7 @@ class Driver:
                 self._scan_timer.came_short(queue, event.now, busy=bool(self._rotation))
             self._streams.came_short(event)
         else:
-            self._rotation.served(_also_served(event))
+            self._rotation.served(_more_queues_reached(event))
 
     def _finished(self, reports: Sequence[Report], now: float) -> None:
         if reports and self._room_since is None:
@@ -306,34 +311,34 @@ class Driver:
                 self._prefetch.ran(report.took)
             held = self._held.running.get(report.job.key)
             if held is None:
-                self._trailed(report, now)
+                self._trailing_ended(report, now)
             elif report.settled:
                 self._held.drop(held.key)
                 self._saw_work(now)
             else:
                 self._held.ended(held, report, write_at)
 
-    def _trailed(self, report: Report, now: float) -> None:
-        """Record that code has ended whose outcome had been decided before."""
+    def _trailing_ended(self, report: Report, now: float) -> None:
+        """Record the end of a handler whose outcome was already decided: it had committed, or was overdue."""
         key = report.job.key
         if self._held.trailing.pop(key, None) is None:
-            return  # this number was given twice, and has been answered for
+            return  # the attempt's number was given out twice, and its end has been recorded
         self._held.overdue.discard(key)
         if report.settled:
             self._held.buffered.pop(key, None)
         self._saw_work(now)
 
     def _completed(self, key: AttemptKey, now: float) -> None:
-        """Record a success that is recorded already. Heartbeat and time-out end with it."""
+        """Stop an attempt's heartbeat and time-out: its handler's atomic block has committed the success."""
         if key in self._held.overdue:
-            # Its report as timed out need not be written, if it can still be had.
+            # Drop the report that it timed out, unless a settle has already sent that.
             self._held.buffered.pop(key, None)
         else:
             self._held.trail(key)
         self._saw_work(now)
 
     def _settled(self, now: float, verdicts: Mapping[AttemptKey, Verdict]) -> None:
-        self._unwritten, self._trouble, self._most = False, 0, BATCH
+        self._settle_failed, self._trouble, self._settle_size = False, 0, BATCH
         self._saw_work(now)
         self._fill_places(held.job for held in self._held.settling.values())
         for key, verdict in verdicts.items():
@@ -345,8 +350,8 @@ class Driver:
                     self._wrote_at = now
 
     def _database_answered(self) -> None:
-        """Record that the database answers; that says little while it does not take our reports."""
-        if not self._unwritten:
+        """Reset the count of database errors, unless settles still fail."""
+        if not self._settle_failed:
             self._trouble = 0
 
     def _saw_work(self, now: float) -> None:
@@ -361,7 +366,7 @@ class Driver:
             if held is None or renewal is Renewal.UNKNOWN:
                 continue
             if renewal is Renewal.LOST:
-                # A settle under way may just have ended the lease itself: its verdict will tell.
+                # A settle under way may just have ended the lease itself, so wait for its verdict.
                 if key not in self._held.settling:
                     held.lost = True
                     commands.append(StopHandler(key, StopReason.LEASE_LOST))
@@ -382,11 +387,11 @@ class Driver:
         ages = {queue: age for age, queue in enumerate(self._with_lanes)}
         self._with_lanes = dict.fromkeys(sorted(found, key=lambda queue: ages.get(queue, -1)))
         if len(due) > 1 + MORE_QUEUES:
-            # Workers that see the same queues begin at different ones, or each would meet the others' locks.
+            # Start at a random queue, so that workers don't all run into each other's row locks.
             start = int(self._random() * len(due))
             due = due[start:] + due[:start]
         self._rotation.add_first([name for name in due if not is_lanes(name)])
-        self._add_lanes(self._with_lanes)  # the one that has waited longest first: they may share a gate
+        self._add_lanes(self._with_lanes)  # least recently served first, because they may share a gate
 
     def _woken(self, queue: str | None, now: float) -> None:
         if queue is None:
@@ -410,17 +415,17 @@ class Driver:
     def _failed(self, event: CommandFailed) -> None:
         match event.command:
             case Claim():
-                # It may have committed, or may commit yet: whatever it took is handed back.
+                # The claim may have committed, or may still commit: hand back whatever it has leased.
                 self._claiming = None
                 self._room_since = event.now
                 self._upkeep.doubt(event.now + self.options.lease)
             case Settle(reports):
-                self._unwritten = True
-                self._most = max(1, len(reports) // 2)
+                self._settle_failed = True
+                self._settle_size = max(1, len(reports) // 2)
                 for report in reports:
                     self._held.unwritten(report.job.key, event.now, in_doubt=True)
-                if len(reports) == 1 and self._doubt_row(reports[0].job.key, event.now):
-                    return  # only this report waits: nothing says that the database is in trouble
+                if len(reports) == 1 and self._report_failed_alone(reports[0].job.key, event.now):
+                    return  # the fault is in this job's row, so other commands need not back off
             case Scan():
                 self._scan_timer.failed()
             case ReleaseUnknown() | Chore():
@@ -429,19 +434,20 @@ class Driver:
         wait = min(TROUBLE_CAP, TROUBLE_FIRST * 2.0 ** min(self._trouble - 1, 32))
         self._quiet_until = event.now + wait * (0.5 + 0.5 * self._random())
 
-    def _doubt_row(self, key: AttemptKey, now: float) -> bool:
-        """Give up a lease if only its report keeps failing, and return whether it was given up.
+    def _report_failed_alone(self, key: AttemptKey, now: float) -> bool:
+        """Record that a report has failed in a settle of its own; return whether its lease is given up.
 
-        After one lease of that the row is to blame. A sweep then decides about the job, as about one whose
-        worker has died. As long as no other report can be written either, a result is kept.
+        If it keeps failing for the length of a lease although another report was written, its row is to
+        blame. The heartbeat then lets the lease run out, and a sweep treats the job as if its worker had
+        died. While no other report can be written either, the lease is kept, for up to ``LONGEST_KEPT``.
         """
         held = self._held.buffered[key]
         lease = self._lease(held.job)
-        held.alone_since = min(held.alone_since, now)
-        if self._wrote_at > held.alone_since:
-            held.outdone_since = min(held.outdone_since, now)
-        held.suspect = now - held.alone_since >= lease
-        if now - held.outdone_since < lease and now - held.alone_since < LONGEST_KEPT:
+        held.failed_alone_at = min(held.failed_alone_at, now)
+        if self._wrote_at > held.failed_alone_at:
+            held.blamed_at = min(held.blamed_at, now)
+        held.suspect = now - held.failed_alone_at >= lease
+        if now - held.blamed_at < lease and now - held.failed_alone_at < LONGEST_KEPT:
             return False
         held.lost, held.write_at = True, now + TROUBLE_CAP
         return True
@@ -462,17 +468,20 @@ class Driver:
         streams = self._follow_streams(now, along=settles)
         claim = self._claim(now, along=settles)
         if not settles and (streams or not claim):
-            return [*others, *claim]  # a stream's claims are many, and quicker alone
-        batch = fresh[: self._most]
-        # A report that failed alone is sent alone, and after the claim, which would fail with it.
-        alone = bool(batch) and batch[0].alone_since < NEVER
-        batch = batch[:1] if alone else [held for held in batch if held.alone_since == NEVER]
+            return [*others, *claim]  # a stream's claims are frequent, and quicker without a settle
+        batch = fresh[: self._settle_size]
+        # A report that has failed alone is retried alone, and after the claim, which would fail with it.
+        alone = bool(batch) and batch[0].failed_alone_at < NEVER
+        batch = batch[:1] if alone else [held for held in batch if held.failed_alone_at == NEVER]
         reports = self._held.sending(batch)
         settle: list[Command] = [Settle(reports)] if reports else []
         return [*others, *claim, *settle] if alone else [*settle, *others, *claim]
 
     def _follow_streams(self, now: float, *, along: bool) -> bool:
-        """Take up the streams that are due, or all ``along`` with a settle; return whether there are any."""
+        """Add the streams that are due to the rotation, and return whether there were any.
+
+        ``along``: a settle is being sent anyway, so those due within ``LINGER`` are added too.
+        """
         due = self._streams.due(now + LINGER if along else now)
         queues = [queue for queue in due if queue not in self._pauses.queues]
         if queues:
@@ -481,7 +490,7 @@ class Driver:
         return bool(queues)
 
     def _fresh_reports(self, now: float) -> list[Held]:
-        """Return what may be written now: nothing while a settle is under way."""
+        """Return the attempts whose reports may be written now: none while a settle is under way."""
         if self._held.settling:
             return []
         return [held for held in self._held.buffered.values() if held.write_at <= now + LINGER]
@@ -493,7 +502,7 @@ class Driver:
         return len(fresh) >= full or any(held.write_at <= now for held in fresh)
 
     def _chores(self, now: float) -> list[Command]:
-        # A claim under way is never met by a release: that would hand back what the claim returns.
+        # No release during a claim: it would hand back the claim's jobs, which the driver doesn't know yet.
         release = [] if self._claiming else self._upkeep.release(now, self._held.keys())
         return release if self._ending else [*release, *self._upkeep.chores(now)]
 
@@ -504,12 +513,13 @@ class Driver:
         waited = self._room_since is not None and now >= self._room_since + LINGER
         if not (along or waited) and self._held.busy and room * 2 < self._capacity:
             return []  # there will be more room in a moment: one claim for all of it
-        # One batch is fetched while another runs; one job, if it is to tell whether reports can be written.
-        room = min(room, 1 if self._unwritten else BATCH)
+        # At most one batch, so that the next is fetched while this one runs. After a failed settle only one
+        # job, whose report will show whether settles work.
+        room = min(room, 1 if self._settle_failed else BATCH)
         slots = min(room, max(0, self.options.concurrency - self._held.busy))
         queue = self._rotation.next()
         start_after = self._watermarks.start_after(queue, now)
-        # After trouble each queue by itself: a row that cannot be claimed should stop no other.
+        # After a database error claim from one queue at a time, so that a bad row stops no other queue.
         more_queues = () if self._trouble else self._rotation.others(MORE_QUEUES)
         self._claiming = self._pauses.claim(
             queue, room, slots, now, start_after=start_after, more_queues=more_queues
@@ -524,7 +534,7 @@ class Driver:
         return [Scan(self.options.queues)]
 
     def _hand_back(self, now: float) -> list[Command]:
-        """Take back what waits for a slot: all of it at a stop, and when it has waited for too long."""
+        """Withdraw all prefetched jobs at a stop, or when the oldest has waited for ``PATIENCE`` seconds."""
         if not self._waiting or self._withdrawing:
             return []
         if not self._stopping:
@@ -534,7 +544,7 @@ class Driver:
         return self._withdraw(self._held.running)
 
     def _withdraw(self, keys: Iterable[AttemptKey]) -> list[Command]:
-        """Take back those of these attempts that wait for a slot, if any does; the others have begun."""
+        """Withdraw those of these attempts that still wait for a slot; the others keep running."""
         among = frozenset(keys)
         if not self._waiting or self._withdrawing or not among:
             return []
@@ -551,8 +561,8 @@ class Driver:
         if self._stop_at is not None and now >= self._stop_at and not self._handlers_stopped:
             self._handlers_stopped = True
             commands += [StopHandler(job.key, StopReason.SHUTDOWN) for job in running]
-        # Nothing depends any more on how overdue handlers end, and they may never.
-        if self._over(now, idle=len(running) == len(self._held.overdue)):
+        # Don't wait for overdue handlers: their outcomes are decided, and they may never end.
+        if self._may_exit(now, idle=len(running) == len(self._held.overdue)):
             self._exited = True
             commands.append(Exit(tuple(running)))
         return commands
@@ -569,40 +579,40 @@ class Driver:
         self._stopping = True
         self._stop_at = end if self._stop_at is None else min(self._stop_at, end)
 
-    def _over(self, now: float, *, idle: bool) -> bool:
+    def _may_exit(self, now: float, *, idle: bool) -> bool:
         unsettled = self._held.buffered or self._held.settling
         if self._claiming or unsettled or self._upkeep.release_pending:
-            return self._past(now, STOP_GRACE + FLUSH_GRACE)
-        return idle or self._past(now, STOP_GRACE)
+            return self._grace_is_over(now, STOP_GRACE + FLUSH_GRACE)
+        return idle or self._grace_is_over(now, STOP_GRACE)
 
-    def _past(self, now: float, grace: float) -> bool:
+    def _grace_is_over(self, now: float, grace: float) -> bool:
         return self._stop_at is not None and now >= self._stop_at + grace
 
     # Derived state.
 
     @property
     def _ending(self) -> bool:
-        """Whether nothing more is taken on. Not for good, if jobs that counted are taken back unbegun."""
+        """Whether claiming has ended. It may resume: withdrawn jobs don't count against ``max_jobs``."""
         return self._stopping or self.limit_reached()
 
     @property
     def _capacity(self) -> int:
-        """How many jobs may be held that have not ended: the slots, and what may wait for one."""
+        """How many jobs may run or wait for a slot at once: the slots plus the jobs to prefetch."""
         # A limited job that waited for a slot would hold its place without running.
         free_slots_only = self._free_slots_only or self._rotation.lanes_are_next
         return self.options.concurrency + (0 if free_slots_only else self._prefetch.room)
 
     @property
     def _waiting(self) -> int:
-        """How many of the jobs held wait for a slot, as far as anybody here knows.
+        """How many prefetched jobs wait for a slot, as far as the driver knows.
 
-        Handlers that have completed their jobs may have ended, and others have their slots, before their ends
-        are heard of: they are no part of ``running``.
+        ``busy`` may be too high: a trailing handler frees its slot before its ``Finished`` arrives. Only
+        attempts in ``running`` can wait, so their number is the upper bound.
         """
         return min(len(self._held.running), max(0, self._held.busy - self.options.concurrency))
 
     def _waits_since(self) -> float:
-        """Return when the oldest of those that wait was claimed: they begin in the order they came in."""
+        """Return when the oldest prefetched job was claimed. Jobs start in the order of their claims."""
         newest_first = reversed(self._held.running.values())
         return next(islice(newest_first, self._waiting - 1, None)).claimed_at
 
@@ -618,10 +628,10 @@ class Driver:
             return False
         if self._withdrawing or not self._pauses.known:
             return False
-        # While reports cannot be written nothing more is taken on, so that what is held stays bounded; but a
-        # job now and then, whose own report tells whether those are to blame.
+        # While settles fail, claim nothing, so that unwritten reports don't pile up. Once each of those is
+        # suspect or lost, claim again: a new job's report shows whether their rows are to blame.
         unwritten = chain(self._held.buffered.values(), self._held.settling.values())
-        return not (self._unwritten and any(not (held.lost or held.suspect) for held in unwritten))
+        return not (self._settle_failed and any(not (held.lost or held.suspect) for held in unwritten))
 
     def _drained(self, now: float) -> bool:
         if self._upkeep.in_doubt(now):
@@ -632,12 +642,13 @@ class Driver:
         return self.options.lease if job.lease_seconds is None else job.lease_seconds
 
 
-def _also_served(event: ClaimAnswered) -> tuple[str, ...]:
-    """Return the further queues that a claim reached, up to the last one that gave it a job.
+def _more_queues_reached(event: ClaimAnswered) -> tuple[str, ...]:
+    """Return a claim's ``more_queues``, up to the last one that gave it a job.
 
-    Those in between gave all that they had, and would be looked at again and again.
+    These have had their turn, even the ones that gave nothing. Left at the front of the rotation, they would
+    be searched again by every claim.
     """
     more_queues = event.command.more_queues
     gave = {job.queue for job in event.jobs}
-    last = max((place for place, queue in enumerate(more_queues, start=1) if queue in gave), default=0)
+    last = max((number for number, queue in enumerate(more_queues, start=1) if queue in gave), default=0)
     return more_queues[:last]

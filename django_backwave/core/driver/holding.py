@@ -16,27 +16,27 @@ NEVER = float("inf")
 
 @dataclass(slots=True)
 class Held:
-    """An attempt in this worker's hands. All times are monotonic seconds."""
+    """An attempt that this worker holds. All times are monotonic seconds."""
 
     key: AttemptKey
     job: Claimed
     lease_ends: float
     claimed_at: float
     report: Report | None = None
-    write_at: float = 0.0
-    lost: bool = False
+    write_at: float = 0.0  # when the report is to be written at the latest
+    lost: bool = False  # the lease is lost or given up, so the heartbeat leaves it out
     stopped_for_lease: bool = False
     timeout: float = 0.0
     began_at: float = 0.0
-    alarm_at: float = NEVER  # when its time-out is over, and after that the time to stop
+    alarm_at: float = NEVER  # the end of its time-out, and after that the end of TIMEOUT_GRACE
     stopped_for_time_out: bool = False
-    alone_since: float = NEVER  # when its report has first failed by itself to be written
-    outdone_since: float = NEVER  # when it has first done so after another one was written
-    suspect: bool = False  # it has done so for longer than its lease
+    failed_alone_at: float = NEVER  # when its report first failed in a settle of its own
+    blamed_at: float = NEVER  # when it first failed again although another report had been written since
+    suspect: bool = False  # its report has kept failing alone for the length of its lease
 
 
 class Holding:
-    """The attempts that a worker holds; each is in one of three places.
+    """The attempts that a worker holds; each is in one of three stages.
 
     ``running``: its handler's code may run, or it waits for a slot. ``buffered``: its report waits to be
     written. ``settling``: its report is being written. Beside these, ``trailing`` are attempts whose outcome
@@ -57,7 +57,7 @@ class Holding:
         return chain(self.running.values(), self.buffered.values(), self.settling.values())
 
     def __contains__(self, key: AttemptKey) -> bool:
-        """Whether an attempt is in the worker's hands, or its code is still running."""
+        """Whether an attempt is held, or its code is still running."""
         return key in self.running or key in self.buffered or key in self.settling or key in self.trailing
 
     def get(self, key: AttemptKey) -> Held | None:
@@ -75,16 +75,16 @@ class Holding:
 
     @property
     def idle(self) -> bool:
-        """Whether nothing is held and no code runs but that of handlers given up on."""
+        """Whether nothing is held and no code runs but that of overdue handlers."""
         return not (self.running or self.buffered or self.settling or len(self.trailing) > len(self.overdue))
 
     def code_running(self) -> list[Claimed]:
         """Return the jobs whose code may still run."""
         return [*(held.job for held in self.running.values()), *self.trailing.values()]
 
-    # From one place to the next.
+    # From one stage to the next.
 
-    def take(self, held: Held) -> None:
+    def add(self, held: Held) -> None:
         """Begin to hold an attempt."""
         self.running[held.key] = held
         self._none_lapses_before = min(self._none_lapses_before, held.lease_ends)
@@ -104,13 +104,13 @@ class Holding:
         self.trailing[key] = self.drop(key).job
 
     def sending(self, batch: Sequence[Held]) -> tuple[Report, ...]:
-        """Take the reports of a batch that is being written from now on."""
+        """Move a batch from ``buffered`` to ``settling``, and return its reports."""
         for held in batch:
             self.settling[held.key] = self.buffered.pop(held.key)
         return tuple(held.report for held in batch if held.report is not None)
 
     def unwritten(self, key: AttemptKey, write_at: float, *, in_doubt: bool) -> None:
-        """Put a report back that has not been written; ``in_doubt`` if it may have been."""
+        """Move a report back to ``buffered``. ``in_doubt``: its settle failed, but may have committed."""
         held = self.settling.pop(key)
         held.write_at = write_at
         if (report := held.report) is not None:
@@ -125,9 +125,9 @@ class Holding:
         self._none_lapses_before = min(self._none_lapses_before, lease_ends)
 
     def lapsed(self, now: float) -> list[Command]:
-        """Tell handlers whose lease is over by our own clock: nobody else may be able to (G10)."""
+        """Ask handlers to stop once their lease is over by the worker's clock, even in an outage (G10)."""
         if now < self._none_lapses_before:
-            return []  # as at almost every step, of which a busy worker makes thousands a second
+            return []  # the usual case, kept cheap: a busy worker makes thousands of steps a second
         over = [
             held for held in self.running.values() if held.lease_ends <= now and self._counts_on_lease(held)
         ]
@@ -138,7 +138,7 @@ class Holding:
         return [StopHandler(held.key, StopReason.LEASE_LOST) for held in over]
 
     def next_lapse(self) -> float:
-        """Return when to ask again: no lease ends before of a handler that has not been told so."""
+        """Return when to call ``lapsed()`` next: it has no handler to stop before then."""
         return self._none_lapses_before if self.running else NEVER
 
     @staticmethod
@@ -153,9 +153,10 @@ class Holding:
         held.timeout, held.began_at, held.alarm_at = timeout, now, now + timeout
 
     def time_outs(self, now: float, *, stopping: bool, random: Callable[[], float]) -> list[Command]:
-        """Tell handlers that their time-out is over; report those that do not stop in spite of it.
+        """Ask handlers to stop at their time-out; report those still running after ``TIMEOUT_GRACE``.
 
-        ``stopping``: the worker has told all handlers to stop, which is not a failure (G11).
+        ``stopping``: the shutdown has asked all handlers to stop. That is no failure, so no further handler
+        times out (G11).
         """
         commands: list[Command] = []
         due = [held for held in self._alarmed(stopping=stopping) if held.alarm_at <= now]

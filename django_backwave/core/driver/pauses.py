@@ -1,8 +1,8 @@
 """A worker's copy of the pauses, and how far its claims have searched past paused names.
 
 No index finds the first due job of any other name, so each claim searches a bounded number of jobs, and the
-next continues from there. These places are only hints, because a job may appear before them. They are dropped
-when the pauses change, when jobs are handed back, and a while after a claim has got through.
+next continues from there. These positions are only hints, because a job may appear before them. They are
+dropped when the paused names change, when jobs are handed back, and a while after a search has ended.
 """
 
 from collections.abc import Iterable
@@ -11,9 +11,9 @@ from django_backwave.core.driver.dispatch import is_lanes
 from django_backwave.core.protocol import Claim, ClaimAnswered, Paused, QueuePosition
 from django_backwave.core.work import AttemptKey, Claimed
 
-#: Seconds after which a queue is looked through from its head again while names are paused, at least and at
-#: most; and in between this many times as long as the way there has taken, or a flood of paused jobs would
-#: take most of the time.
+#: While names are paused, a queue is searched from its head again after ``LOOK_SHARE`` times as long as the
+#: last search took, within the bounds ``LOOK_AGAIN`` and ``LOOK_CAP``, in seconds. Otherwise the worker would
+#: spend most of its time stepping over a flood of paused jobs.
 LOOK_AGAIN, LOOK_CAP = 30.0, 300.0
 LOOK_SHARE = 10
 
@@ -25,12 +25,12 @@ class Pauses:
         self.known = False
         self.queues: frozenset[str] = frozenset()
         self._names: tuple[str, ...] = ()
-        self._past: dict[str, tuple[QueuePosition, ...]] = {}
-        self._began_at: dict[str, float] = {}
-        self._again_at: dict[str, float] = {}
+        self._positions: dict[str, tuple[QueuePosition, ...]] = {}
+        self._began_at: dict[str, float] = {}  # when each queue's search began at its head
+        self._again_at: dict[str, float] = {}  # when it is to begin there again
 
     def learn(self, event: Paused) -> bool:
-        """Take over what a heartbeat has read; return whether that is news."""
+        """Store the pauses that a heartbeat has read, and return whether they have changed."""
         names = tuple(sorted(event.names))
         news = (self.known, self.queues, self._names) != (True, event.queues, names)
         self.known, self.queues = True, event.queues
@@ -40,8 +40,8 @@ class Pauses:
         return news
 
     def begin_again(self) -> None:
-        """Look through every queue from its head again."""
-        self._past.clear()
+        """Search every queue from its head again."""
+        self._positions.clear()
         self._again_at.clear()
 
     def covered(self, jobs: Iterable[Claimed]) -> list[AttemptKey]:
@@ -60,26 +60,27 @@ class Pauses:
         start_after: tuple[QueuePosition, ...] = (),
         more_queues: tuple[str, ...] = (),
     ) -> Claim:
-        """Return the command that claims from a queue past what is paused, and from no other one.
+        """Return the ``Claim`` for a queue, which skips the paused names.
 
-        If no name is paused, it looks behind the places ``start_after``, and in other queues ``more_queues``.
+        ``start_after`` and ``more_queues`` are used only while no name is paused. Otherwise the claim covers
+        this queue alone, and continues where its last search stopped.
         """
         if is_lanes(queue):
             return Claim(queue, limit, slots, self._names)
         if not self._names:
             return Claim(queue, limit, slots, start_after=start_after, more_queues=more_queues)
         if queue in self._again_at and now >= self._again_at[queue]:
-            del self._past[queue], self._again_at[queue]
-        if queue not in self._past:
+            del self._positions[queue], self._again_at[queue]
+        if queue not in self._positions:
             self._began_at[queue] = now
-        return Claim(queue, limit, slots, self._names, self._past.get(queue, ()))
+        return Claim(queue, limit, slots, self._names, self._positions.get(queue, ()))
 
-    def looked(self, event: ClaimAnswered) -> bool:
-        """Keep how far a claim has looked; return whether it stopped before the end of the queue."""
+    def answered(self, event: ClaimAnswered) -> bool:
+        """Record how far a claim has searched; return whether it stopped before the end of the queue."""
         command = event.command
         if command.skip_names != self._names or not self._names:
             return False
-        self._past[command.queue] = event.start_after
+        self._positions[command.queue] = event.start_after
         if event.start_after != command.start_after or event.skipped:
             return True
         rest = LOOK_SHARE * (event.now - self._began_at[command.queue])

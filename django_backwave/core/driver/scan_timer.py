@@ -1,4 +1,4 @@
-"""When to look which queues have due jobs: soon after work, and more and more rarely after none."""
+"""When to scan for queues with due jobs: soon after work, and ever more rarely while there is none."""
 
 import math
 from collections.abc import Callable, Collection
@@ -8,10 +8,10 @@ from django_backwave.core.protocol import Scanned
 #: The first wait of an idle worker, in seconds; it doubles up to the poll interval.
 EAGER = 0.025
 
-#: The same while the worker follows a stream, whose claims would wait for each scan.
+#: Replaces ``EAGER`` while the worker claims from a stream, because each scan delays those claims.
 BESIDE_STREAMS = 0.1
 
-#: While there is work a scan is followed by this many times as long without one, up to this many seconds.
+#: A busy worker rests between scans for ``SCAN_SHARE`` times as long as one took, up to ``SCAN_CAP`` seconds.
 SCAN_SHARE, SCAN_CAP = 20, 10.0
 
 #: The same for an idle worker, whose scans are slow beside a large enqueue that has not committed yet.
@@ -19,7 +19,7 @@ IDLE_SHARE, IDLE_CAP = 5, 0.5
 
 
 class ScanTimer:
-    """The times of the scans, and what the latest one means."""
+    """Decides when to scan next, and knows whether the latest scan is still up to date."""
 
     def __init__(self, now: float, *, poll: float, random: Callable[[], float]) -> None:
         """Start with a scan.
@@ -29,12 +29,12 @@ class ScanTimer:
         """
         self._poll = poll
         self._random = random
-        self._idle = 0
+        self._idle = 0  # scans in a row that found nothing due
         self._took = math.inf  # seconds of the latest scan
-        self._notified: set[str] = set()  # queues of which a wake-up has told
+        self._notified: set[str] = set()  # queues with a notification that no claim has emptied since
         self._followed_at = -math.inf  # when a stream was claimed from last
-        self._calm = False  # no job has come up since the latest scan was sent …
-        self.fresh = False  # … and this is what it was when that scan was answered
+        self._calm = False  # the worker has seen no work since the latest scan was sent
+        self.fresh = False  # the same, and that scan has been answered: a drain may rely on it
         self.scanning = False
         self.next_at = now
 
@@ -49,8 +49,8 @@ class ScanTimer:
     def answered(self, event: Scanned, *, closed: Collection[str], busy: bool) -> list[str]:
         """Return the queues with due jobs, and set the time of the next scan.
 
-        ``closed``: queues that are paused, or else they would wake us for nothing. ``busy``: there was work
-        in a queue already.
+        ``closed``: the paused and excluded queues, which are ignored. ``busy``: the worker already knows of a
+        queue with due jobs.
         """
         self.scanning = False
         self.fresh = self._calm
@@ -59,8 +59,8 @@ class ScanTimer:
         self._idle = 0 if due else self._idle + 1
         wait = min(self._poll, EAGER * 2.0 ** min(self._idle, 32))
         wait = self._poll if due else wait * (0.75 + 0.5 * self._random())
-        # Behind an old snapshot a scan may be slow; then it must not take most of the time.
-        # That lasts, so the quicker of two counts: a single slow scan has only lacked the processor.
+        # While an old snapshot is open, scans may be slow, and must not use up most of the worker's time.
+        # That slows every scan, so the quicker of the last two counts: a single slow one only lacked CPU.
         took, before = event.now - event.sent_at, self._took
         self._took = took
         rest = (
@@ -71,11 +71,11 @@ class ScanTimer:
         return due
 
     def by(self, at: float) -> None:
-        """Look at this time at the latest."""
+        """Scan at this time at the latest."""
         self.next_at = min(self.next_at, at)
 
     def soon(self, now: float) -> None:
-        """Look again in a moment."""
+        """Scan again in a moment."""
         self.by(now + self._moment(now))
 
     def _moment(self, now: float) -> float:
@@ -86,7 +86,7 @@ class ScanTimer:
         self._followed_at = now
 
     def saw_work(self, now: float, *, busy: bool) -> None:
-        """Look again soon: where there was work there may be more, and what ran may have enqueued."""
+        """Scan again soon: more jobs may follow, and a handler may have enqueued some."""
         self.fresh = self._calm = False
         self._idle = 0
         if not busy:
@@ -97,7 +97,7 @@ class ScanTimer:
         self._notified.add(queue)
 
     def came_short(self, queue: str, now: float, *, busy: bool) -> None:
-        """Record that a queue had less than was asked of it.
+        """Record that a queue gave fewer jobs than a claim asked for.
 
         After a notification, scan again soon: not every enqueue sends one.
         """
@@ -105,5 +105,5 @@ class ScanTimer:
             self._notified.discard(queue)
             self._idle = 0
             self.soon(now)
-        if not busy:  # what has ended since the latest scan may have enqueued more
+        if not busy:  # a job that has ended since the latest scan may have enqueued more
             self.by(now + (self._poll if self._calm else self._moment(now)))

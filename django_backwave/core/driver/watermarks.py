@@ -1,4 +1,4 @@
-"""How far claims have come in each queue: a hint that spares the next one the way over jobs that are gone.
+"""Where the last claim of each queue stopped: a hint that lets the next one skip the jobs that are gone.
 
 While an old snapshot is open, PostgreSQL keeps the index entries of claimed jobs, and every claim from the
 front of the queue would read them. A hint can hide a job that appears before it, so it is dropped when a
@@ -8,27 +8,27 @@ notification leaves it alone, because a new job is due after the waiting ones.
 
 from django_backwave.core.protocol import ClaimAnswered, QueuePosition
 
-#: Seconds after which a queue is claimed from its head again, at least and at most; and in between this many
-#: times as long as such a claim has taken.
+#: A queue is claimed from its head again after ``SHARE`` times as long as the last such claim took, but
+#: within these bounds, in seconds.
 FROM_THE_HEAD_EVERY, FROM_THE_HEAD_CAP = 1.0, 15.0
 SHARE = 30
 
 
 class Watermarks:
-    """The places of the jobs claimed last, by queue and priority."""
+    """The positions of the jobs claimed last, by queue and priority."""
 
     def __init__(self) -> None:
         self._positions: dict[str, dict[int, QueuePosition]] = {}
         self._until: dict[str, float] = {}
 
     def start_after(self, queue: str, now: float) -> tuple[QueuePosition, ...]:
-        """Return the places behind which the next claim of a queue may look."""
+        """Return the positions after which the next claim of a queue may start."""
         if now >= self._until.get(queue, now):
             self.drop(queue)
         return tuple(self._positions.get(queue, {}).values())
 
     def answered(self, event: ClaimAnswered) -> None:
-        """Record how far a claim has come; only one that took all from its first queue says so."""
+        """Record where a claim stopped, if its first queue alone filled it. Otherwise drop the hint."""
         queue = event.command.queue
         if len(event.jobs) < event.command.limit or event.jobs[-1].queue != queue:
             self.drop(queue)
