@@ -1,4 +1,4 @@
-"""The order in which one worker serves the lanes of one limit, and where it looks in each."""
+"""The order in which one worker serves the lanes of one limit, and where it starts reading in each."""
 
 import heapq
 import math
@@ -10,31 +10,33 @@ from django_backwave.core.driver.watermarks import FROM_THE_HEAD_CAP, SHARE
 from django_backwave.core.protocol import QueuePosition
 from django_backwave.core.work import Claimed
 
-#: The most lanes that one take looks at.
+#: The most lanes that one claim reads.
 WIDTH = 1000
 
-#: Of the lanes that wait for a time, so many are read again in a second: an operator may have opened them.
+#: About so many lanes a second are read again before their gates are due to open: an operator may open them.
 READ_AGAIN = 100
 
-#: Seconds from which a start is so slow that the next ones skip what it has passed.
+#: A start that takes this many seconds gives its lane a hint, so that the next ones skip what it has read.
 SLOW = 0.02
 
 
 class LaneRotation:
     """Lanes in turn: the one that has waited longest comes first.
 
-    A *round* is the takes that it needs to fill the free slots. A lane that can't start a job rests until
-    the round ends, or longer.
+    A *round* is the series of claims that it takes to fill the free slots. A lane that can't start a job
+    *rests*: claims leave it out until the round ends, or longer. The other lanes are *awake*.
     """
 
-    def __init__(self, random: Callable[[], float], monotonic: Callable[[], float], *, naps: bool) -> None:
-        """``naps``: lanes may rest beyond a round."""
-        self._random, self._monotonic, self._naps = random, monotonic, naps
+    def __init__(
+        self, random: Callable[[], float], monotonic: Callable[[], float], *, long_rests: bool
+    ) -> None:
+        """``long_rests``: lanes may rest beyond a round."""
+        self._random, self._monotonic, self._long_rests = random, monotonic, long_rests
         self._awake = OrderedDict[str, None]()
         self._resting = set[str]()
         self._for_the_round = list[str]()
         self._for_longer = list[tuple[float, str]]()  # a heap, by the end of the rest
-        self._opens_at = math.inf  # the first lane that rests for the round
+        self._opens_at = math.inf  # when the first of the lanes in ``_for_the_round`` opens
         self.in_round = False
 
     def __len__(self) -> int:
@@ -47,12 +49,12 @@ class LaneRotation:
 
     @property
     def opens_in(self) -> float:
-        """Seconds until a resting lane should be looked at again."""
+        """Seconds until a resting lane should be read again."""
         at = min([self._opens_at, *(end for end, _ in self._for_longer[:1])])
         return max(0.0, at - self._monotonic())
 
     def add(self, found: Iterable[str]) -> None:
-        """Take up lanes. Workers order new ones differently, so that they rarely meet."""
+        """Add the lanes that are new, in random order, so that workers rarely compete for the same one."""
         new = sorted({lane for lane in found if lane not in self._awake and lane not in self._resting})
         self._awake.update(dict.fromkeys(sorted(new, key=lambda _: self._random())))
 
@@ -76,13 +78,13 @@ class LaneRotation:
         self._awake.move_to_end(lane)
 
     def rest(self, lane: str, opens_in: float = 0.0) -> None:
-        """Leave a lane out of this round. One of many that opens only after some seconds rests longer."""
+        """Leave a lane out of this round. Among many lanes it rests longer, up to ``opens_in`` seconds."""
         if lane not in self._awake:
             return
         del self._awake[lane]
         self._resting.add(lane)
         now = self._monotonic()
-        if opens_in and self._naps and len(self) > READ_AGAIN:
+        if opens_in and self._long_rests and len(self) > READ_AGAIN:
             heapq.heappush(self._for_longer, (now + min(opens_in, len(self) / READ_AGAIN), lane))
         else:
             self._for_the_round.append(lane)
@@ -97,10 +99,10 @@ class Hints:
     """Where to begin in lanes in which a start was slow. ``Watermarks`` says why, and does it for queues."""
 
     def __init__(self) -> None:
-        self._hints = dict[str, tuple[QueuePosition, float]]()  # each with its end
+        self._hints = dict[str, tuple[QueuePosition, float]]()  # each with the time at which it expires
 
     def expire(self, now: float) -> None:
-        """Drop the old ones: a hint hides the jobs that have come before it."""
+        """Drop the expired hints: a hint hides any job that has since appeared before its position."""
         self._hints = {lane: hint for lane, hint in self._hints.items() if now < hint[1]}
 
     def of(self, lanes: Iterable[str]) -> dict[str, QueuePosition]:

@@ -3,6 +3,9 @@
 A limited job waits in a *lane*, ``"crm/tenant:7"``, which only says whose turn it is. It starts through one
 *gate* for each of its limits. A gate has the places and the pace: the tenant's own if the limit counts for
 ``each``, else the limit's, ``"crm"``.
+
+A running job holds one *place*, of ``at_once``. The *pace* allows ``starts`` in ``per`` seconds. A gate is
+*shut* while it lets no job start, for whatever reason, and *closed* for the time that a ``SlowDown`` set.
 """
 
 import math
@@ -54,18 +57,18 @@ class Numbers(NamedTuple):
 
     @property
     def rate(self) -> float:
-        """Starts a second, so few that no period sees more than ``starts`` even after a burst. 0: no pace."""
+        """Starts per second, low enough that no period exceeds ``starts`` even with a burst. 0: no pace."""
         return (self.starts - self.burst + 1) / self.per if self.starts and self.per else 0.0
 
 
 class Rule(NamedTuple):
-    """A limit as code declares it. ``was``: its former names, if it has the name of a job with aliases."""
+    """A limit as code declares it."""
 
-    each: bool
+    each: bool  # whether it counts for each tenant
     numbers: Numbers
-    jobs: tuple[str, ...] = ()
-    was: tuple[str, ...] = ()
-    formats: tuple[str, ...] = ()  # of its tenants
+    jobs: tuple[str, ...] = ()  # the names of the jobs that must pass it
+    was: tuple[str, ...] = ()  # its former names, if it is named after a job that has aliases
+    formats: tuple[str, ...] = ()  # the formats that make its tenants from a job's arguments
 
 
 class LimitRow(NamedTuple):
@@ -89,11 +92,11 @@ class LimitRow(NamedTuple):
 
     @property
     def next_takes(self) -> int:
-        """The value of ``takes`` after one more write."""
+        """The value of ``takes`` after one more write. That column is the version number of ``spent``."""
         return self.takes % LAST_COUNT + 1
 
     def over(self, numbers: Numbers) -> Numbers:
-        """Return numbers with those that an operator has set here. No tenant's number lifts a stop."""
+        """Return ``numbers``, overridden by what an operator has set on this row. ``at_once=0`` stays."""
         at_once = numbers.at_once if self.set_at_once is None or numbers.at_once == 0 else self.set_at_once
         return Numbers(at_once, self.set_starts or numbers.starts, self.set_per or numbers.per)
 
@@ -125,12 +128,12 @@ class Gate:
         shared: bool = True,
         has_row: bool = True,
     ) -> None:
-        """``shared``: if it is shut, it is so for all tenants."""
+        """``shared``: if the gate is shut, it is shut for all tenants. ``has_row``: ``row`` is stored."""
         self.row, self.numbers, self.places, self.at = row, numbers, places, at
         self.shared, self.has_row = shared, has_row
         self.rate, self.least_fence = numbers.rate, fence_at(at)
         self.held = sum(place.held for place in places)
-        self.kept = 0  # starts that are left to others, who have asked for their turn
+        self.kept = 0  # starts reserved for another queue that has asked for its turn; see ``turns.py``
         self.closed_for = (row.closed_until - at).total_seconds() if row.closed_until else -math.inf
         self.level = 0.0
         if rate := self.rate:
@@ -158,12 +161,12 @@ class Gate:
         return 0 if self.closed_for > 0 else max(0, most)
 
     def count_start(self) -> None:
-        """Take a job that has just started off the room."""
+        """Count a job that has just started against the places and the pace."""
         self.held += 1
         self.level += 1
 
     def free_places(self, wanted: int) -> tuple[list[PlaceRow], list[PlaceRow]]:
-        """Return the free places, and new ones if these are few: workers should rarely pick the same."""
+        """Return the free places, and new ones to insert. Two spare ones make workers collide less often."""
         allowed, known = self.numbers.at_once or 0, {place.number for place in self.places}
         free = [place for place in self.places if not place.held and place.number < allowed]
         numbers = islice(
@@ -203,7 +206,10 @@ class LimitSnapshot(NamedTuple):
 
 
 def allot(gates: Mapping[str, Sequence[Gate]], slots: int, *, once: Container[str]) -> list[str]:
-    """Give free slots to lanes in turn, as far as all their gates allow; return a lane for each."""
+    """Give free slots to lanes in turn, as far as all their gates allow, and return the lane of each slot.
+
+    The lanes in ``once`` get at most one slot.
+    """
     room = {gate: gate.room(slots) for its in gates.values() for gate in its}
     line, turns = deque(gates), list[str]()
     while line and len(turns) < slots:
@@ -218,13 +224,13 @@ def allot(gates: Mapping[str, Sequence[Gate]], slots: int, *, once: Container[st
 
 
 class Grant(NamedTuple):
-    """Leave to start one job of a lane. It holds while all its places and paces are as they were read."""
+    """Permission to start one job of a lane, valid while its places and paces are still as read."""
 
     lane: str
     gates: Sequence[Gate]
     places: Sequence[PlaceRow]
     paces: Sequence[Gate]  # the gates that count this start
-    fencing_number: int | None  # of the next holder; all its places get it
+    fencing_number: int | None  # for the job that starts, and written to all its places; None without places
 
     @classmethod
     def of(cls, lane: str, gates: Sequence[Gate], places: Sequence[PlaceRow]) -> "Grant":
@@ -235,5 +241,8 @@ class Grant(NamedTuple):
 
 
 def fence_at(at: datetime) -> int:
-    """Return the least fencing number of an instant. So numbers rise even after a place was pruned."""
+    """Return the least fencing number of an instant, which is its Unix time in microseconds.
+
+    So a place's numbers keep rising even after its row was pruned.
+    """
     return round(at.timestamp() * 1_000_000)

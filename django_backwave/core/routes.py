@@ -19,8 +19,8 @@ class JobLimits(NamedTuple):
 
     names: tuple[str, ...]  # of its limits; the first names its lanes
     each: str | None  # the format of its tenants, if a limit counts for each
-    lane: Callable[[str], str]  # from a payload
-    turns_only: bool
+    lane: Callable[[str], str]  # returns the lane for a payload
+    turns_only: bool  # the job has ``turns`` and no limit
 
 
 class Routes:
@@ -45,13 +45,16 @@ class Routes:
         return None
 
     def of_name(self, name: str, lane: str) -> Route:
-        """Return the route of a job, if it is of its lane's tenant. Without a limit it keeps the lane's."""
+        """Return the route of a job with this name, assuming that it belongs to the lane's tenant.
+
+        If this code gives the name no limit, the job must still pass the limits of its lane.
+        """
         if its := self._by_job.get(name):
             return _route(its, tenant_of(lane))
         return self.usual(lane) or (lane,)
 
     def of_job(self, job: Claimed) -> Route:
-        """Return the route of a job."""
+        """Return the route of a job, with the tenant that its arguments give."""
         its, lane = self._by_job.get(job.name), job.lane or ""
         return self.of_name(job.name, its.lane(job.payload) if its and its.each else lane)
 
@@ -61,7 +64,7 @@ class Routes:
         return its.lane(payload) if its else lane or ""
 
     def has_other_tenants(self, name: str, lane: str) -> bool:
-        """Whether a job's ``each`` can't have made its lane, so that the lane mixes its tenants."""
+        """Whether the job's ``each`` can't give this lane's tenant. Then the lane may mix several tenants."""
         its = self._by_job.get(name)
         return bool(its and its.each and not can_give(its.each, tenant_of(lane)))
 
@@ -75,7 +78,7 @@ def _route(its: JobLimits, tenant: str) -> Route:
 
 
 def can_give(each: str, tenant: str) -> bool:
-    """Whether some arguments make a format give this tenant."""
+    """Whether the format ``each`` gives this tenant for some arguments."""
     return bool(tenant) and fnmatchcase(tenant, _pattern(each))
 
 

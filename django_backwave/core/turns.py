@@ -1,11 +1,11 @@
 """Lets the lanes of different queues and limits take turns at a gate that they share.
 
-The worker that frees a place fills it again before any other can look, and a job that needs two busy gates
-rarely finds both free. So a limit's row names who filled the gate last. Another that has waited asks for the
-turn, and all others leave it one start.
+The worker that frees a place fills it again before any other worker notices, and a job that needs two busy
+gates rarely finds both free. So a limit's row names the queue that filled the gate last. Another queue that
+has waited *asks for the turn* by writing its own name there. All others then *keep* one start free for it.
 
-A turn only ever lowers a gate's room. It is kept for a time that is short beside the wait before it, so the
-gate is rarely idle. All times are by the database's clock.
+A turn only ever lowers a gate's room. The start is kept for only a part of the time that the queue has
+waited, so the gate is rarely idle. All times are by the database's clock.
 """
 
 import math
@@ -18,14 +18,15 @@ from django_backwave.core.limits import Gate, fence_at
 #: Seconds for which a queue has the gate before another may ask.
 ASK_AFTER = 0.25
 
-#: The shortest and the longest time, in seconds, between two looks of a queue that waits for its turn.
-SHORTEST_LOOK, LONGEST_LOOK = 0.025, 0.5
+#: The shortest and the longest time, in seconds, between two claims of a queue that waits for its turn.
+SHORTEST_POLL, LONGEST_POLL = 0.025, 0.5
 
 #: The longest time, in seconds, for which a start is kept unless the queue asks again.
 LONGEST_KEPT = 10.0
 
-#: Shares of the wait so far: the time to the next look, how late that look may come, and the time kept.
-LOOK, LATE, KEPT = 0.1, 0.125, 0.5
+#: Shares of the time that a queue has waited: the time until its next claim, how much later than planned that
+#: claim may come and still ask for the turn, and how long a start is kept.
+POLL_SHARE, DELAY_SHARE, KEPT_SHARE = 0.1, 0.125, 0.5
 
 #: A place is kept idle while its job waits at another gate, but only for so many seconds of each hour: the
 #: other gate's holder may hang.
@@ -43,21 +44,25 @@ class Turn(NamedTuple):
 
 
 class Turns:
-    """The part of one limit's lanes in one queue, in one worker."""
+    """Takes turns on behalf of one limit's lanes in one queue, in one worker."""
 
-    def __init__(self, name: str, *, asks: bool) -> None:
-        self._name, self._asks = name, asks
+    def __init__(self, name: str, *, asks_for_turns: bool) -> None:
+        """``name``: "limit/queue", as the column ``turn`` stores it."""
+        self._name, self._asks_for_turns = name, asks_for_turns
         self._waits_since: float | None = None
-        self._looks_at: float | None = None  # when the next take should come
-        self.looks_in = math.inf
+        self._planned_at: float | None = None  # when the next claim is planned
+        self.again_in = math.inf  # seconds from the last claim until then
 
     def leave_kept(self, gates: Iterable[Gate]) -> None:
-        """Leave one start at each gate at which another has asked."""
+        """Keep one start free at each gate at which another queue has asked for the turn."""
         for gate in gates:
             gate.kept = int(gate.row.turn != self._name and 0 < _kept_for(gate) <= LONGEST_KEPT)
 
     def taken(self, starts: Counter[Gate]) -> Iterator[tuple[Gate, Turn]]:
-        """Yield what to write for starts that are about to be made. With one queue that happens once."""
+        """Yield the turns to write for these planned starts: they use a kept start, or fill a shared gate.
+
+        A queue that has a gate to itself writes its turn only once.
+        """
         for gate, count in starts.items():
             if gate.row.turn == self._name:
                 changes = gate.row.turn_until is not None
@@ -68,27 +73,31 @@ class Turns:
                 yield gate, Turn(self._name, fence_at(gate.at))
 
     def asked(self, routes: Collection[Sequence[Gate]]) -> list[tuple[Gate, Turn]]:
-        """Return what to write for a lane that only others hold up, and set ``looks_in``."""
-        wanted = self._wanted(routes) if self._asks else []
+        """Return the turns to ask for, if only other queues hold up a lane, and set ``again_in``."""
+        wanted = self._wanted(routes) if self._asks_for_turns else []
         shut = [gate for gate in wanted if not gate.room(1)]
-        looks_at, self._looks_at = self._looks_at, None
+        planned_at, self._planned_at = self._planned_at, None
         if not shut:
-            # One that has just written its turn may have lost the start, and must notice who has won.
+            # A worker that has just written its turn may lose the race for the start. Claim again soon, to
+            # see who has won.
             is_new = any(_waited(gate) < 2 * ASK_AFTER for gates in routes for gate in gates)
-            self._waits_since, self.looks_in = None, ASK_AFTER if is_new and self._asks else math.inf
+            self._waits_since, self.again_in = (
+                None,
+                ASK_AFTER if is_new and self._asks_for_turns else math.inf,
+            )
             return []
         now = shut[0].at.timestamp()
         self._waits_since = self._waits_since or now
         waited = min(now - self._waits_since + ASK_AFTER, *map(_waited, shut))
-        self.looks_in = min(max(SHORTEST_LOOK, ASK_AFTER - waited, LOOK * waited), LONGEST_LOOK)
-        self._looks_at = now + self.looks_in
-        keep = min(KEPT * waited, LONGEST_KEPT)
+        self.again_in = min(max(SHORTEST_POLL, ASK_AFTER - waited, POLL_SHARE * waited), LONGEST_POLL)
+        self._planned_at = now + self.again_in
+        keep = min(KEPT_SHARE * waited, LONGEST_KEPT)
         may_ask = (
             waited >= ASK_AFTER
-            # A worker that comes late has had no free slot. It would leave a kept place idle.
-            and looks_at is not None
-            and now - looks_at <= LATE * waited
-            # All gates or none, or two could each hold one that the other needs.
+            # A worker that claims later than planned had no free slot, and would leave a kept place idle.
+            and planned_at is not None
+            and now - planned_at <= DELAY_SHARE * waited
+            # All gates or none, or two queues could each hold one that the other needs.
             and all(not gate.kept and gate.opens_in <= keep / 2 for gate in wanted)
         )
         if not may_ask:

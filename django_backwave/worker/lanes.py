@@ -19,7 +19,8 @@ from django_backwave.store.limits import declarations, gates, lanes
 from django_backwave.store.limits.claim import ClaimerSetup, LimitClaimer
 from django_backwave.worker import clock
 
-#: One scan stops listing after so many statements or lanes, and then rests so many times as long.
+#: A scan stops listing lanes after ``STEPS`` statements or ``LANES`` lanes. The next listing waits for
+#: ``REST`` times as long as this one took.
 STEPS, LANES, REST = 50, 10_000, 10
 
 #: Seconds between two listings while limited jobs start, and where the code declares no limit.
@@ -27,7 +28,7 @@ BUSY_EVERY, UNLIMITED_EVERY = 0.5, 5.0
 
 
 class Lanes:
-    """The lanes that are believed to have jobs. A take corrects that, and a scan finds new ones."""
+    """The lanes that are believed to have jobs. A claim corrects that, and a scan finds new ones."""
 
     def __init__(
         self,
@@ -41,32 +42,40 @@ class Lanes:
         random: Callable[[], float] = clock.random,
         monotonic: Callable[[], float] = clock.monotonic,
     ) -> None:
-        """``thorough``: every look is at all lanes, because the caller ends when it finds nothing."""
+        """``thorough``: never put off a listing or a lane, because the caller ends when it finds nothing."""
         tasks = list(tasks)
         self.declared = code.declared(tasks)
         self._names = {name for task in tasks for name in (task.job_name, *task.aliases)}
         self._is_declared = False
-        self._last: list[Claimed] = []  # what the last take has started
+        self._last: list[Claimed] = []  # the jobs of the last claim
         self._using, self._thorough, self._monotonic = using, thorough, monotonic
-        asks = not (thorough or strict)  # a strict worker would ask for its later queues too
-        self._setup = ClaimerSetup(worker, code.routes(tasks), random, monotonic, paced, not thorough, asks)
-        self._claimers = defaultdict[str, dict[str, LimitClaimer]](
-            dict
-        )  # by queue and limit, the next in turn first
-        self._dry = defaultdict[str, set[str]](set)  # limits that had nothing in a queue's present round
+        self._setup = ClaimerSetup(
+            worker,
+            code.routes(tasks),
+            random,
+            monotonic,
+            paced,
+            long_rests=not thorough,
+            asks_for_turns=not (thorough or strict),  # a strict worker would ask for its later queues too
+        )
+        # By queue and limit. The limit whose turn is next comes first.
+        self._claimers = defaultdict[str, dict[str, LimitClaimer]](dict)
+        # By queue: the limits that have nothing more to start in this round.
+        self._exhausted = defaultdict[str, set[str]](set)
         self._listing: Iterator[tuple[str, list[str]]] | None = None
         self._list_at = -math.inf
 
     def scan(self, queues: Sequence[str] | None) -> dict[str, float]:
-        """Return the queues with lanes, as the driver names them, to add to a scan's answer."""
-        if self.declared:  # else a take does it, so that workers without lanes send nothing
+        """Return entries for ``Scanned.due``: ``lanes_of(queue)`` for each queue that has lanes."""
+        if self.declared:  # otherwise ``claim()`` declares, so a worker that meets no lane sends nothing
             self._declare()
-        owed = self._monotonic() < self._list_at and not self._thorough
-        if not owed:
+        too_soon = self._monotonic() < self._list_at and not self._thorough
+        if not too_soon:
             self._list(queues)
         due = {lanes_of(queue): 0.0 for queue, claimers in self._claimers.items() if claimers}
-        if self._listing or (owed and self.declared):
-            due[lanes_of("")] = max(0.001, self._list_at - self._monotonic())  # asks for another scan
+        if self._listing or (too_soon and self.declared):
+            # No queue has the empty name. This entry only makes the driver scan again at that time.
+            due[lanes_of("")] = max(0.001, self._list_at - self._monotonic())
         return due
 
     def _declare(self) -> None:
@@ -94,20 +103,24 @@ class Lanes:
     def claim(self, request: ClaimRequest, *, now: datetime | None = None) -> ClaimResult:
         """Start jobs from a queue's lanes, limit after limit."""
         self._declare()
-        claimers, dry, parts = self._claimers[request.queue], self._dry[request.queue], list[ClaimResult]()
-        for limit in [each for each in claimers if each not in dry]:
+        claimers, exhausted, parts = (
+            self._claimers[request.queue],
+            self._exhausted[request.queue],
+            list[ClaimResult](),
+        )
+        for limit in [each for each in claimers if each not in exhausted]:
             room = request.limit - sum(len(part.jobs) for part in parts)
             if not room:
                 break
             parts.append(self._claim_from(limit, request._replace(limit=room), now))
             if not parts[-1].more:
-                dry.add(limit)
+                exhausted.add(limit)
         jobs = self._last = [job for part in parts for job in part.jobs]
         moved_to_lanes = tuple(each for part in parts for each in part.moved_to_lanes)
         self._add(moved_to_lanes)
-        more = bool(moved_to_lanes or claimers.keys() - dry)
+        more = bool(moved_to_lanes or claimers.keys() - exhausted)
         if jobs or moved_to_lanes or not more:
-            dry.clear()
+            exhausted.clear()
         again_in = min([BUSY_EVERY if jobs else math.inf, *(part.again_in for part in parts)])
         needs_release = any(part.needs_release for part in parts)
         return ClaimResult(
@@ -127,27 +140,28 @@ class Lanes:
         return result
 
     def handed_back(self, attempts: Collection[AttemptKey]) -> None:
-        """Give back the starts of a take that came too late for a worker that stops."""
+        """Refund the starts of those jobs of the last claim that were handed back unrun, as at a stop."""
         gates.give_back((job for job in self._last if job.key in attempts), using=self._using)
 
     def move_to_lanes(
         self, result: ClaimResult, request: ClaimRequest, *, now: datetime | None = None
     ) -> ClaimResult:
-        """Return an ordinary claim without the limited jobs that it has brought, which go to their lanes.
+        """Move the limited jobs that an ordinary claim has leased to their lanes; return the rest of it.
 
-        Such a job came after other jobs, or was enqueued before its limit was declared.
+        Such a job had waited for parents, or was enqueued before its limit was declared.
         """
         routes, using = self._setup.routes, self._using
         if self.declared and (limited := [job for job in result.jobs if job.name in routes]):
-            homes = [(job, routes.own_lane(job.name, job.payload, job.lane)) for job in limited]
-            went = lanes.move_to_lanes(homes, worker=self._setup.worker, using=using, now=now)
+            own_lanes = [(job, routes.own_lane(job.name, job.payload, job.lane)) for job in limited]
+            went = lanes.move_to_lanes(own_lanes, worker=self._setup.worker, using=using, now=now)
             result = result._replace(
                 jobs=[job for job in result.jobs if job.name not in routes],
-                moved_to_lanes=(*result.moved_to_lanes, *((job.queue, lane) for job, lane in homes)),
+                moved_to_lanes=(*result.moved_to_lanes, *((job.queue, lane) for job, lane in own_lanes)),
                 needs_release=not went,
             )
         self._add(result.moved_to_lanes)
-        # A claim is only as large as the free slots. At that speed a tenant behind a flood would wait long.
+        # A claim moves only as many jobs as it asks for, so a tenant behind a flood would wait long. If most
+        # of this one went to lanes, move the jobs behind them in bulk.
         if 2 * len(result.moved_to_lanes) > request.limit:
             for queue in sorted({queue for queue, _ in result.moved_to_lanes}):
                 moved = lanes.sort_due(queue, routes, skip_names=request.skip_names, using=using, now=now)

@@ -1,7 +1,7 @@
 """Starts the jobs of one limit's lanes in one queue. ``LimitClaimer.claim`` has the steps.
 
-It reads the gates without a lock, decides, and then takes only the places and paces that are unchanged. An
-attempt that has ended never runs again, so a place that was free and is unchanged is still free.
+A claim reads the gates without a lock, decides, and then starts jobs only with the places and paces that are
+unchanged. An attempt that has ended never runs again, so a place that was free and is unchanged is free.
 
 Which gates a lane's next job needs is a guess until that job is started. Then it is checked, and a job that
 came through the wrong gates goes back unrun. That check is the guarantee.
@@ -25,7 +25,7 @@ from django_backwave.store.limits import gates, lanes
 from django_backwave.store.pending import in_lane
 from django_backwave.store.unreadable import past_unreadable
 
-#: After so many takes in a row that lost a place to another worker, the next waits this many seconds.
+#: After so many claims in a row that lost a place to another worker, the next waits this many seconds.
 RACES, AFTER_RACES = 3, 0.025
 
 #: The gates that the next job of each lane must pass.
@@ -33,19 +33,19 @@ type Gates = Mapping[str, Sequence[Gate]]
 
 
 class ClaimerSetup(NamedTuple):
-    """What the takers of one worker share."""
+    """What the claimers of one worker share."""
 
     worker: str
     routes: Routes
     random: Callable[[], float]
     monotonic: Callable[[], float]
-    paced: bool  # False where no time passes
-    naps: bool  # lanes may rest beyond a round
-    asks: bool  # it asks other workers for a queue's turn
+    paced: bool  # whether paces apply; False in ``run_jobs()`` when no time passes
+    long_rests: bool  # lanes may rest beyond a round
+    asks_for_turns: bool  # a queue that waits at a shared gate asks other workers for the turn
 
 
 class _Claim(NamedTuple):
-    """One take's request, and the lanes of the jobs that it has moved."""
+    """One claim's arguments, and the lanes to which it has moved jobs."""
 
     request: ClaimRequest
     using: str
@@ -58,24 +58,24 @@ class LimitClaimer:
 
     def __init__(self, queue: str, limit: str, setup: ClaimerSetup) -> None:
         self._setup = setup
-        self.rotation = LaneRotation(setup.random, setup.monotonic, naps=setup.naps)
+        self.rotation = LaneRotation(setup.random, setup.monotonic, long_rests=setup.long_rests)
         self._hints = Hints()
-        self._turns = Turns(f"{limit}/{queue}", asks=setup.asks)
-        self._all_flows = True  # the last take met no shut gate and no job of other code, and started jobs
-        self._races = 0
+        self._turns = Turns(f"{limit}/{queue}", asks_for_turns=setup.asks_for_turns)
+        self._expect_usual = True  # the last claim started jobs, and met only open gates and usual routes
+        self._races = 0  # claims in a row that lost a grant to another worker
         self.missing = set[str]()  # the limits that had no row at the last read
 
     @past_unreadable
     def claim(self, request: ClaimRequest, *, using: str, now: datetime | None = None) -> ClaimResult:
-        """Start up to ``order.limit`` jobs."""
+        """Start up to ``request.limit`` jobs."""
         claim = _Claim(request, using, now, [])
         self._hints.expire(self._setup.monotonic())
         usual = {lane: self._setup.routes.usual(lane) for lane in self.rotation.window(request.limit)}
-        routes, found = self._look(usual, claim)
-        odd = {lane for lane in found if routes[lane] != usual[lane]}
+        routes, found = self._routes_and_gates(usual, claim)
+        unusual = {lane for lane in found if routes[lane] != usual[lane]}
         was_open = _are_open(found)
 
-        grants = self._grants(self._allot(found, odd, claim), found, claim)
+        grants = self._grants(self._allot(found, unusual, claim), found, claim)
         self._pass_turns(grants, found, claim)
         started = self._start(grants, claim)
         jobs, wrong = self._check(started, routes)
@@ -83,7 +83,7 @@ class LimitClaimer:
 
         self._rotate(grants, started)
         self._rest_shut(found)
-        self._all_flows = was_open and bool(jobs) and not odd and not wrong
+        self._expect_usual = was_open and bool(jobs) and not unusual and not wrong
         self.rotation.in_round = len(jobs) < request.limit and self._may_find_more(found)
         moved_to_lanes = tuple((request.queue, lane) for lane in claim.moved)
         more, again_in = self.rotation.in_round, self._again_in(found)
@@ -93,10 +93,16 @@ class LimitClaimer:
 
     # Which gates?
 
-    def _look(self, usual: Mapping[str, Route | None], claim: _Claim) -> tuple[dict[str, Route], Gates]:
-        """Return the lanes' routes and gates. While all flows, the lanes' names tell, which saves a read."""
+    def _routes_and_gates(
+        self, usual: Mapping[str, Route | None], claim: _Claim
+    ) -> tuple[dict[str, Route], Gates]:
+        """Return the lanes' routes and gates.
+
+        While ``_expect_usual`` holds and all gates are open, each lane is assumed to have its ``usual``
+        route. That saves reading the lanes' first jobs.
+        """
         window, routes = list(usual), {lane: route for lane, route in usual.items() if route}
-        if self._all_flows and len(routes) == len(window):
+        if self._expect_usual and len(routes) == len(window):
             found = self._read_gates(routes, claim)
             if len(found) == len(window) and _are_open(found):
                 return routes, found
@@ -140,11 +146,11 @@ class LimitClaimer:
 
     # Who may start?
 
-    def _allot(self, found: Gates, odd: set[str], claim: _Claim) -> list[str]:
+    def _allot(self, found: Gates, unusual: set[str], claim: _Claim) -> list[str]:
         """Return a lane for each start that the slots and the gates allow."""
-        # One start a lane, if others have not been looked at yet, or if its first job is of other code and
-        # so says nothing about the second.
-        once = found if len(found) < self.rotation.awake else odd
+        # A lane gets only one start if other lanes have not been read yet, or if its first job has an unusual
+        # route, which says nothing about the route of its second.
+        once = found if len(found) < self.rotation.awake else unusual
         turns = allot(found, claim.request.limit, once=once)
         if not claim.request.skip_names:
             return turns
@@ -169,7 +175,7 @@ class LimitClaimer:
         ]
 
     def _pass_turns(self, grants: list[Grant], found: Gates, claim: _Claim) -> None:
-        """Tell others whose turn it is. Before the start, so that no claimed job waits for that."""
+        """Write whose turn it is at shared gates. This comes first, so that no claimed job waits for it."""
         starts = Counter(gate for grant in grants for gate in grant.gates)
         for gate, turn in [*self._turns.taken(starts), *self._turns.asked(found.values())]:
             gates.pass_turn(gate.row, turn, using=claim.using)
@@ -208,13 +214,13 @@ class LimitClaimer:
         return jobs, wrong
 
     def _send_back(self, wrong: list[Claimed], claim: _Claim) -> bool:
-        """Put started jobs into their own lanes, unrun; return whether all went."""
+        """Move jobs that passed the wrong gates to their own lanes, unrun; return whether all were moved."""
         if not wrong:
             return True
         code = self._setup.routes
-        homes = [(job, code.own_lane(job.name, job.payload, job.lane)) for job in wrong]
-        claim.moved.extend(lane for _, lane in homes)
-        went = lanes.move_to_lanes(homes, worker=self._setup.worker, using=claim.using, now=claim.now)
+        own_lanes = [(job, code.own_lane(job.name, job.payload, job.lane)) for job in wrong]
+        claim.moved.extend(lane for _, lane in own_lanes)
+        went = lanes.move_to_lanes(own_lanes, worker=self._setup.worker, using=claim.using, now=claim.now)
         gates.give_back(wrong, using=claim.using)
         mixed = {
             job.lane for job in wrong if job.lane and tenant_of(code.of_job(job)[0]) != tenant_of(job.lane)
@@ -254,14 +260,14 @@ class LimitClaimer:
                 self.rotation.rest(lane, max(gate.opens_in for gate in shut))
 
     def _may_find_more(self, found: Gates) -> bool:
-        """Whether another take is worth it now. Each one rests, forgets or serves lanes, so a round ends."""
+        """Whether to claim again at once. Each claim rests, forgets or serves lanes, so a round does end."""
         all_wait = any(gate.shared and not gate.room(1) for gate in _all(found))
         return bool(self.rotation.awake) and not all_wait and self._races <= RACES
 
     def _again_in(self, found: Gates) -> float:
-        """Return the seconds after which a take may find something, even if no job ends."""
+        """Return the seconds after which a claim may find something, even if no job ends."""
         opens_in = (max(gate.opens_in for gate in its) for its in found.values())
-        waits = (*opens_in, AFTER_RACES * self._races, self._turns.looks_in)
+        waits = (*opens_in, AFTER_RACES * self._races, self._turns.again_in)
         return min(self.rotation.opens_in, *(seconds or math.inf for seconds in waits))
 
 

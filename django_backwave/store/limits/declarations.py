@@ -22,7 +22,10 @@ _INHERITED = ("set_at_once", "set_starts", "set_per", "set_by", "closed_until", 
 def declare(
     declared: Mapping[str, Rule], job_names: Set[str], *, using: str, now: datetime | None = None
 ) -> bool:
-    """Write the limits of this code, and return whether they stand. ``job_names``: all that it defines."""
+    """Write the limits of this code, and return False if a locked row prevented that.
+
+    ``job_names``: all job names that the code defines, with or without a limit.
+    """
     names = {*declared, *(name for rule in declared.values() for name in rule.was)}
     operated = Q(set_at_once__isnull=False) | Q(set_starts__isnull=False)
     rows = Limit.objects.using(using).readable().filter(Q(pk__in=names) | Q(jobs__isnull=False) | operated)
@@ -62,7 +65,7 @@ def _values(row: Limit) -> list[object]:
 
 
 def _inherit(name: str, was: tuple[str, ...], using: str) -> None:
-    """Give the limit of a moved job the operator's numbers, closings and pace of its former name."""
+    """Copy the operator's numbers, the closings and the pace to a renamed job's limit from its former one."""
     limits = Limit.objects.using(using).readable()
     former = [row for row in limits.filter(pk__in=was) if row.jobs != []]
     if former:
@@ -73,7 +76,7 @@ def _inherit(name: str, was: tuple[str, ...], using: str) -> None:
 
 
 def _warn_if_left(old: Limit | None, new: Limit, declared: Mapping[str, Rule]) -> None:
-    """Warn if jobs have left a limit that has an operator's numbers, and don't take these along."""
+    """Warn if jobs have left a limit that has an operator's numbers, and no new limit inherits them."""
     if old is None or (old.set_at_once is None and not old.set_starts):
         return
     left = sorted(set(old.job_names) - set(new.job_names))

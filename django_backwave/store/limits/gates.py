@@ -74,9 +74,9 @@ def pass_turn(seen: LimitRow, turn: Turn, *, using: str) -> None:
 
 
 def give_back(unrun: Iterable[Claimed], *, using: str) -> None:
-    """Return the starts of jobs whose handlers were not called. With one start a day each is precious.
+    """Refund to their paces the starts of jobs whose handlers were not called: a pace may allow one a day.
 
-    Only while no other start has followed: else the next could come too soon after that one.
+    A pace that has counted another start since gets no refund, or the next could follow that one too soon.
     """
     for (key, takes), count in sorted(Counter(pace for job in unrun for pace in job.paces).items()):
         _write_if(key, Q(takes=takes), {"spent": F("spent") - count, "takes": takes % LAST_COUNT + 1}, using)
@@ -100,7 +100,7 @@ def prune(*, using: str, now: datetime | None = None) -> int:
 
 
 def _delete(found: QuerySet[Any], still: QuerySet[Any], using: str) -> int:
-    """Delete a slice of the rows found, if they are free and nobody has used them since."""
+    """Delete a slice of the rows in ``found``, except those that are locked or no longer in ``still``."""
     if ids := list(found.values_list("pk", flat=True)[:SLICE]):
         with unless_locked(using):
             ids = list(unlocked(still.filter(pk__in=ids), using=using).values_list("pk", flat=True))

@@ -20,10 +20,10 @@ from django_backwave.store.engines import engine
 from django_backwave.store.pending import in_lane, priorities, ready_jobs, waiting_jobs
 from django_backwave.store.unreadable import past_unreadable, require
 
-#: The jobs at the head of a lane or a queue that are looked through for those that belong elsewhere.
+#: How many jobs at the head of a lane or a queue are searched for ones that belong elsewhere.
 HEAD = 500
 
-#: The slices of so many due jobs that follow one claim to their lanes: of each priority, and the priorities.
+#: One ``sort_due()`` moves at most ``SLICES`` times ``HEAD`` jobs of each of ``PRIORITIES`` priorities.
 SLICES, PRIORITIES = 10, 10
 
 #: What one statement of a listing reads: at first, and once it has met many lanes.
@@ -97,7 +97,10 @@ def evict_paused(request: ClaimRequest, lane: str, *, using: str) -> bool:
 def sort_due(
     queue: str, routes: Routes, *, skip_names: Collection[str], using: str, now: datetime | None = None
 ) -> set[str]:
-    """Move the limited jobs that claims would take next to their lanes, while they are most; return those."""
+    """Move the limited jobs at the front of a queue to their lanes, and return those lanes.
+
+    It goes on, slice by slice, while at least half of a slice's jobs are moved.
+    """
     due = ready_jobs(using).filter(queue=queue, due_at__lte=clock.read(using, now)).order_by("due_at", "pk")
     lanes = set[str]()
     for priority in islice(priorities(queue, using), PRIORITIES):
@@ -110,7 +113,10 @@ def sort_due(
 
 
 def sort(jobs: QuerySet[Job], routes: Routes, *, skip_names: Collection[str] = (), using: str) -> list[str]:
-    """Move the limited ones of the first jobs to their own lanes, without an attempt; return each one's."""
+    """Move the limited jobs among the first ``HEAD`` to their own lanes, and return each moved job's lane.
+
+    The jobs are not claimed for this, so it costs them no attempt.
+    """
     first = jobs.values_list("pk", "name", "lane")[:HEAD]
     ids = [pk for pk, name, lane in first if (lane or name in routes) and name not in skip_names]
     if not ids:

@@ -28,7 +28,7 @@ from django_backwave.store.pending import waiting_jobs
 from django_backwave.store.portable.claim import SELECTED, Pick, lease_jobs
 from django_backwave.store.unreadable import require
 
-#: The lanes whose first jobs one statement reads, and the jobs that a start passes over if they are locked.
+#: How many lanes' first jobs one statement reads, and how many locked jobs of a lane a start may skip.
 HEADS, PASSED = 200, 50
 
 
@@ -56,7 +56,7 @@ def read_heads(
 def _first_jobs(
     columns: str, queue: str, counts: Mapping[str, int], at: datetime, using: str
 ) -> Iterator[tuple[Any, ...]]:
-    """Yield columns of the first jobs of each lane. In SQL, because SQLite's ORM unites no slices."""
+    """Yield columns of the first jobs of each lane. Raw SQL: on SQLite the ORM has no UNION of slices."""
     connection = connections[using]
     instant = InstantField().get_db_prep_value(at, connection)
     first = f"""SELECT * FROM (
@@ -129,7 +129,7 @@ def start(
 
 
 def _still_valid(grants: Sequence[Grant], using: str) -> list[Grant]:
-    """Lock paces and places, and return the grants whose rows nobody has taken since they were read."""
+    """Lock paces and places, and return the grants whose rows could be locked and are still as read."""
     paces = {gate.row.key for each in grants for gate in each.paces}
     takes = dict(_lock(paces, model=Limit, column="takes", using=using))
     places = [place.id for each in grants for place in each.places]
@@ -151,12 +151,12 @@ def _lock(keys: Collection[str], *, model: type[Limit | Place], column: str, usi
 def _lock_first(
     request: ClaimRequest, counts: Mapping[str, int], at: datetime, using: str
 ) -> dict[str, list[Pick]]:
-    """Lock the first free jobs of lanes. By primary key, because a sort on MySQL locks all that it reads."""
+    """Lock each lane's first unlocked jobs. By primary key, because a sort on MySQL locks all it reads."""
     first, mine = _first_ids(request.queue, counts, at, using), {lane: list[Pick]() for lane in counts}
 
     def in_order(lane: str) -> Iterator[UUID]:
         yield from first[lane]
-        if len(first[lane]) == counts[lane]:  # some were not free, and the lane may have more
+        if len(first[lane]) == counts[lane]:  # some could not be locked, and the lane may have more
             further = _first_ids(request.queue, {lane: counts[lane] + PASSED}, at, using)[lane]
             yield from (job_id for job_id in further if job_id not in first[lane])
 

@@ -23,7 +23,7 @@ _WAITING = f"{_JOBS} j WHERE j.state = {WAITING} AND j.queue = %(queue)s"
 def list_lanes(queue: str, below: str | None, size: int, using: str) -> tuple[list[str], bool]:
     """Return the next ``size`` lanes of a queue, last first, and whether there may be more.
 
-    Backwards, because behind an old snapshot a lane begins with the entries of jobs that are gone.
+    Backwards, because while an old snapshot is open, a lane begins with index entries of jobs that are gone.
     """
     step = f"SELECT j.lane FROM {_WAITING} AND j.lane {{}} ORDER BY j.lane DESC LIMIT 1"
     sql = f"""
@@ -146,8 +146,11 @@ def start(
 
 @cache
 def _start_sql(instant: str, statement: str, *, paced: bool, hinted: bool) -> str:
-    # The places exist and are locked, so ``filled`` inserts none. An UPDATE with a join would get a plan
-    # that compares each grant with every other.
+    # ``lost`` and ``won`` are the grants whose rows have changed or are locked, and the others; ``nth`` is a
+    # grant's number. ``without`` is ``skip_names``. ``g.place`` is a place's id, but ``due.place`` is only a
+    # job's index among those picked from its lane.
+    # ``filled`` is an upsert that never inserts, because the places exist and are locked. An UPDATE with a
+    # join would get a plan that compares each grant with every other.
     unpaused = "AND j.name <> ALL(%(without)s::varchar[])"
     limit = "cardinality(turn.grants) FOR NO KEY UPDATE SKIP LOCKED"
     first = _first_sql("j.id", unpaused, limit, statement, hinted=hinted)
@@ -205,6 +208,7 @@ _SPEND = f""", spent AS (
              WHERE l.key = pace.key AND l.key = ANY(%(gates)s::varchar[])
         )"""
 
+#: Joins each lane to its hint. In the SQL, ``past`` is ``start_after``.
 _PAST = """LEFT JOIN unnest(%(past_lanes)s::varchar[], %(past_priorities)s::smallint[],
            %(past_at)s::timestamptz[], %(past_ids)s::uuid[]) AS past(lane, priority, at, id) USING (lane)"""
 _FROM_THE_HEAD = "AND past.id IS NULL"
