@@ -1,4 +1,4 @@
-"""Who hears of jobs: whether a task signal has receivers, and what an error tracker's hook is told."""
+"""Whether a task signal has receivers, and the signal for an error tracker's hook."""
 
 import logging
 from contextvars import ContextVar

@@ -213,6 +213,19 @@ def test_core_imports_only_the_standard_library_and_itself() -> None:
     assert listed(found) == []
 
 
+def test_the_worker_hides_no_import_from_its_layers() -> None:
+    """import-linter overlooks imports under `TYPE_CHECKING`, by which a thread could reach the `Worker`."""
+    hidden = [
+        Use(file=file, line=node.lineno, name=origin)
+        for file, tree in modules().items()
+        if file.startswith("worker/")
+        for node, _, origin in imports(tree)
+        if origin.startswith("django_backwave.worker") and node not in tree.body
+    ]
+
+    assert listed(hidden) == []
+
+
 def test_only_the_store_writes() -> None:
     found = [
         use for use in writing_calls() if use.name not in WRITING_EXCEPTIONS.get(use.file, (set(), ""))[0]

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from django_backwave.client.results import JobResult
     from django_backwave.store.keys import Landed, Refused
 
-#: Of these an enqueue is told: it has written what is to be done.
+#: The admissions that write a job or its new arguments, and so send ``task_enqueued``.
 WRITTEN = (Admission.NEW, Admission.REPLACE)
 
 #: The condition that each on_conflict sets for the existing generation.

@@ -171,8 +171,8 @@ class Notes:
             )
         self._words[new] = None
 
-    def say(self, progress: Progress) -> None:
-        """Keep a progress in the place of the one before."""
+    def set_progress(self, progress: Progress) -> None:
+        """Replace the progress."""
         self._progress = progress
         if self._on_progress is not None:
             self._on_progress()

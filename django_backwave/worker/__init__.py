@@ -1,1 +1,1 @@
-"""The shell around the driver: threads, connections, signals, the clock. It takes no decisions."""
+"""What the driver lacks: threads, connections, signals and the clock. The driver takes the decisions."""

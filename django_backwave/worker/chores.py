@@ -1,73 +1,70 @@
 """The work of each chore. The poller runs it when ``core/driver/chores.py`` says that it is due."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING
 
 from django_backwave.amqp import sequences
 from django_backwave.core.driver.chores import PRUNE, SWEEP
-from django_backwave.core.protocol import Chore, Woken
+from django_backwave.core.protocol import Chore, Event, Woken
 from django_backwave.core.states import JobState
 from django_backwave.store import expire, inbox, retention
 from django_backwave.store.latches.sweep import Sweeper
 from django_backwave.store.limits import gates
 from django_backwave.worker import clock
-
-if TYPE_CHECKING:
-    from django_backwave.worker.poller import Poller
-    from django_backwave.worker.worker import Worker
+from django_backwave.worker.runtime import Runtime
+from django_backwave.worker.watched import Watched
 
 
 class Chores:
     """One method for each chore."""
 
-    def __init__(self, worker: Worker, poller: Poller) -> None:
-        self._worker, self._poller = worker, poller
+    def __init__(self, runtime: Runtime, *, feed: Callable[[Event], None], poller: Watched) -> None:
+        """``feed`` gives the driver an event at once."""
+        self._runtime, self._feed, self._poller = runtime, feed, poller
         self._latches = Sweeper()
         self._pruned: dict[JobState, datetime] = {}  # how far earlier prunes have come
-        self._sequence = ""  # and the search for sequences without a flush
+        self._sequence = ""  # how far the search for sequences without a flush has come
 
     def do(self, chore: Chore) -> bool:
         """Do one slice of a chore, and return whether there may be more."""
         return {SWEEP: self._sweep, PRUNE: self._prune}[chore]()
 
-    def before_scan(self) -> None:
-        """Keep a drain from ending while children have not been told."""
-        if self._worker.options.drain and self._sweep():
-            self._worker.feed(Woken(clock.monotonic(), None))
+    def sweep_if_draining(self) -> None:
+        """Sweep before each scan of ``--drain``, which must not exit while a sweep would make jobs due."""
+        if self._runtime.options.drain and self._sweep():
+            self._feed(Woken(clock.monotonic(), None))
 
     def _sweep(self) -> bool:
-        """End expired leases, cancel expired jobs, and tell children of ends."""
-        worker = self._worker
-        leases = expire.expire(jitter=clock.random, using=worker.using)
-        worker.reporter.leases_expired(leases)
-        worker.tally_writer.leases_expired(leases)
+        """End expired leases, cancel expired jobs, and unblock the children of ended jobs."""
+        runtime = self._runtime
+        leases = expire.expire(jitter=clock.random, using=runtime.using)
+        runtime.reporter.leases_expired(leases)
+        runtime.tally_writer.leases_expired(leases)
         if leases:  # their jobs are due now, and nothing else wakes an idle worker
-            self._poller.put(Woken(clock.monotonic(), None))
-        late = expire.expire_waiting(using=worker.using)
-        worker.reporter.jobs_expired(late)
-        swept = self._latches.sweep(using=worker.using)
+            runtime.wake(None)
+        expired = expire.expire_waiting(using=runtime.using)
+        runtime.reporter.jobs_expired(expired)
+        swept = self._latches.sweep(using=runtime.using)
         if swept.unblocked:
-            worker.feed(Woken(clock.monotonic(), None))  # at once, or a drain could end first
-        return swept.more or expire.SLICE in (len(leases), len(late))
+            self._feed(Woken(clock.monotonic(), None))  # not queued, or a drain could exit first
+        return swept.more or expire.SLICE in (len(leases), len(expired))
 
     def _prune(self) -> bool:
-        """Delete old rows. Operations go first, because they keep their jobs."""
-        worker, counts = self._worker, []
+        """Delete old rows. Operations go first, because a job is kept while its operation is."""
+        runtime, counts = self._runtime, []
         jobs = partial(
             retention.prune,
-            keep_done=worker.keep_done,
-            keep_dead=worker.keep_dead,
+            keep_done=runtime.keep_done,
+            keep_dead=runtime.keep_dead,
             past=self._pruned,
             looks=retention.LOOKS,
         )
         for part in (retention.prune_operations, jobs, retention.forget, gates.prune):
-            counts.append(part(using=worker.using))
-            self._poller.round_at = clock.monotonic()
-        retention.prune_workers(using=worker.using)
-        received = inbox.prune(keep=worker.keep_received, using=worker.using)
-        self._sequence = sequences.revive(after=self._sequence, using=worker.using)
-        # Not only after a full slice: some rows may be locked.
+            counts.append(part(using=runtime.using))
+            self._poller.round_at = clock.monotonic()  # or the watchdog would take a long prune for a hang
+        retention.prune_workers(using=runtime.using)
+        received = inbox.prune(keep=runtime.keep_received, using=runtime.using)
+        self._sequence = sequences.revive(after=self._sequence, using=runtime.using)
+        # Half a slice counts as full, because locked rows were skipped.
         return max(counts) > retention.SLICE // 2 or received >= inbox.SLICE

@@ -1,25 +1,23 @@
-"""The heartbeat: renews the leases of what the worker holds, in a thread and on a connection of its own.
+"""The heartbeat: renews the worker's leases, in a thread and on a connection of its own.
 
-It waits for nothing but its own statements: not for a flush, and for the poller only where one connection
-writes at a time, and only for a moment.
+So a slow claim or settle costs no lease. Only on SQLite does it wait for the poller, and only for a moment.
+Each beat also writes the handlers' progress, reads cancels and pauses, and keeps the worker's row fresh.
 """
 
-from __future__ import annotations
-
 import logging
-import math
 import os
 import socket
-import threading
+from collections.abc import Collection
 from contextlib import AbstractContextManager
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
 
 from django.db import DatabaseError, connections
 
 from django_backwave import __version__
+from django_backwave.amqp.links import Link
 from django_backwave.client import registry
 from django_backwave.core.bridge import MESSAGES
+from django_backwave.core.driver.driver import Driver
 from django_backwave.core.protocol import Paused, Renewal, Renewed
 from django_backwave.logs import get_logger
 from django_backwave.store.database import clock as database_clock
@@ -28,161 +26,136 @@ from django_backwave.store.heartbeat import announce, renew, withdraw
 from django_backwave.store.operate.pause import Pauses, pauses
 from django_backwave.store.reads.why import MOST_NAMED, all_paused
 from django_backwave.worker import clock
+from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.database import trouble
 from django_backwave.worker.database.connections import drop_connection, tidy
 from django_backwave.worker.database.sessions import own_connection
-
-if TYPE_CHECKING:
-    from django_backwave.worker.worker import Worker
+from django_backwave.worker.runtime import Runtime
+from django_backwave.worker.watched import Watched
 
 logger = get_logger("worker")
 
 #: Seconds between two writes of the worker's own row.
 ANNOUNCE_EVERY = 10.0
 
-#: Seconds between two writes of a job's progress, at least.
-PROGRESS_EVERY = 1.0
 
-#: The part of the interval after which a renewal that met a locked row is tried again. On MariaDB a claim may
-#: briefly lock a running job, and two such misses in a row would use up a short lease.
-RETRY_AFTER = 1 / 5
+class Heartbeat(Watched):
+    """Beats until the worker has exited. ``run`` is the body of its thread."""
 
+    def __init__(
+        self,
+        runtime: Runtime,
+        attempts: Attempts,
+        *,
+        link: Link,
+        schedules: dict[str, str] | None,
+        limits: Collection[str],
+    ) -> None:
+        """``limits`` and ``schedules`` are what the code declares, for the worker's row.
 
-class Heartbeat:
-    """Beats until the worker has ended."""
-
-    def __init__(self, worker: Worker) -> None:
-        """Serve a worker; ``run`` is the body of the heartbeat's thread."""
-        self._worker = worker
-        self._wake = threading.Event()
+        ``schedules`` has the rule of each id. It is None if the worker has no scheduler.
+        """
+        super().__init__("heartbeat")
+        self._runtime = runtime
+        self._attempts = attempts
+        self._link = link
+        self._schedules = schedules
+        self._limits = limits
+        self._timer = runtime.heartbeat_timer
+        self._timer.interval = self._interval()
         self._started_at: datetime | None = None
         self._announced_at = -ANNOUNCE_EVERY
         self._announced_away: float | None = None
         self._pauses = Pauses(frozenset(), frozenset())
-        self._beat_at = clock.monotonic()
-        self._news = False
-        self._met_lock = False
-        self.interval = worker.beat_every()
-        self.round_at = clock.monotonic()
-        self.connection: Any = None  # the main thread cuts it if it hangs
-
-    def hurry(self, interval: float) -> None:
-        """Beat at this interval from now on, if it is shorter: a job with a short lease came in."""
-        if interval < self.interval:
-            self._wake.set()
-
-    def beat_now(self) -> None:
-        """Beat at once, because RabbitMQ has gone away or come back."""
-        self._beat_at = -math.inf
-        self._wake.set()
-
-    def beat_soon(self) -> None:
-        """Beat soon, because a handler has told its progress. Never waits."""
-        if not self._news:
-            self._news = True
-            self._wake.set()
-
-    def stop(self) -> None:
-        """Make ``run`` return."""
-        self._wake.set()
 
     def run(self) -> None:
-        """Beat until the worker has ended."""
-        own_connection(self._worker.using, lease=self._worker.options.lease)
+        """Beat until the worker has exited, then delete its row."""
+        runtime = self._runtime
+        own_connection(runtime.using, lease=runtime.options.lease)
         try:
-            while not self._worker.exited.is_set():
-                tidy(self._worker.using)
+            while not runtime.exited.is_set():
+                tidy(runtime.using)
                 self._beat()
                 self.round_at = clock.monotonic()
-                self._rest()
-            withdraw(self._worker.name, using=self._worker.using)
-        except DatabaseError as error:  # only the farewell can fail so; the row is pruned some day
+                self._timer.wait(self._interval)
+            withdraw(runtime.name, using=runtime.using)
+        except DatabaseError as error:  # from ``withdraw``; the prune deletes the row later
             logger.warning("action=withdraw_failed error=%s", type(error).__name__)
         finally:
-            drop_connection(self._worker.using)
+            drop_connection(runtime.using)
 
-    def _rest(self) -> None:
-        """Wait until the next beat is due: after the interval, or sooner for progress or after a lock."""
-        while not self._worker.exited.is_set():
-            # Again until it stays: a job with a short lease may come in between question and answer.
-            while self.interval != (interval := self._worker.beat_every()):
-                self.interval = interval
-            wait = self.interval * RETRY_AFTER if self._met_lock else self.interval
-            wait = min(wait, PROGRESS_EVERY) if self._news else wait
-            rest = self._beat_at + wait - clock.monotonic()
-            if rest <= 0:
-                break
-            self._wake.wait(rest)
-            self._wake.clear()
+    def _interval(self) -> float:
+        return self._attempts.ask(Driver.beat_every)
 
     def _beat(self) -> None:
-        worker = self._worker
-        self._beat_at = clock.monotonic()
-        self._news = False  # what is told from here on is for the next beat
-        progress = worker.unwritten_progress()
-        self.connection = connections[worker.using]
+        runtime, attempts = self._runtime, self._attempts
+        self._timer.beat_begins()
+        progress = attempts.unwritten_progress()
+        self.connection = connections[runtime.using]
         try:
             with self._write_lock():
                 sent_at = clock.monotonic()
                 renewals = renew(
-                    worker.beating(),
-                    worker=worker.name,
-                    lease=worker.options.lease,
+                    attempts.to_renew(),
+                    worker=runtime.name,
+                    lease=runtime.options.lease,
                     progress={key: text for key, (_, text) in progress.items()},
-                    using=worker.using,
+                    using=runtime.using,
                 )
-            self._met_lock = Renewal.UNKNOWN in renewals.values()
-            if worker.wrote(progress, renewals):
-                self._news = True
-            worker.feed(Renewed(clock.monotonic(), renewals, sent_at))
+            self._timer.met_lock = Renewal.UNKNOWN in renewals.values()
+            if attempts.mark_written(progress, renewals):
+                self._timer.beat_soon()
+            attempts.feed(Renewed(clock.monotonic(), renewals, sent_at))
             self._read_pauses()
             self._announce()
         except Exception as error:
             if progress:
-                self._news = True
-            trouble.met(error, worker.using)
-            drop_connection(worker.using)
-            worker.reporter.log(
+                self._timer.beat_soon()
+            trouble.met(error, runtime.using)
+            drop_connection(runtime.using)
+            runtime.reporter.log(
                 logging.WARNING, "action=heartbeat_failed error=%s: %s", type(error).__name__, one_line(error)
             )
 
     def _write_lock(self) -> AbstractContextManager[None]:
-        """Take turns with the poller, and wait for it no longer than the leases allow."""
-        return self._worker.write_lock.held(within=self.interval / 4)
+        """On SQLite, wait for the poller's write, but no longer than the leases allow."""
+        return self._runtime.write_lock.held(within=self._timer.interval / 4)
 
     def _read_pauses(self) -> None:
-        now = pauses(using=self._worker.using)
-        if now != self._pauses:
-            queues, names = (",".join(sorted(each)) or "none" for each in now)
-            why = " ".join(each.text for each in all_paused(using=self._worker.using)[:MOST_NAMED]) or "none"
-            self._worker.reporter.log(
+        using = self._runtime.using
+        paused = pauses(using=using)
+        if paused != self._pauses:
+            queues, names = (",".join(sorted(each)) or "none" for each in paused)
+            why = " ".join(each.text for each in all_paused(using=using)[:MOST_NAMED]) or "none"
+            self._runtime.reporter.log(
                 logging.INFO, "action=pauses_changed queues=%s names=%s why=%s", queues, names, why
             )
-        self._pauses = now
-        # Without RabbitMQ each message would take a slot, only to be put off.
-        closed = {MESSAGES} if self._worker.link.away_since else set()
-        self._worker.feed(Paused(clock.monotonic(), now.queues | closed, now.names))
+        self._pauses = paused
+        # While RabbitMQ is away, the queue of messages counts as paused: each would take a slot in vain.
+        closed = {MESSAGES} if self._link.away_since else set()
+        self._attempts.feed(Paused(clock.monotonic(), paused.queues | closed, paused.names))
 
     def _announce(self) -> None:
-        worker, now = self._worker, clock.monotonic()
-        away_since = worker.link.away_since
+        """Write the worker's row, if that is due or RabbitMQ has gone away or come back."""
+        runtime, now = self._runtime, clock.monotonic()
+        away_since = self._link.away_since
         if now - self._announced_at >= ANNOUNCE_EVERY or away_since != self._announced_away:
-            self._started_at = self._started_at or database_clock.read(worker.using)
+            self._started_at = self._started_at or database_clock.read(runtime.using)
             with self._write_lock():
                 announce(
-                    name=worker.name,
+                    name=runtime.name,
                     host=socket.gethostname(),
                     pid=os.getpid(),
                     started_at=self._started_at,
-                    queues=worker.options.queues,
-                    excluded=sorted(worker.options.excluded),
+                    queues=runtime.options.queues,
+                    excluded=sorted(runtime.options.excluded),
                     names=registry.served_names(),
-                    schedules=sorted(worker.scheduler.declared) if worker.scheduler else None,
-                    rules=worker.scheduler.rules if worker.scheduler else None,
-                    limits=sorted(worker.poller.lanes.declared),
+                    schedules=None if self._schedules is None else sorted(self._schedules),
+                    rules=self._schedules,
+                    limits=sorted(self._limits),
                     link_away_for=now - away_since if away_since else None,
-                    concurrency=worker.options.concurrency,
+                    concurrency=runtime.options.concurrency,
                     version=__version__,
-                    using=worker.using,
+                    using=runtime.using,
                 )
             self._announced_at, self._announced_away = now, away_since

@@ -1,19 +1,14 @@
 """Listens for PostgreSQL's notifications, and wakes the poller.
 
-It saves time and does nothing else: the poller polls anyway, and while there is nothing to hear the worker
-works without. So whatever happens here ends no worker.
+It only saves time, because the poller scans for due jobs anyway. So no error here ends the worker.
 """
-
-from __future__ import annotations
 
 import selectors
 import socket
-from typing import TYPE_CHECKING, Any
 
 from django.db import connections
 
 from django_backwave.core.driver.holding import NEVER
-from django_backwave.core.protocol import Woken
 from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import one_line
 from django_backwave.store.database.notify import ANYWHERE, Subscription, alias_to_listen, cannot_listen
@@ -21,24 +16,24 @@ from django_backwave.worker import clock
 from django_backwave.worker.database import trouble
 from django_backwave.worker.database.connections import drop_connection, is_old
 from django_backwave.worker.database.sessions import own_connection, route_of
-
-if TYPE_CHECKING:
-    from django_backwave.worker.worker import Worker
+from django_backwave.worker.runtime import Runtime
+from django_backwave.worker.watched import Watched
 
 logger = get_logger("worker")
 
 #: Seconds of silence after which the server is asked whether it is still there, and then has to answer.
 ASK_AFTER, ANSWER_IN = 15.0, 10.0
 
-#: Seconds between two looks whether the connection is to be replaced: an old primary lives on without news.
+#: Seconds between two checks whether to replace the connection: after a switch-over, the old primary still
+#: answers, but sends no notifications.
 LOOK_EVERY = 1.0
 
-#: Seconds until the first and, as it doubles, the longest wait before connecting again.
+#: The first and the longest wait, in seconds, before connecting again. It doubles each time.
 RETRY_FIRST, RETRY_CAP = 0.5, 30.0
 
 
 def listening_alias(using: str) -> str | None:
-    """Return the alias over which to listen for jobs of another, None if there is nothing to listen to."""
+    """Return the alias on which to listen for new jobs in ``using``, or None if the worker only polls."""
     alias = alias_to_listen(using)
     if alias is None:
         return None
@@ -49,18 +44,17 @@ def listening_alias(using: str) -> str | None:
     return alias
 
 
-class Listener:
-    """Listens until the worker has ended, on a connection of its own."""
+class Listener(Watched):
+    """Listens on a connection of its own until the worker has exited. ``run`` is the body of its thread."""
 
-    def __init__(self, worker: Worker, alias: str) -> None:
-        """Serve a worker; ``run`` is the body of the listener's thread."""
-        self._worker = worker
+    def __init__(self, runtime: Runtime, alias: str) -> None:
+        super().__init__("listener")
+        self._runtime = runtime
         self._alias = alias
-        self._silent = False  # there is nothing to hear, and that was told
+        self._silent = False  # it is not listening, and has logged that
         self._failures = 0
         self._listens_since: float | None = None
-        self.connection: Any = None  # the main thread cuts it if it hangs
-        self.round_at = NEVER  # since when it has waited for an answer without a bound of its own
+        self.round_at = NEVER  # the watchdog only has to time LISTEN: all other waits have a time-out
         self._wake_reader, self._wake_writer = socket.socketpair()  # closing the writer ends a wait
 
     def stop(self) -> None:
@@ -70,12 +64,12 @@ class Listener:
     def run(self) -> None:
         """Listen until the worker has ended, and connect again as often as it takes."""
         with self._wake_reader:
-            while not self._worker.exited.is_set():
+            while not self._runtime.exited.is_set():
                 try:
                     if route_of(self._alias).pooled:
                         self._only_poll()
                         return
-                    own_connection(self._alias, lease=self._worker.options.lease)
+                    own_connection(self._alias, lease=self._runtime.options.lease)
                     self._listen()
                     drop_connection(self._alias)
                 except Exception as error:
@@ -87,10 +81,10 @@ class Listener:
         logger.warning(
             "action=notify_unavailable worker=%s database=%s error=pooler: the worker only polls. Set "
             'BACKWAVE["NOTIFY"] to an alias that leads past the pooler, or to False',
-            self._worker.name,
+            self._runtime.name,
             self._alias,
         )
-        self._worker.exited.wait()
+        self._runtime.exited.wait()
 
     def _listen(self) -> None:
         """Listen until the worker has ended, or it is time for another connection."""
@@ -100,14 +94,14 @@ class Listener:
         finally:
             self.round_at = NEVER
         if self._silent:
-            logger.info("action=notify_back worker=%s database=%s", self._worker.name, self._alias)
+            logger.info("action=notify_back worker=%s database=%s", self._runtime.name, self._alias)
         self._silent = False
         self._listens_since = quiet_since = clock.monotonic()
-        self._wake({ANYWHERE})  # who knows what was said while nobody listened
+        self._wake({ANYWHERE})  # notifications may have been missed until now
         with selectors.DefaultSelector() as selector:
             selector.register(subscription, selectors.EVENT_READ)
             selector.register(self._wake_reader, selectors.EVENT_READ)
-            while not self._worker.exited.is_set() and not is_old(self.connection):
+            while not self._runtime.exited.is_set() and not is_old(self.connection):
                 left = quiet_since + (ANSWER_IN if subscription.asked else ASK_AFTER) - clock.monotonic()
                 if selector.select(min(left, LOOK_EVERY)):
                     self._wake(subscription.heard())
@@ -121,7 +115,7 @@ class Listener:
 
     def _wake(self, payloads: set[str]) -> None:
         for payload in payloads:
-            self._worker.poller.put(Woken(clock.monotonic(), payload or None))
+            self._runtime.wake(payload or None)
 
     def _wait_to_retry(self, error: Exception) -> None:
         """Log once that the worker only polls, and wait before the next try."""
@@ -129,7 +123,7 @@ class Listener:
             trouble.met(error, self._alias)
             logger.warning(
                 "action=notify_unavailable worker=%s database=%s error=%s: %s: the worker only polls for now",
-                self._worker.name,
+                self._runtime.name,
                 self._alias,
                 type(error).__name__,
                 one_line(error),
@@ -137,7 +131,7 @@ class Listener:
         self._silent = True
         since, self._listens_since = self._listens_since, None
         if since is not None and clock.monotonic() - since >= RETRY_CAP:
-            self._failures = 0  # and not after a connection that was lost as soon as it was made
+            self._failures = 0  # only a connection that has lasted resets the back-off
         wait = min(RETRY_CAP, RETRY_FIRST * 2.0 ** min(self._failures, 32))
         self._failures += 1
         with selectors.DefaultSelector() as selector:

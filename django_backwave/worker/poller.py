@@ -1,20 +1,13 @@
-"""The poller: the one thread that claims, settles and sweeps, on a connection of its own.
+"""The poller: the one thread that scans, claims, settles and sweeps, on a connection of its own.
 
-It waits for events, steps the driver with them, and carries out the driver's commands for the store; each
-answer is an event again.
+It feeds events to the driver, and sends the driver's commands to the store. Each answer is an event again.
 """
 
-from __future__ import annotations
-
 import logging
-import queue
 import threading
-from collections import deque
-from typing import TYPE_CHECKING, Any
 
 from django.db import DatabaseError, InterfaceError, connections
 
-from django_backwave.client import registry
 from django_backwave.core.driver.dispatch import is_lanes
 from django_backwave.core.protocol import (
     Chore,
@@ -23,15 +16,12 @@ from django_backwave.core.protocol import (
     ClaimAnswered,
     CommandFailed,
     Event,
-    Finished,
     ReleaseUnknown,
-    Report,
     Scan,
     Scanned,
     Settle,
     Settled,
     StoreCommand,
-    Tick,
 )
 from django_backwave.store.claim import claim, scan
 from django_backwave.store.claim_types import ClaimRequest, ClaimResult
@@ -40,177 +30,163 @@ from django_backwave.store.engines import engine
 from django_backwave.store.release import holds_unknown, release_unknown
 from django_backwave.store.settle import settle, settle_and_claim
 from django_backwave.worker import clock
+from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.chores import Chores
 from django_backwave.worker.database import trouble
 from django_backwave.worker.database.connections import drop_connection, tidy
 from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.database.sqlite import WriteThrottle
 from django_backwave.worker.lanes import Lanes
+from django_backwave.worker.runtime import Runtime
+from django_backwave.worker.watched import Watched
 
-if TYPE_CHECKING:
-    from django_backwave.worker.worker import Worker
-
-#: The longest time, in seconds, that the poller rests: each round shows that it lives.
-LONGEST_REST = 1.0
+#: The longest wait for events, in seconds: each round shows the watchdog that the poller is alive.
+LONGEST_WAIT = 1.0
 
 
-class Poller:
-    """Feeds the driver and does its commands at the store."""
+class Poller(Watched):
+    """Carries out the driver's commands for the store, one at a time. ``run`` is the body of its thread."""
 
-    def __init__(self, worker: Worker) -> None:
-        """Serve a worker; ``run`` is the body of the poller's thread."""
-        self._worker = worker
-        self._inbox: queue.SimpleQueue[Event | Report] = queue.SimpleQueue()
-        self._commands: deque[StoreCommand] = deque()
-        self._thread: threading.Thread | None = None
-        self._throttle = WriteThrottle(worker.using)
-        self._one_statement = engine(worker.using).settle_and_claim is not None
-        self._troubled: set[str] = set()  # what has failed lately
-        self._chores = Chores(worker, self)
-        self.lanes = Lanes(
-            registry.tasks(),
-            worker=worker.name,
-            using=worker.using,
-            thorough=worker.options.drain,
-            strict=worker.options.strict,
-        )
-        self.failover = trouble.Failover(worker)
-        self.round_at = clock.monotonic()
-        self.connection: Any = None  # the main thread cuts it if it hangs
-
-    def put(self, event: Event | Report) -> None:
-        """Queue an event or a handler's report for the driver. Safe from any thread."""
-        self._inbox.put(event)
-
-    def submit(self, command: StoreCommand) -> None:
-        """Queue a command for the store."""
-        self._commands.append(command)
-        if threading.current_thread() is not self._thread:
-            self._inbox.put(Tick(clock.monotonic()))  # it may be resting
+    def __init__(
+        self, runtime: Runtime, attempts: Attempts, *, lanes: Lanes, failover: trouble.Failover
+    ) -> None:
+        super().__init__("poller")
+        self._runtime = runtime
+        self._attempts = attempts
+        self._lanes = lanes
+        self._failover = failover
+        self._queue = runtime.poller_queue
+        self._throttle = WriteThrottle(runtime.using)
+        self._chores = Chores(runtime, feed=attempts.feed, poller=self)
+        self._can_join = engine(runtime.using).settle_and_claim is not None
+        self._failing: set[str] = set()  # the kinds of command that have failed, until one of them works
 
     def run(self) -> None:
-        """Serve until the driver says Exit."""
-        self._thread = threading.current_thread()
-        own_connection(self._worker.using, lease=self._worker.options.lease)
+        """Serve until the worker has exited."""
+        runtime = self._runtime
+        self._queue.poller = threading.current_thread()
+        own_connection(runtime.using, lease=runtime.options.lease)
         try:
-            while not self._worker.exited.is_set():
+            while not runtime.exited.is_set():
                 self._round()
         finally:
-            drop_connection(self._worker.using)
+            drop_connection(runtime.using)
 
     def _round(self) -> None:
-        """Take in what has happened, and do one command: their answers may order others without end."""
-        rest = 0.0 if self._commands else min(LONGEST_REST, self._worker.rest())
-        for event in self.events(rest):
-            self._worker.feed(event)
-        tidy(self._worker.using)
-        if self._commands and not self._worker.exited.is_set():
-            self.connection = connections[self._worker.using]
-            with self._worker.write_lock.held(), self._throttle.writing():
-                events = self._carry_out(self._commands.popleft())
+        """Feed the queued events, and carry out one command.
+
+        Only one, because each answer may lead to another command, and the events would wait forever.
+        """
+        runtime, commands = self._runtime, self._queue.commands
+        for event in self._queue.events(0.0 if commands else self._idle_seconds()):
+            self._attempts.feed(event)
+        tidy(runtime.using)
+        if commands and not runtime.exited.is_set():
+            self.connection = connections[runtime.using]
+            with runtime.write_lock.held(), self._throttle.writing():
+                events = self._carry_out(commands.popleft())
             for event in events:
-                self._worker.feed(event)
-            self._worker.exited.wait(self._throttle.rest())
-        if self._troubled and not self._commands and self._worker.backs_off():
-            # An idle session may be ended during the back-off, which would fail the next try too.
-            drop_connection(self._worker.using)
+                self._attempts.feed(event)
+            runtime.exited.wait(self._throttle.rest())
+        if self._failing and not commands and self._backs_off():
+            # The server may end an idle session during the back-off, which would fail the next try too.
+            drop_connection(runtime.using)
         self.round_at = clock.monotonic()
 
-    def events(self, rest: float) -> list[Event]:
-        """Wait for events, but no longer than ``rest`` seconds; handlers' ends become one event.
+    def _idle_seconds(self) -> float:
+        wake_at = self._attempts.ask(lambda driver: driver.wake_at(clock.monotonic()))
+        return min(LONGEST_WAIT, wake_at - clock.monotonic())
 
-        Safe from any thread. A caller other than the poller must then put a Tick, to wake the poller.
-        """
-        events: list[Event] = []
-        reports: list[Report] = []
-        try:
-            item = self._inbox.get(timeout=rest) if rest > 0 else self._inbox.get_nowait()
-            while True:
-                if isinstance(item, Report):
-                    reports.append(item)
-                elif not isinstance(item, Tick):
-                    events.append(item)
-                item = self._inbox.get_nowait()
-        except queue.Empty:
-            pass
-        now = clock.monotonic()
-        if reports:
-            events.append(Finished(now, reports))
-        return events or [Tick(now)]
+    def _backs_off(self) -> bool:
+        return self._attempts.ask(lambda driver: driver.backs_off(clock.monotonic()))
 
     def _carry_out(self, command: StoreCommand) -> list[Event]:
-        joined = None
-        joins = self._one_statement and isinstance(command, Settle) and self._commands
-        if joins and isinstance(self._commands[0], Claim) and not is_lanes(self._commands[0].queue):
-            joined = self._commands.popleft()
+        """Send a command to the store, and return the events that answer it, also if it fails."""
+        joined = self._claim_to_join() if isinstance(command, Settle) else None
         sent_at = clock.monotonic()
         try:
-            self.failover.follow(connections[self._worker.using])
-            if isinstance(command, Settle) and isinstance(joined, Claim):
+            self._failover.follow(connections[self._runtime.using])
+            if isinstance(command, Settle) and joined is not None:
                 events = self._settle_and_claim(command, joined, sent_at)
             else:
                 events = [self._answer(command, sent_at)]
         except Exception as error:
-            # Whatever it is, results are kept and the driver tries again after a while; a worker that
-            # died of it would only hand the same trouble to the next one.
-            self._trouble(command, error)
+            # The driver keeps the reports and tries again later. If the worker died of the error instead,
+            # the next one would only meet it again.
+            self._failed(command, error)
             failed = [command] if joined is None else [command, joined]
             return [CommandFailed(clock.monotonic(), each) for each in failed]
-        # Others may work while these do not, on a full disk, say.
-        if self._troubled & {_name(command), _name(joined)}:
-            self._troubled.clear()
-            self._worker.reporter.log(logging.INFO, "action=database_back worker=%s", self._worker.name)
+        # Only a kind of command that had failed proves a recovery: on a full disk, scans still work.
+        if self._failing & {_name(command), _name(joined)}:
+            self._failing.clear()
+            self._runtime.reporter.log(logging.INFO, "action=database_back worker=%s", self._runtime.name)
         return events
 
-    def _settle_and_claim(self, settling: Settle, claim: Claim, sent_at: float) -> list[Event]:
-        worker = self._worker
+    def _claim_to_join(self) -> Claim | None:
+        """Remove and return the next command, if it is a claim that can share a statement with a settle."""
+        commands = self._queue.commands
+        following = commands[0] if self._can_join and commands else None
+        if not isinstance(following, Claim) or is_lanes(following.queue):
+            return None
+        commands.popleft()
+        return following
+
+    def _settle_and_claim(self, settling: Settle, claiming: Claim, sent_at: float) -> list[Event]:
+        runtime = self._runtime
+        request = ClaimRequest.of(claiming, lease=runtime.options.lease)
         verdicts, result = settle_and_claim(
             settling.reports,
-            ClaimRequest.of(claim, lease=worker.options.lease),
-            worker=worker.name,
-            unroutable_grace=worker.grace,
-            using=worker.using,
+            request,
+            worker=runtime.name,
+            unroutable_grace=runtime.unroutable_grace,
+            using=runtime.using,
         )
-        return [Settled(clock.monotonic(), verdicts), self._claimed(claim, result, sent_at)]
+        return [Settled(clock.monotonic(), verdicts), self._claimed(claiming, request, result, sent_at)]
 
     def _answer(self, command: StoreCommand, sent_at: float) -> Event:
-        worker, using = self._worker, self._worker.using
+        """Call the store's function for a command, and return its result as an event for the driver."""
+        runtime = self._runtime
+        worker, using = runtime.name, runtime.using
         match command:
             case Scan(queues):
-                self._chores.before_scan()
-                due = scan(queues, using=using) | self.lanes.scan(queues)
+                self._chores.sweep_if_draining()
+                due = scan(queues, using=using) | self._lanes.scan(queues)
                 return Scanned(clock.monotonic(), due, sent_at)
             case Claim():
-                request = ClaimRequest.of(command, lease=worker.options.lease)
-                if is_lanes(command.queue):
-                    return self.lanes.claim(request).as_event(command, sent_at=sent_at, now=clock.monotonic())
-                result = claim(request, worker=worker.name, using=using)
-                return self._claimed(command, result, sent_at)
+                request = ClaimRequest.of(command, lease=runtime.options.lease)
+                if is_lanes(command.queue):  # the queue's limited jobs, which wait in lanes
+                    return self._lanes.claim(request).as_event(
+                        command, sent_at=sent_at, now=clock.monotonic()
+                    )
+                return self._claimed(command, request, claim(request, worker=worker, using=using), sent_at)
             case Settle(reports):
-                verdicts = settle(reports, worker=worker.name, unroutable_grace=worker.grace, using=using)
+                grace = runtime.unroutable_grace
+                verdicts = settle(reports, worker=worker, unroutable_grace=grace, using=using)
                 return Settled(clock.monotonic(), verdicts)
             case ReleaseUnknown(known):
-                released = release_unknown(known, worker=worker.name, using=using)
-                self.lanes.handed_back(released)
-                more = holds_unknown(known, worker=worker.name, using=using)
+                # Leases under this worker's name that the driver doesn't hold, as after a claim's lost reply.
+                released = release_unknown(known, worker=worker, using=using)
+                self._lanes.handed_back(released)
+                more = holds_unknown(known, worker=worker, using=using)
                 if released:
-                    worker.reporter.log(logging.WARNING, "action=released_unknown count=%s", len(released))
+                    runtime.reporter.log(logging.WARNING, "action=released_unknown count=%s", len(released))
                 return ChoreDone(clock.monotonic(), command, more=more)
-            case Chore():
+            case Chore():  # a slice of the sweep or of the prune
                 return ChoreDone(clock.monotonic(), command, more=self._chores.do(command))
 
-    def _claimed(self, command: Claim, result: ClaimResult, sent_at: float) -> ClaimAnswered:
-        self._worker.reporter.jobs_expired(result.expired)
-        request = ClaimRequest.of(command, lease=self._worker.options.lease)
-        return self.lanes.move_to_lanes(result, request).as_event(
-            command, sent_at=sent_at, now=clock.monotonic()
-        )
+    def _claimed(
+        self, command: Claim, request: ClaimRequest, result: ClaimResult, sent_at: float
+    ) -> ClaimAnswered:
+        """Log a claim's expired jobs, move its limited ones to their lanes, and return the event."""
+        self._runtime.reporter.jobs_expired(result.expired)
+        result = self._lanes.move_to_lanes(result, request)
+        return result.as_event(command, sent_at=sent_at, now=clock.monotonic())
 
-    def _trouble(self, command: StoreCommand, error: Exception) -> None:
-        self._troubled.add(_name(command))
-        trouble.met(error, self._worker.using)
-        drop_connection(self._worker.using)
-        self._worker.reporter.log(
+    def _failed(self, command: StoreCommand, error: Exception) -> None:
+        self._failing.add(_name(command))
+        trouble.met(error, self._runtime.using)
+        drop_connection(self._runtime.using)
+        self._runtime.reporter.log(
             logging.WARNING,
             "action=database_trouble command=%s error=%s: %s",
             _name(command),

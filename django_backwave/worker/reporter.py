@@ -1,10 +1,7 @@
 """The reporter: log lines and signals about attempts, sent by a thread of its own after the write.
 
-Whatever a log handler or a receiver does, or however long it takes, no settle waits for it. Both run in a
-copy of the handler's context.
+So no settle waits for a slow log handler or signal receiver. Both run in a copy of the handler's context.
 """
-
-from __future__ import annotations
 
 import contextvars
 import logging
@@ -12,7 +9,6 @@ import queue
 import threading
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from django.db import DatabaseError, connections
 
@@ -40,38 +36,37 @@ from django_backwave.store.ends import ExpiredJob
 from django_backwave.store.expire import ExpiredLease
 from django_backwave.store.schedules import Dealt
 from django_backwave.worker import clock
+from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.frames import forget_variables
 from django_backwave.worker.signalling import Signaller
 
-if TYPE_CHECKING:
-    from django_backwave.worker.running.execution import Execution
-
-    #: A call and its context; None for the thread's own.
-    type Item = tuple[Callable[[Signaller], None], contextvars.Context | None]
+#: A call and its context; None for the thread's own.
+type Item = tuple[Callable[[Signaller], None], contextvars.Context | None]
 
 logger = get_logger("worker")
 
 #: The longest queue. Starts and successes, the most frequent items, are dropped at half of it.
 MOST_QUEUED = 20_000
 
-#: While more waits than this no exceptions are kept, because each holds all that its handler had loaded:
-#: failures are told without a traceback, and the history has it.
+#: While the queue is longer than this, failures are reported without their exception, because each keeps its
+#: handler's variables in memory. The job's history still has the traceback.
 MOST_ERRORS = 2_000
 
-#: Seconds after which one that is being told counts as hanging.
+#: Seconds after which a log handler or receiver counts as hanging.
 HANGING = 30.0
 
 _SUCCEEDED = AttemptOutcome.SUCCEEDED.value
 
 
 class Reporter:
-    """Runs what it is given, in order, in its own thread."""
+    """Queues log lines and signals, and sends them in order from its own thread."""
 
     def __init__(self, *, before: Callable[[], None] = lambda: None) -> None:
+        """``before`` is called in the reporter's thread before each item."""
         self._before = before
         self._queue: queue.SimpleQueue[Item | None] = queue.SimpleQueue()
-        self._dropped = 0  # what was left out since the last time that this was told of
-        self.hears_starts: bool | None = None  # not known: ask at each
+        self._dropped = 0  # items that found the queue full, since the last warning about it
+        self.hears_starts: bool | None = None  # None until ``check_receivers``: check at each start
         self._busy_since: float | None = None
         self._logged_hang: float | None = None
         self.thread = threading.Thread(target=self._serve, name="backwave-reporter", daemon=True)
@@ -81,24 +76,24 @@ class Reporter:
         self.thread.start()
 
     def stop(self, timeout: float) -> None:
-        """Return what is left and end, within some seconds."""
+        """Send what is queued and end the thread, waiting for it up to ``timeout`` seconds."""
         self._queue.put(None)
         self.thread.join(timeout)
 
     def log(self, level: int, text: str, *values: object, exc_info: BaseException | None = None) -> None:
-        """Write a line of the worker's own: none of its threads waits for a log handler that hangs."""
+        """Queue a log line, so that the calling thread never waits for a log handler."""
         self._put(lambda _: logger.log(level, text, *values, exc_info=exc_info))
 
     def settled(self, ends: Iterable[tuple[Execution, Verdict]], *, grace: float) -> None:
-        """Report attempts' ends: each one line, with the traceback of a failure, and the signals."""
+        """Queue a log line and the signals for each attempt that has been settled."""
         logged, heard = logger.isEnabledFor(logging.INFO), successes_are_heard()
         for execution, verdict in ends:
-            # An overdue handler may end with a report of its own at any time; that one does not count.
+            # If the time-out was settled, the report that the handler makes later doesn't count.
             report = execution.overdue or execution.report
             if report is None:
                 continue  # only ended attempts are settled; the type cannot say so
             usual = verdict is Verdict.APPLIED and isinstance(report.outcome, Succeeded)
-            if usual and not heard:  # as most ends are: there is no signal to send, and nothing to decide
+            if usual and not heard:  # the common case, which needs a log line at most
                 execution.error = None
                 if logged:
                     self._put(partial(_report_success, execution), execution.context, usual=True)
@@ -108,7 +103,7 @@ class Reporter:
             call = partial(_report_end, execution, report, verdict, grace)
             self._put(call, execution.context, usual=usual)
 
-    def listen(self) -> None:
+    def check_receivers(self) -> None:
         """Check once for a whole claim whether ``task_started`` has a receiver."""
         self.hears_starts = starts_are_heard()
 
@@ -119,7 +114,7 @@ class Reporter:
             self._put(lambda signaller: signaller.started(execution), context, usual=True)
 
     def leases_expired(self, leases: list[ExpiredLease]) -> None:
-        """Report lapsed leases."""
+        """Report leases that have run out."""
         if leases:
             self._put(partial(_report_expired_leases, leases))
 
@@ -129,7 +124,7 @@ class Reporter:
             self._put(lambda _: _log_expired_jobs(jobs))
 
     def scheduled(self, dealt: list[Dealt]) -> None:
-        """Report what came of schedules' occurrences."""
+        """Report the jobs that schedules have enqueued, or skipped because of their keys."""
         if dealt:
             self._put(partial(_report_scheduled, dealt), usual=True)
 
@@ -157,7 +152,7 @@ class Reporter:
         *,
         usual: bool = False,
     ) -> None:
-        """Queue a call, or drop it if the queue is full."""
+        """Queue a call, or drop it if the queue is full. ``usual`` ones are dropped first."""
         if self._queue.qsize() >= (MOST_QUEUED // 2 if usual else MOST_QUEUED):
             self._dropped += 1
         else:
@@ -183,7 +178,7 @@ class Reporter:
             connections.close_all()
 
     def _log_dropped(self) -> None:
-        """Return how much was left out, once there is room again."""
+        """Warn of the items that were dropped, once the queue has room again."""
         if self._dropped and self._queue.qsize() < MOST_QUEUED // 4:
             dropped, self._dropped = self._dropped, 0
             logger.warning(
@@ -253,7 +248,7 @@ def _log_end(execution: Execution, report: Report, verdict: Verdict, decision: D
     outcome_name: str = decision.outcome.value
     error = None
     if verdict is Verdict.STALE:
-        # The fence at work, no fault: another attempt holds the job, or it has ended.
+        # The fence refused it, which is normal: another attempt holds the job, or the job has ended.
         outcome_name, note = "stale", f" refused={decision.outcome.value}"
     elif verdict is Verdict.CANCELLED:
         outcome_name = AttemptOutcome.CANCELLED.value

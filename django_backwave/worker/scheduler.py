@@ -1,10 +1,8 @@
-"""The scheduler: looks at the schedules in a thread and on a connection of its own.
+"""The scheduler: enqueues the jobs of due schedules, in a thread and on a connection of its own.
 
 So a slow key function, a locked key or a missing table holds up neither claims nor leases. A thread that
-stays in a key function or a hook is left behind, so that it holds up no other schedule either.
+hangs in a key function or a hook is replaced, so that it holds up no other schedule either.
 """
-
-from __future__ import annotations
 
 import logging
 import threading
@@ -12,12 +10,10 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
 
 from django.db import connections
 
 from django_backwave.client.declarations import declared
-from django_backwave.core.protocol import Woken
 from django_backwave.store.database.errors import one_line
 from django_backwave.worker import clock
 from django_backwave.worker.builds import Builds
@@ -25,50 +21,49 @@ from django_backwave.worker.database import trouble
 from django_backwave.worker.database.connections import drop_connection, tidy
 from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.database.sqlite import WriteThrottle
+from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.timetable import Look, Timetable
 from django_backwave.worker.untraced import own_thread
-
-if TYPE_CHECKING:
-    from django_backwave.worker.worker import Worker
+from django_backwave.worker.watched import Watched
 
 #: The most seconds between two looks: somebody may have stored or changed a schedule.
 LOOK_EVERY = 5.0
 
-#: The same while there is no schedule at all, and after repeated errors.
+#: The most seconds between two looks while there is no schedule at all, and after repeated errors.
 LONGEST_REST = 60.0
 
-#: After a look it rests this many times its processor time, so that jobs get the interpreter at midnight too.
+#: The rest after a look, as a multiple of its processor time. So handlers get the GIL even while thousands of
+#: schedules are due at once.
 YIELD = 6.0
 
-#: Seconds in one build after which a thread is left behind.
+#: Seconds that a thread may take to build one job, with its key and hooks, before it is replaced.
 LEAVE_AFTER = 1.0
 
-#: Seconds between two searches for schedules that no code has. After an outage, others start meanwhile.
+#: Seconds between two searches for schedules that no worker declares. After an outage, this gives the other
+#: workers time to start.
 RETIRE_EVERY = 600.0
 
 
-class Scheduler:
-    """Looks until the worker has ended."""
+class Scheduler(Watched):
+    """Looks for due schedules until the worker has exited. ``run`` is the body of its thread."""
 
-    def __init__(self, worker: Worker) -> None:
-        """Serve a worker; ``run`` is the body of the scheduler's thread."""
-        self._worker = worker
-        self.declared = declared()
-        self.rules = {id: each.rule.text for id, each in self.declared.items()}
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__("scheduler")
+        self._runtime = runtime
+        schedules = declared()
+        self.rules = {id: each.rule.text for id, each in schedules.items()}
         self._retire_at, self._is_new = clock.monotonic(), True
         self._builds = Builds(clock.monotonic)
         self._timetable = Timetable(
-            self.declared, using=worker.using, writing=self._writing, builds=self._builds
+            schedules, using=runtime.using, writing=self._writing, builds=self._builds
         )
-        self._throttle = WriteThrottle(worker.using)
+        self._throttle = WriteThrottle(runtime.using)
         self._backoff = 0.0
-        self.round_at = clock.monotonic()
-        self.connection: Any = None  # the main thread cuts it if it hangs
 
     def run(self) -> None:
-        """Keep one thread looking. If that ends by itself, so does this one, and with it the worker."""
+        """Start a thread that looks, and replace it if it hangs. If it dies, the worker ends."""
         thread, builds = self._new_thread(), self._builds
-        while not self._worker.exited.wait(LEAVE_AFTER / 2):
+        while not self._runtime.exited.wait(LEAVE_AFTER / 2):
             if not thread.is_alive():
                 return
             if builds.seconds_of(thread) >= LEAVE_AFTER:
@@ -84,10 +79,10 @@ class Scheduler:
 
     def _look_on(self, timetable: Timetable) -> None:
         """Look, and rest until the next occurrence."""
-        worker = self._worker
-        own_connection(worker.using, lease=worker.options.lease)
+        runtime = self._runtime
+        own_connection(runtime.using, lease=runtime.options.lease)
         try:
-            while not worker.exited.is_set():
+            while not runtime.exited.is_set():
                 began, spent = clock.monotonic(), time.thread_time()
                 self.round_at = began
                 due = began + self._round(timetable)  # from before the look, or it would delay the next one
@@ -95,23 +90,23 @@ class Scheduler:
                     return
                 pause = min(1.0, YIELD * (time.thread_time() - spent))
                 self.round_at = max(due, clock.monotonic() + pause)
-                worker.exited.wait(self.round_at - clock.monotonic())
+                runtime.exited.wait(self.round_at - clock.monotonic())
         finally:
-            drop_connection(worker.using)
+            drop_connection(runtime.using)
 
     def _round(self, timetable: Timetable) -> float:
         """Look once, and return the seconds from this look to the next."""
-        worker = self._worker
-        tidy(worker.using)
-        self.connection = connections[worker.using]
+        runtime = self._runtime
+        tidy(runtime.using)
+        self.connection = connections[runtime.using]
         try:
             self._retire(timetable)
             look = timetable.look()
         except Exception as error:
-            trouble.met_by_handler(error, worker.using)
+            trouble.met_by_handler(error, runtime.using)
             self._close(own=True)
             line = "action=schedules_unavailable error=%s: %s"
-            worker.reporter.log(logging.WARNING, line, type(error).__name__, one_line(error))
+            runtime.reporter.log(logging.WARNING, line, type(error).__name__, one_line(error))
             self._backoff = min(max(1.0, 2 * self._backoff), LONGEST_REST)
             return self._backoff
         self._backoff = 0.0
@@ -127,33 +122,33 @@ class Scheduler:
                 line = (
                     "action=schedule_retired schedule=%s: no worker declares it; nothing will be made up for"
                 )
-                self._worker.reporter.log(logging.WARNING, line, schedule_id)
+                self._runtime.reporter.log(logging.WARNING, line, schedule_id)
 
     def _close(self, *, own: bool) -> None:
-        """Close the connections that hooks have opened, and perhaps our own."""
+        """Close the connections that hooks have opened, and with ``own`` the scheduler's too."""
         for connection in connections.all(initialized_only=True):
-            if own or connection.alias != self._worker.using:
+            if own or connection.alias != self._runtime.using:
                 drop_connection(connection.alias)
 
     @contextmanager
     def _writing(self) -> Iterator[None]:
-        with self._worker.write_lock.held(), self._throttle.writing():
+        with self._runtime.write_lock.held(), self._throttle.writing():
             yield
-        self._worker.exited.wait(self._throttle.rest())
+        self._runtime.exited.wait(self._throttle.rest())
 
     def _report(self, look: Look) -> None:
-        worker = self._worker
+        runtime = self._runtime
         for queue in {each.job.queue for each in look.dealt}:
-            worker.poller.put(Woken(clock.monotonic(), queue))
-        worker.reporter.scheduled(look.dealt)
+            runtime.wake(queue)
+        runtime.reporter.scheduled(look.dealt)
         for schedule_id, error in look.failures.items():
             line = "action=schedule_failed schedule=%s error=%s: its job is not enqueued; workers try again"
-            worker.reporter.log(logging.ERROR, line, schedule_id, type(error).__name__, exc_info=error)
+            runtime.reporter.log(logging.ERROR, line, schedule_id, type(error).__name__, exc_info=error)
         for schedule_id, rule in look.outvoted.items():
             line = "action=schedule_disputed schedule=%s: this worker declares %r, but all follow %r"
-            worker.reporter.log(logging.WARNING, line, schedule_id, self.rules[schedule_id], rule)
+            runtime.reporter.log(logging.WARNING, line, schedule_id, self.rules[schedule_id], rule)
         if look.rewound:
-            worker.reporter.log(
+            runtime.reporter.log(
                 logging.ERROR,
                 "action=schedules_rewound count=%s: the database's clock has gone back by more than a day, "
                 "so these schedules count from now",

@@ -26,6 +26,7 @@ from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.database.sqlite import WriteLock
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.untraced import own_thread
+from django_backwave.worker.watched import Watched
 
 #: Seconds between two writes, and the most that the last one may delay the worker's end.
 WRITE_EVERY, AT_THE_END = 10.0, 2.0
@@ -36,17 +37,16 @@ MOST_KEPT = 20_000
 _SUCCESS, _CANCEL = (AttemptOutcome.SUCCEEDED.value, ""), (AttemptOutcome.CANCELLED.value, "")
 
 
-class TallyWriter:
+class TallyWriter(Watched):
     """Counts each attempt that got a row in the history or ended its job. Safe from any thread."""
 
     def __init__(self, using: str, *, write_lock: WriteLock, log: Callable[..., None]) -> None:
+        super().__init__("tally-writer")
         self._using, self._write_lock, self._log = using, write_lock, log
         self._lock = threading.Lock()
         self._sums: defaultdict[tuple[Any, ...], list[float]] = defaultdict(lambda: [0, 0.0, 0.0])
         self._stopped = threading.Event()
-        self.thread = own_thread("tally-writer", self._run)
-        self.round_at = clock.monotonic()
-        self.connection: Any = None  # the main thread cuts it if it hangs
+        self.thread = own_thread(self.name, self._run)
 
     def settled(self, ends: Sequence[tuple[Execution, Verdict]], *, grace: float) -> None:
         """Count a settle's verdicts, in the minute that the database's clock has now."""
@@ -104,7 +104,7 @@ class TallyWriter:
                 self._add(kind, *numbers)
 
     def write(self) -> bool:
-        """Write on this thread's connection. Return whether another process had the gate."""
+        """Write on this thread's connection. Return whether another process had the tally locked."""
         with self._lock:
             counted, self._sums = self._sums, defaultdict(self._sums.default_factory)
         unwritten: Sums = {Kind(*key): numbers for key, numbers in counted.items()}
@@ -138,7 +138,7 @@ class TallyWriter:
         own_connection(self._using, lease=WRITE_EVERY + AT_THE_END)
         rest = WRITE_EVERY
         while not self._stopped.wait(rest):
-            # By chance, or workers that started together would meet at the gate again.
+            # A random wait, or workers that started together would collide again.
             rest = WRITE_EVERY * (0.1 + 0.3 * clock.random() if self._round() else 1)
         end = clock.monotonic() + AT_THE_END
         while self._round() and clock.monotonic() < end:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from datetime import timedelta
 from functools import partial
-from types import SimpleNamespace
 from uuid import UUID
 
 import pytest
@@ -24,7 +23,6 @@ from django_backwave.store.expire import expire, expire_dead
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.operate.adjust import change
 from django_backwave.store.retention import prune
-from django_backwave.worker import poller
 from tests.api.keyed import Size
 from tests.app.models import Invoice
 from tests.factories import FAILED, LEASE, NOW, SUCCEEDED, WORKER, after, claim, report, row, send
@@ -38,6 +36,7 @@ from tests.store.generations import (
     settle,
     take,
 )
+from tests.worker.support import chores
 
 pytestmark = pytest.mark.django_db
 
@@ -600,20 +599,9 @@ def test_workers_forget_by_themselves(monkeypatch):
     enqueue(*(keyed(f"k{number}", window="unfinished") for number in range(3)))
     for _ in range(3):
         settle()
-    worker = SimpleNamespace(
-        using="default",
-        keep_done=1.0,
-        keep_dead=1.0,
-        keep_received=None,
-        name="w",
-        grace=1.0,
-        options=SimpleNamespace(lease=60.0, drain=False, strict=False),
-    )
-    commands = poller.Poller(worker)
+    worker = chores(keep_done=1.0, keep_dead=1.0, keep_received=None)
 
-    told = [commands._answer(PRUNE, 0.0).more for _ in range(3)]
-
-    assert told == [True, False, False]
+    assert [worker.do(PRUNE) for _ in range(3)] == [True, False, False]
     assert not Key.objects.exists()
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from datetime import timedelta
 from functools import partial
 from io import StringIO
-from types import SimpleNamespace
 
 import pytest
 from django.core.management import call_command
@@ -26,9 +25,9 @@ from django_backwave.store.enqueue import insert_many, insert_one
 from django_backwave.store.operate.actions import requeue
 from django_backwave.store.prepared import Command, carry_out, resolve
 from django_backwave.store.retention import prune_operations
-from django_backwave.worker import poller
 from tests.factories import LEASE, NOW, WORKER, after, claim, new_job, report, row, second_connection, send
 from tests.store.races import PATIENCE, behind, needs_row_locks, race, together
+from tests.worker.support import chores
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -469,21 +468,13 @@ def test_a_prune_by_hand_forgets_them_all(monkeypatch):
     assert Operation.objects.count() == 0
 
 
-def test_a_workers_command_forgets_a_slice_and_says_when_there_is_more(monkeypatch):
+def test_a_workers_prune_forgets_a_slice_and_says_when_there_is_more(monkeypatch):
     monkeypatch.setattr(retention, "SLICE", 2)
     monkeypatch.setattr(retention, "prune_operations", partial(prune_operations, limit=2))
-    worker = SimpleNamespace(
-        using="default",
-        keep_done=None,
-        keep_dead=None,
-        keep_received=None,
-        name="w",
-        options=SimpleNamespace(lease=60.0, drain=False, strict=False),
-    )
-    commands = poller.Poller(worker)
+    worker = chores(keep_done=None, keep_dead=None, keep_received=None)
     for _ in range(3):
         carried(command())
-    assert commands._answer(PRUNE, 0.0).more is True
+    assert worker.do(PRUNE) is True
     assert Operation.objects.count() == 1
-    assert commands._answer(PRUNE, 0.0).more is False
+    assert worker.do(PRUNE) is False
     assert Operation.objects.count() == 0

@@ -8,11 +8,11 @@ import atexit
 import os
 import threading
 
-from django_backwave.worker import worker
+from django_backwave.worker.processes import ending
 from tests.processes import append
 
 if "BACKWAVE_TEST_LINGERS" in os.environ:
-    worker.EXIT_GRACE = 0.3
+    ending.EXIT_GRACE = 0.3
 
 
 @atexit.register

@@ -3,7 +3,7 @@
 That is a handler that keeps the database to itself, and a server that does not answer.
 """
 
-from django_backwave.worker import worker
+from django_backwave.worker import watchdog
 
-worker.HELD_FOR = 1.5
-worker.SILENCE = 2.0
+watchdog.HELD_FOR = 1.5
+watchdog.SILENCE = 2.0

@@ -279,7 +279,7 @@ def test_another_threads_trouble_with_the_server_replaces_the_connection_once(
 def test_handlers_follow_the_poller_to_a_new_connection(thread):
     seen, poller = [], connections["default"]
     poller.close()
-    failover = trouble.Failover(worker=None)
+    failover = trouble.Failover(worker="w", using="default", keep_done=None, keep_dead=None, log=print)
     for reconnects in (False, False, True):
         if reconnects:
             poller.close()

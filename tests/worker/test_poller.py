@@ -18,20 +18,20 @@ def test_answers_that_order_commands_without_end_do_not_keep_it_from_its_rounds(
     """This happens when the database is so slow that each report is overdue when the last is written."""
     heard = []
     with idle_worker() as worker:
-        poller = worker.poller
+        poller, queue = worker._poller, worker._runtime.poller_queue
         carried = []
 
         def carry_out(command):
             carried.append(command)
             assert len(carried) < 9, "it does one command after the other, and hears of nothing"
-            poller.submit(command)
+            queue.submit(command)
             return []
 
         monkeypatch.setattr(poller, "_carry_out", carry_out)
-        monkeypatch.setattr(worker, "feed", heard.append)
-        poller.submit(Scan(None))
+        monkeypatch.setattr(worker._attempts, "feed", heard.append)
+        queue.submit(Scan(None))
         for number in range(3):
-            poller.put(Withdrawn(float(number), []))
+            queue.put(Withdrawn(float(number), []))
             poller.round_at = 0.0
 
             poller._round()
@@ -50,9 +50,9 @@ def test_no_connection_rests_through_a_back_off(monkeypatch):
 
         def do(*commands):
             for command in commands:
-                worker.poller.submit(command)
-            while worker.poller._commands:
-                worker.poller._round()
+                worker._runtime.poller_queue.submit(command)
+            while worker._runtime.poller_queue.commands:
+                worker._poller._round()
 
         do(Scan(None), SWEEP)
         assert connection.connection is None

@@ -383,7 +383,7 @@ def test_who_hears_of_starts_is_asked_once_for_each_claim(run, reporter, only_ha
         starts.append(given)
 
     only_handler(logging.ERROR)
-    reporter.listen()
+    reporter.check_receivers()
     task_started.connect(receive)
     request.addfinalizer(lambda: task_started.disconnect(receive))
     execution = run(fine)
@@ -391,7 +391,7 @@ def test_who_hears_of_starts_is_asked_once_for_each_claim(run, reporter, only_ha
 
     second = Reporter()
     second.start()
-    second.listen()
+    second.check_receivers()
     second.began(execution)
     second.stop(5.0)
 

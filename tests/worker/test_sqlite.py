@@ -111,22 +111,28 @@ def worker():
 
 @pytest.mark.django_db
 def test_the_heartbeat_and_the_poller_write_in_their_turns(worker, monkeypatch):
-    worker.write_lock = Spy()
+    worker._runtime.write_lock = Spy()
     held = []
     monkeypatch.setattr(
-        heartbeat, "renew", lambda *_, **__: held.append(("heartbeat", worker.write_lock.is_held)) or {}
+        heartbeat,
+        "renew",
+        lambda *_, **__: held.append(("heartbeat", worker._runtime.write_lock.is_held)) or {},
     )
-    monkeypatch.setattr(heartbeat, "announce", lambda **_: held.append(("row", worker.write_lock.is_held)))
     monkeypatch.setattr(
-        worker.poller, "_carry_out", lambda _: held.append(("poller", worker.write_lock.is_held)) or []
+        heartbeat, "announce", lambda **_: held.append(("row", worker._runtime.write_lock.is_held))
+    )
+    monkeypatch.setattr(
+        worker._poller,
+        "_carry_out",
+        lambda _: held.append(("poller", worker._runtime.write_lock.is_held)) or [],
     )
 
-    worker.heartbeat._beat()
-    worker.poller.submit(Scan(None))
-    worker.poller._round()
+    worker._heartbeat._beat()
+    worker._runtime.poller_queue.submit(Scan(None))
+    worker._poller._round()
 
     assert set(held) == {("heartbeat", True), ("row", True), ("poller", True)}
-    assert not worker.write_lock.is_held
+    assert not worker._runtime.write_lock.is_held
 
 
 @pytest.mark.django_db
@@ -141,14 +147,16 @@ def test_the_heartbeat_waits_for_the_poller_only_as_long_as_the_leases_allow(wor
         now[0] += within
         yield
 
-    worker.write_lock = SimpleNamespace(held=held)
+    worker._runtime.write_lock = SimpleNamespace(held=held)
     monkeypatch.setattr(heartbeat, "renew", lambda *_, **__: {})
-    monkeypatch.setattr(worker, "feed", lambda event: renewed.append(getattr(event, "sent_at", None)))
+    monkeypatch.setattr(
+        worker._attempts, "feed", lambda event: renewed.append(getattr(event, "sent_at", None))
+    )
 
-    worker.heartbeat._beat()
+    worker._heartbeat._beat()
 
     # Two waits and one interval end before the lease does.
-    assert renewed[0] * 2 + worker.heartbeat.interval < 1.0
+    assert renewed[0] * 2 + worker._runtime.heartbeat_timer.interval < 1.0
     assert renewed[1] == pytest.approx(100.0 + renewed[0])
 
 
@@ -156,19 +164,21 @@ def test_the_heartbeat_waits_for_the_poller_only_as_long_as_the_leases_allow(wor
 def test_a_heartbeat_comes_again_soon_after_it_met_a_locked_row(worker, monkeypatch):
     now, rests = [100.0], []
     monkeypatch.setattr(heartbeat.clock, "monotonic", lambda: now[0])
-    monkeypatch.setattr(worker, "feed", lambda event: None)
+    monkeypatch.setattr(worker._attempts, "feed", lambda event: None)
 
     def wait(seconds):
         rests.append(seconds)
         now[0] += seconds + 1e-6
 
-    monkeypatch.setattr(worker.heartbeat._wake, "wait", wait)
+    monkeypatch.setattr(worker._runtime.heartbeat_timer._wake, "wait", wait)
     for renewal in (Renewal.UNKNOWN, Renewal.RENEWED):
         monkeypatch.setattr(heartbeat, "renew", Mock(return_value={"a job": renewal}))
-        worker.heartbeat._beat()
-        worker.heartbeat._rest()
+        worker._heartbeat._beat()
+        worker._runtime.heartbeat_timer.wait(worker._heartbeat._interval)
 
-    assert rests == pytest.approx([worker.heartbeat.interval / 5, worker.heartbeat.interval])
+    assert rests == pytest.approx(
+        [worker._runtime.heartbeat_timer.interval / 5, worker._runtime.heartbeat_timer.interval]
+    )
 
 
 @pytest.fixture

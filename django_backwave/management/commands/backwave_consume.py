@@ -26,7 +26,7 @@ from django_backwave.management.serving import (
     try_heartbeat_file,
 )
 from django_backwave.worker.processes import signals
-from django_backwave.worker.worker import end_process
+from django_backwave.worker.processes.ending import end_process
 
 if TYPE_CHECKING:
     from django_backwave.worker.consuming.consumer import Consumer

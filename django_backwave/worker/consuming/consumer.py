@@ -23,7 +23,7 @@ from django_backwave.worker.database.connections import separate_at_forks
 from django_backwave.worker.processes import memory, signals
 from django_backwave.worker.processes.probe import HeartbeatFile
 from django_backwave.worker.running import leftovers
-from django_backwave.worker.worker import new_name
+from django_backwave.worker.runtime import new_name
 
 #: Seconds between two looks at signals and threads, and for which an idle round waits.
 WATCH_EVERY, IDLE = 0.1, 0.5

@@ -15,10 +15,10 @@ from django.db import connections
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.worker import clock
 
-#: How many times as long as it has waited for the lock a worker rests, and the longest rest in seconds.
+#: The seconds of rest for each second of waiting for SQLite's lock, and the longest rest.
 PER_WAIT, LONGEST = 4.0, 1.0
 
-#: Seconds after which a thread that waits for its turn writes anyway: the database keeps order anyway.
+#: Seconds after which a thread writes without the ``WriteLock``. SQLite's own lock still protects the data.
 PATIENCE = 1.0
 
 
@@ -34,7 +34,7 @@ class WriteLock:
 
     @contextmanager
     def held(self, *, within: float = PATIENCE) -> Iterator[None]:
-        """Hold the turn during the block, unless it doesn't come ``within`` this many seconds."""
+        """Hold the lock during the block. If it isn't free ``within`` this many seconds, go on without it."""
         if self._lock is None:
             yield
             return
@@ -50,11 +50,11 @@ class WriteThrottle:
     """Measures the writes of one thread on one connection, and says for how long it should rest."""
 
     def __init__(self, using: str) -> None:
-        """Measure nothing where rows have locks of their own: there writers meet only on a row."""
+        """On databases with row locks it measures nothing, and the rest is always 0."""
         self._using = using
         self._needed = not has_row_locks(using)
         self._waited = 0.0  # for the lock
-        self._since: float | None = None  # when it was had; None: nothing was written
+        self._since: float | None = None  # when the lock was granted; None if nothing was written
         self._until = 0.0  # when the latest statement had run
         self._rest = 0.0
 

@@ -1,10 +1,8 @@
 """Makes the whole worker react when one of its threads has trouble with the database."""
 
-from __future__ import annotations
-
 import logging
 import math
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
@@ -15,11 +13,8 @@ from django_backwave.store.reads.monitor import is_recorded
 from django_backwave.worker import clock
 from django_backwave.worker.database.connections import doubt_older, opened_at
 
-if TYPE_CHECKING:
-    from django_backwave.worker.worker import Worker
-
-#: Seconds after trouble in which handlers' errors count as the same: they may be of another database, and
-#: come by the thousand.
+#: Seconds after trouble in which handlers' errors replace no more connections: such errors may come by the
+#: thousand, and from another database.
 SAME_TROUBLE = 5.0
 
 #: When a thread last had trouble.
@@ -27,7 +22,7 @@ _met_at = -math.inf
 
 
 def met(error: BaseException, using: str) -> None:
-    """Record an error: another server may have taken over, while the old one still answers."""
+    """Make all threads reconnect after an error: another server may have taken over."""
     global _met_at
     if notify_queue_full(error):
         notify.pause(using)
@@ -46,12 +41,21 @@ def met_by_handler(error: BaseException, using: str) -> None:
 
 
 class Failover:
-    """Follows the poller to its next server. ``recorded``: the worker's last recorded attempt, and when."""
+    """Notices that the poller has reconnected, perhaps to another server, and checks for lost commits."""
 
-    def __init__(self, worker: Worker) -> None:
-        self._worker = worker
+    def __init__(
+        self,
+        *,
+        worker: str,
+        using: str,
+        keep_done: float | None,
+        keep_dead: float | None,
+        log: Callable[..., None],
+    ) -> None:
+        self._worker, self._using, self._log = worker, using, log
+        self._kept_for = min(keep_done or math.inf, keep_dead or math.inf)
         self._opened_at: float | None = None
-        self.recorded: tuple[AttemptKey, float] | None = None
+        self.recorded: tuple[AttemptKey, float] | None = None  # the last settled attempt, and when
 
     def follow(self, connection: BaseDatabaseWrapper) -> None:
         """Connect the poller, and check for a failover if the connection is new. Raises connection errors."""
@@ -67,12 +71,11 @@ class Failover:
     def _look_for_loss(self) -> None:
         if self.recorded is None:
             return
-        worker, (key, at) = self._worker, self.recorded
-        kept_for = min(worker.keep_done or math.inf, worker.keep_dead or math.inf)
-        surely_kept = clock.monotonic() - at < kept_for / 2
-        if surely_kept and not is_recorded(key, worker=worker.name, using=worker.using):
+        key, at = self.recorded
+        too_young_to_prune = clock.monotonic() - at < self._kept_for / 2
+        if too_young_to_prune and not is_recorded(key, worker=self._worker, using=self._using):
             self.recorded = None
-            worker.reporter.log(
+            self._log(
                 logging.ERROR,
                 "action=commits_lost job=%s attempt=%s: this worker recorded the attempt, and after a "
                 "reconnect it is gone. Unless somebody deleted the job, the database has lost commits, as "

@@ -1,9 +1,7 @@
 """Asks a job's own backoff function when to retry a failure."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from django_backwave.client import results
 from django_backwave.client.jobs import BackWaveTask
@@ -12,26 +10,32 @@ from django_backwave.compat import TaskError
 from django_backwave.core.bounds import LONGEST
 from django_backwave.core.outcome import Failed, Outcome
 from django_backwave.core.policy import Backoff, duration
+from django_backwave.core.work import Claimed
 from django_backwave.logs import get_logger
-
-if TYPE_CHECKING:
-    from django_backwave.worker.running.execution import Execution
+from django_backwave.models import Attempt
 
 logger = get_logger("worker")
 
 
-def with_own_backoff(outcome: Outcome, task: BackWaveTask, execution: Execution) -> Outcome:
+def with_own_backoff(
+    outcome: Outcome,
+    task: BackWaveTask,
+    job: Claimed,
+    *,
+    worker: str,
+    raised: BaseException | None,
+    earlier: Callable[[], Sequence[Attempt]],
+) -> Outcome:
     """Return an outcome with the delay that the task's backoff function asks for, if a retry is to come."""
-    job = execution.job
     if not isinstance(outcome, Failed) or isinstance(task.backoff, Backoff):
         return outcome
     if outcome.final or outcome.delay is not None or job.failures + 1 >= job.max_attempts:
         return outcome
     try:
-        result = results.of_claim(job, task, execution.worker, earlier=execution.earlier())
+        result = results.of_claim(job, task, worker, earlier=earlier())
         error = outcome.error
         result.errors.append(TaskError(exception_class_path=error.class_path, traceback=error.traceback))
-        delay = task.backoff(execution.error, result)
+        delay = task.backoff(raised, result)
         return replace(outcome, final=True) if delay is None else replace(outcome, delay=_seconds(delay))
     except Exception:
         logger.exception(

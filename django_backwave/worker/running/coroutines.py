@@ -5,8 +5,6 @@ process, where one handler's transaction would take in another's writes. So each
 context, and with it a thread and connections, of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import threading
@@ -14,7 +12,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django.db import connections
@@ -25,10 +23,8 @@ from django_backwave.logs import get_logger
 from django_backwave.worker import clock
 from django_backwave.worker.database.connections import Hygiene
 from django_backwave.worker.running import leftovers
+from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.threads import touch_shared
-
-if TYPE_CHECKING:
-    from django_backwave.worker.running.execution import Execution
 
 logger = get_logger("worker")
 
@@ -92,7 +88,7 @@ def _fit[T](name: str, function: Callable[[], T]) -> T:
 class _Threads(ThreadPoolExecutor):
     """The loop's threads for blocking calls (``asyncio.to_thread``), which no cancellation stops.
 
-    Each call is noted with the handler that made it: that has stopped only when its calls have.
+    Each call is noted with the handler that made it, whose attempt ends only after all its calls.
     """
 
     def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
@@ -113,7 +109,7 @@ class _Threads(ThreadPoolExecutor):
             connections.close_all()
             together.wait()
 
-        self._max_workers = count  # nor a new one any
+        self._max_workers = count  # and so that no new thread takes one
         for _ in range(count):
             super().submit(leave)
         self.shutdown()
@@ -213,7 +209,7 @@ class Coroutines:
                 report = await self._attempt(execution, base.copy())
             has_thread = has_thread or _has_thread(mine)
             if has_thread:
-                # Runs behind whatever the handler left there: so it has really stopped now.
+                # This queues behind the handler's calls in that thread, so it also waits for them.
                 clean_up = partial(_clean_up, hygiene, execution, report)
                 is_spoiled = bool(await self._undisturbed(_in_thread(clean_up)))
             following = self._ended(report)
@@ -234,13 +230,13 @@ class Coroutines:
             report = None if task.cancelled() else task.result()
         else:
             execution.interrupt = partial(self._loop.call_soon_threadsafe, task.cancel)
-            if execution.switch.reason is not None:  # told in its first step
+            if execution.switch.reason is not None:  # a stop came before ``interrupt`` was set
                 task.cancel()
             report = await self._undisturbed(task)
             execution.interrupt = None
         cancelled: set[asyncio.Task[Any]] = set()
         while started:
-            for one in started.tasks - cancelled:  # once: a second time would end its clean-up
+            for one in started.tasks - cancelled:  # only once: a second cancel would interrupt its clean-up
                 one.cancel()
             cancelled |= started.tasks
             await self._undisturbed(started.wait())

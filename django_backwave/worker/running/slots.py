@@ -1,24 +1,19 @@
-"""The slots: as many attempts run at once as there are slots, in threads or on the event loop; others wait.
+"""The slots: each runs one attempt at a time, in a thread or on the event loop. Prefetched attempts wait.
 
 The thread that ends an attempt starts the next one, without asking the poller. Until then, a waiting attempt
 can be withdrawn.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import TYPE_CHECKING
 
 from django_backwave.core.protocol import Report
 from django_backwave.core.work import AttemptKey
 from django_backwave.worker.running.coroutines import Coroutines
+from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.threads import HandlerThreads
-
-if TYPE_CHECKING:
-    from django_backwave.worker.running.execution import Execution
 
 
 class Slots:
@@ -53,7 +48,7 @@ class Slots:
             self._begin(execution)
 
     def withdraw(self, keys: Collection[AttemptKey]) -> list[Execution]:
-        """Take back those of these attempts that have not begun, and return them: they never will."""
+        """Remove and return those of these attempts that still wait for a slot."""
         with self._lock:
             waiting = list(self._waiting)
             back = [execution for execution in waiting if execution.job.key in keys]
@@ -67,8 +62,8 @@ class Slots:
             self._handlers.submit(execution)
 
     def _next(self, report: Report, *, on_loop: bool) -> Execution | None:
-        """Take up what waits in the slot that is free now; return it if it can run right here."""
-        self._finished(report)  # first, so that the driver never believes that a slot is free too early
+        """Give a slot that has become free to the next attempt, and return that if the caller can run it."""
+        self._finished(report)  # first, so that the driver hears of this end before the next start
         with self._lock:
             if not self._waiting:
                 self._free += 1

@@ -1,14 +1,12 @@
 """The handlers' threads: each runs one attempt at a time, in a context and with connections of its own."""
 
-from __future__ import annotations
-
 import contextvars
 import os
 import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
@@ -19,9 +17,7 @@ from django_backwave.core.outcome import Failed, Released
 from django_backwave.core.protocol import Report
 from django_backwave.worker.database.connections import Hygiene
 from django_backwave.worker.running import leftovers
-
-if TYPE_CHECKING:
-    from django_backwave.worker.running.execution import Execution
+from django_backwave.worker.running.execution import Execution
 
 
 class Work:

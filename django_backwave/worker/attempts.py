@@ -1,0 +1,277 @@
+"""The attempts that a worker holds: the driver that decides about them, and their executions."""
+
+import logging
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime
+from functools import partial
+from itertools import starmap
+
+from django_backwave.client import hooks, registry
+from django_backwave.client.context import StopSwitch
+from django_backwave.client.notes import Progress
+from django_backwave.core.driver.driver import Driver
+from django_backwave.core.protocol import (
+    Began,
+    ClaimAnswered,
+    Command,
+    Completed,
+    Event,
+    Exit,
+    Extend,
+    Finished,
+    Overdue,
+    Renewal,
+    Report,
+    Settled,
+    Start,
+    StopHandler,
+    StopRequested,
+    Stuck,
+    Tick,
+    Verdict,
+    Withdraw,
+    Withdrawn,
+)
+from django_backwave.core.work import AttemptKey, Claimed
+from django_backwave.store.database import clock as database_clock
+from django_backwave.store.database.locking import has_row_locks
+from django_backwave.worker import clock
+from django_backwave.worker.database.trouble import Failover
+from django_backwave.worker.loggers import Loggers
+from django_backwave.worker.running.execution import Execution
+from django_backwave.worker.running.slots import Slots
+from django_backwave.worker.runtime import Runtime
+
+#: For each attempt its handler's newest progress, as it is and as JSON text.
+type Progresses = Mapping[AttemptKey, tuple[Progress, str]]
+
+
+class Attempts:
+    """Feeds events to the driver, and carries out its commands or queues them for the poller.
+
+    Safe from any thread: one lock guards the driver and the executions.
+    """
+
+    def __init__(self, runtime: Runtime, *, handlers_using: str, failover: Failover) -> None:
+        """``handlers_using``: the alias by which handlers know the jobs' database."""
+        self._runtime = runtime
+        self._handlers_using = handlers_using
+        self._failover = failover
+        self._around = hooks.around()  # loaded here, so a wrong path stops the worker and fails no job
+        self._one_writer = not has_row_locks(runtime.using)
+        self._lock = threading.Lock()
+        self._driver = Driver(runtime.options, now=clock.monotonic(), random=clock.random)
+        self._executions: dict[AttemptKey, Execution] = {}
+        self._overdue: dict[AttemptKey, Execution] = {}  # reported as timed out, but still running
+        self.restore_loggers = partial(Loggers().restore, self._started_names)
+        self.slots = Slots(runtime.options.concurrency, finished=self._finished)
+        self.too_many_overdue = False
+        self.left_running: tuple[Claimed, ...] = ()  # the jobs whose handlers had not ended at the exit
+
+    def feed(self, event: Event) -> None:
+        """Step the driver with an event, and carry out the commands that it returns."""
+        with self._lock:
+            commands = self._driver.step(event)
+            if isinstance(event, ClaimAnswered):
+                self._start([command for command in commands if isinstance(command, Start)])
+            for command in commands:
+                self._carry_out(command)
+            if isinstance(event, Settled):
+                self._report_ends(event.verdicts)
+            if isinstance(event, Finished):
+                for report in event.reports:
+                    if report.settled or self._overdue:
+                        self._ended_without_settle(report)
+            # Only a newly claimed job can have a lease that needs quicker heartbeats.
+            interval = self._driver.beat_every() if isinstance(event, ClaimAnswered) else None
+        if interval is not None:
+            self._runtime.heartbeat_timer.hurry(interval)
+
+    def feed_at_once(self, event: StopRequested | Finished) -> None:
+        """Feed an event that starts or stops a deadline, without waiting for the poller's statement."""
+        self.feed(event)
+        self._runtime.poller_queue.put(Tick(event.now))  # so that the poller plans its wait again
+
+    def ask[Answer](self, question: Callable[[Driver], Answer]) -> Answer:
+        """Read the driver's state under the lock, as in ``ask(Driver.beat_every)``."""
+        with self._lock:
+            return question(self._driver)
+
+    @property
+    def count(self) -> int:
+        """How many attempts wait for a slot, run, or wait for their settle."""
+        return len(self._executions)
+
+    def overdue(self) -> list[Execution]:
+        """Return the executions whose handlers still run after their time-outs."""
+        with self._lock:
+            return list(self._overdue.values())
+
+    # For the heartbeat.
+
+    def to_renew(self) -> dict[AttemptKey, datetime | None]:
+        """Return the attempts whose leases are to be renewed, each with its handler's start."""
+        return {execution.job.key: _started_at(execution) for execution in self._leased()}
+
+    def unwritten_progress(self) -> Progresses:
+        """Return the progress that handlers have reported and no heartbeat has written."""
+        return {
+            execution.job.key: (progress, execution.encoded_progress(progress))
+            for execution in self._leased()
+            if (progress := execution.notes.news) is not None
+        }
+
+    def mark_written(self, sent: Progresses, renewals: Mapping[AttemptKey, Renewal]) -> bool:
+        """Mark the progress that a heartbeat has written, and return whether any is left to write."""
+        with self._lock:
+            executions = {key: self._executions[key] for key in sent if key in self._executions}
+        for key, execution in executions.items():
+            if renewals.get(key) in (Renewal.RENEWED, Renewal.CANCEL_REQUESTED):
+                execution.notes.wrote(sent[key][0])
+        held = (executions[key] for key in executions if renewals.get(key) is not Renewal.LOST)
+        return any(execution.notes.news for execution in held)
+
+    def _leased(self) -> list[Execution]:
+        with self._lock:
+            # An overdue attempt that succeeded anyway has already been reported and removed.
+            return [self._executions[key] for key in self._driver.beating() if key in self._executions]
+
+    # Under the lock.
+
+    def _carry_out(self, command: Command) -> None:  # noqa: C901 - a flat table of the commands
+        runtime = self._runtime
+        match command:
+            case Start():
+                pass  # ``feed`` has started the jobs of a claim together
+            case Withdraw(keys):
+                reports = [execution.never_ran() for execution in self.slots.withdraw(keys)]
+                runtime.poller_queue.put(Withdrawn(clock.monotonic(), reports))
+            case StopHandler(key, reason):
+                if execution := self._find(key):
+                    execution.request_stop(reason)
+            case Extend(key, lease_ends):
+                if execution := self._find(key):
+                    execution.switch.extend(lease_ends)
+            case Overdue(report):
+                execution = self._overdue[report.job.key] = self._executions[report.job.key]
+                execution.overdue = report
+                runtime.reporter.overdue(execution)
+            case Stuck(overdue):
+                self.too_many_overdue = True
+                runtime.reporter.log(
+                    logging.CRITICAL,
+                    "action=worker_stuck worker=%s overdue=%s concurrency=%s: too many handlers ignored "
+                    "their time-outs; the worker is exiting, so that a new process can replace it",
+                    runtime.name,
+                    overdue,
+                    runtime.options.concurrency,
+                )
+            case Exit(stuck):
+                self.left_running = stuck
+                runtime.exited.set()
+            case _:
+                runtime.poller_queue.submit(command)
+
+    def _find(self, key: AttemptKey) -> Execution | None:
+        return self._executions.get(key) or self._overdue.get(key)
+
+    def _start(self, commands: Iterable[Start]) -> None:
+        """Hand a claim's jobs to the slots, all at once.
+
+        A handler's thread that woke earlier would take the GIL from the poller. The poller should send its
+        next statement first, so that the database works while the handlers do.
+        """
+        self._runtime.reporter.check_receivers()
+        self.slots.submit(*starmap(self._new_execution, commands))
+
+    def _new_execution(self, job: Claimed, lease_ends: float, claimed_at: float) -> Execution:
+        runtime = self._runtime
+        if self._one_writer:
+            job = _with_default_time_out(job, lease=runtime.options.lease)
+        start_matters = runtime.reporter.hears_starts or job.timeout_seconds is not None
+        execution = Execution(
+            job,
+            runtime.name,
+            StopSwitch(lease_ends=lease_ends, clock=clock.monotonic),
+            claimed_at,
+            using=self._handlers_using,
+            marks_using=runtime.using,
+            completed=self._completed,
+            began=self._began if start_matters else None,
+            on_progress=runtime.heartbeat_timer.beat_soon,
+            around=self._around,
+        )
+        self._executions[job.key] = execution
+        return execution
+
+    def _report_ends(self, verdicts: Mapping[AttemptKey, Verdict]) -> None:
+        """Remove the attempts that are settled, and have them counted, logged and signalled."""
+        ended = [
+            (self._executions.pop(key), verdict)
+            for key, verdict in verdicts.items()
+            if verdict is not Verdict.LOCKED and key in self._executions
+        ]
+        for execution, verdict in reversed(ended):
+            if verdict is Verdict.APPLIED and execution.started_at is not None:
+                self._failover.recorded = execution.job.key, clock.monotonic()
+                break
+        runtime = self._runtime
+        runtime.tally_writer.settled(ended, grace=runtime.unroutable_grace)
+        runtime.reporter.settled(ended, grace=runtime.unroutable_grace)
+
+    def _ended_without_settle(self, report: Report) -> None:
+        """Report the end of a handler that has committed its own success, or that was overdue."""
+        key = report.job.key
+        overdue = self._overdue.pop(key, None)
+        if overdue is not None and not report.settled:
+            self._runtime.reporter.too_late(overdue, report)
+        elif report.settled:
+            if overdue is not None:  # its success was committed first, so the fence refuses the time-out
+                overdue.overdue = None
+                self._executions[key] = overdue
+            self._report_ends({key: Verdict.APPLIED})
+
+    # In a handler's thread.
+
+    def _began(self, execution: Execution) -> None:
+        """Report that the handler starts, and start its time-out."""
+        self._runtime.reporter.began(execution)
+        timeout = execution.job.timeout_seconds
+        if timeout is not None:
+            self.feed(Began(clock.monotonic(), execution.job.key, timeout))
+
+    def _completed(self, key: AttemptKey) -> None:
+        """Stop the heartbeat and the time-out of a handler whose atomic block has committed the success."""
+        self.feed(Completed(clock.monotonic(), key))
+
+    def _finished(self, report: Report) -> None:
+        self.restore_loggers()
+        if report.job.timeout_seconds is None:
+            self._runtime.poller_queue.put(report)
+        else:  # or its time-out could fire while the report waits in the queue
+            self.feed_at_once(Finished(clock.monotonic(), [report]))
+
+    def _started_names(self) -> list[str]:
+        """Return the names of the jobs whose handlers run, or have just ended."""
+        with self._lock:
+            return [each.job.name for each in self._executions.values() if each.started_at is not None]
+
+
+def _with_default_time_out(job: Claimed, *, lease: float) -> Claimed:
+    """Give an atomic job without a time-out one of half its lease. This is for SQLite.
+
+    There its transaction blocks all heartbeats, so the other jobs would lose their leases. The store can't
+    set this time-out, because only the task says whether a job is atomic.
+    """
+    if job.timeout_seconds is not None:
+        return job
+    task = registry.resolve(job.name)
+    if task is None or not task.atomic:
+        return job
+    return job._replace(timeout_seconds=(lease if job.lease_seconds is None else job.lease_seconds) / 2)
+
+
+def _started_at(execution: Execution) -> datetime | None:
+    after = execution.started_after
+    return None if after is None else database_clock.after(execution.job.claimed_at, after)

@@ -1,0 +1,53 @@
+"""How other threads hand work to the poller."""
+
+import queue
+import threading
+from collections import deque
+
+from django_backwave.core.protocol import Event, Finished, Report, StoreCommand, Tick
+from django_backwave.worker import clock
+
+
+class PollerQueue:
+    """The events that the poller is to feed to the driver, and the commands that it is to send to the store.
+
+    Safe from any thread. Only the poller removes ``commands``.
+    """
+
+    def __init__(self) -> None:
+        self.commands: deque[StoreCommand] = deque()
+        self.poller: threading.Thread | None = None
+        self._events: queue.SimpleQueue[Event | Report] = queue.SimpleQueue()
+
+    def put(self, event: Event | Report) -> None:
+        """Queue an event, or the report of a handler that has ended, and wake the poller."""
+        self._events.put(event)
+
+    def submit(self, command: StoreCommand) -> None:
+        """Queue a command for the store, and wake the poller."""
+        self.commands.append(command)
+        if threading.current_thread() is not self.poller:
+            self._events.put(Tick(clock.monotonic()))
+
+    def events(self, timeout: float) -> list[Event]:
+        """Wait up to ``timeout`` seconds, and return all queued events, or else a ``Tick``.
+
+        The reports become one ``Finished``. A caller other than the poller may take the event that was to
+        wake the poller, so it must put a ``Tick`` afterwards.
+        """
+        events: list[Event] = []
+        reports: list[Report] = []
+        try:
+            item = self._events.get(timeout=timeout) if timeout > 0 else self._events.get_nowait()
+            while True:
+                if isinstance(item, Report):
+                    reports.append(item)
+                elif not isinstance(item, Tick):
+                    events.append(item)
+                item = self._events.get_nowait()
+        except queue.Empty:
+            pass
+        now = clock.monotonic()
+        if reports:
+            events.append(Finished(now, reports))
+        return events or [Tick(now)]

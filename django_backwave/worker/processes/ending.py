@@ -1,0 +1,30 @@
+"""Ends a worker's or a consumer's process, even while a handler still runs."""
+
+import atexit
+import os
+import sys
+import threading
+
+from django_backwave.worker.processes import signals
+
+#: Seconds that the functions registered with ``atexit`` have at the end.
+EXIT_GRACE = 5.0
+
+
+def end_process(code: int) -> None:
+    """End this process, whatever threads still run.
+
+    ``atexit`` functions get ``EXIT_GRACE`` seconds first, because libraries send their last traces there. A
+    normal exit would join all pools' threads, and hang on a handler that never returns. Signals are ignored
+    from here on.
+    """
+    deadline = threading.Timer(EXIT_GRACE, os._exit, [code])
+    deadline.daemon = True
+    with signals.caught(lambda *_: None):
+        try:
+            deadline.start()
+            atexit._run_exitfuncs()  # the last of them flushes the log
+            sys.stdout.flush()
+            sys.stderr.flush()
+        finally:
+            os._exit(code)

@@ -1,0 +1,45 @@
+"""The settings and services that all threads of one worker share."""
+
+import os
+import secrets
+import socket
+import threading
+
+from django_backwave import conf
+from django_backwave.core.driver.driver import WorkerOptions
+from django_backwave.core.protocol import Woken
+from django_backwave.worker import clock
+from django_backwave.worker.database.sqlite import WriteLock
+from django_backwave.worker.heartbeat_timer import HeartbeatTimer
+from django_backwave.worker.poller_queue import PollerQueue
+from django_backwave.worker.reporter import Reporter
+from django_backwave.worker.tally_writer import TallyWriter
+
+
+def new_name() -> str:
+    """Return a name for a worker that starts: host, process id and a random part."""
+    return f"{socket.gethostname()[:200]}:{os.getpid()}:{secrets.token_hex(4)}"
+
+
+class Runtime:
+    """Each thread gets this in place of the worker, and reaches other threads only through it."""
+
+    def __init__(self, options: WorkerOptions, *, name: str, using: str, reporter: Reporter) -> None:
+        """``using``: the alias of the jobs' database for the worker's own connections."""
+        self.options = options
+        self.name = name
+        self.using = using
+        self.unroutable_grace = conf.seconds("UNROUTABLE_GRACE")
+        self.keep_done = conf.seconds_or_none("KEEP_DONE")
+        self.keep_dead = conf.seconds_or_none("KEEP_DEAD")
+        self.keep_received = conf.seconds_or_none("KEEP_RECEIVED")
+        self.exited = threading.Event()  # each thread ends when this is set
+        self.write_lock = WriteLock(using)
+        self.reporter = reporter
+        self.tally_writer = TallyWriter(using, write_lock=self.write_lock, log=reporter.log)
+        self.poller_queue = PollerQueue()
+        self.heartbeat_timer = HeartbeatTimer(self.exited)
+
+    def wake(self, queue: str | None) -> None:
+        """Make the worker look for due jobs in a queue, or with None in all of its queues."""
+        self.poller_queue.put(Woken(clock.monotonic(), queue))

@@ -1,0 +1,137 @@
+"""The watchdog: the main thread's checks for hanging threads and handlers, and for too much memory."""
+
+import logging
+from collections.abc import Callable, Sequence
+
+from django_backwave.core.protocol import StopRequested
+from django_backwave.logs import get_logger
+from django_backwave.store.database.locking import has_row_locks
+from django_backwave.worker import clock
+from django_backwave.worker.attempts import Attempts
+from django_backwave.worker.database.connections import cut
+from django_backwave.worker.database.sessions import longest_statement
+from django_backwave.worker.processes import memory
+from django_backwave.worker.runtime import Runtime
+from django_backwave.worker.watched import Watched
+
+logger = get_logger("worker")
+
+#: Seconds between two touches of the heartbeat file.
+TOUCH_EVERY = 1.0
+
+#: Rounds that the poller and the heartbeat may miss before the heartbeat file is left alone.
+MISSED_ROUNDS = 3
+
+#: Seconds between two checks of the memory in use.
+CHECK_MEMORY_EVERY = 1.0
+
+#: Seconds beyond its time-out for which an atomic handler may block all other writers on SQLite.
+HELD_FOR = 15.0
+
+#: Seconds beyond two statement time-outs after which a thread's connection counts as silent.
+SILENCE = 10.0
+
+
+class Watchdog:
+    """Has no thread of its own: the main thread calls ``check`` several times a second."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        attempts: Attempts,
+        *,
+        vital: Sequence[Watched],
+        others: Sequence[Watched],
+        touch: Callable[[], None] | None,
+        max_memory: int | None,
+    ) -> None:
+        """``touch`` touches the heartbeat file, which stops while one of the ``vital`` threads hangs."""
+        self._runtime = runtime
+        self._attempts = attempts
+        self._vital = vital
+        self._threads = [*vital, *others]
+        self._touch = touch
+        self._max_memory = max_memory
+        self._one_writer = not has_row_locks(runtime.using)
+        self._touched_at = -TOUCH_EVERY
+        self._checked_at = self._memory_checked_at = clock.monotonic()
+        self._excused_at: dict[Watched, float] = {}  # a thread's silence counts from here at the earliest
+        self.too_large = False
+        self.failed = False  # the worker is to exit with an error
+
+    def check(self) -> bool:
+        """Run all checks, and return whether the worker may go on."""
+        if self._database_is_held():
+            self.failed = True
+            return False
+        self._touch_heartbeat_file()
+        self._cut_silent()
+        self._runtime.reporter.log_if_hanging()
+        self._check_memory()
+        return True
+
+    def _database_is_held(self) -> bool:
+        """Whether an overdue handler holds SQLite's write lock, which only the end of the process frees."""
+        for execution in self._attempts.overdue() if self._one_writer else ():
+            over = execution.seconds - (execution.job.timeout_seconds or 0.0)
+            if execution.completion is not None and execution.completion.open and over >= HELD_FOR:
+                logger.critical(
+                    "action=database_held worker=%s job=%s name=%s: this atomic handler ignored its "
+                    "time-out and blocks all writers; the worker is exiting to free the database",
+                    self._runtime.name,
+                    execution.job.job_id,
+                    execution.job.name,
+                )
+                return True
+        return False
+
+    def _touch_heartbeat_file(self) -> None:
+        if self._touch is None:
+            return
+        now = clock.monotonic()
+        allowed = MISSED_ROUNDS * max(1.0, self._runtime.heartbeat_timer.interval)
+        oldest = min(thread.round_at for thread in self._vital)
+        if now - oldest <= allowed and now - self._touched_at >= TOUCH_EVERY:
+            self._touch()
+            self._touched_at = now
+
+    def _cut_silent(self) -> None:
+        """Cut each connection on which a thread has waited for longer than its statements may take."""
+        now, longest = clock.monotonic(), 2 * longest_statement(self._runtime.options.lease) + SILENCE
+        if now - self._checked_at > SILENCE:  # the whole process was frozen, so the server is not to blame
+            self._excused_at = dict.fromkeys(self._threads, now)
+        self._checked_at = now
+        for thread in self._threads:
+            if now - max(thread.round_at, self._excused_at.get(thread, 0.0)) > longest:
+                self._excused_at[thread] = now
+                if cut(thread.connection):
+                    self._runtime.reporter.log(
+                        logging.ERROR,
+                        "action=connection_silent thread=%s: the server has not answered for %.0f s; the "
+                        "connection is cut, and another one opened",
+                        thread.name,
+                        now - thread.round_at,
+                    )
+
+    def _check_memory(self) -> None:
+        """Once the process has grown too large, stop claiming, and exit after the running jobs."""
+        now = clock.monotonic()
+        if self._max_memory is None or self.too_large or now - self._memory_checked_at < CHECK_MEMORY_EVERY:
+            return
+        self._memory_checked_at = now
+        resident = memory.resident()
+        if resident > self._max_memory:
+            self.too_large = True
+            # If no job has run yet, a fresh worker would be just as large.
+            self.failed = not self._attempts.ask(lambda driver: driver.begun)
+            self._attempts.feed_at_once(StopRequested(now, patient=True))
+            self._runtime.reporter.log(
+                logging.ERROR if self.failed else logging.INFO,
+                "action=memory_reached worker=%s megabytes=%s limit=%s running=%s: the worker finishes its "
+                "running jobs and exits%s",
+                self._runtime.name,
+                resident // memory.MEGABYTE,
+                self._max_memory // memory.MEGABYTE,
+                self._attempts.count,
+                "; it has not run one job, so the limit is too low" if self.failed else "",
+            )
