@@ -23,7 +23,8 @@ class IfFailed(StrEnum):
 #: latch and no end cancels its child, so the order of requeues does not matter.
 HOLD = "hold"
 
-#: ``Job.latching``: children wait for this job; it has ended, and some of them have not been told yet.
+#: The values of ``Job.latching``. BLOCKING: children wait for this job. MUST_UNBLOCK: it has ended, and some
+#: of their latches may still have to be opened.
 BLOCKING, MUST_UNBLOCK = 1, 2
 
 #: ``Latch.ended_as`` of a latch that an operator has opened.
@@ -62,5 +63,5 @@ def cancels(if_failed: str, state: int) -> bool:
 
 
 def concerned(state: int) -> list[str]:
-    """Return the values of ``if_failed`` whose children must be told of this state."""
+    """Return the values of ``if_failed`` for which a parent in this state frees or cancels its child."""
     return [str(each) for each in (*IfFailed, HOLD) if opens(each, state) or cancels(each, state)]

@@ -1,4 +1,4 @@
-"""Decide first, write after: an outcome and a job's numbers give the one thing to write."""
+"""The outcomes of an attempt, and ``decide``, which turns one into the values that the store writes."""
 
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
@@ -138,7 +138,7 @@ class HasNumbers(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Numbers:
-    """The numbers of a job that is nobody's claim."""
+    """``HasNumbers`` for a caller that has no ``Claimed``, such as the sweep of lapsed leases."""
 
     failures: int
     max_attempts: int
@@ -151,7 +151,7 @@ class Decision(NamedTuple):
 
     ``due_in``: seconds until the job is due again; None leaves its due time as it is. ``unroutable``: whether
     the job counts as unroutable from now on (or still). ``recorded``: whether the attempt gets a row in the
-    history even if its handler never started. ``hands_back``: whether another worker may take the job at
+    history even if its handler never started. ``hands_back``: whether another worker may claim the job at
     once.
     """
 
@@ -243,7 +243,7 @@ def under_cancel(decision: Decision) -> Decision:
 def timed_out(seconds: float, *, still_running: bool = False, traceback: str = "") -> TimedOut:
     """Return the outcome of a handler whose time-out of this many seconds is over.
 
-    ``still_running``: it was told to stop, and its code runs anyway. ``traceback`` as text, if any.
+    ``still_running``: it was asked to stop, and its code runs anyway. ``traceback`` as text, if any.
     """
     message = f"it ran for longer than its time-out of {seconds:g} s"
     if still_running:

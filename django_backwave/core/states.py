@@ -41,7 +41,7 @@ GIVEN_UP = frozenset({JobState.DEAD_LETTERED, JobState.QUARANTINED})
 #: Terminal states that a requeue may leave.
 REQUEUEABLE = frozenset({JobState.DEAD_LETTERED, JobState.QUARANTINED, JobState.CANCELLED})
 
-#: Every legal move. The tests and the simulator hold every door of the store to this table.
+#: Every legal move. The tests and the simulator check every store function against this table.
 MOVES: dict[JobState, frozenset[JobState]] = {
     JobState.WAITING: frozenset({JobState.READY, JobState.RUNNING, JobState.CANCELLED}),
     JobState.READY: frozenset({JobState.WAITING, JobState.RUNNING, JobState.CANCELLED}),

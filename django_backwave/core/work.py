@@ -212,8 +212,8 @@ class _Row(NamedTuple):
     schema: str | None
     logical_key: str | None
     generation: int | None
-    latching: int | None
-    lane: str | None
+    latching: int | None  # not None if the job had children at the claim
+    lane: str | None  # where it waited under a limit
     # Add columns above this line. A claim computes or converts the fields below it.
     due_at: datetime
     enqueued_at: datetime
@@ -221,8 +221,9 @@ class _Row(NamedTuple):
     unroutable_for: float | None
     may_prefetch: bool = True
     fencing_number: int | None = None
-    gate: str | None = None  # what a SlowDown closes
-    paces: tuple[tuple[str, int], ...] = ()  # the gates that counted its start, each with its ``takes`` since
+    gate: str | None = None  # the key of the limit's row that a SlowDown closes
+    # The gates whose rate this start used, each with its counter ``takes`` just after the start.
+    paces: tuple[tuple[str, int], ...] = ()
 
 
 class Claimed(_Row):

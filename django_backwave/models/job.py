@@ -91,7 +91,7 @@ class Job(models.Model):
     schema = ExactCharField(_("schema"), max_length=SCHEMA_LENGTH, null=True)
     # Whether somebody waits for the end, and wants to be notified of it.
     awaited = models.BooleanField(_("awaited"), null=True)
-    # Whether other jobs wait for the end: ARMED or OWED, see ``core/latches.py``.
+    # BLOCKING (1) while children wait for this job; MUST_UNBLOCK (2) from its end until they are unblocked.
     latching = models.SmallIntegerField(_("latching"), null=True)
     # The job to enqueue if this one is given up, as JSON text. Empty: this job is such a reaction.
     reaction = ExactTextField(_("reaction"), null=True)

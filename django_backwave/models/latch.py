@@ -16,9 +16,9 @@ class Latch(models.Model):
         Job, models.CASCADE, db_constraint=False, db_index=False, related_name="+", verbose_name=_("child")
     )
     if_failed = models.CharField(_("if failed"), max_length=10)
-    # The parent's state when the child was told. Null means shut.
+    # The parent's state when the latch was opened. Null means shut.
     ended_as = models.SmallIntegerField(_("ended as"), null=True)
-    # Whether the parent's row has yet to learn of this latch.
+    # Whether the sweep has yet to set the parent's ``latching`` for this latch.
     fresh = models.BooleanField(_("fresh"), null=True)
 
     objects = Readable.as_manager()

@@ -24,10 +24,11 @@ from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.database.transactions import committing
 from django_backwave.store.settle import complete
 
-#: Seconds between two questions to an atomic job that waits for its turn, whether it still wants it.
+#: Seconds between two calls of ``waits`` while an atomic job waits for its turn on SQLite.
 ASK_EVERY = 0.1
 
-#: Seconds between two atomic jobs, at most: a little longer than SQLite's longest pause between two looks.
+#: The longest pause between two atomic jobs, in seconds: a little more than SQLite ever sleeps between two
+#: tries for its write lock.
 GAP = 0.12
 
 
@@ -64,7 +65,7 @@ _turns: dict[str, _Turn] = {}
 
 
 def _turn(using: str) -> _Turn:
-    """Return the one of an alias, even if two first jobs ask for it at once."""
+    """Return the alias's ``_Turn``. Two threads that ask at once get the same one."""
     return _turns.setdefault(using, _Turn())
 
 
@@ -104,10 +105,10 @@ def completing(
     ``report`` is called at the end of the block. ``waits`` is called now and then while other atomic jobs
     have their turn, and can end the wait by raising.
 
-    Raises DatabaseBusy if the transaction cannot begin, or a stranger keeps the job's row locked; LeaseGone
-    if the fence refuses; NotAtomic if the block has taken the transaction away; whatever the block raises
-    rolls back, too. After any exception with ``completion.written`` set, only the history says whether
-    COMMIT has landed.
+    Raises DatabaseBusy if the transaction cannot begin, or somebody else keeps the job's row locked;
+    LeaseGone if the fence refuses; NotAtomic if the block has closed or broken the transaction. Whatever the
+    block raises rolls back, too. After any exception with ``completion.written`` set, only the job's history
+    says whether COMMIT has landed.
     """
     with _busy_at_commit(completion), handlers_transaction(using, waits), _opened(completion):
         if not _may_begin(job, worker, using, now):
@@ -128,7 +129,7 @@ def handlers_transaction(using: str, waits: Callable[[], object] = lambda: None)
 
 @contextmanager
 def _busy_at_commit(completion: CompletionState) -> Iterator[None]:
-    """Turn a refused COMMIT into a wait: SQLite's readers have the lock, or the NOTIFY queue is full."""
+    """Raise DatabaseBusy if COMMIT is refused: SQLite's readers hold a lock, or the NOTIFY queue is full."""
     try:
         yield
     except OperationalError as error:
@@ -176,7 +177,7 @@ def _begun(using: str) -> Iterator[None]:
                 "Leave it on."
             )
         if connection.vendor == "mysql":
-            _read_committed(using)  # it is said of the next transaction
+            _read_committed(using)  # on MySQL this sets the level of the next transaction
     with ExitStack() as stack:
         with _busy_if_unreachable():
             stack.enter_context(committing(using, durable=True))
@@ -189,7 +190,7 @@ def _begun(using: str) -> Iterator[None]:
 
 @contextmanager
 def _busy_if_unreachable() -> Iterator[None]:
-    """Turn what goes wrong before anything was done into a wait: it is not the handler's failure."""
+    """Raise DatabaseBusy for a database error before the handler has run, so that no failure counts."""
     try:
         yield
     except (OperationalError, InterfaceError) as error:
@@ -202,7 +203,7 @@ def _read_committed(using: str) -> None:
 
 
 def _may_begin(job: Claimed, worker: str, using: str, now: datetime | None) -> bool:
-    """Check the whole fence where nobody else can write until the end, the heartbeat included."""
+    """On SQLite, check the fence first: the transaction blocks the heartbeat, and the lease may end."""
     if connections[using].vendor != "sqlite":
         return True
     return fence.held([job.job_id], job.attempt, worker, using=using, now=now).exists()
@@ -228,7 +229,7 @@ def kept_open(using: str) -> Iterator[None]:
         if not same or not connection.in_atomic_block:
             raise NotAtomic(closed)
     finally:
-        # Or the end of our block would only end one of the handler's, and commit nothing.
+        # Drop the atomic() blocks that the handler left open, or our exit would end one of those instead.
         left_open = len(connection.savepoint_ids) - depth
         for _ in range(left_open):
             connection.savepoint_ids.pop()

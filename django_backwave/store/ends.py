@@ -1,8 +1,9 @@
-"""The one door for everything that follows when a job ends, in the transaction that ends it.
+"""The columns to write when a job ends, including those that pass the news on to whoever waits for it.
 
 Every UPDATE that can end a job takes its columns from here: ORM statements through ``following``, and
-PostgreSQL's batches through ``following_sql``. A flag on the job's row says that somebody depends on its end,
-so other jobs pay nothing. ``awaited`` notifies a ``wait()``, and ``latching`` becomes a debt to the children.
+PostgreSQL's batches through ``following_sql``. Two flags on the job's row say that somebody depends on its
+end, so other jobs cost nothing extra. If ``awaited`` is set, the UPDATE notifies the callers of ``wait()``.
+If ``latching`` is set, the job has children, and the UPDATE changes it to MUST_UNBLOCK.
 """
 
 from collections.abc import Sequence
@@ -38,7 +39,7 @@ def following(using: str, where: Q | None = None) -> dict[str, Any]:
 
 
 def following_sql(has_ended: str, *, notifies: bool) -> str:
-    """Return the same as a part of SET, for rows ``j`` that meet a condition. It needs ``PARAMETERS``."""
+    """Return ``following`` as SQL for SET, for rows ``j`` where ``has_ended``. It needs ``PARAMETERS``."""
     awaited = _notifying("%(ended)s", "j.", has_ended) if notifies else "j.awaited"
     return f"awaited = {awaited}, latching = {_flagging('j.', has_ended)}"
 
@@ -51,7 +52,7 @@ def _flagging(row: str, has_ended: str) -> str:
 
 
 def _notifying(channel: str, row: str, has_ended: str) -> str:
-    # pg_notify never returns NULL, so the flag goes down as the notification is sent.
+    # pg_notify never returns NULL, so this one expression sends the notification and clears ``awaited``.
     sent = f"pg_notify({channel}, CAST({row}id AS text)) IS NULL"
     return f"CASE WHEN {row}awaited AND ({has_ended}) THEN {sent} ELSE {row}awaited END"
 
@@ -106,18 +107,18 @@ def discarding(at: Any, using: str) -> dict[str, Any]:
 
 
 class ExpiredJob(NamedTuple):
-    """A job whose time to start was over: it is CANCELLED, and never ran in this attempt."""
+    """A job that was CANCELLED instead of claimed, because its ``expires_at`` had passed."""
 
     job_id: UUID
     name: str
 
 
 def cancel_expired(job_ids: Sequence[UUID], *, at: datetime, using: str) -> list[ExpiredJob]:
-    """Cancel jobs that were READY or WAITING just now, and late, and locked if they could be; return them."""
+    """Cancel and return the expired ones among these READY or WAITING jobs, which the caller has locked."""
     if not job_ids:
         return []
     jobs = Job.objects.using(using).filter(pk__in=job_ids, expires_at__lte=at)
     jobs.filter(state__in=PENDING).update(**ended(JobState.CANCELLED, EXPIRED_CAUSE, at, using))
-    # Read back: where they could not be locked, somebody else may have been quicker.
+    # Read back which ones we cancelled: without row locks, somebody else may have changed a job first.
     ours = jobs.filter(state=CANCELLED, finished_at=at, cause=EXPIRED_CAUSE)
     return list(starmap(ExpiredJob, ours.values_list("pk", "name")))

@@ -28,8 +28,8 @@ from django_backwave.store.engines import engine
 from django_backwave.store.latches import shut
 from django_backwave.store.tags import insert_tags
 
-#: Rows per INSERT of ``insert_many``, and characters of payloads and headers; of one job it takes all.
-#: MariaDB takes a statement of 16 MB as it comes, in which a character may have four bytes.
+#: The most rows in one INSERT of ``insert_many``, and the most characters of payloads and headers; a larger
+#: job gets an INSERT of its own. By default MariaDB accepts 16 MB, and a character may have four bytes.
 BATCH, BATCH_TEXT = 2000, 2**21
 
 
@@ -44,12 +44,12 @@ def insert_one(job: NewJob, *, using: str, now: datetime | None = None) -> datet
     """Insert a job and return when it was enqueued, by the database's clock, in UTC.
 
     Raises ForeignTransaction before any SQL if the caller's transaction is on another alias only, and
-    InvalidJob for seconds of expiry that are over before the job is due. Commits nothing of the caller's: the
-    job exists if and only if the caller's transaction commits.
+    InvalidJob if the job would expire before it is due. Commits nothing of the caller's: the job exists if
+    and only if the caller's transaction commits.
     """
     refuse_foreign_transaction(using)
     at = _time_for([job], using, now)
-    # Where tags take a second statement: all of it, or nothing, and no claim in between.
+    # Except on PostgreSQL, tags need a second statement. No claim may see the job without them.
     with committing(using, savepoint=False) if job.tags and not is_postgres(using) else nullcontext():
         try:
             return _write_one(job, at, wakes=now is None, using=using)
@@ -73,7 +73,9 @@ def insert_children(jobs: Sequence[NewJob], *, using: str, now: datetime | None 
     """
     refuse_foreign_transaction(using)
     at = _time_for(jobs, using, now)
-    with suppress(Moved), writing(using):  # a parent is seldom claimed just now, so save a second savepoint
+    # Moved means that a parent was claimed while we locked it. That is rare, so first try without the inner
+    # savepoint that recovers from it.
+    with suppress(Moved), writing(using):
         return write(jobs, at, wakes=True, savepoint=False, using=using)
     with writing(using):
         return write(jobs, at, wakes=True, using=using)
@@ -96,8 +98,8 @@ def write(
 ) -> Written:
     """Insert jobs with their tags and latches in the open transaction. All must have the same parents.
 
-    ``wakes``: whether to wake idle workers for those that are due. Several jobs need a real instant.
-    Without a ``savepoint`` of its own around the parents' locks it may raise Moved.
+    ``wakes``: whether to wake idle workers for those that are due. For several jobs ``at`` must be a
+    datetime. Without ``savepoint`` this raises Moved if a parent is claimed while it is being locked.
     """
     if jobs and jobs[0].after and shut.for_new(jobs, savepoint=savepoint, using=using):
         jobs = [job._replace(state=WAITING) for job in jobs]
@@ -117,7 +119,7 @@ def _write_one(job: NewJob, at: clock.When, *, wakes: bool, using: str) -> datet
     """Insert a job, and return when that was. Its tags and its notification go along."""
     tags = [{"job_id": job.id, "key": key, "value": value} for key, value in job.tags]
     notifies = wakes and _is_due(job) and notify.permitted(job.queue, using=using)
-    # An instant that is known is not asked for: after a commit, an error would say that there was none.
+    # No RETURNING if the instant is known: an error in fetching it would make a committed job look failed.
     returns = not isinstance(at, datetime)
     returned = _insert(Job.values_of(job, at), tags, notifies=notifies, returns=returns, using=using)
     failpoint("enqueue: row written")
@@ -180,7 +182,7 @@ def refuse_never_due(jobs: Iterable[NewJob], at: datetime) -> None:
 def refuse_foreign_transaction(using: str) -> None:
     """Raise ForeignTransaction if a transaction is open on other aliases but not on the jobs'.
 
-    A callback of one that has just committed on the jobs' may enqueue: that is the one which it belongs to.
+    An ``on_commit`` callback of a transaction on the jobs' alias may enqueue: it belongs to that transaction.
     """
     if in_transaction(connections[using]) or conf.value("ALLOW_SEPARATE_TRANSACTION"):
         return

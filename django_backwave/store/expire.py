@@ -1,4 +1,4 @@
-"""Expire: dispose of leases that lapsed or whose worker died, each just once (G2, G6); cancel late jobs."""
+"""Expire: dispose of leases that lapsed or whose worker died, each once (G2, G6); cancel expired jobs."""
 
 from __future__ import annotations
 
@@ -53,8 +53,8 @@ def expire(
     its failures are used up, or CANCELLED when that was requested. Needs no handler: the row says it all.
     ``jitter`` draws a random number in [0, 1).
     """
-    # Most times there is none: no transaction is opened for that, and SQLite's one write lock is not taken.
-    # In order, because that needs the index; without, PostgreSQL may read the whole table to find none.
+    # Usually no lease has lapsed, so check before opening a transaction, which takes SQLite's write lock.
+    # ORDER BY forces the index. Without it, PostgreSQL may read the whole table to find nothing.
     found = Lease.objects.using(using).expired(clock.statement(using, now)).order_by("lease_expires_at")
     if not found.values_list("pk", flat=True)[:1]:
         return []
@@ -77,10 +77,10 @@ def expire_dead(
 
     Call this only once the process is known to be gone, which proves that its code has stopped. An attempt is
     abandoned, as in ``expire``; if the process had ended cleanly (``ordered``) it is released, and no failure
-    counts, for then the only code left was that of handlers which did not hear.
+    counts: a clean exit only leaves the leases of handlers that ignored the request to stop.
 
-    Rows that somebody else has locked are passed over, and a statement that the worker had sent may commit
-    after its death: so this is to be repeated for a while.
+    Rows that somebody else has locked are skipped, and a statement that the worker had sent may commit
+    after its death. So the caller must repeat this for a while.
     """
     end = _End.STOPPED if ordered else _End.DIED
     return _expire_dead(end, dead=worker, jitter=jitter, limit=limit, using=using, now=now)
@@ -105,7 +105,7 @@ _READ = (
 class _End(Enum):
     LAPSED = "the lease is over"
     DIED = "its process died"
-    STOPPED = "its process ended in order"
+    STOPPED = "its process ended cleanly"
 
 
 def _dispose(
@@ -123,13 +123,13 @@ def _dispose(
         decision = _decide(lease, outcome, jitter=jitter())
         if _write(lease, decision, end, at=at, using=using):
             expired.append(_expired(lease, decision, at))
-            # Also without a known start: the handler may have started after the last heartbeat.
+            # Record it even without ``started_at``: the handler may have started after the last heartbeat.
             key = AttemptKey(lease.pk, lease.attempt)
             history.append(attempt_row(key, lease.worker, lease.started_at, decision, at))
             if decision.hands_back:
                 back.add(lease.queue)
     failpoint("expire: rows written")
-    # A row with that number can only be a leftover made by hand: it must not stop every sweep.
+    # A conflict means that somebody inserted an attempt row by hand, which must not stop every sweep.
     Attempt.objects.using(using).bulk_create(history, ignore_conflicts=True)
     failpoint("expire: history written")
     react([row.key.job_id for row in expired if row.state in GIVEN_UP], using=using, now=at)
@@ -144,20 +144,20 @@ def expire_waiting(*, limit: int = SLICE, using: str, now: datetime | None = Non
 
     Claims cancel what they come across; this is for jobs that no claim reaches yet, or ever.
     """
-    late: list[ExpiredJob] = []
+    expired: list[ExpiredJob] = []
     # Asked for WAITING alone, PostgreSQL may read all lanes. Elsewhere the index is ordered within one state.
     for states in [(WAITING, READY)] if is_postgres(using) else [(READY,), (WAITING,)]:
         rows = Job.objects.using(using).filter(state__in=states, expires_at__lte=clock.statement(using, now))
-        # In order, because that needs the index; without, PostgreSQL may read the whole table to find none.
-        ids = list(rows.order_by("expires_at").values_list("pk", flat=True)[: limit - len(late)])
-        if not ids:  # most times: no transaction is opened for nothing
+        # ORDER BY forces the index, as in ``expire``.
+        ids = list(rows.order_by("expires_at").values_list("pk", flat=True)[: limit - len(expired)])
+        if not ids:  # the usual case, which needs no transaction
             continue
         with writing(using):
             # By primary key alone: MySQL would lock all rows of the index range that it walks.
             free = unlocked(Job.objects.using(using).filter(pk__in=ids).order_by("pk"), using=using)
             still = [job_id for job_id, now_in in free.values_list("pk", "state") if now_in in states]
-            late += cancel_expired(still, at=clock.read(using, now), using=using)
-    return late
+            expired += cancel_expired(still, at=clock.read(using, now), using=using)
+    return expired
 
 
 def _abandoned_before(job_ids: list[UUID], using: str) -> set[UUID]:
@@ -170,8 +170,8 @@ def _decide(lease: Any, outcome: Abandoned | Released, *, jitter: float) -> Deci
     decision = decide(outcome, numbers, jitter=jitter, unroutable_grace=0.0)
     if not lease.cancelled:
         return decision
-    # The attempt stays what it is in the history: the worker that held it must never read there that
-    # its own late report was applied.
+    # The job becomes CANCELLED, but the attempt keeps its outcome. If the old worker still sends a report, it
+    # would mistake a cancelled attempt in the history for its own write.
     return under_cancel(decision)
 
 

@@ -20,7 +20,7 @@ def held(
 ) -> LeaseQuerySet:
     """Return the rows among these jobs that the fence lets this worker's attempt write.
 
-    ``held(...).update(...)`` is the fenced write; the number of rows that it matched is the verdict.
+    ``held(...).update(...)`` is the fenced write; its row count says how many the fence let through.
     """
     leases: LeaseQuerySet = Lease.objects.using(using)
     return leases.of(job_ids).held_by(worker, attempt).live(clock.instant(using, now))
@@ -43,8 +43,8 @@ def still_held(
 ) -> set[AttemptKey]:
     """Return which attempts still hold a live lease by the committed rows, without any lock.
 
-    Asked about rows that a guarded write did not match: one that is still held was only locked by
-    somebody else; for any other the fence has spoken.
+    Call this for attempts that a fenced write did not match. If one still holds its lease, the write only
+    skipped its row, as it does when somebody else has locked it. The others were refused by the fence.
     """
     leases: LeaseQuerySet = Lease.objects.using(using)
     rows = (

@@ -411,7 +411,7 @@ _CHANGING = (
 
 def _intent(job: NewJob) -> Intent:
     if job.intent is None:
-        raise ValueError(f"job {job.id} has no key, and is not for this door")
+        raise ValueError(f"job {job.id} has no key, and this function needs one")
     return job.intent
 
 

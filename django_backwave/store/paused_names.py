@@ -1,9 +1,9 @@
 """Claim while job names are paused: look past them, a bounded number of jobs at a time.
 
 No index leads to "the first due job of any other name", and none is worth its cost in every claim. So a
-claim looks at one window of at most ``WINDOW`` jobs of each priority, and tells how far it came; the next
-one begins there. A hundred thousand paused jobs at the head of a queue cost a hundred such looks, once in a
-while.
+claim searches one window of at most ``WINDOW`` jobs of each priority, and returns where the window ends; the
+next claim begins there. Getting past 100,000 paused jobs at the head of a queue takes 100 claims, which a
+worker repeats once in a while.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -28,7 +28,7 @@ type IndexRange = dict[str, datetime | UUID]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Window:
-    """The due jobs of one priority behind ``after`` and up to ``end``; None: from the first, to the last."""
+    """The due jobs of one priority with ``after`` < position <= ``end``. None leaves that side open."""
 
     after: QueuePosition | None
     end: QueuePosition | None
@@ -41,10 +41,10 @@ class Windows:
     names: tuple[str, ...]
     by_priority: dict[int, Window]
 
-    def parts(self, priority: int) -> Iterator[IndexRange]:
-        """Yield the parts of a priority's window, in order."""
+    def index_ranges(self, priority: int) -> Iterator[IndexRange]:
+        """Yield the index ranges that make up a priority's window, in queue order."""
         window = self.by_priority[priority]
-        return _parts(window.after, window.end)
+        return _index_ranges(window.after, window.end)
 
     def ends(self) -> tuple[QueuePosition, ...]:
         """Return where the windows end, which is where the next ones begin."""
@@ -60,7 +60,7 @@ def find_windows(
     using: str,
     now: datetime | None,
 ) -> Windows:
-    """Find the windows in which the next claim of a queue looks, beyond the places ``start_after``."""
+    """Return the window of each priority, which begins after that priority's position in ``start_after``."""
     begun = {position.priority: position for position in start_after}
     windows = {}
     for priority in priorities:
@@ -71,21 +71,21 @@ def find_windows(
 
 
 def _end(due: QuerySet[Job], priority: int, after: QueuePosition | None) -> QueuePosition | None:
-    """Return the last place of the window behind another one; None if the due jobs end before."""
+    """Return the position of the ``WINDOW``-th due job beyond ``after``, or None if there are fewer."""
     room = WINDOW
-    for part in _parts(after, None):
-        positions = due.filter(**part).order_by(by_instant("due_at"), "pk").values_list("due_at", "pk")
+    for index_range in _index_ranges(after, None):
+        positions = due.filter(**index_range).order_by(by_instant("due_at"), "pk").values_list("due_at", "pk")
         for at, job_id in positions[room - 1 : room]:
             return QueuePosition(priority, to_utc(at), job_id)
         room -= positions[:room].count()
     return None
 
 
-def _parts(after: QueuePosition | None, end: QueuePosition | None) -> Iterator[IndexRange]:
-    """Yield what lies behind a place and up to another, in order, each part one range of the claim's index.
+def _index_ranges(after: QueuePosition | None, end: QueuePosition | None) -> Iterator[IndexRange]:
+    """Split the positions beyond ``after`` and up to ``end`` into ranges of the claim's index, in order.
 
-    Many jobs may have come due at the same instant, so an instant alone is no place; and comparisons of
-    rows, or an OR in their stead, are no range of an index everywhere.
+    Many jobs may be due at the same instant, so a position is (due_at, id). Not every database can serve a
+    comparison of such pairs, or the equivalent OR, from one range of an index.
     """
     between: IndexRange = {}
     if after and end and after.due_at == end.due_at:

@@ -1,4 +1,4 @@
-"""The queries for jobs that have not started, and the index steps from one queue or priority to the next."""
+"""Queries for jobs that have not started, and for their distinct queues and priorities."""
 
 from collections.abc import Iterator, Sequence
 
@@ -19,7 +19,7 @@ def in_lane(queue: str, lane: str, using: str) -> Readable[Job]:
 
 
 def ready_jobs(using: str) -> Readable[Job]:
-    """Return the rows of the claim's index."""
+    """Return the READY jobs, due or not. These are the rows of the claim's index."""
     return Job.objects.using(using).filter(state=READY)
 
 

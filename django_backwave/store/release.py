@@ -26,7 +26,8 @@ def release_unknown(
     ``holds_unknown`` finds. A job whose cancel was requested becomes CANCELLED.
     """
     with writing(using):
-        # In the order of their index: for another one, a connection that sorts nothing reads all jobs.
+        # Ordered like the index of leases. A worker's connection avoids sorts, and for any other order it
+        # would read all jobs.
         leases = Lease.objects.using(using).held_by(worker).order_by("lease_expires_at")
         rows = unlocked(leases, using=using).values_list(
             "pk", "attempt", IsNull(F("cancel_requested_at"), False)
@@ -51,6 +52,7 @@ def holds_unknown(
     return any(AttemptKey(*row) not in known for row in held)
 
 
+#: ``failures`` is a dummy: ``_hand_back`` keeps the row's own count.
 _BACK = Decision(JobState.READY, AttemptOutcome.RELEASED, failures=0)
 
 

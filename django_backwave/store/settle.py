@@ -1,6 +1,10 @@
 """Settle: write the outcomes of attempts, each through the fence, a batch in one transaction (G5).
 
 The job's new state, its attempt row and its output commit together with the fenced UPDATE or not at all.
+The fence lets a write through only while this worker's attempt holds the job's unexpired lease.
+
+A worker sends a ``Report`` for each attempt that has ended. It becomes a ``Settlement``, the values to write,
+and is answered with a ``Verdict``, which says whether they were written.
 """
 
 from collections.abc import Mapping, Sequence
@@ -37,12 +41,17 @@ def settle(
     """Write the outcomes that the fence lets through, and return a verdict for each report.
 
     A job whose cancel was requested becomes CANCELLED, unless it succeeded (G8). An attempt's tags, and the
-    progress that no heartbeat has written, go with its outcome. One row that the database
-    refuses is recorded as a failed attempt with that cause; the others are not delayed by it.
+    progress that no heartbeat has written, are written with its outcome. If the database refuses the data of
+    one outcome, that attempt is recorded as failed with that cause, and the others are still written.
+
+    Nothing is written for two verdicts. LOCKED: somebody else has locked the row, so send the report again.
+    STALE: the attempt has lost its lease, so drop the report.
+
+    ``unroutable_grace``: the seconds after which a job that no worker has a handler for is QUARANTINED.
     """
     _update_gates(reports, using, now)
-    ordered = _ordered(reports)
-    verdicts = _resolved(ordered, worker=worker, using=using)
+    ordered = _in_lock_order(reports)
+    verdicts = _resolve_in_doubt(ordered, worker=worker, using=using)
     settlements = [
         settlement_of(report, unroutable_grace=unroutable_grace)
         for report in ordered
@@ -52,12 +61,13 @@ def settle(
         return verdicts
     verdicts |= _write_or_split(settlements, worker=worker, using=using, now=now)
     _wake_others(settlements, verdicts, using=using)
-    verdicts = _with_unmatched(verdicts, settlements, worker=worker, using=using, now=now)
-    # A job that got its first child while it ran was passed over like a locked one.
+    verdicts = _with_unwritten(verdicts, settlements, worker=worker, using=using, now=now)
+    # If no job had children at its claim, the write skips any that has got one since, and that looks like a
+    # locked row. So try those once more: ``passed_over`` makes the second write include jobs with children.
     again = [
         each.report._replace(passed_over=True) for each in settlements if verdicts[each.key] is Verdict.LOCKED
     ]
-    if again and not _may_be_followed(settlements):
+    if again and not _may_need_follow_up(settlements):
         verdicts |= settle(again, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
     return verdicts
 
@@ -71,33 +81,40 @@ def settle_and_claim(
     using: str,
     now: datetime | None = None,
 ) -> tuple[dict[AttemptKey, Verdict], ClaimResult]:
-    """Do what ``settle`` and then ``claim`` do, in one statement where there is one.
+    """Do what ``settle`` and then ``claim`` do, in one statement where that is possible.
 
-    If it fails, both may have been applied, or neither, or the settle alone.
+    Only PostgreSQL has that statement. It can't resolve a commit in doubt, unblock children or enqueue
+    reactions, so a batch that may need one of those is settled first.
+
+    If this raises, both may have been applied, or neither, or the settle alone.
     """
-    together = engine(using).settle_and_claim
+    in_one_statement = engine(using).settle_and_claim
     in_doubt = any(isinstance(report.outcome, InDoubt) for report in reports)
-    settlements = [settlement_of(report, unroutable_grace=unroutable_grace) for report in _ordered(reports)]
-    if together is not None and not in_doubt and not _may_be_followed(settlements):
+    settlements = [
+        settlement_of(report, unroutable_grace=unroutable_grace) for report in _in_lock_order(reports)
+    ]
+    if in_one_statement is not None and not in_doubt and not _may_need_follow_up(settlements):
         _update_gates(reports, using, now)
-        looked = with_windows(request, using=using, now=now)
+        windowed = with_windows(request, using=using, now=now)
         try:
-            verdicts, result = together(settlements, looked, worker=worker, using=using, now=now)
+            verdicts, result = in_one_statement(settlements, windowed, worker=worker, using=using, now=now)
         except Exception as error:
-            if not refuses_data(error):
+            if not refuses_data(error):  # otherwise ``settle``, below, finds the outcome at fault
                 raise
         else:
             _wake_others(settlements, verdicts, using=using)
-            verdicts = _with_unmatched(verdicts, settlements, worker=worker, using=using, now=now)
-            return verdicts, sorted_result(looked, result)
+            verdicts = _with_unwritten(verdicts, settlements, worker=worker, using=using, now=now)
+            return verdicts, sorted_result(windowed, result)
     verdicts = settle(reports, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
     return verdicts, claim(request, worker=worker, using=using, now=now)
 
 
 def _update_gates(reports: Sequence[Report], using: str, now: datetime | None) -> None:
-    """Carry out ``SlowDown`` before the outcome frees its place, or the next job would meet the same 429.
+    """Update the gates of jobs that ran under a limit. A gate is the row that decides when such jobs start.
 
-    A job that this worker can't route has used no start.
+    A handler that raised ``SlowDown`` closes its gate for some seconds. That must precede the outcome, which
+    frees the job's slot in the limit, or the next job would meet the same HTTP 429. An unroutable job never
+    reached a handler, so its start is given back to the rate limit.
     """
     slowed = (
         (each.job.gate, each.outcome.seconds)
@@ -108,8 +125,13 @@ def _update_gates(reports: Sequence[Report], using: str, now: datetime | None) -
     gates.give_back((each.job for each in reports if isinstance(each.outcome, Unroutable)), using=using)
 
 
-def _may_be_followed(settlements: Sequence[Settlement]) -> bool:
-    """Whether children or reactions may have to commit with these outcomes."""
+def _may_need_follow_up(settlements: Sequence[Settlement]) -> bool:
+    """Whether more than the outcomes may have to be written in the same transaction.
+
+    A job's end unblocks its children, the jobs enqueued with ``after=`` it. ``latching`` is set if it had any
+    at the claim. ``passed_over`` is set if an earlier write skipped its row, perhaps because it has got one
+    since. And a job that is given up (dead-lettered or quarantined) may have a reaction: a job to enqueue.
+    """
     return any(
         each.report.job.latching or each.report.passed_over or each.decision.state in GIVEN_UP
         for each in settlements
@@ -119,8 +141,12 @@ def _may_be_followed(settlements: Sequence[Settlement]) -> bool:
 def _write(
     settlements: list[Settlement], *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, Verdict]:
-    """Write outcomes. Only a batch that something may follow pays for a transaction around that."""
-    if not _may_be_followed(settlements):
+    """Write the outcomes and their follow-up, and return verdicts for the written ones only.
+
+    Most batches need no follow-up, and save the outer transaction. The engine then skips every job that is a
+    parent, whose children would stay blocked. ``with_parents`` makes it write those jobs too.
+    """
+    if not _may_need_follow_up(settlements):
         return engine(using).settle(settlements, worker=worker, using=using, now=now)
     with writing(using):
         verdicts = engine(using).settle(settlements, with_parents=True, worker=worker, using=using, now=now)
@@ -139,40 +165,36 @@ def _write(
 def _wake_others(
     settlements: Sequence[Settlement], verdicts: Mapping[AttemptKey, Verdict], *, using: str
 ) -> None:
-    """Tell idle workers of what was handed back: this one is full, or ends."""
-    notify.wake(
-        {
-            settlement.report.job.queue
-            for settlement in settlements
-            if settlement.decision.hands_back and verdicts.get(settlement.key) is Verdict.APPLIED
-        },
-        using=using,
-    )
+    """Notify idle workers of the jobs that this worker has handed back, because it is full or stopping."""
+    back = (s for s in settlements if s.decision.hands_back and verdicts.get(s.key) is Verdict.APPLIED)
+    notify.wake({s.report.job.queue for s in back}, using=using)
 
 
-def _ordered(reports: Sequence[Report]) -> list[Report]:
+def _in_lock_order(reports: Sequence[Report]) -> list[Report]:
     """Return reports in the order in which rows are locked."""
     return sorted(reports, key=attrgetter("job.key"))
 
 
-def _resolved(reports: Sequence[Report], *, worker: str, using: str) -> dict[AttemptKey, Verdict]:
-    """Ask the history about commits in doubt: those that landed are applied, open ones are locked.
+def _resolve_in_doubt(reports: Sequence[Report], *, worker: str, using: str) -> dict[AttemptKey, Verdict]:
+    """Return verdicts for atomic jobs whose COMMIT raised an error, and so may or may not have landed.
 
-    The others were rolled back, and are settled as the failures that they are.
+    The verdict is LANDED if the job's history has the success, and LOCKED if the transaction may still be
+    open. One that was rolled back gets no verdict here, so the caller writes it as a failure.
     """
     doubtful = [report.job.key for report in reports if isinstance(report.outcome, InDoubt)]
     if not doubtful:
         return {}
-    # An earlier settle may have written the failure, and its reply was lost: then it has not landed.
-    verdicts = _applied_before(doubtful, success=Verdict.LANDED, worker=worker, using=using)
+    # Only a recorded success is LANDED. A recorded failure is from an earlier settle whose reply was lost.
+    verdicts = _judge_by_history(doubtful, success=Verdict.LANDED, worker=worker, using=using)
     return {key: verdict for key, verdict in verdicts.items() if verdict is not Verdict.STALE}
 
 
 def complete(report: Report, *, worker: str, using: str, now: datetime | None = None) -> bool:
-    """Write a success in the caller's open transaction, which on SQLite must have begun with the fence.
+    """Write an atomic job's success in the caller's open transaction.
 
     Waits for the row if somebody else has locked it. Returns whether the fence let it through; if not,
-    nothing was written, and the caller must roll back.
+    nothing was written, and the caller must roll back. On SQLite the caller must have checked the fence at
+    the start of the transaction, because the lease's end is not checked here.
     """
     settlement = settlement_of(report, unroutable_grace=0.0)
     completion = engine(using).complete(settlement, worker=worker, using=using, now=now)
@@ -185,27 +207,26 @@ def complete(report: Report, *, worker: str, using: str, now: datetime | None = 
 def _write_or_split(
     settlements: list[Settlement], *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, Verdict]:
+    """Write a batch. If the database refuses its data, write one by one, and the refused ones as failures."""
     try:
         return _write(settlements, worker=worker, using=using, now=now)
     except Exception as error:
         if not refuses_data(error):
             raise
         if len(settlements) > 1:
-            one_by_one = [
-                _write_or_split([settlement], worker=worker, using=using, now=now)
-                for settlement in settlements
-            ]
+            one_by_one = [_write_or_split([s], worker=worker, using=using, now=now) for s in settlements]
             return {key: verdict for each in one_by_one for key, verdict in each.items()}
-        written = _write_failure(_refused(settlements[0], error), worker=worker, using=using, now=now)
+        written = _write_failure(_as_failure(settlements[0], error), worker=worker, using=using, now=now)
         return {key: Verdict.REFUSED if it is Verdict.APPLIED else it for key, it in written.items()}
 
 
 def _write_failure(
     settlement: Settlement, *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, Verdict]:
-    """Write a refused outcome as a failure; without its history if even that is refused.
+    """Write the failure that replaces a refused outcome. If that is refused too, write the job's row alone.
 
-    A row with the attempt's number, made by hand, must not keep a job running forever.
+    That happens if somebody has inserted an attempt row with this number by hand, which must not keep the
+    job RUNNING forever.
     """
     try:
         return _write([settlement], worker=worker, using=using, now=now)
@@ -215,8 +236,8 @@ def _write_failure(
         return _write([settlement.bare()], worker=worker, using=using, now=now)
 
 
-def _refused(settlement: Settlement, error: Exception) -> Settlement:
-    """Turn an outcome that the database refuses into a failure that it will take."""
+def _as_failure(settlement: Settlement, error: Exception) -> Settlement:
+    """Turn an outcome that the database refuses into a failure that it can store."""
     kind = type(error)
     text = ascii(str(error))[1:1001]
     info = replace(
@@ -229,7 +250,7 @@ def _refused(settlement: Settlement, error: Exception) -> Settlement:
     )
 
 
-def _with_unmatched(
+def _with_unwritten(
     verdicts: dict[AttemptKey, Verdict],
     settlements: list[Settlement],
     *,
@@ -237,43 +258,41 @@ def _with_unmatched(
     using: str,
     now: datetime | None,
 ) -> dict[AttemptKey, Verdict]:
-    rest = [settlement for settlement in settlements if settlement.key not in verdicts]
-    return verdicts | _unmatched(rest, worker=worker, using=using, now=now) if rest else verdicts
+    """Add a verdict for each settlement that the engine did not write."""
+    rest = [each for each in settlements if each.key not in verdicts]
+    return verdicts | _judge_unwritten(rest, worker=worker, using=using, now=now) if rest else verdicts
 
 
-def _unmatched(
+def _judge_unwritten(
     settlements: list[Settlement], *, worker: str, using: str, now: datetime | None
 ) -> dict[AttemptKey, Verdict]:
-    """Tell stale reports from rows that were only locked, and from writes that had been applied before.
+    """Find out why these were not written: LOCKED if the attempt still holds its lease, otherwise STALE.
 
-    A report sent before may have been applied by a COMMIT whose reply was lost. That commit may still be
-    under way, so its row is locked first; then the attempt's row in the history says it.
+    A report that was ``sent_before`` may only look stale, because an earlier write ended the lease and its
+    reply was lost. The job's history decides that.
     """
-    held = fence.still_held([settlement.key for settlement in settlements], worker, using=using, now=now)
-    verdicts = {
-        settlement.key: Verdict.LOCKED if settlement.key in held else Verdict.STALE
-        for settlement in settlements
-    }
-    doubtful = [
-        settlement.key
-        for settlement in settlements
-        if settlement.report.sent_before and verdicts[settlement.key] is Verdict.STALE
-    ]
+    held = fence.still_held([s.key for s in settlements], worker, using=using, now=now)
+    verdicts = {s.key: Verdict.LOCKED if s.key in held else Verdict.STALE for s in settlements}
+    doubtful = [s.key for s in settlements if s.report.sent_before and verdicts[s.key] is Verdict.STALE]
     if doubtful:
-        verdicts |= _applied_before(doubtful, success=Verdict.APPLIED, worker=worker, using=using)
+        verdicts |= _judge_by_history(doubtful, success=Verdict.APPLIED, worker=worker, using=using)
     return verdicts
 
 
-def _applied_before(
+def _judge_by_history(
     keys: list[AttemptKey], *, success: Verdict, worker: str, using: str
 ) -> dict[AttemptKey, Verdict]:
-    """Return what the history says of attempts; ``success`` is the verdict on a recorded success."""
+    """Return verdicts by the attempt rows that earlier writes left. A recorded success gets ``success``.
+
+    An attempt without a row is STALE, or LOCKED if somebody has locked its job: that may be the earlier
+    write, still committing. So the jobs are locked before the attempt rows are read.
+    """
     verdict_of = {AttemptOutcome.SUCCEEDED.value: success, AttemptOutcome.CANCELLED.value: Verdict.CANCELLED}
     job_ids = [key.job_id for key in keys]
     with writing(using):
         jobs = Job.objects.using(using).filter(pk__in=job_ids).order_by("pk")
         free = set(unlocked(jobs, using=using).values_list("pk", flat=True))
-        there = set(jobs.values_list("pk", flat=True))
+        existing = set(jobs.values_list("pk", flat=True))
         rows = (
             Attempt.objects.using(using)
             .filter(job_id__in=job_ids, worker=worker)
@@ -287,7 +306,7 @@ def _applied_before(
         key: applied[key]
         if key in applied
         else Verdict.LOCKED
-        if key.job_id in there - free
+        if key.job_id in existing - free
         else Verdict.STALE
         for key in keys
     }

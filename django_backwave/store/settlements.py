@@ -26,9 +26,9 @@ from django_backwave.store.tags import insert_tags, trim_tags
 
 
 class Settlement(NamedTuple):
-    """An attempt that is settled: its report, and what to write for it as long as no cancel was requested.
+    """What a settle writes for one report. The engine overrides ``decision`` if a cancel was requested.
 
-    ``recorded``: whether it gets a row in the history. ``progress`` is JSON text.
+    ``recorded``: whether the attempt gets a row in the job's history. ``progress`` is JSON text.
     """
 
     key: AttemptKey
@@ -40,7 +40,7 @@ class Settlement(NamedTuple):
 
     @property
     def job_id(self) -> UUID:
-        """The job's id, as the claim brought it: the key has to make one."""
+        """The job's id. This is faster than ``key.job_id``, which builds a new UUID each time."""
         return self.report.job.job_id
 
     @property
@@ -50,7 +50,7 @@ class Settlement(NamedTuple):
         return None if after is None else clock.after(self.report.job.claimed_at, after)
 
     def bare(self) -> Settlement:
-        """Return what is written of it where its history is refused: the end of the job alone."""
+        """Return a copy without attempt row, tags and progress, for when the database refuses those."""
         return self._replace(recorded=False, tags=(), progress=None)
 
 
@@ -58,9 +58,9 @@ def settlement_of(report: Report, *, unroutable_grace: float) -> Settlement:
     """Decide what to write for a report."""
     job, outcome = report.job, report.outcome
     decision = decide(outcome, job, jitter=report.jitter, unroutable_grace=unroutable_grace)
-    never_taken_up = report.started_after is None and report.took is None
-    if job.unroutable_for is not None and never_taken_up and isinstance(outcome, Released):
-        # Nobody has looked for its handler: the time for which there has been none goes on.
+    never_routed = report.started_after is None and report.took is None
+    if job.unroutable_for is not None and never_routed and isinstance(outcome, Released):
+        # The job was released before the worker looked for its handler, so keep ``unroutable_since``.
         decision = decision._replace(unroutable=True)
     recorded = decision.recorded or report.started_after is not None
     return Settlement(job.key, report, decision, recorded, report.tags, report.progress)
@@ -71,7 +71,7 @@ class CompletionResult(Enum):
 
     REFUSED = auto()
     DONE = auto()
-    HAS_CHILDREN = auto()  # done, and it has children to tell
+    HAS_CHILDREN = auto()  # done, and it has children to unblock
 
 
 class _AttemptRow(NamedTuple):
@@ -121,7 +121,7 @@ def trim_attempts(keys: Collection[AttemptKey], *, using: str) -> None:
 
 
 def row_values(group: list[Settlement], at: datetime, using: str) -> dict[str, Any]:
-    """Return what to write to the rows of a group; only their starts and outputs may differ."""
+    """Return the values of one UPDATE for several jobs, which may differ only in start time and output."""
     decision = group[0].decision
     values = ends.decided(decision, at, using) | {
         "output": _output(group[0]),
@@ -129,15 +129,11 @@ def row_values(group: list[Settlement], at: datetime, using: str) -> dict[str, A
         if decision.unroutable
         else None,
     }
-    starts = {
-        settlement.job_id: started for settlement in group if (started := settlement.started_at) is not None
-    }
+    starts = {each.job_id: started for each in group if (started := each.started_at) is not None}
     if starts:
         values["started_at"] = ValueByKey("started_at", starts)
-    if any(settlement.decision.output != decision.output for settlement in group):
-        values["output"] = ValueByKey(
-            "output", {settlement.job_id: _output(settlement) for settlement in group}
-        )
+    if any(each.decision.output != decision.output for each in group):
+        values["output"] = ValueByKey("output", {each.job_id: _output(each) for each in group})
     if group[0].progress is not None:
         values["progress"] = EncodedJSON(group[0].progress)
     return values
@@ -150,7 +146,7 @@ def _output(settlement: Settlement) -> EncodedJSON | None:
 def write_history(
     matched: Sequence[Settlement], worker: str, at: datetime, *, stage: str, using: str
 ) -> None:
-    """Insert the attempts and tags of entries that passed the fence. ``stage`` names the failpoints."""
+    """Insert the attempts and tags of settlements that passed the fence. ``stage`` names the failpoints."""
     rows = [
         _AttemptRow.of(each.job_id, each.key.attempt, worker, each.started_at, each.decision, at)
         for each in matched
@@ -159,15 +155,13 @@ def write_history(
     if rows:
         insert_columns(Attempt, dict(zip(_AttemptRow._fields, zip(*rows, strict=True), strict=True)), using)
     failpoint(f"{stage}: history written")
-    insert_tags(
-        {settlement.job_id: settlement.tags for settlement in matched if settlement.tags}, using=using
-    )
+    insert_tags({each.job_id: each.tags for each in matched if each.tags}, using=using)
     failpoint(f"{stage}: tags written")
     trim(matched, {settlement.key for settlement in matched}, using=using)
 
 
 def trim(settlements: Sequence[Settlement], matched: Collection[AttemptKey], *, using: str) -> None:
-    """Delete the oldest attempts and tags of jobs that have too many. A first attempt never has."""
+    """Delete the oldest attempts and tags of jobs that have too many, which takes more than one attempt."""
     trim_attempts(matched, using=using)
     tagged = (settlement for settlement in settlements if settlement.tags and settlement.key in matched)
     trim_tags([settlement.job_id for settlement in tagged if settlement.key.attempt > 1], using=using)

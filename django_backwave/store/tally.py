@@ -1,4 +1,4 @@
-"""Writes the tally. One writer at a time locks ``LOCK_ROW``, and nobody waits for it."""
+"""Writes the tally, the counts of attempts over time. A writer locks ``LOCK_ROW``, or gives up at once."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,7 +15,7 @@ from django_backwave.store.database.locking import patience, unlocked, writing
 
 LOCK_ROW = UUID(int=1)
 
-#: Seconds to wait for a row that a stranger has locked.
+#: Seconds to wait for a row that somebody else has locked.
 PATIENCE = 0.5
 
 #: The most rows that one roll-up moves, or deletes of one span.
@@ -70,11 +70,11 @@ def roll_up(*, using: str) -> None:
 
 @contextmanager
 def _locked(using: str) -> Iterator[None]:
-    gate = Tally.objects.using(using).filter(pk=LOCK_ROW)
-    if not gate.exists():
-        gate.bulk_create([Tally(id=LOCK_ROW, span=Span.LOCK)], ignore_conflicts=True)
+    lock_row = Tally.objects.using(using).filter(pk=LOCK_ROW)
+    if not lock_row.exists():
+        lock_row.bulk_create([Tally(id=LOCK_ROW, span=Span.LOCK)], ignore_conflicts=True)
     with writing(using), patience(PATIENCE, using):
-        if not unlocked(gate, using=using).values_list("pk"):
+        if not unlocked(lock_row, using=using).values_list("pk"):
             raise TallyLocked
         yield
 

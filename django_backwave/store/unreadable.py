@@ -27,7 +27,7 @@ from django_backwave.store.reactions import react
 
 logger = get_logger("store")
 
-#: How many rows are set aside before a read begins again, and how much of a value a cause repeats.
+#: How many jobs are quarantined before a read is retried, and how many characters of a value a cause quotes.
 SLICE, SHOWN = 100, 100
 
 
@@ -38,10 +38,10 @@ def require(fits: bool) -> None:
 
 
 def past_unreadable[**P, Read](read: Callable[P, Read]) -> Callable[P, Read]:
-    """Decorate a door: if it fails on unreadable jobs, quarantine them and call it again.
+    """Decorate a store function: if it fails on unreadable jobs, quarantine them and call it again.
 
-    It opens its own transaction, if it needs one. Of what it is called with, ``using``, ``now`` and ``dead``,
-    a worker whose process has ended, are for ``set_aside``, too.
+    The function must open its own transaction, if it needs one. Its keyword arguments ``using``, ``now`` and
+    ``dead`` (the name of a worker whose process has ended) are also passed to ``set_aside``.
     """
 
     @wraps(read)

@@ -240,13 +240,13 @@ SABOTAGES = [
     Sabotage(
         "a stale report leaves a trace",
         ("stale",),
-        _replaced(settle, "_unmatched", _notes_what_is_stale(settle._unmatched)),
+        _replaced(settle, "_judge_unwritten", _notes_what_is_stale(settle._judge_unwritten)),
         first=(14, 15),
     ),
     Sabotage(
         "every report is said to be applied",
         ("verdict",),
-        _replaced(settle, "_unmatched", _says_applied),
+        _replaced(settle, "_judge_unwritten", _says_applied),
         first=(7, 10),
     ),
     Sabotage(

@@ -137,7 +137,7 @@ def read(using: str, now: datetime | None = None) -> datetime:
 def virtual(source: Callable[[str], datetime] | None) -> Iterator[None]:
     """Replace the databases' clocks in this process with a function, or restore them with None.
 
-    PostgreSQL's raw statements ignore it, so a test must still pass ``now`` to a worker's doors.
+    PostgreSQL's raw statements ignore it, so a test must still pass ``now`` to a worker's store functions.
     """
     global _virtual_now
     before, _virtual_now = _virtual_now, source
@@ -148,12 +148,12 @@ def virtual(source: Callable[[str], datetime] | None) -> Iterator[None]:
 
 
 def is_virtual() -> bool:
-    """Whether the time is told by a function, and so concerns no worker."""
+    """Whether a test has replaced the databases' clocks with ``virtual``."""
     return _virtual_now is not None
 
 
 def ahead(using: str) -> float:
-    """Return by how many seconds this host's clock is ahead of the database's, by no more than is sure."""
+    """Return the seconds by which this host's clock is surely ahead of the database's; negative: behind."""
     before, there, after_ = _local(), read(using), _local()
     if before > there:
         return (before - there).total_seconds()
@@ -172,12 +172,12 @@ def _local() -> datetime:
 
 
 def after(start: datetime, seconds: float) -> datetime:
-    """Return the instant some seconds after another; of NaN, and of what is out of range, the longest."""
+    """Return the instant some seconds after another. The seconds are clamped as in ``span``."""
     return to_utc(start) + span(seconds)
 
 
 def span(seconds: float) -> timedelta:
-    """Return seconds as a duration; of NaN, and of what is out of range, the longest."""
+    """Return seconds as a duration, clamped to ``LONGEST`` either way. NaN gives the longest."""
     return timedelta(seconds=max(-LONGEST, min(LONGEST, seconds)))
 
 

@@ -1,4 +1,4 @@
-"""Named places between the writes of one transaction, where a test can let the process fail.
+"""Named points between the writes of one transaction, where a test can let the process fail.
 
 Each is a no-op in production. A test that arms one raises there, or kills the process, and then looks whether
 all of the transaction is in the database, or nothing.
@@ -6,7 +6,7 @@ all of the transaction is in the database, or nothing.
 
 from collections.abc import Callable
 
-#: Every place, so that a test can go through all of them.
+#: Every failpoint inside a transaction, so that a test can go through all of them.
 POINTS = (
     "claim: group taken",
     "settle: rows written",
@@ -48,7 +48,7 @@ POINTS = (
     "receive: row written",
 )
 
-#: Places between a commit or a confirm and what must follow it. A death there leaves work to repeat.
+#: Failpoints between a commit or a confirm and what must follow it. A death there leaves work to repeat.
 BETWEEN = (
     "deliver: enqueued",
     "publish: written",
@@ -61,7 +61,7 @@ _armed: dict[str, Callable[[], None]] = {}
 
 
 def failpoint(point: str) -> None:
-    """Do nothing, unless a test has armed this place."""
+    """Do nothing, unless a test has armed this failpoint."""
     if action := _armed.get(point):
         action()
 

@@ -1,6 +1,6 @@
 """Notifications on PostgreSQL: an enqueue wakes idle workers, and the end of a job wakes its waits.
 
-Each is sent with the commit of what it tells, and with a rollback not at all (G1). It only saves time:
+Each is sent when its transaction commits, and not at all after a rollback (G1). It only saves time:
 workers and waiters poll anyway, so one that is left out, lost or late costs a wait, never a job. But while
 the server's queue of notifications is full, a transaction that sends one cannot commit.
 """
@@ -29,7 +29,7 @@ ENDED = "django_backwave_ended"
 #: The payload that names no queue: there is something due somewhere.
 ANYWHERE = ""
 
-#: Seconds between two notifications of one queue by one process, after so many without a pause.
+#: One process may notify a queue ``BURST`` times in a row, and then once every ``SPACING`` seconds.
 SPACING, BURST = 0.025, 10
 
 #: Queues whose notifications are counted at most.
@@ -72,7 +72,7 @@ _throttle = Throttle(clock.monotonic)
 
 
 class NotifyingInstant(Func):
-    """Of a payload and an instant: that instant, with a notification on the way. No round trip more."""
+    """Takes a payload and an instant. Evaluates to the instant and sends NOTIFY, which saves a round trip."""
 
     arity = 2
     output_field = InstantField()
@@ -84,14 +84,14 @@ class NotifyingInstant(Func):
 
 
 def permitted(payload: str, *, using: str) -> bool:
-    """Whether to send a notification now: it is counted."""
+    """Whether to send a notification now. If so, the throttle counts it as sent."""
     if not is_postgres(using) or clock.is_virtual():
         return False
     return enabled() and _throttle.permits(using, payload)
 
 
 def wake(payloads: Iterable[str], *, using: str) -> None:
-    """Send a notification for each of these queues, in the caller's transaction, unless there were enough."""
+    """Send a notification for each of these queues, in the caller's transaction, unless it is throttled."""
     permits = [payload for payload in payloads if permitted(payload, using=using)]
     if permits:
         with connections[using].cursor() as cursor:

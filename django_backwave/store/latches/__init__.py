@@ -1,8 +1,12 @@
 """Jobs that come after others (G14).
 
-``shut`` is the callers' side: enqueue, requeue and run now. ``tell`` opens latches with a parent's outcome,
-and ``sweep`` does what could not be done then. ``rows`` has the queries that they share, and ``pins`` keeps
-the pruner from the parents of an open enqueue.
+A latch is a row for one parent and one child, and the child waits while any of its latches is shut. The
+parent's flag ``Job.latching`` is BLOCKING while children wait for it, and MUST_UNBLOCK from its end until
+their latches are open. A latch is fresh until its parent's flag is known to be set.
+
+``shut`` is the callers' side: enqueue, requeue and run now. ``unblock`` opens latches in the transaction of
+a parent's outcome, and ``sweep`` does what could not be done then. ``rows`` has the queries that they share,
+and ``pins`` keeps the pruner from deleting the parents of an uncommitted child.
 
 Lock order: keys, parents, children, latches. Workers skip whatever is locked, and no enqueue or requeue locks
 a running parent, because its worker must renew it. Whoever opens a latch for a failure holds the parent's

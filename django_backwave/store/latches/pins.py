@@ -30,9 +30,9 @@ def pin(parent_ids: Collection[UUID], *, wait: bool = False, using: str) -> None
 
 
 def wait_for_pruner(states: Mapping[UUID, int], *, using: str) -> None:
-    """Wait for a pruner that had these ended jobs before their latches were written.
+    """Wait for a pruner that locked these ended jobs before their latches were written.
 
-    It waits for nobody itself. Afterwards each job is either gone or pinned.
+    This can't deadlock, because the pruner waits for nobody. Afterwards each job is either gone or pinned.
     """
     connection = connections[using]
     if is_postgres(using):

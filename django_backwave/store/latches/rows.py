@@ -1,4 +1,4 @@
-"""The queries and conditions about latches that all doors share."""
+"""The queries and conditions about latches that the modules of this package share."""
 
 from collections.abc import Callable, Collection, Iterable
 from itertools import batched

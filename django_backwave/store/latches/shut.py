@@ -41,24 +41,25 @@ FEW = 8
 def for_new(children: Sequence[NewJob], *, savepoint: bool, using: str) -> bool:
     """Write the latches of new jobs that share their parents, and return whether the jobs must wait.
 
-    A parent that can't be flagged now gets fresh latches, which a worker's sweep announces to it. Raises
-    InvalidJob for a parent that does not exist, and Moved as ``_lock`` does. The caller must roll back then.
+    A parent that can't be locked now gets fresh latches, and a worker's sweep sets its ``latching`` later.
+    Raises InvalidJob for a parent that does not exist, and Moved as ``_lock`` does. The caller must roll
+    back then.
     """
     first, child_ids = children[0], [child.id for child in children]
     states, key_ids = _read_parents(first.name, first.after, using)
     pending = [id for id, state in states.items() if state in PENDING]
-    armed = _lock_free_parents(pending, PENDING, key_ids, using, savepoint=savepoint)
-    if len(armed) < len(states):
-        return _latch_to_any(first, child_ids, states, armed, using)
+    locked = _lock_free_parents(pending, PENDING, key_ids, using, savepoint=savepoint)
+    if len(locked) < len(states):
+        return _latch_to_any(first, child_ids, states, locked, using)
     # Locked parents can neither end nor be pruned.
     if len(states) * len(children) <= FEW:
         pairs = product(states, child_ids)
         latches = [
             {"parent_id": id, "child_id": child, "if_failed": str(first.if_failed)} for id, child in pairs
         ]
-        _flag_some(list(armed), latches, using=using)
+        _flag_some(list(locked), latches, using=using)
     else:
-        _flag(armed, using)
+        _flag(locked, using)
         engine(using).insert_latches(
             [(id, None, None) for id in states], child_ids, str(first.if_failed), using
         )
@@ -67,18 +68,18 @@ def for_new(children: Sequence[NewJob], *, savepoint: bool, using: str) -> bool:
 
 
 def _latch_to_any(
-    first: NewJob, child_ids: Sequence[UUID], states: dict[UUID, int], armed: Collection[UUID], using: str
+    first: NewJob, child_ids: Sequence[UUID], states: dict[UUID, int], locked: Collection[UUID], using: str
 ) -> bool:
     """Do what ``for_new`` does where some parents run, have ended, or are locked by somebody else."""
-    _flag(armed, using)
+    _flag(locked, using)
     if first.if_failed == IfFailed.RUN_ANYWAY:
         states |= _still_failed([id for id, state in states.items() if state in REQUEUEABLE], using)
     parents = [
-        (id, state, None) if opens(first.if_failed, state) else (id, None, id not in armed or None)
+        (id, state, None) if opens(first.if_failed, state) else (id, None, id not in locked or None)
         for id, state in states.items()
     ]
     engine(using).insert_latches(parents, child_ids, str(first.if_failed), using)
-    pins.pin(states.keys() - armed, using=using)
+    pins.pin(states.keys() - locked, using=using)
     failpoint("enqueue: latches written")
     # A parent that has succeeded since it was read may have met the pruner before it was pinned.
     fresh = {id for id, _, is_fresh in parents if is_fresh}
@@ -134,7 +135,7 @@ def _flag(ids: Collection[UUID], using: str) -> None:
 
 @compiled.once
 def _flag_some(ids: Collection[UUID], latches: list[dict[str, Any]], *, using: str) -> Statement:
-    """Flag locked jobs as parents, and insert some latches along with that."""
+    """Set ``latching`` of locked jobs to BLOCKING, and insert some latches along with that."""
     flag = updating(rows.jobs(ids, using).filter(latching=None), latching=BLOCKING)
     return flag.along_with(inserting([Latch(**each) for each in latches], using=using), using=using)
 
@@ -142,7 +143,7 @@ def _flag_some(ids: Collection[UUID], latches: list[dict[str, Any]], *, using: s
 def _still_failed(ids: Collection[UUID], using: str) -> dict[UUID, int]:
     """Lock parents whose failure is to open a latch, so that their requeue waits and then sees that latch.
 
-    Return their states. One that somebody else holds may be on its way back, and counts as READY.
+    Return their states. One that somebody else has locked counts as READY, because that may be a requeue.
     """
     mine = _lock_free_parents(ids, REQUEUEABLE, _read(ids, using)[1], using)
     return dict.fromkeys(rows.states(set(ids) - mine.keys(), using), READY) | mine
@@ -237,7 +238,7 @@ def for_requeued(job_ids: Collection[UUID], *, using: str) -> None:
 
 
 def let_go(parent_ids: Collection[UUID], *, using: str) -> list[UUID]:
-    """Return the children that wait to run, and that a failure of one of these jobs no longer holds."""
+    """Return the children that have not started, and whose latch a failure of one of these jobs opened."""
     latches = _opened_by_failure(parent_ids, using).alias(state=rows.column_of("child_id"))
     return sorted(set(latches.filter(state__in=PENDING).values_list("child_id", flat=True)))
 

@@ -1,7 +1,7 @@
-"""Tells the children that no outcome's transaction has told.
+"""Unblocks the children that were not unblocked in the transaction that ended their parent.
 
-A job that has ended with its flag still up is a debt. That covers cancels, expiry, lapsed leases, locked
-children, thousands of children, and workers of a release without latches.
+Such a parent has ended with ``latching`` still set. That happens after a cancel, an expiry or a lapsed lease,
+if a child was locked, if there are thousands of children, and with workers of a release without latches.
 """
 
 from collections.abc import Collection
@@ -32,12 +32,12 @@ class _Pager:
 
     def __init__(self, size: int) -> None:
         self._size = size
-        self.past: Any = None
+        self.last_id: Any = None
 
     def next(self, found: QuerySet[Any], column: str) -> dict[Any, Any]:
-        rest = found if self.past is None else found.filter(pk__gt=self.past)
+        rest = found if self.last_id is None else found.filter(pk__gt=self.last_id)
         page = dict(rest.order_by("pk").values_list("pk", column)[: self._size])
-        self.past = list(page)[-1] if len(page) == self._size else None
+        self.last_id = list(page)[-1] if len(page) == self._size else None
         return page
 
 
@@ -50,19 +50,20 @@ class Sweeper:
             _Pager(rows.BATCH),
             _Pager(unblock.SLICE),
         )
-        self._again = False  # this round over the debts has left work, or made some
-        self._in_a_hurry = False
+        # This pass over the MUST_UNBLOCK jobs left latches shut, or cancelled children that may be parents.
+        self._again = False
+        self._in_a_hurry = False  # unblocking has a backlog, so the search for unmarked parents waits
 
     @past_unreadable
     def sweep(self, *, using: str, now: datetime | None = None) -> Swept:
-        """Announce a slice of fresh latches, or pay a slice of debts, or both."""
+        """Flag the parents of a slice of fresh latches, or unblock a slice of children, or both."""
         jobs, unblocked = Job.objects.using(using), unblock.Unblocked()
-        if self._to_unblock.past is None:
+        if self._to_unblock.last_id is None:
             fresh = Latch.objects.using(using).filter(fresh__in=[True])  # a bare boolean finds no index
             fresh = fresh.only("parent_id").readable()
             unblocked = announce(self._fresh.next(fresh, "parent_id"), using=using, now=now)
             self._again |= bool(unblocked.latches)
-            if self._fresh.past is not None:
+            if self._fresh.last_id is not None:
                 return Swept(unblocked=bool(unblocked.latches), more=True)
         if not self._in_a_hurry:
             _find_unmarked(self._blocking.next(jobs.filter(latching=BLOCKING), "state"), using)
@@ -70,8 +71,8 @@ class Sweeper:
             self._to_unblock.next(jobs.filter(latching=MUST_UNBLOCK), "latching"), using=using, now=now
         )
         self._again |= done.latches >= unblock.SLICE or bool(done.cancelled)
-        self._in_a_hurry = self._again or self._to_unblock.past is not None
-        self._again &= self._to_unblock.past is not None
+        self._in_a_hurry = self._again or self._to_unblock.last_id is not None
+        self._again &= self._to_unblock.last_id is not None
         return Swept(unblocked=bool(unblocked.latches or done.latches), more=self._in_a_hurry)
 
 
@@ -94,7 +95,7 @@ def announce(fresh: dict[int, UUID], *, using: str, now: datetime | None = None)
 
 
 def unblock_some(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) -> unblock.Unblocked:
-    """Tell a slice of the children of these debts."""
+    """Unblock a slice of the children of these ended jobs. Jobs that somebody has locked are skipped."""
     if not job_ids:
         return unblock.Unblocked()
     with writing(using):
@@ -102,7 +103,7 @@ def unblock_some(job_ids: Collection[UUID], *, using: str, now: datetime | None 
 
 
 def _find_unmarked(blocking: dict[UUID, int], using: str) -> None:
-    """Mark the debts of a release that ends jobs without looking at their flag."""
+    """Set MUST_UNBLOCK on parents that a release without latches has ended, and so left BLOCKING."""
     flags = unblock.flags({pk: state for pk, state in blocking.items() if state in TERMINAL}, using)
     if unmarked := [pk for pk, flag in flags.items() if flag != BLOCKING]:
         with writing(using):

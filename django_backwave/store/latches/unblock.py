@@ -1,7 +1,8 @@
-"""Tells children of their parents' ends, in the open transaction, which must be READ COMMITTED.
+"""Unblocks the children of jobs that have ended, in the open transaction, which must be READ COMMITTED.
 
-Whoever opens a latch holds its child's lock, and looks for shut ones after that. So of two last parents the
-second sees the first one's latch open. If it gets no lock it opens nothing, and stays in debt.
+Whoever opens a latch locks its child first, and then looks for the child's other shut latches. So if the last
+two parents end at once, the second sees the first one's latch open. If somebody else has locked the child,
+the latch stays shut and the parent stays MUST_UNBLOCK, for the sweep.
 """
 
 from collections import defaultdict
@@ -40,9 +41,10 @@ class Unblocked(NamedTuple):
 def unblock_children(
     job_ids: Collection[UUID], *, succeeded: Collection[UUID] = (), using: str, now: datetime | None = None
 ) -> Unblocked:
-    """Pay the debts of those locked jobs that have any, as far as one slice goes.
+    """Open up to a slice of the latches of these locked jobs, and make their children READY or cancel them.
 
-    ``succeeded``: further jobs, whose state need not be read.
+    Of ``job_ids`` only those count that are MUST_UNBLOCK. ``succeeded``: further jobs, which the caller knows
+    to have succeeded, so that their state need not be read.
     """
     states = dict(_to_unblock(list(job_ids), using=using)) | dict.fromkeys(succeeded, SUCCEEDED)
     if not states:
@@ -72,7 +74,7 @@ def _lowering(ids: Collection[UUID], flag: int | None, using: str) -> Statement:
 def flags(states: Mapping[UUID, int], using: str) -> dict[UUID, int | None]:
     """Return the ``latching`` that parents in these states should have.
 
-    A failed parent stays armed while children wait for it, so a requeue need not look at them.
+    A failed parent stays BLOCKING while children wait for it, so a requeue need not look at them.
     """
     return {
         pk: MUST_UNBLOCK if has_due else BLOCKING if has_shut else None
@@ -91,10 +93,11 @@ def _shut_latches(ids: Collection[UUID], if_failed: Collection[str], *, using: s
 def open_latches(
     states: Mapping[UUID, int], *, gone: bool = False, using: str, now: datetime | None
 ) -> Unblocked:
-    """Open a slice of the latches that parents in these states concern, and free or cancel the children.
+    """Open a slice of the latches whose ``if_failed`` reacts to the parent's state; free or cancel children.
 
-    Parents that are ``gone`` concern all their latches. If the slice has all, those that succeeded are out of
-    debt: a latch that is written from now on is fresh, and makes a new debt.
+    For parents that are ``gone``, ``if_failed`` does not matter. If no latch is left out, this clears
+    ``latching`` of the parents that succeeded. A latch that is written later is fresh, so the sweep sets the
+    flag again.
     """
     groups = grouped(states.items()).items()
     due = [{"ids": ids, "if_failed": None if gone else concerned(state)} for state, ids in groups]
@@ -131,7 +134,7 @@ class _Due(NamedTuple):
 
 
 def _with_locked_children(due: list[dict[str, Any]], using: str) -> tuple[set[_Due], bool]:
-    """Lock a slice of the latches' children; return their latches, and whether there are no others.
+    """Lock a slice of the latches' children; return their latches, and whether no latch was left out.
 
     Children that no longer wait count too: their latches must open, or they would hide the others.
     """
@@ -139,7 +142,7 @@ def _with_locked_children(due: list[dict[str, Any]], using: str) -> tuple[set[_D
     for start in range(0, LOOKS * SLICE, SLICE):
         page = list(map(_Due._make, _page(due, start=start, size=SLICE, using=using)))
         children = {each.child_id for each in page}
-        # A child that neither locks nor exists was pruned by a release that knows no latches.
+        # A child that we could not lock is held by somebody else, or was pruned by a release without latches.
         held = rows.states(children - rows.lock_free(children, using).keys(), using)
         mine |= {each for each in page if each.child_id not in held}
         if len(page) < SLICE or len(mine) >= SLICE:

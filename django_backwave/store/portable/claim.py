@@ -1,4 +1,4 @@
-"""Claims jobs: picks rows, then takes them with a guarded UPDATE, which is safe even without row locks."""
+"""Claims jobs: picks rows, then leases them with a guarded UPDATE, which is safe even without row locks."""
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
@@ -29,7 +29,11 @@ from django_backwave.store.unreadable import require
 
 
 def claim(request: ClaimRequest, *, worker: str, using: str, now: datetime | None) -> ClaimResult:
-    """Claim the ordered jobs, and cancel the expired ones among them."""
+    """Pick the first due jobs, and lease them to the worker.
+
+    Expired jobs are cancelled instead. A job with a ``lane`` is under a limit, and becomes WAITING there. Of
+    the jobs that can't be prefetched, only as many are leased as the worker has free slots.
+    """
     with writing(using):
         at = clock.read(using, now)
         picked = _pick(request, at, using)
@@ -41,16 +45,16 @@ def claim(request: ClaimRequest, *, worker: str, using: str, now: datetime | Non
         if moved_to_lanes:
             ready_jobs(using).filter(pk__in=moved_to_lanes).update(state=WAITING)
         to_run = [pick for pick in in_time if pick.job.lane is None]
-        soon = [pick.job.job_id for pick in to_run if not pick.may_prefetch]
-        skipped = set(soon[request.slots :])
+        need_slot = [pick.job.job_id for pick in to_run if not pick.may_prefetch]
+        skipped = set(need_slot[request.slots :])
         wanted = [pick for pick in to_run if pick.job.job_id not in skipped]
-        gone = cancel_expired(expired, at=at, using=using)
+        cancelled = cancel_expired(expired, at=at, using=using)
         jobs = lease_jobs(ready_jobs(using), wanted, worker=worker, lease=request.lease, at=at, using=using)
-        return ClaimResult(jobs, gone, len(skipped), moved_to_lanes=tuple(moved_to_lanes.values()))
+        return ClaimResult(jobs, cancelled, len(skipped), moved_to_lanes=tuple(moved_to_lanes.values()))
 
 
 class Pick(NamedTuple):
-    """A job that a claim may take, as it was read: its attempt has not begun."""
+    """A job that a claim has read but not leased yet, so ``job.attempt`` is still the previous number."""
 
     job: Claimed
     expires_at: datetime | None
@@ -66,20 +70,21 @@ class Pick(NamedTuple):
 
     @property
     def may_prefetch(self) -> bool:
-        """Whether it may be claimed ahead of a free slot, as ``Claimed.may_prefetch`` has it."""
+        """Whether it may be claimed before a slot is free. ``Claimed`` gives the reasons."""
         return may_prefetch(self.job.failures, self.job.max_attempts, self.expires_at)
 
 
 def may_prefetch(failures: int, max_attempts: int, expires_at: datetime | None) -> bool:
-    """Whether a job with these numbers may be claimed ahead of a free slot."""
+    """Whether a job with these numbers may be claimed before a slot is free."""
     return failures == 0 and max_attempts > 1 and expires_at is None
 
 
 def _pick(request: ClaimRequest, at: datetime, using: str) -> list[Pick]:
     picked: dict[UUID, Pick] = {}
     skip_names = request.windows.names if request.windows else ()
-    for queue, priority, part in _ranges(request, using):
-        rows = _lock_due(queue, priority, at, part, skip_names, room=request.limit - len(picked), using=using)
+    for queue, priority, index_range in _ranges(request, using):
+        room = request.limit - len(picked)
+        rows = _lock_due(queue, priority, at, index_range, skip_names, room=room, using=using)
         picked |= {pick.job.job_id: pick for pick in (Pick.of(row, at) for row in rows)}
         if len(picked) == request.limit:
             break
@@ -87,12 +92,12 @@ def _pick(request: ClaimRequest, at: datetime, using: str) -> list[Pick]:
 
 
 def _ranges(request: ClaimRequest, using: str) -> Iterator[tuple[str, int, IndexRange]]:
-    """Yield where to look: each priority of each queue, in smaller parts while names are paused."""
+    """Yield where to search: each priority of each queue, or only its window while names are paused."""
     windows = request.windows
     for queue in request.queues:
         for priority in windows.by_priority if windows else priorities(queue, using):
-            for part in windows.parts(priority) if windows else [{}]:
-                yield queue, priority, part
+            for index_range in windows.index_ranges(priority) if windows else [{}]:
+                yield queue, priority, index_range
 
 
 @compiled.once
@@ -100,21 +105,25 @@ def _lock_due(
     queue: str,
     priority: int,
     at: datetime,
-    part: IndexRange,
+    index_range: IndexRange,
     skip_names: Collection[str],
     *,
     room: int,
     using: str,
 ) -> Statement:
     due = ready_jobs(using).filter(queue=queue, priority=priority, due_at__lte=at, attempt__lt=LAST_ATTEMPT)
-    first = due.filter(**part).exclude(name__in=skip_names).order_by(by_instant("due_at"), "pk")[:room]
+    wanted = due.filter(**index_range).exclude(name__in=skip_names)
+    first = wanted.order_by(by_instant("due_at"), "pk")[:room]
     return selecting(unlocked(first, using=using).values_list(*SELECTED))
 
 
 def lease_jobs(
-    among: QuerySet[Job], picked: Iterable[Pick], *, worker: str, lease: float, at: datetime, using: str
+    claimable: QuerySet[Job], picked: Iterable[Pick], *, worker: str, lease: float, at: datetime, using: str
 ) -> list[Claimed]:
-    """Take the jobs picked, except for those that somebody else took where they could not be locked."""
+    """Start the next attempt and the lease of each picked job that is still ``claimable``, and return those.
+
+    Without row locks, another worker may have claimed some since they were picked.
+    """
     groups: defaultdict[tuple[int, float], list[Pick]] = defaultdict(list)
     for pick in picked:
         own = pick.job.lease_seconds
@@ -122,7 +131,7 @@ def lease_jobs(
     claimed = []
     for (attempt, seconds), picks in groups.items():
         ids = [pick.job.job_id for pick in picks]
-        changed = among.filter(pk__in=ids, attempt=attempt).update(
+        changed = claimable.filter(pk__in=ids, attempt=attempt).update(
             attempt=attempt + 1,
             worker=worker,
             started_at=None,
@@ -147,5 +156,5 @@ SELECTED = [Job.as_stored(name) if name in JSON_COLUMNS else name for name in _C
 
 @cache
 def _fit(*kinds: type) -> bool:
-    """Whether these are types of the columns read. Almost all rows have the same, so the answer is kept."""
+    """Whether a row's values have the types of ``_COLUMNS``. Cached, because almost all rows are alike."""
     return all(map(issubclass, kinds, (stored_type(Job._meta.get_field(name)) for name in _COLUMNS)))

@@ -18,7 +18,7 @@ def complete(settlement: Settlement, *, worker: str, using: str, now: datetime |
     leases, at = _guarded(settlement, worker, using, now), clock.read(using, now)
     values, completion = row_values([settlement], at, using), CompletionResult.DONE
     with by_primary_key(using):
-        if not leases.filter(latching=None).update(**values):  # so a job without children pays nothing
+        if not leases.filter(latching=None).update(**values):  # one UPDATE does for a job without children
             if not leases.update(**values):
                 return CompletionResult.REFUSED
             completion = CompletionResult.HAS_CHILDREN
@@ -30,7 +30,7 @@ def complete(settlement: Settlement, *, worker: str, using: str, now: datetime |
 def _guarded(settlement: Settlement, worker: str, using: str, now: datetime | None) -> LeaseQuerySet:
     leases: LeaseQuerySet = Lease.objects.using(using).of([settlement.job_id])
     if connections[using].vendor == "sqlite":
-        # Since the check at the beginning nobody could write, so a lease that ran out is still ours.
+        # Nobody could write since the transaction checked the fence, so even a lapsed lease is still ours.
         return leases.held_by(worker, settlement.key.attempt)
     # MySQL's clock stops at the start of a statement, so wait for the lock in a separate one.
     list(waiting(leases, using=using).values_list("pk"))

@@ -22,7 +22,7 @@ def insert(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
 
 
 def insert_latches(parents: Sequence[NewLatch], children: Sequence[UUID], if_failed: str, using: str) -> None:
-    """Insert a latch for each pair of a parent and a child. Ids rise as parents come."""
+    """Insert a latch for each pair of a parent and a child. A child's latch ids follow ``parents``."""
     rows = [(child, if_failed, *parent) for child in children for parent in parents]
     names = ("child_id", "if_failed", "parent_id", "ended_as", "fresh")
     insert_columns(Latch, dict(zip(names, zip(*rows, strict=True), strict=True)), using)

@@ -45,7 +45,7 @@ def renew(
                 _renew_rows, held, ends=ends, progress=text, worker=worker, using=using, now=now
             )
             count = renewing(keys)
-            if 0 < count < len(keys):  # which ones it does not say: ask one by one, it renews as much again
+            if 0 < count < len(keys):  # the count does not say which, so repeat it for each: that is harmless
                 keys = [key for key in keys if renewing([key])]
             if count:
                 renewals |= {key: found[key][1] is not None for key in keys}

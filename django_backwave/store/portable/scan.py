@@ -28,7 +28,7 @@ def _earliest(queue: str, using: str) -> datetime | None:
 
 
 def _first(queue: str, priority: int, using: str) -> list[datetime]:
-    """Return when the first job of a queue and a priority comes due; nothing if the last is gone by now."""
+    """Return the earliest due time of a queue and a priority, in a list that is empty if no job is left."""
     track = ready_jobs(using).filter(queue=queue, priority=priority).order_by(by_instant("due_at"))
     first = list(track.values_list("due_at", flat=True)[:1])
     require(None not in first)

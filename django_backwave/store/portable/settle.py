@@ -28,19 +28,19 @@ def settle(
     using: str,
     now: datetime | None,
 ) -> dict[AttemptKey, Verdict]:
-    """Write the entries that pass the fence, and return their verdicts; jobs with children only if asked."""
+    """Write the settlements that pass the fence, and return a verdict for those only.
+
+    It skips locked rows, and jobs that have children unless ``with_parents`` is set.
+    """
     write = partial(
         _write_groups, settlements, with_parents=with_parents, worker=worker, using=using, now=now
     )
     try:
         matched = write(group_key=_same_values)
     except _TornGroup:
-        matched = write(group_key=lambda settlement: settlement.key)  # one row each: the count is the verdict
+        matched = write(group_key=lambda each: each.key)  # that was rolled back: send one UPDATE for each job
     cancelled = JobState.CANCELLED
-    return {
-        settlement.key: Verdict.CANCELLED if settlement.decision.state is cancelled else Verdict.APPLIED
-        for settlement in matched
-    }
+    return {s.key: Verdict.CANCELLED if s.decision.state is cancelled else Verdict.APPLIED for s in matched}
 
 
 class _TornGroup(Exception):
@@ -75,7 +75,7 @@ def _write_groups(
 
 
 def _lock_free(settlements: Sequence[Settlement], with_parents: bool, using: str) -> list[Settlement]:
-    """Lock the rows that nobody else has locked, and return their entries as a cancel changes them."""
+    """Lock the rows that nobody else has locked, and return their settlements, with any cancel applied."""
     leases = Lease.objects.using(using).of([settlement.job_id for settlement in settlements]).order_by("pk")
     rows = unlocked(leases, using=using).values_list("pk", "cancel_requested_at", "latching")
     cancels = {pk: asked for pk, asked, latching in rows if with_parents or latching is None}
@@ -87,6 +87,7 @@ def _lock_free(settlements: Sequence[Settlement], with_parents: bool, using: str
 
 
 def _same_values(settlement: Settlement) -> Hashable:
+    """Return a key that is equal for settlements that can share one UPDATE of the jobs' rows."""
     output = settlement.decision.output if len(settlement.decision.output or "") > SHORT_OUTPUT else None
     decision = settlement.decision._replace(outcome=AttemptOutcome.SUCCEEDED, error=None, output=output)
     return (settlement.key.attempt, settlement.progress, decision)

@@ -32,7 +32,7 @@ def instants(values: Iterable[datetime | None]) -> str:
     texts: list[str] = []
     last, text = None, "NULL"
     for value in values:
-        if value != last:  # what belongs together mostly has one instant
+        if value != last:  # neighbours often have the same instant, so format it once
             last, text = value, "NULL" if value is None else f'"{value.isoformat()}"'
         texts.append(text)
     return "{" + ",".join(texts) + "}"
@@ -45,7 +45,7 @@ def texts(values: Iterable[str | None]) -> str:
 
 def _array[T](values: list[T | None], element: Callable[[T], str]) -> str:
     first = values[0] if values else None
-    # As most columns of most batches. Zeros may differ in their signs.
+    # Most columns hold one value throughout, so format it once. Not so for zero, because 0.0 equals -0.0.
     if first != 0 and values.count(first) == len(values):
         return "{" + ",".join(["NULL" if first is None else element(first)] * len(values)) + "}"
     return "{" + ",".join(["NULL" if value is None else element(value) for value in values]) + "}"

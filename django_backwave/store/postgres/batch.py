@@ -1,6 +1,6 @@
 """PostgreSQL: claim and settle as one statement each, and both together as one.
 
-A claim takes its rows with SKIP LOCKED and begins their leases; a settle finds the rows that the fence lets
+A claim locks its rows with SKIP LOCKED and begins their leases; a settle finds the rows that the fence lets
 through, locks them, and writes job, history and tags. One statement is one transaction and one round trip;
 a worker under load settles one batch and claims the next in the same.
 """
@@ -29,7 +29,7 @@ def settle_and_claim(
     using: str,
     now: datetime | None,
 ) -> tuple[dict[AttemptKey, Verdict], ClaimResult]:
-    """Write the entries that the fence lets through, and claim what is ordered, in one statement."""
+    """Write the settlements that pass the fence, and claim the requested jobs, in one statement."""
     parts = [settle_part(settlements, using, now, with_parents=with_parents)] if settlements else []
     parts += [claim_part(request, using, now)] if request else []
     sql = "WITH RECURSIVE " + ", ".join(part.tables for part in parts)
@@ -38,7 +38,7 @@ def settle_and_claim(
     for part in parts:
         values |= part.values
     what = "_and_".join(part.what for part in parts)
-    verdicts, result = _answer(plans.fetch(what, sql, values, using=using), settlements)
+    verdicts, result = _read_rows(plans.fetch(what, sql, values, using=using), settlements)
     trim(settlements, verdicts, using=using)
     return verdicts, result
 
@@ -62,9 +62,14 @@ def settle(
     )[0]
 
 
-def _answer(
+def _read_rows(
     rows: list[tuple[Any, ...]], settlements: Sequence[Settlement]
 ) -> tuple[dict[AttemptKey, Verdict], ClaimResult]:
+    """Read the statement's rows. A job's row starts with whether it has expired, its id and its name.
+
+    A row without an id is a ``summary``: the settle's has the text for ``_verdicts``, and the claim's has the
+    number of skipped jobs.
+    """
     jobs: list[Claimed] = []
     expired: list[ExpiredJob] = []
     moved_to_lanes: list[tuple[str, str]] = []
@@ -84,8 +89,8 @@ def _answer(
 
 
 def _verdicts(settled: str, settlements: Sequence[Settlement]) -> dict[AttemptKey, Verdict]:
-    """Read which entries the fence let through: their places, counted from 1, negative if cancelled."""
+    """Read the positions in the batch of the written settlements: counted from 1, negative if cancelled."""
     return {
-        settlements[abs(place) - 1].key: Verdict.APPLIED if place > 0 else Verdict.CANCELLED
-        for place in map(int, settled.split())
+        settlements[abs(position) - 1].key: Verdict.APPLIED if position > 0 else Verdict.CANCELLED
+        for position in map(int, settled.split())
     }

@@ -1,4 +1,4 @@
-"""The SQL of a claim: it takes rows with SKIP LOCKED and starts their leases."""
+"""The SQL of a claim: it locks rows with SKIP LOCKED and starts their leases."""
 
 from datetime import UTC, datetime
 from functools import cache
@@ -20,10 +20,10 @@ from django_backwave.store.postgres.parts import Part, summary
 
 
 def claim_part(request: ClaimRequest, using: str, now: datetime | None) -> Part:
-    """Return the part of a statement that claims the ordered jobs."""
+    """Return the part of a statement that claims the requested jobs."""
     values: dict[str, Any] = {
         "queue": request.queue,
-        # Not in the text, of which the driver keeps what it has parsed: a worker asks for any number of jobs.
+        # A parameter, because it varies from claim to claim and the driver caches each text that it parses.
         "limit": request.limit,
         "lease": request.lease,
         "slots": request.slots,
@@ -88,8 +88,8 @@ _LEVELS_OF_MANY = f"""level AS MATERIALIZED (
         )"""
 
 
-#: How far earlier claims have come. Behind an old snapshot the entries of what they took are still in the
-#: index, and each claim would walk over all of them again.
+#: Joins the request's ``start_after``, which the SQL calls ``past``. While an old snapshot is open, jobs that
+#: were claimed long ago stay in the index, and without this hint each claim would walk over all of them.
 _PAST = """ LEFT JOIN unnest(%(past_priorities)s::smallint[], %(past_at)s::timestamptz[],
                              %(past_ids)s::uuid[]) AS past(priority, due_at, id)
                     ON past.priority = level.priority{and_queue}"""
@@ -100,8 +100,8 @@ _BEYOND = """
                                            COALESCE(past.id, '00000000-0000-0000-0000-000000000000'))"""
 
 
-#: Which jobs may be claimed ahead of a free slot, as ``Claimed.may_prefetch`` has it.
-_MAY_WAIT = "j.failures = 0 AND j.max_attempts > 1 AND j.expires_at IS NULL"
+#: The jobs that may be claimed before a slot is free: ``Claimed.may_prefetch`` in SQL.
+_PREFETCH = "j.failures = 0 AND j.max_attempts > 1 AND j.expires_at IS NULL"
 
 
 @cache
@@ -116,6 +116,12 @@ def _claim_sql(
     prefetches: bool,
     notifies: bool,
 ) -> str:
+    # ``level`` has the priorities to search, ``pick`` locks the first due jobs, and ``claimed`` updates them.
+    # The SQL's flags of a job:
+    #   late      it has expired, and becomes CANCELLED
+    #   lined     it is under a limit, and becomes WAITING in its lane
+    #   unrun     late or lined, so it gets no lease
+    #   may_wait  it may be prefetched
     # MATERIALIZED: else the planner may run the LIMIT again and claim too many. There is no sort above the
     # LATERAL: it would lock `limit` rows of every priority and hide them from other workers.
     levels = _WINDOWS if windowed else (_LEVELS_OF_MANY if many else _LEVELS).format(table=table)
@@ -125,7 +131,7 @@ def _claim_sql(
     return f"""{levels}, pick AS MATERIALIZED (
             SELECT due.id, due.late, due.late OR due.lined AS unrun, due.may_wait
               FROM level{behind} CROSS JOIN LATERAL (
-                SELECT j.id, COALESCE(j.expires_at <= {statement}, false) AS late, {_MAY_WAIT} AS may_wait,
+                SELECT j.id, COALESCE(j.expires_at <= {statement}, false) AS late, {_PREFETCH} AS may_wait,
                        j.lane IS NOT NULL AS lined
                   FROM {table} j
                  WHERE j.state = {READY} AND j.queue = {queue} AND j.priority = level.priority
@@ -157,11 +163,11 @@ def returned(moment: str) -> str:
                ({fields.readable("j.enqueued_at")}) AT TIME ZONE 'UTC',
                {moment} AT TIME ZONE 'UTC',
                extract(epoch FROM {moment} - {fields.readable("j.unroutable_since")})::float8,
-               {_MAY_WAIT}"""
+               {_PREFETCH}"""
 
 
 class Aware(dict["datetime", "datetime"]):
-    """Instants by what the statement says of them: those of a batch are the same few, over and over."""
+    """Maps the statement's naive UTC datetimes to aware ones. A cache, because a batch repeats a few."""
 
     def __missing__(self, at: datetime) -> datetime:
         aware = self[at] = at.replace(tzinfo=UTC)
@@ -186,7 +192,8 @@ def claimed_of(row: tuple[Any, ...], aware: Aware) -> Claimed:
     )
 
 
-#: Of those that may not wait only as many as there are free slots; the locks on the others end at once.
+#: Keeps only as many jobs that can't be prefetched as there are free slots. The rest stay READY, and their
+#: locks end with the transaction.
 _CHOSEN = """, chosen AS (
             SELECT id, late, unrun FROM (
                 SELECT id, late, unrun, may_wait, count(*) FILTER (WHERE NOT (unrun OR may_wait))
@@ -196,7 +203,7 @@ _CHOSEN = """, chosen AS (
         )"""
 
 
-#: While names are paused: the windows, in place of the priorities that are found step by step.
+#: While names are paused: ``level`` lists the request's windows, and replaces ``_LEVELS``.
 _WINDOWS = """level(priority, after_at, after_id, end_at, end_id) AS (
             SELECT * FROM unnest(%(priorities)s::smallint[],
                                  %(after_at)s::timestamptz[], %(after_id)s::uuid[],
@@ -214,7 +221,7 @@ _IN_WINDOW = """
 
 
 def _window_values(windows: Windows) -> dict[str, Any]:
-    """Return the parameters of a claim that looks past paused names."""
+    """Return the parameters of a claim that skips paused names, which the SQL calls ``without``."""
     after = [window.after for window in windows.by_priority.values()]
     end = [window.end for window in windows.by_priority.values()]
     return {

@@ -14,7 +14,7 @@ from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.settlements import CompletionResult, Settlement, trim
 from django_backwave.store.tags import insert_tags
 
-#: Milliseconds that the fenced UPDATE waits for a stranger's lock on the job's row.
+#: Milliseconds that the fenced UPDATE waits for somebody else's lock on the job's row.
 LOCK_WAIT = 10_000
 
 

@@ -46,7 +46,10 @@ def insert(jobs: Sequence[NewJob], at: datetime, using: str) -> None:
 
 
 def insert_latches(parents: Sequence[NewLatch], children: Sequence[UUID], if_failed: str, using: str) -> None:
-    """Insert a latch for each pair of a parent and a child, with one statement. Ids rise as parents come."""
+    """Insert a latch for each pair of a parent and a child, with one statement.
+
+    The latches' ids follow the position in ``parents``, which the SQL calls ``place``.
+    """
     ids, ends, fresh = zip(*parents, strict=True)
     sql = f"""
         INSERT INTO {connections[using].ops.quote_name(Latch._meta.db_table)}

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django_backwave.core.work import CLAIMED
 from django_backwave.models import Job
 from django_backwave.store.postgres import arrays
 
-if TYPE_CHECKING:
-    pass
-
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A part of a statement: a word for it, its common table expressions, a select, and the parameters."""
+    """A part of a statement: its label, its common table expressions, a select, and the parameters."""
 
     what: str
     tables: str

@@ -56,8 +56,8 @@ class _Statement(NamedTuple):
 def fetch(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> list[tuple[Any, ...]]:
     """Run a statement of ours and return its rows, by a kept plan where that is possible.
 
-    ``what``: a word for it, by which it is known in ``pg_stat_activity`` and ``pg_prepared_statements``. Its
-    failure leaves a transaction usable, unless it is the first statement of a worker's own.
+    ``what``: its label in ``pg_stat_activity`` and ``pg_prepared_statements``. If it fails, an open
+    transaction stays usable, unless this was that transaction's first statement on a worker's connection.
     """
     connection = connections[using]
     # Outside a transaction a statement is atomic by itself, and the first one has nothing to lose.

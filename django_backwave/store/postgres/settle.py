@@ -20,7 +20,7 @@ from django_backwave.store.settlements import Settlement
 def settle_part(
     settlements: Sequence[Settlement], using: str, now: datetime | None, *, with_parents: bool
 ) -> Part:
-    """Return the part of a statement that writes these; jobs with children only if ``with_parents``."""
+    """Return the part of a statement that settles. It skips jobs with children unless ``with_parents``."""
     quote = connections[using].ops.quote_name
     tagged = [settlement for settlement in settlements if settlement.tags]
     tables = _settle_sql(
@@ -39,14 +39,14 @@ def settle_part(
         "cancelled": AttemptOutcome.CANCELLED.value,
         **ends.PARAMETERS,
     }
-    place = f"CASE WHEN cancelled OR state = {CANCELLED} THEN -place ELSE place END"
-    places = f"string_agg(CAST({place} AS text), ' ')"
-    select = summary(using, text=places) + " FROM mine"
+    position = f"CASE WHEN cancelled OR state = {CANCELLED} THEN -place ELSE place END"
+    positions = f"string_agg(CAST({position} AS text), ' ')"
+    select = summary(using, text=positions) + " FROM mine"
     return Part("settle", tables, select, values)
 
 
 def _reported(column: str, kind: str, row: str = "m") -> str:
-    """Return SQL for a value of a row's variant. The SQL calls the variant's number ``word``."""
+    """Return SQL that looks up a row's value in an array with one element per variant: see ``_arrays``."""
     return f"(%({column})s::{kind}[])[{row}.word]"
 
 
@@ -64,8 +64,10 @@ def _settle_sql(
     notifies: bool,
     with_parents: bool,
 ) -> str:
+    # ``mine`` locks the rows that pass the fence. In it ``place`` is a settlement's position in the batch,
+    # ``word`` is the number of its variant, and ``asked`` says that the job's cancel was requested.
     # LATERAL with a lock: a plain join with unnest makes the planner scan the table for each batch.
-    # ``tags`` is None for a batch without any: most are, and pay for nothing.
+    # ``tags`` is None for a batch without tags, which is the usual case and needs no INSERT for them.
     tagged = f"""
         , tagged AS (
             INSERT INTO {tags} (job_id, "key", "value")
@@ -131,17 +133,15 @@ _NO_ERROR = ErrorInfo(class_path="", message="", traceback="")
 
 
 def _arrays(settlements: Sequence[Settlement]) -> dict[str, str]:
-    """Return a batch as arrays, with each distinct decision only once.
+    """Return a batch as arrays. The first four have an element for each job, the others for each variant.
 
-    The jobs of a busy worker mostly were claimed together, and have succeeded with nothing to tell.
+    A variant is a distinct combination of decision, ``recorded``, progress and time of the claim. There are
+    few, because a busy worker's jobs mostly were claimed together and have succeeded without output.
     """
     numbers: dict[tuple[Decision, bool, str | None, datetime], int] = {}
     variants = [
-        numbers.setdefault(
-            (settlement.decision, settlement.recorded, settlement.progress, settlement.report.job.claimed_at),
-            len(numbers) + 1,
-        )
-        for settlement in settlements
+        numbers.setdefault((s.decision, s.recorded, s.progress, s.report.job.claimed_at), len(numbers) + 1)
+        for s in settlements
     ]
     decisions, recordeds, progresses, claims = zip(*numbers, strict=True)
     errors = [decision.error or _NO_ERROR for decision in decisions]
@@ -149,7 +149,7 @@ def _arrays(settlements: Sequence[Settlement]) -> dict[str, str]:
         "ids": arrays.uuids([settlement.report.job.job_id for settlement in settlements]),
         "numbers": arrays.numbers([settlement.report.job.attempt for settlement in settlements]),
         "words": arrays.numbers(variants),
-        # Added up over there: to do it here takes longer than all the other columns.
+        # The SQL adds these to the claim's time. In Python that takes longer than all the other columns.
         "started_afters": arrays.numbers([settlement.report.started_after for settlement in settlements]),
         "claims": arrays.instants(claims),
         "states": arrays.numbers([decision.state.value for decision in decisions]),
