@@ -24,7 +24,7 @@ from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import is_postgres, unlocked, writing
 from django_backwave.store.ends import ExpiredJob, cancel_expired
 from django_backwave.store.reactions import react
-from django_backwave.store.settlements import attempt_row, trim_attempts
+from django_backwave.store.settlements import trim_attempts
 from django_backwave.store.unreadable import past_unreadable, require
 
 #: How many leases one sweep disposes of at most.
@@ -124,8 +124,7 @@ def _dispose(
         if _write(lease, decision, end, at=at, using=using):
             expired.append(_expired(lease, decision, at))
             # Record it even without ``started_at``: the handler may have started after the last heartbeat.
-            key = AttemptKey(lease.pk, lease.attempt)
-            history.append(attempt_row(key, lease.worker, lease.started_at, decision, at))
+            history.append(_attempt(lease, decision, at))
             if decision.hands_back:
                 back.add(lease.queue)
     failpoint("expire: rows written")
@@ -181,6 +180,17 @@ def _write(lease: Lease, decision: Decision, end: _End, *, at: datetime, using: 
     if end is _End.LAPSED:
         return int(leases.held_by(lease.worker, lease.attempt).expired(at).update(**values))
     return int(leases.held_by(lease.worker, lease.attempt).update(**values))
+
+
+def _attempt(lease: Lease, decision: Decision, at: datetime) -> Attempt:
+    return Attempt(
+        job_id=lease.pk,
+        number=lease.attempt,
+        worker=lease.worker,
+        started_at=lease.started_at,
+        finished_at=at,
+        outcome=decision.outcome.value,
+    )
 
 
 def _expired(lease: Lease, decision: Decision, at: datetime) -> ExpiredLease:

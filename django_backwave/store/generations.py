@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import nullcontext, suppress
 from datetime import datetime
 from itertools import batched
 from time import sleep
 from typing import NamedTuple
 from uuid import UUID
 
-from django.db import OperationalError, connections, transaction
+from django.db import OperationalError, connections
 from django.db.models import Exists, Func, IntegerField, OuterRef, Q, QuerySet, Subquery
 from django.db.models.lookups import Exact
 
@@ -21,7 +20,7 @@ from django_backwave.instants import to_utc
 from django_backwave.models import Attempt, Job, Key
 from django_backwave.store.database import compiled
 from django_backwave.store.database.compiled import Statement, loading, selecting
-from django_backwave.store.database.locking import NOBODY, Moved, unlocked, waiting
+from django_backwave.store.database.locking import NOBODY, Moved, undone_if_moved, unlocked, waiting
 from django_backwave.store.tags import any_tag
 
 #: Keys or jobs per statement.
@@ -131,7 +130,7 @@ def hold(job_ids: Collection[UUID], using: str, *, savepoint: bool) -> bool:
 def _hold_these(job_ids: Sequence[UUID], using: str, savepoint: bool) -> bool:
     if connections[using].vendor == "mysql":
         return _hold_asking(job_ids, using)
-    with suppress(Moved) if savepoint else nullcontext(), transaction.atomic(using, savepoint):
+    with undone_if_moved(using, savepoint=savepoint):
         if len(_lock_pending(job_ids, how=waiting, using=using)) < len(job_ids):
             raise Moved
         return True

@@ -88,25 +88,11 @@ class _AttemptRow(NamedTuple):
     traceback: str = ""
 
     @classmethod
-    def of(
-        cls,
-        job_id: UUID,
-        number: int,
-        worker: str,
-        started_at: datetime | None,
-        decision: Decision,
-        at: datetime,
-    ) -> _AttemptRow:
-        error = decision.error
+    def of(cls, settlement: Settlement, worker: str, at: datetime) -> _AttemptRow:
+        error, outcome = settlement.decision.error, settlement.decision.outcome.value
         texts = (error.class_path, error.message, error.traceback) if error else ()
-        return cls(job_id, number, worker, started_at, at, decision.outcome.value, *texts)
-
-
-def attempt_row(
-    key: AttemptKey, worker: str, started_at: datetime | None, decision: Decision, at: datetime
-) -> Attempt:
-    """Return the row of the history for an attempt that has ended."""
-    return Attempt(**_AttemptRow.of(key.job_id, key.attempt, worker, started_at, decision, at)._asdict())
+        number = settlement.key.attempt
+        return cls(settlement.job_id, number, worker, settlement.started_at, at, outcome, *texts)
 
 
 def trim_attempts(keys: Collection[AttemptKey], *, using: str) -> None:
@@ -147,11 +133,7 @@ def write_history(
     matched: Sequence[Settlement], worker: str, at: datetime, *, stage: str, using: str
 ) -> None:
     """Insert the attempts and tags of settlements that passed the fence. ``stage`` names the failpoints."""
-    rows = [
-        _AttemptRow.of(each.job_id, each.key.attempt, worker, each.started_at, each.decision, at)
-        for each in matched
-        if each.recorded
-    ]
+    rows = [_AttemptRow.of(each, worker, at) for each in matched if each.recorded]
     if rows:
         insert_columns(Attempt, dict(zip(_AttemptRow._fields, zip(*rows, strict=True), strict=True)), using)
     failpoint(f"{stage}: history written")

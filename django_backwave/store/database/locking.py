@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from typing import Any
 from uuid import UUID
 
-from django.db import DatabaseError, InterfaceError, OperationalError, connections
+from django.db import DatabaseError, InterfaceError, OperationalError, connections, transaction
 from django.db.models import Model, QuerySet
 
 from django_backwave.models import Job, Key, Latch, Limit, Place, Schedule, Tally
@@ -22,6 +22,16 @@ NOBODY = UUID(int=0)
 
 class Moved(Exception):
     """A job was claimed while it was being locked. Roll back: PostgreSQL keeps that lock from its worker."""
+
+
+@contextmanager
+def undone_if_moved(using: str, *, savepoint: bool) -> Iterator[None]:
+    """If the block raises Moved, roll it back, which releases its locks, and go on after it.
+
+    Without a ``savepoint`` Moved propagates, and the caller must roll back.
+    """
+    with suppress(Moved) if savepoint else nullcontext(), transaction.atomic(using, savepoint):
+        yield
 
 
 def unlocked[AnyModel: Model](rows: QuerySet[AnyModel], *, using: str) -> QuerySet[AnyModel]:

@@ -2,12 +2,10 @@
 
 from collections import defaultdict
 from collections.abc import Collection, Sequence
-from contextlib import nullcontext, suppress
 from itertools import batched, product
 from typing import Any
 from uuid import UUID
 
-from django.db import transaction
 from django.db.models import QuerySet
 
 from django_backwave.core.latches import BLOCKING, BY_HAND, HOLD, IfFailed, Parent, cancels, opens
@@ -27,7 +25,14 @@ from django_backwave.models import Job, Key, Latch
 from django_backwave.store.database import compiled, held_keys
 from django_backwave.store.database.compiled import Statement, inserting, selecting, updating
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import NOBODY, Moved, is_postgres, unlocked, waiting
+from django_backwave.store.database.locking import (
+    NOBODY,
+    Moved,
+    is_postgres,
+    undone_if_moved,
+    unlocked,
+    waiting,
+)
 from django_backwave.store.engines import engine
 from django_backwave.store.latches import pins, rows
 
@@ -181,7 +186,7 @@ def _lock(
     if ids and not is_postgres(using):
         return dict(rows.read_states([*ids, NOBODY], among=tuple(among), how=how, using=using))
     while ids:
-        with suppress(Moved) if savepoint else nullcontext(), transaction.atomic(using, savepoint):
+        with undone_if_moved(using, savepoint=savepoint):
             states = dict(rows.read_states(ids, how=how, using=using))
             ids = [id for id, state in states.items() if state in among]
             if len(ids) < len(states):
