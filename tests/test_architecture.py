@@ -312,9 +312,18 @@ def test_no_exception_outlives_its_reason(file: str) -> None:
         assert any(impure_uses(file))
 
 
-def test_the_map_names_only_files_that_exist() -> None:
+def test_the_map_names_only_files_and_functions_that_exist() -> None:
     page = (PACKAGE.parent / "docs" / "architecture.md").read_text()
-    paths = re.findall(r"`([\w/]+(?:\.py|/))`", page)
+    paths = re.findall(r"`([\w/]+(?:\.py|/))[`:]", page)
+    names = re.findall(r"`([\w/]+\.py): ([\w.]+)(?:\(\))?`", page)
 
     assert "store/fence.py" in paths
     assert [path for path in paths if not (PACKAGE / path).exists()] == []
+    assert ("worker/poller.py", "Poller._answer") in names
+    assert [(file, name) for file, name in names if not defines(modules()[file], name)] == []
+
+
+def defines(tree: ast.AST, dotted_name: str) -> bool:
+    first, _, rest = dotted_name.partition(".")
+    found = (node for node in ast.iter_child_nodes(tree) if getattr(node, "name", None) == first)
+    return any(not rest or defines(node, rest) for node in found)

@@ -63,7 +63,7 @@ from django_backwave.core.protocol import (
 )
 from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.store import atomic, claim, expire, heartbeat, release, retention, settle
-from django_backwave.store.claim_types import ClaimRequest
+from django_backwave.store.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.database import clock as store_clock
 from django_backwave.store.latches.sweep import Sweeper
 from django_backwave.store.operate import pause
@@ -513,7 +513,7 @@ class Process:
 
         return "settle+claim", both
 
-    def _claim(self, command: Claim, call: Call) -> claim.Taken:
+    def _claim(self, command: Claim, call: Call) -> ClaimResult:
         self.world.limits.claiming.call = call
         request = ClaimRequest.of(command, lease=self.options.lease)
         if is_lanes(command.queue):
@@ -572,7 +572,7 @@ class Process:
             if verdict is not Verdict.LOCKED:
                 self.executions.pop(key, None)
 
-    def _answered(self, command: Any, taken: claim.Taken, sent_at: float) -> ClaimAnswered:
+    def _answered(self, command: Any, taken: ClaimResult, sent_at: float) -> ClaimAnswered:
         return taken.as_event(command, sent_at=sent_at, now=self.now())
 
     def _call(
