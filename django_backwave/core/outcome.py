@@ -49,7 +49,7 @@ class Failed:
 
 
 #: Replaces an outcome that the database refuses to store.
-REFUSED = Failed(
+DATA_REFUSED = Failed(
     ErrorInfo(
         class_path="django.db.utils.DatabaseError",
         message="The database refused to store this attempt's outcome",

@@ -10,7 +10,7 @@ from enum import Enum
 from typing import NamedTuple
 from uuid import UUID
 
-from django_backwave.core.outcome import REFUSED, Outcome
+from django_backwave.core.outcome import DATA_REFUSED, Outcome
 from django_backwave.core.work import AttemptKey, Claimed
 
 
@@ -30,7 +30,7 @@ class Report(NamedTuple):
 
     def as_written(self, verdict: Verdict) -> Report:
         """Return the report as the store wrote it: a failure, if the database refused the outcome."""
-        return self._replace(outcome=REFUSED) if verdict is Verdict.REFUSED else self
+        return self._replace(outcome=DATA_REFUSED) if verdict is Verdict.REFUSED else self
 
 
 class Verdict(Enum):

@@ -1,8 +1,8 @@
 """Claim: start the leases and attempts of due jobs (G3, G6).
 
-The order within a queue is priority, due time, id. Both engines search one priority after the other, because
-the index on (queue, priority, due time) then serves each step, however many jobs of a higher priority are due
-only later. On MySQL a sort that no index serves would also lock every row that it reads.
+Within a queue, the highest priority comes first, then the earliest due time, then the lowest id. Both engines
+search one priority at a time. So each search is one range of the index on (queue, priority, due time), and
+reads no job that is due only later. On MySQL, a sort without an index would also lock all that it reads.
 """
 
 from collections.abc import Sequence
@@ -12,16 +12,19 @@ from django_backwave.store import paused_names
 from django_backwave.store.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.engines import engine
 from django_backwave.store.pending import priorities, ready_jobs
-from django_backwave.store.unreadable import past_unreadable
+from django_backwave.store.unreadable import quarantining_unreadable
 
 
-@past_unreadable
+@quarantining_unreadable
 def claim(request: ClaimRequest, *, worker: str, using: str, now: datetime | None = None) -> ClaimResult:
-    """Claim due jobs for a worker, and return them in queue order.
+    """Claim up to ``request.limit`` due jobs for a worker. ``now`` None means the database's clock.
 
     Each becomes RUNNING, with the next attempt number and a lease. No two claims ever return the same
-    attempt. Three kinds of due job are not run: one that has expired becomes CANCELLED, one under a limit
-    becomes WAITING in its lane, and one that somebody else has locked stays as it is.
+    attempt, because rows that somebody else has locked are left out. Three kinds of due job are not leased:
+
+    - One that is past its expiry becomes CANCELLED: ``expired``.
+    - One that was enqueued with a limit becomes WAITING in its lane: ``moved_to_lanes``.
+    - One that can't be prefetched stays READY once ``request.slots`` are used up. ``skipped`` counts those.
     """
     request = with_windows(request, using=using, now=now)
     return sorted_result(request, engine(using).claim(request, worker=worker, using=using, now=now))
@@ -30,29 +33,34 @@ def claim(request: ClaimRequest, *, worker: str, using: str, now: datetime | Non
 def with_windows(request: ClaimRequest, *, using: str, now: datetime | None = None) -> ClaimRequest:
     """Bound a claim that skips paused job names to a window of the due jobs of each priority.
 
-    Without that, each claim would read all the paused jobs at the head of the queue.
+    Without that, each claim would read all the paused jobs at the head of the queue. Such a request has no
+    ``more_queues``.
     """
     if not request.skip_names:
         return request
-    jobs, levels = ready_jobs(using).filter(queue=request.queue), priorities(request.queue, using)
+    jobs = ready_jobs(using).filter(queue=request.queue)
     windows = paused_names.find_windows(
-        jobs, levels, request.skip_names, request.start_after, using=using, now=now
+        jobs, priorities(request.queue, using), request.skip_names, request.start_after, using=using, now=now
     )
     return request._replace(windows=windows)
 
 
 def sorted_result(request: ClaimRequest, result: ClaimResult) -> ClaimResult:
-    """Sort an engine's jobs in queue order, and set where the next claim starts."""
+    """Sort the jobs by the request's queues and within each, and move ``start_after`` past used-up windows.
+
+    Without windows, the driver works out the next ``start_after`` from the jobs. It also drops that hint from
+    time to time, so jobs that were locked or came due behind it are found later.
+    """
     rank = {queue: number for number, queue in enumerate(request.queues)}
     result.jobs.sort(key=lambda job: (rank[job.queue], -job.priority, job.due_at, job.job_id.int))
-    # The next claim may only move on to the next windows if these have no job left for it.
-    jobs_left = result.skipped or len(result.jobs) + result.not_run == request.limit
-    if jobs_left or request.windows is None:
+    found = len(result.jobs) + len(result.expired) + len(result.moved_to_lanes)
+    may_have_more = found == request.limit or result.skipped > 0
+    if request.windows is None or may_have_more:
         return result._replace(start_after=request.start_after)
     return result._replace(start_after=request.windows.ends())
 
 
-@past_unreadable
+@quarantining_unreadable
 def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None = None) -> dict[str, float]:
     """Return the queues with ready jobs, each with the seconds until its earliest comes due.
 

@@ -21,11 +21,11 @@ from django_backwave.models.readable import is_sound
 from django_backwave.store import ends
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import is_postgres, unlocked, writing
+from django_backwave.store.database.locking import is_postgres, skip_locked, writing
 from django_backwave.store.ends import ExpiredJob, cancel_expired
 from django_backwave.store.reactions import react
 from django_backwave.store.settlements import trim_attempts
-from django_backwave.store.unreadable import past_unreadable, require
+from django_backwave.store.unreadable import quarantining_unreadable, require
 
 #: How many leases one sweep disposes of at most.
 SLICE = 100
@@ -43,7 +43,7 @@ class ExpiredLease:
     counted_as: Kind | None = field(default=None, compare=False)
 
 
-@past_unreadable
+@quarantining_unreadable
 def expire(
     *, jitter: Callable[[], float], limit: int = SLICE, using: str, now: datetime | None = None
 ) -> list[ExpiredLease]:
@@ -86,7 +86,7 @@ def expire_dead(
     return _expire_dead(end, dead=worker, jitter=jitter, limit=limit, using=using, now=now)
 
 
-@past_unreadable
+@quarantining_unreadable
 def _expire_dead(
     end: _End, *, dead: str, jitter: Callable[[], float], limit: int, using: str, now: datetime | None
 ) -> list[ExpiredLease]:
@@ -112,7 +112,7 @@ def _dispose(
     rows: LeaseQuerySet, end: _End, *, at: datetime, jitter: Callable[[], float], using: str
 ) -> list[ExpiredLease]:
     read = rows.only(*_READ).annotate(cancelled=Q(cancel_requested_at__isnull=False))
-    leases: list[Any] = list(unlocked(read, using=using))
+    leases: list[Any] = list(skip_locked(read, using=using))
     require(all(map(is_sound, leases)))
     before = _abandoned_before([lease.pk for lease in leases], using)
     expired = []
@@ -137,7 +137,7 @@ def _dispose(
     return expired
 
 
-@past_unreadable
+@quarantining_unreadable
 def expire_waiting(*, limit: int = SLICE, using: str, now: datetime | None = None) -> list[ExpiredJob]:
     """Cancel up to ``limit`` jobs that have not started in time, READY or WAITING, and return them.
 
@@ -153,7 +153,7 @@ def expire_waiting(*, limit: int = SLICE, using: str, now: datetime | None = Non
             continue
         with writing(using):
             # By primary key alone: MySQL would lock all rows of the index range that it walks.
-            free = unlocked(Job.objects.using(using).filter(pk__in=ids).order_by("pk"), using=using)
+            free = skip_locked(Job.objects.using(using).filter(pk__in=ids).order_by("pk"), using=using)
             still = [job_id for job_id, now_in in free.values_list("pk", "state") if now_in in states]
             expired += cancel_expired(still, at=clock.read(using, now), using=using)
     return expired

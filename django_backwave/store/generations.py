@@ -20,7 +20,7 @@ from django_backwave.instants import to_utc
 from django_backwave.models import Attempt, Job, Key
 from django_backwave.store.database import compiled
 from django_backwave.store.database.compiled import Statement, loading, selecting
-from django_backwave.store.database.locking import NOBODY, Moved, undone_if_moved, unlocked, waiting
+from django_backwave.store.database.locking import NOBODY, Moved, skip_locked, undone_if_moved, waiting
 from django_backwave.store.tags import any_tag
 
 #: Keys or jobs per statement.
@@ -153,7 +153,7 @@ def _hold_asking(job_ids: Sequence[UUID], using: str) -> bool:
     """
     ids, count = [*job_ids, NOBODY], len(job_ids)
     for pause in PAUSES:
-        if len(_lock_pending(ids, how=unlocked, using=using)) == count:
+        if len(_lock_pending(ids, how=skip_locked, using=using)) == count:
             return True
         if _pending(ids, using).count() < count:
             return False

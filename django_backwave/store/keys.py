@@ -37,7 +37,7 @@ from django_backwave.store import generations
 from django_backwave.store.database import clock, compiled, held_keys
 from django_backwave.store.database.compiled import Statement, inserting, updating
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import Moved, unlocked, waiting, writing
+from django_backwave.store.database.locking import Moved, skip_locked, waiting, writing
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.ends import cancel_expired
 from django_backwave.store.enqueue import refuse_foreign_transaction, refuse_never_due, wake, work_of, write
@@ -499,7 +499,7 @@ def _lock_free(key_ids: set[UUID], using: str) -> tuple[dict[UUID, Key], set[UUI
     held: set[UUID] = set()
     for batch in batched(sorted(key_ids), BATCH):
         rows = Key.objects.using(using).filter(pk__in=batch).only("job_id").readable()
-        free |= {row.pk: row for row in unlocked(rows.order_by("pk"), using=using)}
+        free |= {row.pk: row for row in skip_locked(rows.order_by("pk"), using=using)}
         held |= set(rows.values_list("pk", flat=True)) - free.keys()
     return free, held
 

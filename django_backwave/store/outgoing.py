@@ -19,7 +19,7 @@ from django_backwave.models.readable import is_unreadable
 from django_backwave.store import keys
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import has_row_locks, unlocked, waiting, writing
+from django_backwave.store.database.locking import has_row_locks, skip_locked, waiting, writing
 from django_backwave.store.enqueue import refuse_foreign_transaction
 
 
@@ -84,7 +84,7 @@ def send(row: Outgoing, confirmed: Callable[[], str | None], *, using: str) -> S
     """
     rows = Outgoing.objects.using(using).filter(pk=row.pk)
     with writing(using) if has_row_locks(using) else nullcontext():
-        if not unlocked(rows, using=using).values_list("pk"):
+        if not skip_locked(rows, using=using).values_list("pk"):
             return Step.LOCKED if rows.exists() else Step.GONE
         if refusal := confirmed():
             rows.update(refusal=refusal)

@@ -14,7 +14,7 @@ from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.store import ends, fence
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import unlocked, writing
+from django_backwave.store.database.locking import skip_locked, writing
 
 
 def release_unknown(
@@ -29,7 +29,7 @@ def release_unknown(
         # Ordered like the index of leases. A worker's connection avoids sorts, and for any other order it
         # would read all jobs.
         leases = Lease.objects.using(using).held_by(worker).order_by("lease_expires_at")
-        rows = unlocked(leases, using=using).values_list(
+        rows = skip_locked(leases, using=using).values_list(
             "pk", "attempt", IsNull(F("cancel_requested_at"), False)
         )
         held = {

@@ -20,13 +20,13 @@ from django_backwave.models.readable import Readable
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import has_row_locks, patience, unlocked, writing
+from django_backwave.store.database.locking import has_row_locks, patience, skip_locked, writing
 from django_backwave.store.ends import DISCARDED
 from django_backwave.store.keys import remember_outcomes
 from django_backwave.store.latches.pins import refuse_pinned
 from django_backwave.store.latches.rows import any_of, column_of
 from django_backwave.store.latches.sweep import give_up
-from django_backwave.store.unreadable import past_unreadable
+from django_backwave.store.unreadable import quarantining_unreadable
 
 #: How many rows one slice of a prune deletes at most.
 SLICE = 500
@@ -88,7 +88,7 @@ class PruneFailures:
             self.at = next(iter(first.values_list("finished_at", flat=True)), None)
 
 
-@past_unreadable
+@quarantining_unreadable
 def prune(
     *,
     keep_done: float | None,
@@ -263,7 +263,7 @@ def _delete_ended(
         return ids, 0
     try:
         with writing(using):
-            ids += unlocked(ended, using=using).values_list("pk", flat=True)
+            ids += skip_locked(ended, using=using).values_list("pk", flat=True)
             staying = remember_outcomes(ids, using=using)
             leaving = [pk for pk in ids if pk not in staying]
             if not leaving:
@@ -301,7 +301,7 @@ def prune_operations(*, limit: int = SLICE, using: str, now: datetime | None = N
     end = clock.after(clock.read(using, now), -REMEMBERED)
     old = Operation.objects.using(using).filter(deadline__lte=end).only("pk").readable()
     with writing(using):
-        ids = list(unlocked(old.order_by("deadline")[:limit], using=using).values_list("pk", flat=True))
+        ids = list(skip_locked(old.order_by("deadline")[:limit], using=using).values_list("pk", flat=True))
         count = Operation.objects.using(using).filter(pk__in=ids).delete()[0] if ids else 0
         failpoint("prune: operations deleted")
     return count
@@ -359,7 +359,7 @@ def _forget(old: Q, order: str, limit: int, using: str) -> list[UUID]:
     """Delete the first keys that are old, pass over those that somebody holds; return their ids."""
     with writing(using):
         keys = _without_jobs(old, using).only("pk").readable().order_by(order)[:limit]
-        ids = list(unlocked(keys, using=using).values_list("pk", flat=True))
+        ids = list(skip_locked(keys, using=using).values_list("pk", flat=True))
         if ids:
             _delete_keys(ids, using)
             failpoint("forget: keys deleted")

@@ -10,7 +10,7 @@ from django_backwave.core.tally import Span, minute_of
 from django_backwave.models import Schedule, Tally
 from django_backwave.store import schedules
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import patience, unlocked, writing
+from django_backwave.store.database.locking import patience, skip_locked, writing
 
 
 def untaken(*, using: str) -> list[str]:
@@ -32,7 +32,7 @@ def retire(ids: Collection[str], *, using: str) -> list[str]:
     with writing(using):
         at = clock.read(using)
         rows = schedules.by_ids(ids, using=using).filter(next_at__lt=at - RETIRED_AFTER)
-        mine = list(unlocked(rows, using=using).values_list("pk", flat=True))
+        mine = list(skip_locked(rows, using=using).values_list("pk", flat=True))
         schedules.by_ids(mine, using=using).update(retired_at=at)
     return mine
 
@@ -61,7 +61,7 @@ def hand_over(former: Row, schedule_id: str, at: datetime, *, using: str) -> boo
     """
     with writing(using), patience(schedules.PATIENCE, using):
         both = schedules.by_ids([former.id, schedule_id], using=using)
-        rows = {row.id: row for row in schedules.rows_of(unlocked(both, using=using))}
+        rows = {row.id: row for row in schedules.rows_of(skip_locked(both, using=using))}
         if rows.get(former.id) != former or len(rows) < both.count():
             return False
         heir = inherited(former, rows.get(schedule_id))._replace(id=schedule_id, moved_to=None)

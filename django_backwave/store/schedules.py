@@ -20,7 +20,7 @@ from django_backwave.models.fields import by_instant
 from django_backwave.store import enqueue, keys
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import patience, unlocked, writing
+from django_backwave.store.database.locking import patience, skip_locked, writing
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.keys import Landed
 
@@ -104,7 +104,7 @@ def apply(moves: Sequence[Move], *, using: str) -> dict[str, list[Dealt]]:
     row or key somebody else has locked is left out.
     """
     with writing(using), patience(PATIENCE, using):
-        rows = rows_of(unlocked(by_ids((move.before.id for move in moves), using=using), using=using))
+        rows = rows_of(skip_locked(by_ids((move.before.id for move in moves), using=using), using=using))
         # Jobs that took so long to build that their schedule was found failing meanwhile still count.
         mine = {*rows, *(row.without_failure() for row in rows if row.failed_at)}
         moves = [
@@ -165,7 +165,9 @@ def _hurry(landed: Sequence[Landed], at: datetime, using: str) -> None:
     met = [each.job_id for each in landed if each.admission not in (Admission.NEW, Admission.TAKEN)]
     jobs = Job.objects.using(using)
     later = jobs.filter(Q(failures__gt=0) | Q(enqueued_at__gt=at), state=JobState.READY.value, due_at__gt=at)
-    queues = dict(unlocked(later.filter(pk__in=met).order_by("pk"), using=using).values_list("pk", "queue"))
+    queues = dict(
+        skip_locked(later.filter(pk__in=met).order_by("pk"), using=using).values_list("pk", "queue")
+    )
     # A handler that has snoozed has said itself when it wants to run, whatever has failed before.
     last = Attempt.objects.filter(job_id=OuterRef("pk")).order_by("-number").values("outcome")[:1]
     snoozed = jobs.alias(last=Subquery(last)).filter(

@@ -12,7 +12,7 @@ from dataclasses import replace
 from datetime import datetime
 from operator import attrgetter
 
-from django_backwave.core.outcome import REFUSED, InDoubt, Snoozed, Unroutable
+from django_backwave.core.outcome import DATA_REFUSED, InDoubt, Snoozed, Unroutable
 from django_backwave.core.protocol import Report, Verdict
 from django_backwave.core.states import GIVEN_UP, AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
@@ -22,7 +22,7 @@ from django_backwave.store.claim import claim, sorted_result, with_windows
 from django_backwave.store.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.database import notify
 from django_backwave.store.database.errors import refuses_data
-from django_backwave.store.database.locking import by_primary_key, unlocked, writing
+from django_backwave.store.database.locking import by_primary_key, skip_locked, writing
 from django_backwave.store.engines import engine
 from django_backwave.store.latches.unblock import unblock_children
 from django_backwave.store.limits import gates
@@ -44,8 +44,8 @@ def settle(
     progress that no heartbeat has written, are written with its outcome. If the database refuses the data of
     one outcome, that attempt is recorded as failed with that cause, and the others are still written.
 
-    Nothing is written for two verdicts. LOCKED: somebody else has locked the row, so send the report again.
-    STALE: the attempt has lost its lease, so drop the report.
+    Two verdicts leave the job as it is. LOCKED: somebody else has locked the row, so the driver sends the
+    report again, with ``passed_over``. STALE: the attempt has lost its lease, so the report is dropped.
 
     ``unroutable_grace``: the seconds after which a job that no worker has a handler for is QUARANTINED.
     """
@@ -62,8 +62,8 @@ def settle(
     verdicts |= _write_or_split(settlements, worker=worker, using=using, now=now)
     _wake_others(settlements, verdicts, using=using)
     verdicts = _with_unwritten(verdicts, settlements, worker=worker, using=using, now=now)
-    # If no job had children at its claim, the write skips any that has got one since, and that looks like a
-    # locked row. So try those once more: ``passed_over`` makes the second write include jobs with children.
+    # A write without follow-up skips a job that has got its first child since the claim, which looks like a
+    # locked row. So try those again. ``passed_over`` asks for follow-up, and so also ends this recursion.
     again = [
         each.report._replace(passed_over=True) for each in settlements if verdicts[each.key] is Verdict.LOCKED
     ]
@@ -84,7 +84,8 @@ def settle_and_claim(
     """Do what ``settle`` and then ``claim`` do, in one statement where that is possible.
 
     Only PostgreSQL has that statement. It can't resolve a commit in doubt, unblock children or enqueue
-    reactions, so a batch that may need one of those is settled first.
+    reactions, so a batch that may need one of those takes two calls. A job that has got its first child since
+    the claim is LOCKED here, and is written when the driver sends its report again.
 
     If this raises, both may have been applied, or neither, or the settle alone.
     """
@@ -99,8 +100,9 @@ def settle_and_claim(
         try:
             verdicts, result = in_one_statement(settlements, windowed, worker=worker, using=using, now=now)
         except Exception as error:
-            if not refuses_data(error):  # otherwise ``settle``, below, finds the outcome at fault
+            if not refuses_data(error):
                 raise
+            # Nothing was written. Go on to the two calls, where ``settle`` finds the outcome at fault.
         else:
             _wake_others(settlements, verdicts, using=using)
             verdicts = _with_unwritten(verdicts, settlements, worker=worker, using=using, now=now)
@@ -109,12 +111,30 @@ def settle_and_claim(
     return verdicts, claim(request, worker=worker, using=using, now=now)
 
 
+def complete(report: Report, *, worker: str, using: str, now: datetime | None = None) -> bool:
+    """Write an atomic job's success in the caller's open transaction.
+
+    Waits for the row if somebody else has locked it. Returns whether the fence let it through; if not,
+    nothing was written, and the caller must roll back. On SQLite the caller must have checked the fence at
+    the start of the transaction, because the lease's end is not checked here.
+    """
+    settlement = settlement_of(report, unroutable_grace=0.0)
+    completion = engine(using).complete(settlement, worker=worker, using=using, now=now)
+    if completion is CompletionResult.HAS_CHILDREN:
+        with by_primary_key(using):
+            unblock_children([], succeeded=[settlement.job_id], using=using, now=now)
+    return completion is not CompletionResult.STALE
+
+
 def _update_gates(reports: Sequence[Report], using: str, now: datetime | None) -> None:
     """Update the gates of jobs that ran under a limit. A gate is the row that decides when such jobs start.
 
-    A handler that raised ``SlowDown`` closes its gate for some seconds. That must precede the outcome, which
-    frees the job's slot in the limit, or the next job would meet the same HTTP 429. An unroutable job never
-    reached a handler, so its start is given back to the rate limit.
+    A handler that raised ``SlowDown`` (a snooze that ``closes``) keeps its gate closed for some seconds. That
+    must precede the outcome, or the next job would start at once and call the same overloaded service. An
+    unroutable job never reached a handler, so the rate limit gets its start back.
+
+    These writes are not fenced, since they are true of a stale attempt too. If a report is sent again, its
+    start is not given back twice, and its gate's seconds count anew.
     """
     slowed = (
         (each.job.gate, each.outcome.seconds)
@@ -143,7 +163,7 @@ def _write(
 ) -> dict[AttemptKey, Verdict]:
     """Write the outcomes and their follow-up, and return verdicts for the written ones only.
 
-    Most batches need no follow-up, and save the outer transaction. The engine then skips every job that is a
+    Most batches need no follow-up, and so no outer transaction. The engine then skips every job that is a
     parent, whose children would stay blocked. ``with_parents`` makes it write those jobs too.
     """
     if not _may_need_follow_up(settlements):
@@ -151,6 +171,7 @@ def _write(
     with writing(using):
         verdicts = engine(using).settle(settlements, with_parents=True, worker=worker, using=using, now=now)
         written = [each for each in settlements if each.key in verdicts]
+        # This leaves alone the jobs that have no children, or that are to run again.
         unblock_children(
             [each.job_id for each in written if each.decision.state is not JobState.SUCCEEDED],
             succeeded=[each.job_id for each in written if each.decision.state is JobState.SUCCEEDED],
@@ -165,13 +186,13 @@ def _write(
 def _wake_others(
     settlements: Sequence[Settlement], verdicts: Mapping[AttemptKey, Verdict], *, using: str
 ) -> None:
-    """Notify idle workers of the jobs that this worker has handed back, because it is full or stopping."""
+    """Notify idle workers of jobs that are READY again because this worker stops, or had no slot for them."""
     back = (s for s in settlements if s.decision.hands_back and verdicts.get(s.key) is Verdict.APPLIED)
     notify.wake({s.report.job.queue for s in back}, using=using)
 
 
 def _in_lock_order(reports: Sequence[Report]) -> list[Report]:
-    """Return reports in the order in which rows are locked."""
+    """Sort reports by job id, the order in which everybody locks jobs, so that nobody deadlocks."""
     return sorted(reports, key=attrgetter("job.key"))
 
 
@@ -184,24 +205,9 @@ def _resolve_in_doubt(reports: Sequence[Report], *, worker: str, using: str) -> 
     doubtful = [report.job.key for report in reports if isinstance(report.outcome, InDoubt)]
     if not doubtful:
         return {}
-    # Only a recorded success is LANDED. A recorded failure is from an earlier settle whose reply was lost.
-    verdicts = _judge_by_history(doubtful, success=Verdict.LANDED, worker=worker, using=using)
+    # A recorded failure is APPLIED: an earlier settle wrote it, and its reply was lost.
+    verdicts = _judge_by_history(doubtful, if_succeeded=Verdict.LANDED, worker=worker, using=using)
     return {key: verdict for key, verdict in verdicts.items() if verdict is not Verdict.STALE}
-
-
-def complete(report: Report, *, worker: str, using: str, now: datetime | None = None) -> bool:
-    """Write an atomic job's success in the caller's open transaction.
-
-    Waits for the row if somebody else has locked it. Returns whether the fence let it through; if not,
-    nothing was written, and the caller must roll back. On SQLite the caller must have checked the fence at
-    the start of the transaction, because the lease's end is not checked here.
-    """
-    settlement = settlement_of(report, unroutable_grace=0.0)
-    completion = engine(using).complete(settlement, worker=worker, using=using, now=now)
-    if completion is CompletionResult.HAS_CHILDREN:
-        with by_primary_key(using):
-            unblock_children([], succeeded=[settlement.job_id], using=using, now=now)
-    return completion is not CompletionResult.REFUSED
 
 
 def _write_or_split(
@@ -217,7 +223,10 @@ def _write_or_split(
             one_by_one = [_write_or_split([s], worker=worker, using=using, now=now) for s in settlements]
             return {key: verdict for each in one_by_one for key, verdict in each.items()}
         written = _write_failure(_as_failure(settlements[0], error), worker=worker, using=using, now=now)
-        return {key: Verdict.REFUSED if it is Verdict.APPLIED else it for key, it in written.items()}
+        return {
+            key: Verdict.REFUSED if verdict is Verdict.APPLIED else verdict
+            for key, verdict in written.items()
+        }
 
 
 def _write_failure(
@@ -239,14 +248,14 @@ def _write_failure(
 def _as_failure(settlement: Settlement, error: Exception) -> Settlement:
     """Turn an outcome that the database refuses into a failure that it can store."""
     kind = type(error)
-    text = ascii(str(error))[1:1001]
+    text = ascii(str(error))[1:-1][:1000]  # escaped, because the message may quote the refused data
     info = replace(
-        REFUSED.error,
+        DATA_REFUSED.error,
         class_path=f"{kind.__module__}.{kind.__qualname__}",
-        message=f"{REFUSED.error.message}: {text}",
+        message=f"{DATA_REFUSED.error.message}: {text}",
     )
     return settlement_of(
-        settlement.report._replace(outcome=replace(REFUSED, error=info)), unroutable_grace=0.0
+        settlement.report._replace(outcome=replace(DATA_REFUSED, error=info)), unroutable_grace=0.0
     )
 
 
@@ -260,7 +269,9 @@ def _with_unwritten(
 ) -> dict[AttemptKey, Verdict]:
     """Add a verdict for each settlement that the engine did not write."""
     rest = [each for each in settlements if each.key not in verdicts]
-    return verdicts | _judge_unwritten(rest, worker=worker, using=using, now=now) if rest else verdicts
+    if not rest:
+        return verdicts
+    return verdicts | _judge_unwritten(rest, worker=worker, using=using, now=now)
 
 
 def _judge_unwritten(
@@ -273,40 +284,37 @@ def _judge_unwritten(
     """
     held = fence.still_held([s.key for s in settlements], worker, using=using, now=now)
     verdicts = {s.key: Verdict.LOCKED if s.key in held else Verdict.STALE for s in settlements}
-    doubtful = [s.key for s in settlements if s.report.sent_before and verdicts[s.key] is Verdict.STALE]
-    if doubtful:
-        verdicts |= _judge_by_history(doubtful, success=Verdict.APPLIED, worker=worker, using=using)
+    resent = [s.key for s in settlements if s.report.sent_before and verdicts[s.key] is Verdict.STALE]
+    if resent:
+        verdicts |= _judge_by_history(resent, if_succeeded=Verdict.APPLIED, worker=worker, using=using)
     return verdicts
 
 
 def _judge_by_history(
-    keys: list[AttemptKey], *, success: Verdict, worker: str, using: str
+    keys: list[AttemptKey], *, if_succeeded: Verdict, worker: str, using: str
 ) -> dict[AttemptKey, Verdict]:
-    """Return verdicts by the attempt rows that earlier writes left. A recorded success gets ``success``.
+    """Return verdicts by the attempt rows that earlier writes left in the history.
 
     An attempt without a row is STALE, or LOCKED if somebody has locked its job: that may be the earlier
     write, still committing. So the jobs are locked before the attempt rows are read.
     """
-    verdict_of = {AttemptOutcome.SUCCEEDED.value: success, AttemptOutcome.CANCELLED.value: Verdict.CANCELLED}
+    verdict_of = {
+        AttemptOutcome.SUCCEEDED.value: if_succeeded,
+        AttemptOutcome.CANCELLED.value: Verdict.CANCELLED,
+    }
     job_ids = [key.job_id for key in keys]
     with writing(using):
         jobs = Job.objects.using(using).filter(pk__in=job_ids).order_by("pk")
-        free = set(unlocked(jobs, using=using).values_list("pk", flat=True))
-        existing = set(jobs.values_list("pk", flat=True))
+        free = set(skip_locked(jobs, using=using).values_list("pk", flat=True))
+        locked_by_others = set(jobs.values_list("pk", flat=True)) - free
         rows = (
             Attempt.objects.using(using)
             .filter(job_id__in=job_ids, worker=worker)
-            .exclude(outcome=AttemptOutcome.ABANDONED.value)
+            .exclude(outcome=AttemptOutcome.ABANDONED.value)  # a sweep wrote that row, not this worker
             .values_list("job_id", "number", "outcome")
         )
-        applied = {
+        recorded = {
             AttemptKey(job_id, n): verdict_of.get(outcome, Verdict.APPLIED) for job_id, n, outcome in rows
         }
-    return {
-        key: applied[key]
-        if key in applied
-        else Verdict.LOCKED
-        if key.job_id in existing - free
-        else Verdict.STALE
-        for key in keys
-    }
+    unrecorded = {key: Verdict.LOCKED if key.job_id in locked_by_others else Verdict.STALE for key in keys}
+    return {key: recorded.get(key, verdict) for key, verdict in unrecorded.items()}

@@ -69,7 +69,7 @@ def settlement_of(report: Report, *, unroutable_grace: float) -> Settlement:
 class CompletionResult(Enum):
     """What came of an atomic job's fenced UPDATE."""
 
-    REFUSED = auto()
+    STALE = auto()  # the fence refused
     DONE = auto()
     HAS_CHILDREN = auto()  # done, and it has children to unblock
 

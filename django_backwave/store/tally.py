@@ -11,7 +11,7 @@ from django.db import connections
 from django_backwave.core.tally import DIFFERENT, KEPT, SAME, Kind, Span, Sums, bounded, minute_of, summed
 from django_backwave.models import Tally
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import patience, unlocked, writing
+from django_backwave.store.database.locking import patience, skip_locked, writing
 
 LOCK_ROW = UUID(int=1)
 
@@ -74,7 +74,7 @@ def _locked(using: str) -> Iterator[None]:
     if not lock_row.exists():
         lock_row.bulk_create([Tally(id=LOCK_ROW, span=Span.LOCK)], ignore_conflicts=True)
     with writing(using), patience(PATIENCE, using):
-        if not unlocked(lock_row, using=using).values_list("pk"):
+        if not skip_locked(lock_row, using=using).values_list("pk"):
             raise TallyLocked
         yield
 

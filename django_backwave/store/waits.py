@@ -14,7 +14,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_backwave.core.states import UNFINISHED, JobState
 from django_backwave.models import Job, Key
 from django_backwave.store.database import clock, notify
-from django_backwave.store.database.locking import unlocked, writing
+from django_backwave.store.database.locking import skip_locked, writing
 from django_backwave.store.database.transactions import in_transaction, is_pooled
 
 #: Connections that the waits of one process listen on at most; the others look from time to time.
@@ -81,7 +81,7 @@ def mark(job_id: UUID, *, using: str) -> bool:
     """
     with writing(using):
         jobs = Job.objects.using(using).filter(pk=job_id, state__in=UNFINISHED)
-        free = unlocked(jobs, using=using).values_list("awaited", flat=True)
+        free = skip_locked(jobs, using=using).values_list("awaited", flat=True)
         for awaited in free:
             if not awaited:
                 jobs.update(awaited=True)

@@ -55,16 +55,16 @@ class Poller(Watched):
         self._attempts = attempts
         self._lanes = lanes
         self._failover = failover
-        self._queue = runtime.poller_queue
+        self._poller_queue = runtime.poller_queue
         self._throttle = WriteThrottle(runtime.using)
         self._chores = Chores(runtime, feed=attempts.feed, poller=self)
-        self._can_join = engine(runtime.using).settle_and_claim is not None
-        self._failing: set[str] = set()  # the kinds of command that have failed, until one of them works
+        self._can_combine = engine(runtime.using).settle_and_claim is not None
+        self._failing: set[str] = set()  # the kinds of command that have failed since the last recovery
 
     def run(self) -> None:
         """Serve until the worker has exited."""
         runtime = self._runtime
-        self._queue.poller = threading.current_thread()
+        self._poller_queue.poller = threading.current_thread()
         own_connection(runtime.using, lease=runtime.options.lease)
         try:
             while not runtime.exited.is_set():
@@ -75,10 +75,10 @@ class Poller(Watched):
     def _round(self) -> None:
         """Feed the queued events, and carry out one command.
 
-        Only one, because each answer may lead to another command, and the events would wait forever.
+        Each answer may lead to another command, so a loop over all of them might never get back to events.
         """
-        runtime, commands = self._runtime, self._queue.commands
-        for event in self._queue.events(0.0 if commands else self._idle_seconds()):
+        runtime, commands = self._runtime, self._poller_queue.commands
+        for event in self._poller_queue.events(0.0 if commands else self._idle_seconds()):
             self._attempts.feed(event)
         tidy(runtime.using)
         if commands and not runtime.exited.is_set():
@@ -102,30 +102,30 @@ class Poller(Watched):
 
     def _carry_out(self, command: StoreCommand) -> list[Event]:
         """Send a command to the store, and return the events that answer it, also if it fails."""
-        joined = self._claim_to_join() if isinstance(command, Settle) else None
-        sent_at = clock.monotonic()
+        combined = self._pop_claim_to_combine() if isinstance(command, Settle) else None
+        sent = [command] if combined is None else [command, combined]
+        sent_at = clock.monotonic()  # the driver counts leases, and how long a scan took, from here
         try:
             self._failover.follow(connections[self._runtime.using])
-            if isinstance(command, Settle) and joined is not None:
-                events = self._settle_and_claim(command, joined, sent_at)
+            if isinstance(command, Settle) and combined is not None:
+                events = self._settle_and_claim(command, combined, sent_at)
             else:
                 events = [self._answer(command, sent_at)]
         except Exception as error:
             # The driver keeps the reports and tries again later. If the worker died of the error instead,
             # the next one would only meet it again.
             self._failed(command, error)
-            failed = [command] if joined is None else [command, joined]
-            return [CommandFailed(clock.monotonic(), each) for each in failed]
+            return [CommandFailed(clock.monotonic(), each) for each in sent]
         # Only a kind of command that had failed proves a recovery: on a full disk, scans still work.
-        if self._failing & {_name(command), _name(joined)}:
+        if self._failing and not self._failing.isdisjoint(map(_name, sent)):
             self._failing.clear()
             self._runtime.reporter.log(logging.INFO, "action=database_back worker=%s", self._runtime.name)
         return events
 
-    def _claim_to_join(self) -> Claim | None:
+    def _pop_claim_to_combine(self) -> Claim | None:
         """Remove and return the next command, if it is a claim that can share a statement with a settle."""
-        commands = self._queue.commands
-        following = commands[0] if self._can_join and commands else None
+        commands = self._poller_queue.commands
+        following = commands[0] if self._can_combine and commands else None
         if not isinstance(following, Claim) or is_lanes(following.queue):
             return None
         commands.popleft()
@@ -149,12 +149,13 @@ class Poller(Watched):
         worker, using = runtime.name, runtime.using
         match command:
             case Scan(queues):
-                self._chores.sweep_if_draining()
+                self._chores.sweep_if_draining()  # or ``--drain`` would exit before the sweep made jobs due
+                # The driver treats a queue's lanes, where its limited jobs wait, as one more queue.
                 due = scan(queues, using=using) | self._lanes.scan(queues)
                 return Scanned(clock.monotonic(), due, sent_at)
             case Claim():
                 request = ClaimRequest.of(command, lease=runtime.options.lease)
-                if is_lanes(command.queue):  # the queue's limited jobs, which wait in lanes
+                if is_lanes(command.queue):
                     return self._lanes.claim(request).as_event(
                         command, sent_at=sent_at, now=clock.monotonic()
                     )
@@ -164,20 +165,24 @@ class Poller(Watched):
                 verdicts = settle(reports, worker=worker, unroutable_grace=grace, using=using)
                 return Settled(clock.monotonic(), verdicts)
             case ReleaseUnknown(known):
-                # Leases under this worker's name that the driver doesn't hold, as after a claim's lost reply.
+                # Hand back this worker's leases other than the ``known`` ones, as after a claim's lost reply.
                 released = release_unknown(known, worker=worker, using=using)
-                self._lanes.handed_back(released)
-                more = holds_unknown(known, worker=worker, using=using)
+                self._lanes.handed_back(released)  # refunds their starts to rate limits
+                more = holds_unknown(known, worker=worker, using=using)  # some may have been locked
                 if released:
                     runtime.reporter.log(logging.WARNING, "action=released_unknown count=%s", len(released))
                 return ChoreDone(clock.monotonic(), command, more=more)
-            case Chore():  # a slice of the sweep or of the prune
+            case Chore():  # one bounded batch of the sweep or of the prune
                 return ChoreDone(clock.monotonic(), command, more=self._chores.do(command))
 
     def _claimed(
         self, command: Claim, request: ClaimRequest, result: ClaimResult, sent_at: float
     ) -> ClaimAnswered:
-        """Log a claim's expired jobs, move its limited ones to their lanes, and return the event."""
+        """Log a claim's expired jobs, and return the event.
+
+        The claim has only recognised the limited jobs whose rows name a lane. Others, such as one enqueued
+        before the code had its limit, were leased: they go to their lanes here, without running.
+        """
         self._runtime.reporter.jobs_expired(result.expired)
         result = self._lanes.move_to_lanes(result, request)
         return result.as_event(command, sent_at=sent_at, now=clock.monotonic())
@@ -196,5 +201,5 @@ class Poller(Watched):
         )
 
 
-def _name(command: StoreCommand | None) -> str:
+def _name(command: StoreCommand) -> str:
     return command.name if isinstance(command, Chore) else type(command).__name__

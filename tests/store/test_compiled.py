@@ -14,7 +14,7 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job, Tag
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import inserting, selecting, updating
-from django_backwave.store.database.locking import unlocked
+from django_backwave.store.database.locking import skip_locked
 from tests.factories import NOW, after, ready, row, second_connection
 
 pytestmark = pytest.mark.django_db
@@ -137,7 +137,9 @@ def test_a_value_of_an_unknown_type_is_refused():
 def test_a_lock_needs_a_transaction_each_time():
     @compiled.once
     def lock(ids, *, using):
-        return selecting(unlocked(Job.objects.using(using).filter(pk__in=ids), using=using).values_list("pk"))
+        return selecting(
+            skip_locked(Job.objects.using(using).filter(pk__in=ids), using=using).values_list("pk")
+        )
 
     ids = [ready().pk]
     with transaction.atomic():

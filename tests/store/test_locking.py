@@ -9,7 +9,7 @@ from django.test.utils import CaptureQueriesContext
 from django_backwave.core.states import JobState
 from django_backwave.ids import new_id
 from django_backwave.models import Job, Key
-from django_backwave.store.database.locking import unlocked, waiting, writing
+from django_backwave.store.database.locking import skip_locked, waiting, writing
 from django_backwave.store.operate.actions import cancel, requeue
 from tests.factories import NOW, ready, second_connection
 from tests.store.generations import enqueue, keyed
@@ -37,7 +37,7 @@ def test_an_operator_waits_for_no_other_job(operation):
         assert len(operation([job.pk for job in wanted], using="default", now=NOW)) == 3
 
 
-@pytest.mark.parametrize("lock", [waiting, unlocked])
+@pytest.mark.parametrize("lock", [waiting, skip_locked])
 def test_no_other_job_stays_locked(lock):
     """MySQL would look for these by their states, and keep whatever it has seen on its way."""
     wanted, *others = (ready() for _ in range(9))
@@ -46,7 +46,7 @@ def test_no_other_job_stays_locked(lock):
         rows = Job.objects.filter(pk__in=[wanted.pk, new_id()], state__in=states).order_by("pk")
         assert len(lock(rows, using="default").values_list("pk")) == 1
         with second_connection() as other, transaction.atomic(using=other):
-            free = unlocked(Job.objects.using(other).order_by("pk"), using=other)
+            free = skip_locked(Job.objects.using(other).order_by("pk"), using=other)
             assert [job.pk for job in free] == sorted(job.pk for job in others)
 
 
@@ -55,7 +55,7 @@ def test_who_leaves_some_out_does_not_look_by_their_ids():
     wanted, *others = (ready(state=JobState.SUCCEEDED, finished_at=NOW) for _ in range(9))
     with writing("default"), CaptureQueriesContext(connection) as sent:
         rows = Job.objects.filter(state=JobState.SUCCEEDED).exclude(pk__in=[job.pk for job in others])
-        assert [job.pk for job in unlocked(rows, using="default")] == [wanted.pk]
+        assert [job.pk for job in skip_locked(rows, using="default")] == [wanted.pk]
 
     assert "FORCE INDEX" not in sent[0]["sql"]
 

@@ -34,7 +34,7 @@ def undone_if_moved(using: str, *, savepoint: bool) -> Iterator[None]:
         yield
 
 
-def unlocked[AnyModel: Model](rows: QuerySet[AnyModel], *, using: str) -> QuerySet[AnyModel]:
+def skip_locked[AnyModel: Model](rows: QuerySet[AnyModel], *, using: str) -> QuerySet[AnyModel]:
     """Lock the rows that nobody else has locked, and leave out the others.
 
     On SQLite, which has no row locks, this is a plain read: there the writing transaction itself is the

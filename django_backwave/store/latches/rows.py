@@ -12,7 +12,7 @@ from django_backwave.models import Job, Latch
 from django_backwave.models.readable import Readable
 from django_backwave.store.database import compiled
 from django_backwave.store.database.compiled import Statement, selecting
-from django_backwave.store.database.locking import unlocked
+from django_backwave.store.database.locking import skip_locked
 
 #: A job that waits for other jobs. With a lane it would wait for a limit.
 AFTER_OTHERS = Q(state=WAITING, lane=None)
@@ -40,7 +40,7 @@ def states(ids: Iterable[UUID], using: str) -> dict[UUID, int]:
 
 def lock_free(ids: Collection[UUID], using: str) -> dict[UUID, int]:
     """Lock the jobs that nobody else has locked, and return their states."""
-    return dict(read_states(list(ids), how=unlocked, using=using))
+    return dict(read_states(list(ids), how=skip_locked, using=using))
 
 
 @compiled.once

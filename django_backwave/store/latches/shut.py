@@ -29,8 +29,8 @@ from django_backwave.store.database.locking import (
     NOBODY,
     Moved,
     is_postgres,
+    skip_locked,
     undone_if_moved,
-    unlocked,
     waiting,
 )
 from django_backwave.store.engines import engine
@@ -167,13 +167,15 @@ def _lock_free_parents(
         allowed = held_keys.may_lock([key_ids[id] for id in batch if id in key_ids], using=using)
         free = {key_id for (key_id,) in _lock_free_keys(allowed, using=using)}
         wanted = [id for id in batch if id not in key_ids or key_ids[id] in free]
-        mine |= _lock(wanted, among, unlocked, using, savepoint=savepoint)
+        mine |= _lock(wanted, among, skip_locked, using, savepoint=savepoint)
     return mine
 
 
 @compiled.once
 def _lock_free_keys(key_ids: Collection[UUID], *, using: str) -> Statement:
-    return selecting(unlocked(Key.objects.using(using).filter(pk__in=key_ids), using=using).values_list("pk"))
+    return selecting(
+        skip_locked(Key.objects.using(using).filter(pk__in=key_ids), using=using).values_list("pk")
+    )
 
 
 def _lock(
@@ -272,7 +274,7 @@ def end_holds(parent_ids: Collection[UUID], *, using: str) -> None:
     """
     held = rows.shut(using).filter(parent_id__in=parent_ids, if_failed=HOLD)
     for batch in batched(held.values_list("pk", flat=True), rows.BATCH):
-        mine = list(unlocked(held.filter(pk__in=batch), using=using).values_list("pk", flat=True))
+        mine = list(skip_locked(held.filter(pk__in=batch), using=using).values_list("pk", flat=True))
         Latch.objects.using(using).filter(pk__in=mine).update(if_failed=IfFailed.WAIT)
 
 

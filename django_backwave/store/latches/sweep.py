@@ -15,9 +15,9 @@ from django_backwave.core.latches import BLOCKING, HOLD, MUST_UNBLOCK, IfFailed
 from django_backwave.core.states import CANCELLED, TERMINAL
 from django_backwave.models import Job, Latch
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import unlocked, writing
+from django_backwave.store.database.locking import skip_locked, writing
 from django_backwave.store.latches import rows, unblock
-from django_backwave.store.unreadable import past_unreadable
+from django_backwave.store.unreadable import quarantining_unreadable
 
 
 class Swept(NamedTuple):
@@ -54,7 +54,7 @@ class Sweeper:
         self._again = False
         self._in_a_hurry = False  # unblocking has a backlog, so the search for unmarked parents waits
 
-    @past_unreadable
+    @quarantining_unreadable
     def sweep(self, *, using: str, now: datetime | None = None) -> Swept:
         """Flag the parents of a slice of fresh latches, or unblock a slice of children, or both."""
         jobs, unblocked = Job.objects.using(using), unblock.Unblocked()
@@ -84,7 +84,7 @@ def announce(fresh: dict[int, UUID], *, using: str, now: datetime | None = None)
     with writing(using):
         mine = rows.lock_free(parents, using)
         theirs = latches.filter(pk__in=[pk for pk, parent in fresh.items() if parent in mine])
-        latches.filter(pk__in=list(unlocked(theirs, using=using).values_list("pk", flat=True))).update(
+        latches.filter(pk__in=list(skip_locked(theirs, using=using).values_list("pk", flat=True))).update(
             fresh=None
         )
         failpoint("announce: latches written")
@@ -122,8 +122,8 @@ def give_up(old: QuerySet[Job], *, using: str) -> None:
     if not ids:
         return
     with writing(using):
-        mine = dict(unlocked(old.filter(pk__in=ids), using=using).values_list("pk", "state"))
+        mine = dict(skip_locked(old.filter(pk__in=ids), using=using).values_list("pk", "state"))
         patient = rows.shut(using).filter(parent_id__in=mine, if_failed__in=(IfFailed.WAIT, HOLD))
-        pks = list(unlocked(patient[: 10 * rows.BATCH], using=using).values_list("pk", flat=True))
+        pks = list(skip_locked(patient[: 10 * rows.BATCH], using=using).values_list("pk", flat=True))
         Latch.objects.using(using).filter(pk__in=pks).update(if_failed=IfFailed.CANCEL)
         _flag(mine, using)

@@ -23,7 +23,7 @@ from django_backwave.store.claim_types import ClaimRequest, ClaimResult, Started
 from django_backwave.store.engines import engine
 from django_backwave.store.limits import gates, lanes
 from django_backwave.store.pending import in_lane
-from django_backwave.store.unreadable import past_unreadable
+from django_backwave.store.unreadable import quarantining_unreadable
 
 #: After so many claims in a row that lost a place to another worker, the next waits this many seconds.
 RACES, AFTER_RACES = 3, 0.025
@@ -65,7 +65,7 @@ class LimitClaimer:
         self._races = 0  # claims in a row that lost a grant to another worker
         self.missing = set[str]()  # the limits that had no row at the last read
 
-    @past_unreadable
+    @quarantining_unreadable
     def claim(self, request: ClaimRequest, *, using: str, now: datetime | None = None) -> ClaimResult:
         """Start up to ``request.limit`` jobs."""
         claim = _Claim(request, using, now, [])

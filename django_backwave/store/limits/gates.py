@@ -17,7 +17,7 @@ from django_backwave.core.work import Claimed
 from django_backwave.models import Limit, Place
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, lost_deadlock
-from django_backwave.store.database.locking import patience, unlocked, writing
+from django_backwave.store.database.locking import patience, skip_locked, writing
 
 #: Seconds that a worker waits for a limit's row, which an operator's transaction may hold.
 PATIENCE = 0.5
@@ -85,7 +85,7 @@ def give_back(unrun: Iterable[Claimed], *, using: str) -> None:
 def _write_if(key: str, unchanged: Q, values: dict[str, Any], using: str) -> None:
     row = Limit.objects.using(using).filter(pk=key)
     with writing(using):
-        if list(unlocked(row.filter(unchanged), using=using).values_list("pk")):
+        if list(skip_locked(row.filter(unchanged), using=using).values_list("pk")):
             row.update(**values)
 
 
@@ -103,6 +103,6 @@ def _delete(found: QuerySet[Any], still: QuerySet[Any], using: str) -> int:
     """Delete a slice of the rows in ``found``, except those that are locked or no longer in ``still``."""
     if ids := list(found.values_list("pk", flat=True)[:SLICE]):
         with unless_locked(using):
-            ids = list(unlocked(still.filter(pk__in=ids), using=using).values_list("pk", flat=True))
+            ids = list(skip_locked(still.filter(pk__in=ids), using=using).values_list("pk", flat=True))
             return still.filter(pk__in=ids).delete()[0]
     return 0

@@ -15,10 +15,10 @@ from django_backwave.models import Job
 from django_backwave.store import fence
 from django_backwave.store.claim_types import ClaimRequest
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import NOBODY, unlocked, writing
+from django_backwave.store.database.locking import NOBODY, skip_locked, writing
 from django_backwave.store.engines import engine
 from django_backwave.store.pending import in_lane, priorities, ready_jobs, waiting_jobs
-from django_backwave.store.unreadable import past_unreadable, require
+from django_backwave.store.unreadable import quarantining_unreadable, require
 
 #: How many jobs at the head of a lane or a queue are searched for ones that belong elsewhere.
 HEAD = 500
@@ -35,7 +35,7 @@ def listing(queues: Sequence[str] | None, *, using: str) -> Iterator[tuple[str, 
     for queue in queues_with_waiting(using) if queues is None else queues:
         lanes, more, size = list[str](), True, PAGE
         while more:
-            lanes, more = past_unreadable(engine(using).list_lanes)(
+            lanes, more = quarantining_unreadable(engine(using).list_lanes)(
                 queue, lanes[-1] if lanes else None, size, using=using
             )
             size = LARGE_PAGE if len(lanes) * 10 > size else PAGE
@@ -49,7 +49,7 @@ def queues_with_waiting(using: str) -> Iterator[str]:
         yield queue
 
 
-@past_unreadable
+@quarantining_unreadable
 def _queue_below(queue: str | None, *, using: str) -> str | None:
     names = waiting_jobs(using).order_by("-queue").values_list("queue", flat=True)
     found = (names if queue is None else names.filter(queue__lt=queue)).first()
@@ -69,7 +69,7 @@ def move_to_lanes(
         rows = Job.objects.using(using).filter(
             pk__in=[job.job_id for job, _ in jobs], cancel_requested_at=None
         )
-        free = set(unlocked(rows, using=using).values_list("pk", flat=True))
+        free = set(skip_locked(rows, using=using).values_list("pk", flat=True))
         for job, lane in jobs:
             if job.job_id in free:
                 groups[lane, job.attempt].append(job.job_id)
@@ -89,11 +89,11 @@ def evict_paused(request: ClaimRequest, lane: str, *, using: str) -> bool:
     if not ids:
         return False
     with writing(using):
-        ids = list(unlocked(jobs.filter(pk__in=ids).order_by(), using=using).values_list("pk", flat=True))
+        ids = list(skip_locked(jobs.filter(pk__in=ids).order_by(), using=using).values_list("pk", flat=True))
         return bool(Job.objects.using(using).filter(pk__in=ids).update(state=READY))
 
 
-@past_unreadable
+@quarantining_unreadable
 def sort_due(
     queue: str, routes: Routes, *, skip_names: Collection[str], using: str, now: datetime | None = None
 ) -> set[str]:
@@ -123,7 +123,7 @@ def sort(jobs: QuerySet[Job], routes: Routes, *, skip_names: Collection[str] = (
         return []
     groups = defaultdict[str, list[UUID]](list)
     with writing(using):
-        rows = unlocked(jobs.filter(pk__in=[*ids, NOBODY]).order_by(), using=using)
+        rows = skip_locked(jobs.filter(pk__in=[*ids, NOBODY]).order_by(), using=using)
         for pk, state, lane, name, payload in rows.values_list(
             "pk", "state", "lane", "name", Job.as_stored("payload")
         ):

@@ -16,7 +16,7 @@ from django.db.models import QuerySet
 from django_backwave.core.states import PENDING
 from django_backwave.models import Job, Key
 from django_backwave.store import keys
-from django_backwave.store.database.locking import is_postgres, unlocked, waiting, writing
+from django_backwave.store.database.locking import is_postgres, skip_locked, waiting, writing
 from django_backwave.store.database.transactions import is_pending
 
 #: After this many tries an operation takes its locks one by one, so that busy rows can't starve it.
@@ -57,7 +57,7 @@ def _first_held(key_ids: Collection[UUID], job_ids: Collection[UUID], using: str
     """Lock the rows that are free, until one is not; return that one."""
     for rows, ids in ((Key.objects.using(using), key_ids), (Job.objects.using(using), job_ids)):
         for batch in batched(ids, keys.BATCH):
-            free = unlocked(rows.filter(pk__in=batch), using=using).values_list("pk", flat=True)
+            free = skip_locked(rows.filter(pk__in=batch), using=using).values_list("pk", flat=True)
             if held := list(rows.filter(pk__in=set(batch) - set(free)).values_list("pk", flat=True)[:1]):
                 return rows.filter(pk__in=held)
     return None

@@ -21,7 +21,7 @@ from django_backwave.store.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, selecting
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import unlocked, writing
+from django_backwave.store.database.locking import skip_locked, writing
 from django_backwave.store.ends import cancel_expired
 from django_backwave.store.paused_names import IndexRange
 from django_backwave.store.pending import priorities, ready_jobs
@@ -114,7 +114,7 @@ def _lock_due(
     due = ready_jobs(using).filter(queue=queue, priority=priority, due_at__lte=at, attempt__lt=LAST_ATTEMPT)
     wanted = due.filter(**index_range).exclude(name__in=skip_names)
     first = wanted.order_by(by_instant("due_at"), "pk")[:room]
-    return selecting(unlocked(first, using=using).values_list(*SELECTED))
+    return selecting(skip_locked(first, using=using).values_list(*SELECTED))
 
 
 def lease_jobs(

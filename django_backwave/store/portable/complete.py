@@ -20,7 +20,7 @@ def complete(settlement: Settlement, *, worker: str, using: str, now: datetime |
     with by_primary_key(using):
         if not leases.filter(latching=None).update(**values):  # one UPDATE does for a job without children
             if not leases.update(**values):
-                return CompletionResult.REFUSED
+                return CompletionResult.STALE
             completion = CompletionResult.HAS_CHILDREN
     failpoint("complete: row written")
     write_history([settlement], worker, at, stage="complete", using=using)

@@ -22,7 +22,7 @@ from django_backwave.store.claim_types import ClaimRequest, Started
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, selecting
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import NOBODY, unlocked, writing
+from django_backwave.store.database.locking import NOBODY, skip_locked, writing
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.pending import waiting_jobs
 from django_backwave.store.portable.claim import SELECTED, Pick, lease_jobs
@@ -145,7 +145,7 @@ def _still_valid(grants: Sequence[Grant], using: str) -> list[Grant]:
 @compiled.once
 def _lock(keys: Collection[str], *, model: type[Limit | Place], column: str, using: str) -> Statement:
     rows = model._base_manager.using(using).filter(pk__in=keys)
-    return selecting(unlocked(rows, using=using).values_list("pk", column))
+    return selecting(skip_locked(rows, using=using).values_list("pk", column))
 
 
 def _lock_first(
@@ -186,7 +186,7 @@ def _lock_jobs(
 ) -> Statement:
     jobs = waiting_jobs(using).filter(pk__in=ids, queue=queue, due_at__lte=at, attempt__lt=LAST_ATTEMPT)
     jobs = jobs.filter(Q(expires_at=None) | Q(expires_at__gt=at)).exclude(name__in=skip_names)
-    return selecting(unlocked(jobs, using=using).values_list(*SELECTED))
+    return selecting(skip_locked(jobs, using=using).values_list(*SELECTED))
 
 
 def _spend(started: Sequence[tuple[Grant, Claimed]], at: datetime, using: str) -> None:

@@ -14,7 +14,7 @@ from django_backwave.models.fields import EncodedJSON
 from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.database.expressions import ValueByKey
-from django_backwave.store.database.locking import unlocked, writing
+from django_backwave.store.database.locking import skip_locked, writing
 
 
 def renew(
@@ -30,7 +30,7 @@ def renew(
     renewals: dict[AttemptKey, bool] = {}
     with writing(using):
         leases = Lease.objects.using(using).of([key.job_id for key in held]).order_by("pk")
-        rows = unlocked(leases, using=using).values_list(
+        rows = skip_locked(leases, using=using).values_list(
             "pk", "attempt", "lease_seconds", "cancel_requested_at"
         )
         found = {AttemptKey(job_id, attempt): (own, cancel) for job_id, attempt, own, cancel in list(rows)}

@@ -13,7 +13,7 @@ from django_backwave.models import Lease
 from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import unlocked, writing
+from django_backwave.store.database.locking import skip_locked, writing
 from django_backwave.store.settlements import Settlement, row_values, write_history
 
 #: Outputs of up to this many characters share an UPDATE. A batch of longer ones could exceed MySQL's packet.
@@ -77,7 +77,7 @@ def _write_groups(
 def _lock_free(settlements: Sequence[Settlement], with_parents: bool, using: str) -> list[Settlement]:
     """Lock the rows that nobody else has locked, and return their settlements, with any cancel applied."""
     leases = Lease.objects.using(using).of([settlement.job_id for settlement in settlements]).order_by("pk")
-    rows = unlocked(leases, using=using).values_list("pk", "cancel_requested_at", "latching")
+    rows = skip_locked(leases, using=using).values_list("pk", "cancel_requested_at", "latching")
     cancels = {pk: asked for pk, asked, latching in rows if with_parents or latching is None}
     return [
         each if cancels[each.job_id] is None else _under_cancel(each)

@@ -43,7 +43,7 @@ def complete(settlement: Settlement, *, worker: str, using: str, now: datetime |
     with connections[using].cursor() as cursor:
         row = _row_after(checks, sql, values, cursor)
     if row is None:
-        return CompletionResult.REFUSED
+        return CompletionResult.STALE
     failpoint("complete: row written")
     failpoint("complete: history written")
     insert_tags({settlement.job_id: settlement.tags}, using=using)

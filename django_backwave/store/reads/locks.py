@@ -7,7 +7,7 @@ from django.db import OperationalError, connections
 
 from django_backwave.models import Job
 from django_backwave.store.database.errors import in_doubt, lock_timed_out, took_too_long
-from django_backwave.store.database.locking import has_row_locks, is_postgres, unlocked, waiting, writing
+from django_backwave.store.database.locking import has_row_locks, is_postgres, skip_locked, waiting, writing
 from django_backwave.store.database.transactions import is_pending
 
 #: A lock that is younger than this many seconds is a worker at its usual work.
@@ -53,7 +53,7 @@ def _postgres(job_id: UUID, using: str) -> Holder | None:
     if seconds is not None and seconds < BRIEF:
         return None
     # Only a trial tells: a foreign key's lock stops no claim, and a savepoint hides who holds a lock.
-    if unlocked(Job.objects.using(using).filter(pk=job_id), using=using).values_list("pk"):
+    if skip_locked(Job.objects.using(using).filter(pk=job_id), using=using).values_list("pk"):
         return None
     return Holder(pid, application, seconds) if named else Holder()
 
