@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterable
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
@@ -11,6 +12,8 @@ from django.utils.safestring import SafeString, mark_safe
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_backwave.client.arguments.showing import call_text
+from django_backwave.client.arguments.tags import is_typed, read_call
 from django_backwave.client.notes import Progress, Word
 from django_backwave.core.states import JobState
 from django_backwave.core.typed import SHORT_ID, Name
@@ -170,7 +173,20 @@ def backoff(job: Job) -> str:
 
 def pretty(value: Any) -> SafeString:
     """Return a JSON value, indented, unchanged in the row."""
-    text = json.dumps(value, indent=2, ensure_ascii=False)
+    return _any_text(json.dumps(value, indent=2, ensure_ascii=False))
+
+
+def arguments(stored: Any) -> SafeString:
+    """Return the JSON of a payload. A typed call is spelled out, unless it is damaged."""
+    if is_typed(stored):
+        with suppress(RecursionError):
+            match read_call(stored):
+                case {"args": list(args), "kwargs": dict(kwargs)}:
+                    return _any_text(call_text(args, kwargs))
+    return pretty(stored)
+
+
+def _any_text(text: str) -> SafeString:
     return block(text.encode(errors="backslashreplace").decode())  # no page can hold a lone surrogate
 
 

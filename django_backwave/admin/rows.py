@@ -3,7 +3,6 @@
 A page of rows costs a fixed number of queries.
 """
 
-import json
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -16,6 +15,8 @@ from django.utils.translation import gettext as _
 
 from django_backwave.admin import display
 from django_backwave.admin.links import address, linked
+from django_backwave.client.arguments.showing import value_text
+from django_backwave.client.arguments.tags import TYPED, read_call
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.states import CANCELLED, GIVEN_UP, PENDING, REQUEUEABLE, WAITING, JobState
 from django_backwave.models import Job
@@ -88,15 +89,16 @@ def state_cell(job: Job, its: Details, *, error_url: str = "") -> SafeString:
 def arguments_line(payload: str) -> str:
     """Return arguments as a call has them, ``7, to="a@b.example"``, from their JSON or its beginning."""
     try:
-        call = decode_json(payload)
+        call = read_call(decode_json(payload))
         named = (f"{name}={_value(value)}" for name, value in call["kwargs"].items())
         return _line(", ".join([*map(_value, call["args"]), *named]))
     except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
-        return _line(payload.removeprefix('{"args":[').removeprefix('],"kwargs":{'))
+        text = payload.removeprefix('{"args":[').removeprefix('],"kwargs":{')
+        return _line(text.removeprefix(f'],"kwargs":["{TYPED}",{{'))
 
 
 def _value(value: Any) -> str:
-    text = json.dumps(value, ensure_ascii=False)
+    text = value_text(value)
     # Cut in the middle: paths and addresses differ at their ends.
     return text if len(text) <= VALUE else f"{text[: VALUE // 2]}…{text[1 - VALUE // 2 :]}"
 

@@ -17,6 +17,7 @@ from django.core.checks import CheckMessage, Error, Warning, register
 from django.urls import get_resolver
 
 from django_backwave.amqp import receivers
+from django_backwave.checks.annotations import hidden_classes
 from django_backwave.checks.rabbitmq import misfits
 from django_backwave.checks.schedule_times import doubtful_times
 from django_backwave.checks.settings import is_names
@@ -43,7 +44,7 @@ def check_handlers(**_: Any) -> list[CheckMessage]:
     if getattr(settings, "ROOT_URLCONF", None):
         with suppress(Exception):  # Django's own check reports it
             get_resolver().url_patterns  # noqa: B018 - reading it imports it
-    return [*_out_of_reach(found), *_accepted_twice(), *_doubtful_limits(), *doubtful_times(), *misfits()]
+    return [*_out_of_reach(found), *_accepted_twice(), *_doubtful_limits(), *doubtful_times(), *misfits(), *hidden_classes()]
 
 
 def _modules_can_be_read() -> bool:

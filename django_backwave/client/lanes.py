@@ -7,8 +7,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django_backwave.client import limits, registry
+from django_backwave.client.arguments.reading import rebuilt
+from django_backwave.client.arguments.tags import call_in
 from django_backwave.client.keys import KeyFormat
-from django_backwave.core.jsontext import decode_json
 from django_backwave.core.limits import Numbers, Rule, lane_of
 from django_backwave.core.policy import duration
 from django_backwave.core.routes import JobLimits, Routes
@@ -54,7 +55,8 @@ def _lacks_tenant(task: BackWaveTask, text: str, args: Sequence[Any], kwargs: Ma
 def _lane_of_stored(task: BackWaveTask, payload: str) -> str:
     """Return the lane of a limited job's row. Jobs whose arguments name no tenant share one."""
     try:
-        return _lane(task, **decode_json(payload))
+        call = rebuilt(task, call_in(payload))
+        return _lane(task, call.args, call.kwargs)
     except (TypeError, ValueError, RecursionError):
         return lane_of(_names(task)[0])
 

@@ -94,8 +94,8 @@ def test_a_key_for_one_enqueue_is_taken_as_it_stands():
 @pytest.mark.parametrize(
     ("value", "told"),
     [
-        ([1], "must be a string or a number, got [1]"),
-        (None, "must be a string or a number, got None"),
+        ([1], "with a single primary key, got [1]"),
+        (None, "with a single primary key, got None"),
         ("x" * 300, "must have 1 to 255 characters, got 310"),
     ],
 )

@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from django_backwave.client import payload
 from django_backwave.core.jsontext import decode_json
 from django_backwave.exceptions import InvalidArguments, InvalidJob, InvalidOutput
+from tests.arguments.support import encode_arguments
 
 WHERE = "shop.jobs.pay"
 
@@ -52,7 +53,7 @@ def types(value):
 @given(args=st.lists(JSON, max_size=3), kwargs=st.dictionaries(TEXT, JSON, max_size=3))
 @hypothesis_settings(deadline=None)
 def test_what_is_accepted_comes_back_equal(args, kwargs):
-    text = payload.encode_arguments(WHERE, args, kwargs)
+    text = encode_arguments(WHERE, args, kwargs)
 
     assert types(decode_json(text)) == types({"args": args, "kwargs": kwargs})
 
@@ -74,7 +75,7 @@ def test_an_output_comes_back_equal(value):
 )
 def test_what_django_turns_into_json_is_turned(given_, comes_back):
     """As with every backend of Django's tasks: tuples become lists, UTF-8 bytes become strings."""
-    text = payload.encode_arguments(WHERE, [given_], {})
+    text = encode_arguments(WHERE, [given_], {})
 
     assert decode_json(text)["args"] == [comes_back]
 
@@ -105,13 +106,13 @@ def test_what_is_not_json_is_refused(value, told):
     """The message says what and where; nothing is silently changed."""
     for args, kwargs, place in (([0, value], {}, "args[1]"), ([], {"a": value}, "kwargs['a']")):
         with pytest.raises(InvalidArguments) as caught:
-            payload.encode_arguments(WHERE, args, kwargs)
+            encode_arguments(WHERE, args, kwargs)
 
         assert str(caught.value) == (
-            f"{told} in {place} of {WHERE}. Jobs take JSON: None, booleans, numbers, strings, "
+            f"{told} in {place} of {WHERE}. A plain @task takes JSON: None, booleans, numbers, strings, "
             "lists, dicts with string keys. Pass a model instance's primary key, a date's isoformat(), "
-            ""
-            "a timedelta's total_seconds(), str() of a Decimal, a UUID or a lazy string."
+            "a timedelta's total_seconds(), str() of a Decimal, a UUID or a lazy string; or define the "
+            "function with @job."
         )
         assert isinstance(caught.value, TypeError)
         assert isinstance(caught.value, ValueError)
@@ -122,19 +123,19 @@ def test_a_value_that_contains_itself_is_refused():
     value.append(value)
 
     with pytest.raises(InvalidArguments, match="nested deeper than 100 levels in args"):
-        payload.encode_arguments(WHERE, [value], {})
+        encode_arguments(WHERE, [value], {})
 
 
 def test_a_hundred_levels_are_accepted():
     value = nested(100)
 
-    assert decode_json(payload.encode_arguments(WHERE, [value], {}))["args"] == [value]
+    assert decode_json(encode_arguments(WHERE, [value], {}))["args"] == [value]
 
 
 def test_the_largest_integer_can_be_read_back():
     value = 2**payload.LARGEST_INTEGER_BITS - 1
 
-    assert decode_json(payload.encode_arguments(WHERE, [value], {}))["args"] == [value]
+    assert decode_json(encode_arguments(WHERE, [value], {}))["args"] == [value]
 
 
 def test_a_process_that_allows_fewer_digits_says_so():
@@ -142,7 +143,7 @@ def test_a_process_that_allows_fewer_digits_says_so():
     sys.set_int_max_str_digits(640)
     try:
         with pytest.raises(InvalidArguments, match=r"The payload of shop\.jobs\.pay is not JSON: Exc"):
-            payload.encode_arguments(WHERE, [10**1000], {})
+            encode_arguments(WHERE, [10**1000], {})
     finally:
         sys.set_int_max_str_digits(before)
 
@@ -153,7 +154,7 @@ def test_a_broken_repr_breaks_no_message():
             raise RuntimeError
 
     with pytest.raises(InvalidArguments, match=r"Unsupported type .*Broken "):
-        payload.encode_arguments(WHERE, [Broken()], {})
+        encode_arguments(WHERE, [Broken()], {})
 
 
 def test_a_payload_may_have_as_many_bytes_as_the_settings_say(settings):
@@ -161,9 +162,9 @@ def test_a_payload_may_have_as_many_bytes_as_the_settings_say(settings):
     settings.BACKWAVE = {"MAX_PAYLOAD": 100}
     frame = len('{"args":[""],"kwargs":{}}')
 
-    payload.encode_arguments(WHERE, ["é" * ((100 - frame) // 2)], {})
+    encode_arguments(WHERE, ["é" * ((100 - frame) // 2)], {})
     with pytest.raises(InvalidJob) as caught:
-        payload.encode_arguments(WHERE, ["é" * ((100 - frame) // 2 + 1)], {})
+        encode_arguments(WHERE, ["é" * ((100 - frame) // 2 + 1)], {})
 
     assert str(caught.value) == (
         f"The payload of {WHERE} is 101 bytes of JSON, more than 100. Store the data elsewhere and hand "
@@ -172,9 +173,9 @@ def test_a_payload_may_have_as_many_bytes_as_the_settings_say(settings):
 
 
 def test_a_payload_has_256_kib_by_default():
-    payload.encode_arguments(WHERE, ["x" * 262_000], {})
+    encode_arguments(WHERE, ["x" * 262_000], {})
     with pytest.raises(InvalidJob, match="is 262,169 bytes of JSON, more than 262,144"):
-        payload.encode_arguments(WHERE, ["x" * 262_144], {})
+        encode_arguments(WHERE, ["x" * 262_144], {})
 
 
 def test_an_output_has_a_limit_of_its_own(settings):

@@ -7,9 +7,10 @@ import json
 import pytest
 from hypothesis import given
 
-from django_backwave.client.payload import encode_arguments, encode_output, encode_result
+from django_backwave.client.payload import encode_output, encode_result
 from django_backwave.core.jsontext import decode_json
 from django_backwave.exceptions import InvalidArguments, InvalidJob
+from tests.arguments.support import encode_arguments
 from tests.fuzz.cases import anything, fuzz, json_values, texts
 
 

@@ -114,7 +114,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         arguments: Any = display.hidden(VIEW_PAYLOAD)
         if request.user.has_perm(VIEW_PAYLOAD):
             known = shown.definition
-            arguments = known and display.pretty({"args": known.args, "kwargs": known.kwargs})
+            arguments = known and display.arguments(known.call.stored())
         return self.render(
             request,
             "schedule",

@@ -1,0 +1,61 @@
+"""The check for classes of arguments that only type checkers import."""
+
+import ast
+import inspect
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import reduce
+from importlib.util import resolve_name
+from typing import Any
+
+from django.core.checks import CheckMessage, Warning
+
+from django_backwave.client import registry
+from django_backwave.client.arguments.declared import Declared, declared_by
+from django_backwave.client.arguments.hints import Hint, Unresolved
+
+
+def hidden_classes() -> Iterator[CheckMessage]:
+    """Report annotations that would declare a class if they could be evaluated (W020).
+
+    Most names under ``TYPE_CHECKING`` are models or need no declaration for another reason. So each one is
+    looked up in the modules that are loaded, and only reported if it is known to matter.
+    """
+    imports: dict[str, dict[str, str]] = {}
+    for task in (task for task in registry.tasks() if not task.json_only):
+        found, hidden = declared_by(task), Declared()
+        for module in {each.module for each in found.unresolved} - imports.keys():
+            imports[module] = _imports(module)
+        hidden.add((Hint(_meant(each, imports[each.module])) for each in found.unresolved), exact=False)
+        if names := ", ".join(sorted(hidden.classes.keys() - found.classes.keys())):
+            yield Warning(
+                f"The annotations of the job {task.job_name!r} lead to {names} only under TYPE_CHECKING, so "
+                "an enqueue with such an argument is refused.",
+                hint="Import what they name outside TYPE_CHECKING, or list the classes in @job(types=[...]).",
+                id="django_backwave.W020",
+            )
+
+
+def _imports(module_name: str) -> dict[str, str]:
+    """Return the dotted path of each name that a module's source imports, whether that runs or not."""
+    paths: dict[str, str] = {}
+    with suppress(ImportError, KeyError, OSError, SyntaxError, TypeError):
+        module = sys.modules[module_name]
+        for node in ast.walk(ast.parse(inspect.getsource(module))):
+            if isinstance(node, ast.Import):
+                paths |= {each.asname: each.name for each in node.names if each.asname}
+            elif isinstance(node, ast.ImportFrom):
+                base = resolve_name("." * node.level + (node.module or ""), module.__package__)
+                paths |= {each.asname or each.name: f"{base}.{each.name}" for each in node.names}
+    return paths
+
+
+def _meant(unresolved: Unresolved, imports: dict[str, str]) -> Any:
+    """Return what a name stands for, or None. It imports nothing: the module may exist only as stubs."""
+    first, *rest = unresolved.name.split(".")
+    parts = [*imports.get(first, first).split("."), *rest]
+    for cut in range(len(parts) - 1, 0, -1):
+        if (module := sys.modules.get(".".join(parts[:cut]))) is not None:
+            return reduce(lambda owner, name: inspect.getattr_static(owner, name, None), parts[cut:], module)
+    return None

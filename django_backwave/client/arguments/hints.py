@@ -1,0 +1,109 @@
+"""Takes annotations apart, also those that are text and name what only type checkers import."""
+
+import ast
+import inspect
+import sys
+import typing
+from collections.abc import Iterator
+from contextlib import suppress
+from enum import Enum
+from typing import Any, NamedTuple
+
+
+class Hint(NamedTuple):
+    """An annotation or a part of one, and the function or class at which it stands."""
+
+    value: Any
+    owner: Any = None
+
+    @property
+    def module(self) -> str:
+        """The name of the module in which its text is evaluated."""
+        return str(getattr(self.value, "__forward_module__", None) or getattr(self.owner, "__module__", ""))
+
+
+class Unresolved(NamedTuple):
+    """A dotted name in an annotation that its module doesn't have at run time."""
+
+    module: str
+    name: str
+
+
+def hints_of(owner: Any) -> dict[str, Hint]:
+    """Return the annotations of a function, or those in the body of a class."""
+    return {name: Hint(value, owner) for name, value in _annotations(owner).items()}
+
+
+if sys.version_info >= (3, 14):
+    import annotationlib
+
+    def _annotations(owner: Any) -> dict[str, Any]:
+        try:
+            return annotationlib.get_annotations(owner)
+        except Exception:  # one of them can't be evaluated, and the others still count
+            return annotationlib.get_annotations(owner, format=annotationlib.Format.STRING)
+
+else:
+    _annotations = inspect.get_annotations
+
+
+def parts_of(hint: Hint) -> Iterator[Hint | Unresolved]:
+    """Yield what a hint is made of: ``list[Address]`` gives ``list`` and ``Address``."""
+    value = hint.value
+    text = value.__forward_arg__ if isinstance(value, typing.ForwardRef) else value
+    if isinstance(text, str) and not isinstance(text, Enum):
+        with suppress(SyntaxError, ValueError):  # an annotation may be any text
+            yield from _evaluated(ast.parse(text.strip().removeprefix("*"), mode="eval").body, hint)
+        return
+    owner = value if isinstance(value, typing.TypeAliasType) else hint.owner
+    with suppress(Exception):  # aliases and bounds are evaluated only now
+        yield from (Hint(part, owner) for part in _inner(value))
+
+
+def _inner(value: Any) -> list[Any]:
+    origin, arguments = typing.get_origin(value), typing.get_args(value)
+    if origin is typing.Literal:
+        return [type(each) for each in arguments]
+    if origin is not None:
+        return [origin, *(arguments[:1] if origin is typing.Annotated else arguments)]
+    if isinstance(value, typing.TypeAliasType):
+        return [value.__value__]
+    if isinstance(value, typing.TypeVar):
+        return [value.__bound__, *value.__constraints__]
+    if isinstance(value, typing.NewType):
+        return [value.__supertype__]
+    return [type(value)] if isinstance(value, Enum) else []
+
+
+def _evaluated(node: ast.expr, hint: Hint) -> Iterator[Hint | Unresolved]:
+    """Yield an expression's value, or else its parts: ``Sequence[Address]`` may lack only ``Sequence``."""
+    try:
+        value = eval(ast.unparse(node), _namespace(hint))  # noqa: S307 - source code, never a row's text
+    except Exception:
+        if isinstance(node, ast.Name | ast.Attribute):
+            yield Unresolved(hint.module, ast.unparse(node))
+        else:
+            for part in _operands(node):
+                yield from _evaluated(part, hint)
+    else:
+        yield Hint(value, hint.owner)
+
+
+def _operands(node: ast.expr) -> list[ast.expr]:
+    parts = [each for each in ast.iter_child_nodes(node) if isinstance(each, ast.expr)]
+    if isinstance(node, ast.Subscript):
+        head = ast.unparse(node.value).rpartition(".")[2]
+        items = node.slice.elts if isinstance(node.slice, ast.Tuple) else [node.slice]
+        if head == "Literal":
+            return [each for each in items if not isinstance(each, ast.Constant)]
+        if head == "Annotated":
+            return items[:1]
+    return parts
+
+
+def _namespace(hint: Hint) -> dict[str, Any]:
+    owner = hint.owner
+    body = vars(owner) if isinstance(owner, type) else {}
+    module = getattr(owner, "__globals__", None) or getattr(sys.modules.get(hint.module), "__dict__", {})
+    parameters = {each.__name__: each for each in getattr(owner, "__type_params__", ())}
+    return {**body, **module, **parameters}  # a field's default must not hide the class of the same name

@@ -1,0 +1,126 @@
+"""Model instances as references: the model's label, the primary key, and the database."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from copy import copy
+from typing import Any, NamedTuple
+
+from django.apps import apps
+from django.core.exceptions import ValidationError
+from django.db import DEFAULT_DB_ALIAS, connections, router
+from django.db.models import Model
+from django.db.models.base import ModelState
+
+from django_backwave.client.arguments.scalars import scalar_of
+from django_backwave.client.payload import as_stored, shown
+from django_backwave.exceptions import RowGone
+
+
+class Reference(NamedTuple):
+    """Says which row an argument is. A composite ``pk`` is a tuple."""
+
+    model: type[Model]
+    pk: Any
+    alias: str
+
+    @classmethod
+    def to(cls, row: Model) -> Reference:
+        """Return the reference to an instance, without a query. Raises ValueError."""
+        model, label = row.__class__, row._meta.label  # not type(): request.user is a lazy object
+        if row._state.adding or None in _parts(model, row.pk):
+            raise ValueError(f"Instance of {label} that is not saved, or was deleted (save it first)")
+        if row._meta.apps is not apps:
+            raise ValueError(f"Instance of a migration's own {label} (pass its primary key)")
+        return cls(model, key_of(row), _alias_of(row))
+
+    @classmethod
+    def read(cls, label: str, pk: Any, alias: str = DEFAULT_DB_ALIAS) -> Reference:
+        """Return the reference in a tag. Raises LookupError or ValueError."""
+        try:
+            model = apps.get_model(label)
+        except (LookupError, ValueError):
+            raise LookupError(f"no installed model is named {shown(label)}") from None
+        if alias not in connections.settings:
+            raise LookupError(f"DATABASES has no alias {shown(alias)}")
+        # The ORM would take True, 1.5 and "1" for the key 1.
+        if None in _parts(model, pk) or repr(_normal(model, pk)) != repr(pk):
+            raise ValueError(f"its primary key is not of the type that {label} has")
+        return cls(model, pk, alias)
+
+    def content(self) -> list[Any]:
+        """Return what ``read`` takes."""
+        alias = [] if self.alias == DEFAULT_DB_ALIAS else [self.alias]
+        return [self.model._meta.label, self.pk, *alias]
+
+    def unread(self) -> Model:
+        """Return an instance whose other fields are deferred. No ``__init__`` runs: it might read them."""
+        row = self.model.__new__(self.model)
+        row._state = ModelState()
+        row._state.adding, row._state.db = False, self.alias
+        for field, part in zip(_key_fields(self.model), _parts(self.model, self.pk), strict=True):
+            vars(row)[field.attname] = field.to_python(part)
+        return row
+
+
+def fetch(references: Iterable[Reference]) -> dict[Reference, Model]:
+    """Read rows, with one query for each model and database. Raises RowGone."""
+    wanted = defaultdict[tuple[type[Model], str], list[Reference]](list)
+    for reference in references:
+        wanted[reference.model, reference.alias].append(reference)
+    found: dict[Reference, Model] = {}
+    for (model, alias), group in wanted.items():
+        rows = model._base_manager.using(alias).in_bulk([each.unread().pk for each in group])
+        found |= {Reference(model, key_of(row), alias): row for row in rows.values()}
+        if gone := next((each for each in group if each not in found), None):
+            raise RowGone(
+                f"{model._meta.label} with the primary key {shown(gone.pk)} is not in the database "
+                f"{alias!r}. If a missing row is normal for this job, pass the primary key instead."
+            )
+    return found
+
+
+def key_of(row: Model) -> Any:
+    """Return an instance's primary key in its field's own type: ``create(pk="7")`` leaves it a string."""
+    return _normal(row.__class__, row.pk)
+
+
+def _key_fields(model: type[Model]) -> list[Any]:
+    return list(model._meta.pk_fields)
+
+
+def _parts(model: type[Model], pk: Any) -> tuple[Any, ...]:
+    return tuple(pk) if model._meta.is_composite_pk and isinstance(pk, tuple | list) else (pk,)
+
+
+def _normal(model: type[Model], pk: Any) -> Any:
+    try:
+        pairs = zip(_key_fields(model), _parts(model, pk), strict=True)
+        parts = tuple(_normal_part(field, part) for field, part in pairs)
+    except (TypeError, ValidationError, ValueError):
+        raise ValueError(f"Primary key that does not fit {model._meta.label}") from None
+    return parts if model._meta.is_composite_pk else parts[0]
+
+
+def _normal_part(field: Any, part: Any) -> Any:
+    value = field.to_python(part)
+    if not isinstance(value, str | int | float) and scalar_of(type(value)) is None:
+        value = field.get_prep_value(value)  # a custom field's own class
+    if isinstance(value, memoryview):
+        return bytes(value)
+    return as_stored(value) if isinstance(value, str | int | float) else value
+
+
+def _alias_of(row: Model) -> str:
+    """Return where a worker reads the row. It can't ask a router, which may go by the request's tenant.
+
+    A replica may not have the row yet, so the database for writes is preferred. Routers allow relations
+    between a replica and its primary; in any other database the same key would be another row.
+    """
+    own, for_writes = row._state.db, router.db_for_write(row.__class__, instance=row)
+    if own is None or own == for_writes:
+        return for_writes
+    twin = copy(row)
+    twin._state.db = for_writes
+    return for_writes if router.allow_relation(row, twin) else own

@@ -1,0 +1,102 @@
+"""UUIDs, dates, times, durations, decimals and bytes, as the content of their tags and back."""
+
+from base64 import b64decode, b64encode
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta, timezone, tzinfo
+from decimal import Context, Decimal
+from functools import cache
+from typing import Any, NamedTuple
+from uuid import UUID
+from zoneinfo import ZoneInfo, available_timezones
+
+from django_backwave.client.payload import shown
+
+#: The thread's own context could change how a Decimal is spelled, or read a damaged one as NaN.
+_DECIMALS = Context(capitals=1)
+
+_zone_names = cache(available_timezones)
+
+
+class Scalar(NamedTuple):
+    """How the values of one class are stored."""
+
+    tag: str
+    write: Callable[[Any], Any]
+    parse: Callable[[Any], Any]
+
+    def read(self, content: Any) -> Any:
+        """Return the value of a tag's content. Raises ValueError unless ``write`` gives just that content."""
+        with suppress(ArithmeticError, AttributeError, LookupError, OSError, TypeError, ValueError):
+            value = self.parse(content)
+            if self.write(value) == content:
+                return value
+        raise ValueError("its content is damaged, or names a time zone that is unknown here")
+
+
+def _write_clock(value: datetime | time) -> Any:
+    """Return the ISO text, with the zone's name and the fold if there are any.
+
+    An offset would not do for a ZoneInfo: adding a day across a change of the clocks would go wrong.
+    """
+    zone, name = value.tzinfo, None
+    if type(zone) is ZoneInfo and zone.key in _zone_names():
+        value, name = value.replace(tzinfo=None), zone.key
+    elif type(zone) is timezone:
+        name = zone.tzname(None) if repr(zone) != repr(timezone(zone.utcoffset(None))) else None
+    elif zone is not None and not _is_fixed(zone, value):
+        raise TypeError(
+            f"Unsupported time zone ({shown(zone)}; its rules can't be stored: convert the value with "
+            'astimezone(ZoneInfo("Europe/Berlin")) or astimezone(UTC))'
+        )
+    return value.isoformat() if name is None and not value.fold else [value.isoformat(), name, value.fold]
+
+
+def _is_fixed(zone: tzinfo, value: datetime | time) -> bool:
+    """Whether another library's zone is just an offset, as pytz.utc is, and what pydantic parses."""
+    try:
+        seasons = [datetime(2026, month, 1, tzinfo=zone).utcoffset() for month in (1, 7)]
+        offsets = {zone.utcoffset(None), value.utcoffset(), *seasons}
+    except (AttributeError, NotImplementedError, TypeError):
+        return False
+    return len(offsets) == 1 and None not in offsets
+
+
+def _parse_clock(kind: type[datetime | time], content: Any) -> datetime | time:
+    text, name, fold = (content, None, 0) if isinstance(content, str) else content
+    value = kind.fromisoformat(text).replace(fold=fold)
+    if name is None:
+        return value
+    if (offset := value.utcoffset()) is not None:
+        return value.replace(tzinfo=timezone(offset, name))
+    if name not in _zone_names():  # ZoneInfo would make a path and a package's name of it
+        raise LookupError(name)
+    return value.replace(tzinfo=ZoneInfo(name))
+
+
+_DATE = Scalar("$date", lambda value: value.isoformat(), date.fromisoformat)
+_DATETIME = Scalar("$datetime", _write_clock, lambda content: _parse_clock(datetime, content))
+
+#: By the path of the class, because freezegun replaces the classes themselves in every module.
+_BY_PATH = {
+    "builtins.bytes": Scalar("$bytes", lambda value: b64encode(value).decode(), b64decode),
+    "datetime.date": _DATE,
+    "datetime.datetime": _DATETIME,
+    "datetime.time": Scalar("$time", _write_clock, lambda content: _parse_clock(time, content)),
+    "datetime.timedelta": Scalar(
+        "$timedelta",
+        lambda value: [value.days, value.seconds, value.microseconds],
+        lambda content: timedelta(*content),
+    ),
+    "decimal.Decimal": Scalar("$decimal", _DECIMALS.to_sci_string, lambda text: Decimal(text, _DECIMALS)),
+    "freezegun.api.FakeDate": _DATE,
+    "freezegun.api.FakeDatetime": _DATETIME,
+    "uuid.UUID": Scalar("$uuid", str, UUID),
+}
+
+BY_TAG = {scalar.tag: scalar for scalar in _BY_PATH.values()}
+
+
+def scalar_of(kind: type) -> Scalar | None:
+    """Return how exactly this class is stored. A subclass may hold more, so it gets None."""
+    return _BY_PATH.get(f"{kind.__module__}.{kind.__qualname__}")

@@ -1,0 +1,56 @@
+"""The classes that a job declares, as a manifest lists them, and what a change of them breaks."""
+
+from collections.abc import Iterator
+from enum import Enum, Flag
+
+from django_backwave.client.arguments.declared import declared_by
+from django_backwave.client.arguments.objects import fields_of
+from django_backwave.client.jobs import BackWaveTask
+
+#: The members or fields of each class, by its name.
+type Types = dict[str, list[str]]
+
+#: Follows the name of a field that has a default, as in a manifest's signatures.
+_OPTIONAL = "=..."
+
+#: Precedes the name of a member of an enum.
+_MEMBER = "."
+
+
+def types_of(task: BackWaveTask) -> Types:
+    """Return what stored calls of a job may depend on in its classes."""
+    classes = {} if task.json_only else declared_by(task).classes
+    return {name: sorted({part for kind in kinds for part in _parts(kind)}) for name, kinds in classes.items()}
+
+
+def _parts(kind: type) -> list[str]:
+    if issubclass(kind, Flag):  # stored by value
+        return [f"{_MEMBER}{name}={member.value}" for name, member in kind.__members__.items()]
+    if issubclass(kind, Enum):
+        return [f"{_MEMBER}{name}" for name in kind.__members__]
+    return [name if default is None else f"{name}{_OPTIONAL}" for name, default in fields_of(kind).items()]
+
+
+def breaches_of_types(before: Types, after: Types) -> Iterator[str]:
+    """Yield each change of the classes that stored calls may not survive."""
+    for name, olds in sorted(before.items()):
+        if name not in after:
+            yield (
+                f"the class {name} is no longer declared, and stored jobs that have it would be quarantined. "
+                "Keep it in types until none is left."
+            )
+        else:
+            yield from _of_class(name, olds, after[name])
+
+
+def _of_class(name: str, olds: list[str], news: list[str]) -> Iterator[str]:
+    kept = {part.removesuffix(_OPTIONAL) for part in news}
+    for gone in sorted({part.removesuffix(_OPTIONAL) for part in olds} - kept):
+        fate = "misread or quarantined" if "=" in gone else "quarantined"
+        yield (
+            f"{name}.{gone.removeprefix(_MEMBER)} is gone, and stored jobs that have it would be {fate}. "
+            "Keep it until none is left."
+        )
+    for part in news:
+        if part not in olds and not part.startswith(_MEMBER) and not part.endswith(_OPTIONAL):
+            yield f"stored jobs may lack the field {name}.{part}, and would be quarantined. Give it a default."

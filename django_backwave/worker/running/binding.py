@@ -1,0 +1,55 @@
+"""Binds a handler to the arguments in its job's payload."""
+
+from collections.abc import Callable
+from typing import Any
+
+from asgiref.sync import sync_to_async
+
+from django_backwave.client import registry
+from django_backwave.client.arguments.reading import Arguments
+from django_backwave.client.arguments.tags import Call, call_in
+from django_backwave.client.jobs import BackWaveTask
+from django_backwave.exceptions import InvalidArguments
+from django_backwave.worker.running.frames import Bound
+
+
+def arguments_of(task: BackWaveTask, payload: str) -> Call | Arguments | str:
+    """Return a job's arguments, or why they don't fit its handler. It makes no query."""
+    try:
+        call = call_in(payload)
+    except (ValueError, RecursionError) as error:
+        return f"the payload is not of the form this version reads: {error}"
+    misfit = registry.binds(task, call.args, call.kwargs)
+    if misfit is None:
+        try:
+            return _rebuilt(task, call) if call.typed else call
+        except (InvalidArguments, RecursionError) as error:
+            misfit = str(error)
+    return f"the arguments do not fit {task.module_path}: {misfit}"
+
+
+def _rebuilt(task: BackWaveTask, call: Call) -> Call | Arguments:
+    arguments = Arguments(task, call)
+    return arguments if arguments.references else arguments.unread
+
+
+def bound(
+    task: BackWaveTask, first: tuple[Any, ...], arguments: Call | Arguments, *, on_loop: bool
+) -> Callable[[], Any]:
+    """Return the handler with its arguments, after those in ``first``.
+
+    Rows are read when it is called: inside the hooks, which may choose a tenant, and an atomic transaction.
+    """
+    if isinstance(arguments, Call):
+        return Bound(task.func, *first, *arguments.args, **arguments.kwargs)
+    return Bound(_acall if on_loop else _call, task.func, first, arguments)
+
+
+def _call(handler: Callable[..., Any], first: tuple[Any, ...], arguments: Arguments) -> Any:
+    call = arguments.read()
+    return handler(*first, *call.args, **call.kwargs)
+
+
+async def _acall(handler: Callable[..., Any], first: tuple[Any, ...], arguments: Arguments) -> Any:
+    call = await sync_to_async(arguments.read)()
+    return await handler(*first, *call.args, **call.kwargs)
