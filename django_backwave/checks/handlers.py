@@ -44,7 +44,14 @@ def check_handlers(**_: Any) -> list[CheckMessage]:
     if getattr(settings, "ROOT_URLCONF", None):
         with suppress(Exception):  # Django's own check reports it
             get_resolver().url_patterns  # noqa: B018 - reading it imports it
-    return [*_out_of_reach(found), *_accepted_twice(), *_doubtful_limits(), *doubtful_times(), *misfits(), *hidden_classes()]
+    return [
+        *_out_of_reach(found),
+        *_accepted_twice(),
+        *_doubtful_limits(),
+        *doubtful_times(),
+        *misfits(),
+        *hidden_classes(),
+    ]
 
 
 def _modules_can_be_read() -> bool:

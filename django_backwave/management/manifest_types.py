@@ -20,7 +20,9 @@ _MEMBER = "."
 def types_of(task: BackWaveTask) -> Types:
     """Return what stored calls of a job may depend on in its classes."""
     classes = {} if task.json_only else declared_by(task).classes
-    return {name: sorted({part for kind in kinds for part in _parts(kind)}) for name, kinds in classes.items()}
+    return {
+        name: sorted({part for kind in kinds for part in _parts(kind)}) for name, kinds in classes.items()
+    }
 
 
 def _parts(kind: type) -> list[str]:
@@ -53,4 +55,4 @@ def _of_class(name: str, olds: list[str], news: list[str]) -> Iterator[str]:
         )
     for part in news:
         if part not in olds and not part.startswith(_MEMBER) and not part.endswith(_OPTIONAL):
-            yield f"stored jobs may lack the field {name}.{part}, and would be quarantined. Give it a default."
+            yield f"stored jobs may lack {name}.{part}, and would be quarantined. Give that field a default."

@@ -78,7 +78,8 @@ def test_an_unknown_option_is_refused():
     assert str(caught.value) == (
         f"{WHERE} has the unknown option 'max_atempts'. The options are: priority, queue_name, "
         "backend, name, aliases, max_attempts, backoff, retry_on, give_up_on, lease, timeout, atomic, "
-        "key, on_conflict, unique_for, schema, accepts, on_dead_letter, limit, turns, takes_context."
+        "key, on_conflict, unique_for, schema, accepts, on_dead_letter, limit, turns, process, "
+        "max_memory, types, takes_context."
     )
     assert resolve(WHERE) is None
 
@@ -323,6 +324,7 @@ def test_the_listed_options_are_those_that_exist():
     elsewhere = {
         "func",
         "job_name",
+        "json_only",
         "run_after",
         "expires",
         "tags",
