@@ -25,6 +25,7 @@ from benchmarks.measures import (
     pickup,
     recovery,
     request,
+    runners,
     sqlite,
 )
 from benchmarks.paths import ROOT
@@ -64,6 +65,11 @@ def of_features(site: Site, _: Sequence[Contestant], given: argparse.Namespace) 
     """Measure django_backwave."""
     cases = floors.features(empty=given.empty_jobs, limited=given.limited_jobs, links=given.links)
     return floors.measure(site, cases, rounds=given.rounds)
+
+
+def of_runners(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+    """Measure django_backwave."""
+    return runners.measure(site, empty=given.empty_jobs, jobs=given.runner_jobs, rounds=given.rounds)
 
 
 def of_arrival(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
@@ -120,6 +126,7 @@ MEASURES: Mapping[str, Measure] = {
     "request": of_request,
     "work": of_work,
     "features": of_features,
+    "runners": of_runners,
     "arrival": of_arrival,
     "mariadb": of_mariadb,
     "flat": of_flat,

@@ -24,6 +24,7 @@ from benchmarks.measures import (
     pickup,
     recovery,
     request,
+    runners,
     sqlite,
 )
 from benchmarks.merge import merged
@@ -38,6 +39,7 @@ MODULES: dict[str, ModuleType] = {
     "request": request,
     "work": floors,
     "features": floors,
+    "runners": runners,
     "arrival": arrival,
     "mariadb": floors,
     "flat": flat,

@@ -9,7 +9,7 @@ from typing import Any
 from benchmarks import calls, costs
 from benchmarks.contestants import ALL
 from benchmarks.figures import number, rate, ratio, table, times
-from benchmarks.measures import arrival, drain, enqueue, flat, floors, pickup, recovery, sqlite
+from benchmarks.measures import arrival, drain, enqueue, flat, floors, pickup, recovery, runners, sqlite
 
 type Results = Sequence[Mapping[str, Any]]
 
@@ -45,6 +45,8 @@ REQUEST_STATEMENTS = {
 #: Of the speed of each one's floor, by processor time.
 ATOMIC, LIMITED, LOGGED, MARIADB = 0.5, 0.3, 0.75, 0.4
 ATOMIC_STATEMENTS, LINK_STATEMENTS = 6, 10
+#: Milliseconds of processor time that a job may take more in a runner than in a thread.
+RUNNER = 3.0
 #: The median wait of jobs that come steadily, as a multiple of pgqueuer's.
 ARRIVAL = 1.2
 SQLITE = 1500.0
@@ -164,6 +166,12 @@ def of_features(results: Results) -> Iterator[Target]:
     yield of_statements("features, one link of a chain", LINK_STATEMENTS, results, floors.CHAIN)
 
 
+def of_runners(results: Results) -> Iterator[Target]:
+    """A job in a runner beside one in a thread."""
+    figure = "runners, processor time for a job: more than in a thread"
+    yield Target.at_most(figure, RUNNER, runners.more(results), milliseconds)
+
+
 def of_arrival(results: Results) -> Iterator[Target]:
     """The median wait beside pgqueuer's."""
     wait = arrival.beside_rival(results, OURS[0])
@@ -275,6 +283,7 @@ BEGINNINGS = {
     "request": ("request, ",),
     "work": ("work, ",),
     "features": ("features, ",),
+    "runners": ("runners, ",),
     "arrival": ("arrival, ",),
     "mariadb": ("MariaDB, ",),
     "flat": ("drain with ",),
@@ -289,6 +298,7 @@ FIGURES = {
     "request": of_request,
     "work": of_work,
     "features": of_features,
+    "runners": of_runners,
     "arrival": of_arrival,
     "mariadb": of_mariadb,
     "flat": of_flat,

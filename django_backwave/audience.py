@@ -11,7 +11,8 @@ from django.utils.log import RequireDebugFalse, RequireDebugTrue
 from django_backwave.compat import LOG_RECEIVERS, task_enqueued, task_finished, task_started, tasks_logger
 from django_backwave.core.states import JobState
 
-#: Sent with ``job``, a ``GivenUp``, after the write. Unlike ``task_finished`` it reads nothing. Not public.
+#: Sent with ``job``, a ``GivenUp``, after the write; but before it by a runner that has the exception. Unlike
+#: ``task_finished`` it reads nothing. Not public.
 given_up = Signal()
 
 #: True while the log lines and signals about an attempt's end are sent.

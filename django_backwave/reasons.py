@@ -374,11 +374,11 @@ WORDINGS = {
         _("No live worker of the queue %(queue)s knows the job name %(name)s."), _DEPLOY, act=True
     ),
     "no-route": Wording(
-        _("Workers have handed it back for %(time)s, because its name, schema or arguments did not fit."),
         _(
-            "Its cause says what did not fit. Deploy code that accepts it before %(until)s, or it is "
-            "quarantined."
+            "Workers have handed it back for %(time)s, because its name, schema or arguments did not fit, or "
+            "because it got no runner."
         ),
+        _("Its cause says which. Deploy code that accepts it before %(until)s, or it is quarantined."),
         act=True,
     ),
     "link-away": Wording(

@@ -1,8 +1,8 @@
 """Signals besides Django's own ``task_enqueued``, ``task_started`` and ``task_finished``.
 
-Sent by a worker after the write, with the backend's class as sender and these keyword arguments:
-``job_id``, ``name``, ``queue``, ``attempt``, ``worker``, and those below. A receiver that raises is logged
-and harms nothing.
+The sender is the backend's class. Those about jobs are sent by a worker after the write, with these keyword
+arguments: ``job_id``, ``name``, ``queue``, ``attempt``, ``worker``, and those below. A receiver of these that
+raises is logged and harms nothing.
 """
 
 from django.dispatch import Signal
@@ -16,3 +16,10 @@ job_abandoned = Signal()
 
 #: The fence refused an attempt's outcome: nothing of it was written. Also ``outcome``, the word refused.
 job_stale = Signal()
+
+#: Sent in a runner, the process for ``@job(process=True)``, before its first job. If a receiver raises, the
+#: runner doesn't start.
+runner_started = Signal()
+
+#: Sent in a runner before it exits, but not if it is killed. A receiver that raises is logged.
+runner_stopping = Signal()

@@ -106,6 +106,7 @@ REPEATED_IN_EXTRA = {
         "simulation/test_schedules.py",
         "store/test_keys_model.py",
         "worker/test_aliases.py",
+        "worker/test_runners.py",
     ),
     "mysql": (
         *_THROUGH_THE_ORM,
@@ -120,6 +121,7 @@ REPEATED_IN_EXTRA = {
         "worker/test_prefetch.py",
         "worker/test_aliases.py",
         "worker/test_jobs.py",
+        "worker/test_runners.py",
         "worker/test_waiting.py",
     ),
 }

@@ -15,6 +15,12 @@ def empty(number: int) -> None:
     record(number)
 
 
+@job(process=True)
+def apart(number: int) -> None:
+    """Do nothing, in a runner."""
+    record(number)
+
+
 @job
 def plain(number: int) -> None:
     """Read and write, with a commit for each."""

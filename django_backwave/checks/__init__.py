@@ -7,6 +7,7 @@ from django_backwave.checks.databases import check_databases, check_row_locks
 from django_backwave.checks.deployment import check_deployment
 from django_backwave.checks.handlers import check_handlers
 from django_backwave.checks.rabbitmq import check_rabbitmq
+from django_backwave.checks.runners import check_runners
 from django_backwave.checks.settings import check_options, check_sentry, check_settings
 
 __all__ = [
@@ -16,6 +17,7 @@ __all__ = [
     "check_options",
     "check_rabbitmq",
     "check_row_locks",
+    "check_runners",
     "check_sentry",
     "check_settings",
 ]

@@ -1,7 +1,8 @@
 """Carries a Sentry trace from the enqueue into the handler, and reports each job that is given up.
 
 It works with 2.x and 3.x of the SDK. The event is made after the write and not in the hook, which can't know
-whether a failure is the last one, and doesn't see an ignored time-out or a crash.
+whether a failure is the last one, and doesn't see an ignored time-out or a crash. Only a runner makes
+its event before the write, because the exception can't leave its process.
 """
 
 import logging

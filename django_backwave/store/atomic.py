@@ -7,7 +7,7 @@ either both are there or neither is. A worker whose lease is lost commits nothin
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from datetime import datetime
 from typing import Any
 
@@ -67,6 +67,11 @@ _turns: dict[str, _Turn] = {}
 def _turn(using: str) -> _Turn:
     """Return the alias's ``_Turn``. Two threads that ask at once get the same one."""
     return _turns.setdefault(using, _Turn())
+
+
+def turn(using: str, waits: Callable[[], object]) -> AbstractContextManager[None]:
+    """Take this process's turn on SQLite for an atomic job whose transaction is in a runner."""
+    return _turn(using).taken(waits) if connections[using].vendor == "sqlite" else nullcontext()
 
 
 class LeaseGone(Exception):

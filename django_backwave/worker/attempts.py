@@ -39,6 +39,8 @@ from django_backwave.store.database.locking import has_row_locks
 from django_backwave.worker import clock
 from django_backwave.worker.database.trouble import Failover
 from django_backwave.worker.loggers import Loggers
+from django_backwave.worker.runners.pool import RunnerPool
+from django_backwave.worker.runners.watching import WatchingExecution
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.slots import Slots
 from django_backwave.worker.runtime import Runtime
@@ -53,11 +55,14 @@ class Attempts:
     Safe from any thread: one lock guards the driver and the executions.
     """
 
-    def __init__(self, runtime: Runtime, *, handlers_using: str, failover: Failover) -> None:
+    def __init__(
+        self, runtime: Runtime, *, handlers_using: str, failover: Failover, runners: RunnerPool
+    ) -> None:
         """``handlers_using``: the alias by which handlers know the jobs' database."""
         self._runtime = runtime
         self._handlers_using = handlers_using
         self._failover = failover
+        self.runners = runners
         self._around = hooks.around()  # loaded here, so a wrong path stops the worker and fails no job
         self._one_writer = not has_row_locks(runtime.using)
         self._lock = threading.Lock()
@@ -190,7 +195,9 @@ class Attempts:
         if self._one_writer:
             job = _with_default_time_out(job, lease=runtime.options.lease)
         start_matters = runtime.reporter.hears_starts or job.timeout_seconds is not None
-        execution = Execution(
+        task = registry.resolve(job.name)
+        kind = partial(WatchingExecution, task, self.runners) if task and task.process else Execution
+        execution: Execution = kind(
             job,
             runtime.name,
             StopSwitch(lease_ends=lease_ends, clock=clock.monotonic),

@@ -188,6 +188,18 @@ class Reporter:
             )
 
 
+def as_given_up(execution: Execution, decision: Decision) -> GivenUp:
+    """Return what error trackers learn of a job's last attempt."""
+    return GivenUp(
+        id=str(execution.job.job_id),
+        name=execution.job.name,
+        outcome=decision.outcome.value,
+        cause=decision.cause,
+        error=execution.error,
+        scopes=execution.notes.scopes,
+    )
+
+
 def _report_success(execution: Execution, _: Signaller) -> None:
     reporting_attempt.set(True)
     _log_attempt(execution, logging.INFO, _SUCCEEDED)
@@ -201,17 +213,10 @@ def _report_end(
     reporting_attempt.set(True)  # the context is a copy for this call alone
     if execution.error is not None:
         forget_variables(execution.error)
-    if decision.state in GIVEN_UP and verdict in (Verdict.APPLIED, Verdict.REFUSED):
+    written = verdict in (Verdict.APPLIED, Verdict.REFUSED)
+    if decision.state in GIVEN_UP and written and not execution.error_tracked:
         # Before the log line: Sentry takes an exception only the first time that it sees it.
-        job = GivenUp(
-            id=str(report.job.job_id),
-            name=report.job.name,
-            outcome=decision.outcome.value,
-            cause=decision.cause,
-            error=execution.error,
-            scopes=execution.notes.scopes,
-        )
-        given_up.send_robust(None, job=job)
+        given_up.send_robust(None, job=as_given_up(execution, decision))
     _log_end(execution, report, verdict, decision)
     try:
         signaller.ended(execution, report, verdict, decision)

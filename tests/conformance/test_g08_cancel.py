@@ -1,4 +1,4 @@
-"""G8: cancel is at once before the start, cooperative afterwards, final unless the job succeeded first."""
+"""G8: cancel is at once before the start, asked for or enforced afterwards, and final but for a success."""
 
 from __future__ import annotations
 
@@ -33,8 +33,9 @@ from tests.factories import (
     second_connection,
     send,
 )
-from tests.processes import journal
+from tests.processes import alive, journal, wait_until
 from tests.store.races import together
+from tests.worker import runners
 from tests.worker.support import (
     enqueue,
     read,
@@ -196,3 +197,17 @@ def test_a_handler_is_told_and_a_job_behind_it_never_starts(tmp_path):
     assert journal(tmp_path / "journal") == []
     assert "told of the cancel" in held.journal
     assert read(held.job).attempt == 1
+
+
+@pytest.mark.process
+def test_a_handler_in_a_process_is_ended_though_it_never_asks(tmp_path):
+    with runners.worker(tmp_path, BACKWAVE_TEST_BEAT_EVERY="0.1"):
+        job = runners.enqueue("stuck", "stuck", "keep_the_lock", max_attempts=3)
+        runner, child = runners.pids(tmp_path / "stuck")
+        wait_until(lambda: read(job).progress)
+
+        assert ask(job, now=None) is CancelResult.ASKED_TO_STOP
+
+        assert wait_for_state(job, JobState.CANCELLED).failures == 0
+        assert not alive(runner)
+        runners.wait_until_gone([child])

@@ -30,6 +30,14 @@ def sync(context, how, secret):
     raise {"raises": ValueError(), "gives up": GiveUp("no"), "is final": KeyError()}[how]
 
 
+@job(name="apart", process=True)
+def apart(how, secret):
+    _begin()
+    if how == "dies":
+        os._exit(3)
+    raise ValueError
+
+
 @job(name="backoff", backoff=lambda error, result: None)
 def backoff(how, secret):
     _begin()

@@ -73,6 +73,20 @@ def test_each_way_to_be_given_up_makes_one_event():
     assert not leaks(found)
 
 
+@pytest.mark.slow
+def test_a_runner_reports_the_real_exception_and_its_worker_a_crash():
+    enqueue("apart", "raises", 2)
+    raised, died = enqueue("apart", "raises"), enqueue("apart", "dies")
+
+    found = events(processes.run_command("backwave_worker", "--drain", "--concurrency", "1", **WITH_HOOK))
+
+    got = [(event["tags"]["backwave.job.id"], exception(event)) for event in found]
+    assert got == [(str(raised.pk), "ValueError"), (str(died.pk), "ProcessDied")]
+    assert found[0]["exception"]["values"][0]["stacktrace"]["frames"][-1]["function"] == "apart"
+    assert found[0]["tags"]["own"] == found[0]["contexts"]["trace"]["trace_id"]
+    assert not leaks(found)
+
+
 def test_without_the_hook_only_2_x_makes_events_and_they_have_no_arguments_of_ours():
     expected, found = work(WITHOUT_HOOK)
 

@@ -142,4 +142,8 @@ class Child:
 
 def own_command_line() -> list[str]:
     """Return the command line that would start this very process again."""
-    return [sys.executable, *sys.orig_argv[1:]]
+    arguments = sys.orig_argv[1:]
+    script, path = sys.argv[0], getattr(sys.modules["__main__"], "__file__", None)
+    if path and script in arguments and script != "-c" and not os.path.exists(script):
+        arguments[arguments.index(script)] = path  # it was relative, and the project has left that directory
+    return [sys.executable, *arguments]

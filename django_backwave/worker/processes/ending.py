@@ -1,9 +1,10 @@
-"""Ends a worker's or a consumer's process, even while a handler still runs."""
+"""Ends a worker's, a runner's or a consumer's process, even while a handler still runs."""
 
 import atexit
 import os
 import sys
 import threading
+from typing import NoReturn
 
 from django_backwave.worker.processes import signals
 
@@ -11,7 +12,7 @@ from django_backwave.worker.processes import signals
 EXIT_GRACE = 5.0
 
 
-def end_process(code: int) -> None:
+def end_process(code: int) -> NoReturn:
     """End this process, whatever threads still run.
 
     ``atexit`` functions get ``EXIT_GRACE`` seconds first, because libraries send their last traces there. A

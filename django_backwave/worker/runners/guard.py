@@ -1,0 +1,45 @@
+"""A runner's only thread besides the main one. It kills the runner if the worker is dead or frozen."""
+
+import os
+import signal
+import threading
+import time
+
+from django_backwave.client.context import StopSwitch
+from django_backwave.worker import clock
+from django_backwave.worker.runners.runner import KILL_AFTER
+
+#: Seconds between two checks.
+CHECK_EVERY = 0.25
+
+#: Seconds beyond ``KILL_AFTER`` that are left to the worker, which would also record the stack.
+MARGIN = 1.0
+
+
+class Guard:
+    """Without it, a frozen worker's handler would run on after its lease, beside the job's next attempt."""
+
+    def __init__(self, worker: int) -> None:
+        """``worker``: the id of the worker's process."""
+        self._worker = worker
+        self.switch: StopSwitch | None = None  # of the attempt that runs
+
+    def start(self) -> None:
+        """Start the thread. It takes no signals, so that each interrupts what the handler waits for."""
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        threading.Thread(target=self._run, name="backwave-guard", daemon=True).start()
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    def _run(self) -> None:
+        stopped: StopSwitch | None = None
+        since = 0.0
+        while os.getppid() == self._worker:
+            switch, now = self.switch, clock.monotonic()
+            if switch is None or switch.reason is None:
+                stopped = None
+            elif switch is not stopped:
+                stopped, since = switch, now
+            elif now - since >= KILL_AFTER + MARGIN:
+                break
+            time.sleep(CHECK_EVERY)
+        os.killpg(os.getpid(), signal.SIGKILL)

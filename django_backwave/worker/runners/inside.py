@@ -1,0 +1,122 @@
+"""An attempt inside a runner: an ordinary ``Execution`` that keeps the worker informed."""
+
+import os
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from django.db import transaction
+
+from django_backwave.audience import given_up
+from django_backwave.client import hooks
+from django_backwave.core.outcome import Failed, Outcome, Succeeded, TimedOut, Unroutable, decide
+from django_backwave.core.protocol import Report, StopReason
+from django_backwave.core.states import GIVEN_UP
+from django_backwave.worker import clock
+from django_backwave.worker.reporter import as_given_up
+from django_backwave.worker.runners import messages
+from django_backwave.worker.runners.shared import MirroredSwitch, SharedPage
+from django_backwave.worker.running.execution import BoundCall, Execution
+from django_backwave.worker.running.frames import forget_variables
+
+
+class InsideExecution(Execution):
+    """Tells the worker of each step that it must know of if the runner dies in the next instant."""
+
+    switch: MirroredSwitch
+
+    def __init__(
+        self,
+        order: messages.Run,
+        *,
+        channel: messages.Channel,
+        page: SharedPage,
+        reset_signals: Callable[[], None],
+    ) -> None:
+        super().__init__(
+            order.job,
+            order.worker,
+            MirroredSwitch(page),
+            order.claimed_at,
+            using=order.using,
+            marks_using=order.marks_using,
+            completed=lambda _: self._send(messages.Completed()),
+            began=lambda _: self._send(messages.Began(clock.monotonic())),
+            on_progress=self._share_progress,
+            around=hooks.around(),
+        )
+        self._channel = channel
+        self._page = page
+        self._reset_signals = reset_signals
+        self._pid = os.getpid()
+
+    def exit_if_forked(self) -> None:
+        """End a child that the handler has forked, and that has come back here."""
+        if os.getpid() != self._pid:
+            os._exit(0)
+
+    def track_error(self, report: Report) -> bool:
+        """Give error trackers the real exception of a job's last attempt, and return whether that was done.
+
+        The worker would do it after the write, but it has only the exception's text.
+        """
+        if self.error is None or not isinstance(report.outcome, Failed | TimedOut):
+            return False
+        decision = decide(report.outcome, self.job, jitter=0.0, unroutable_grace=0.0)
+        if decision.state not in GIVEN_UP or self.switch.reason in (StopReason.LEASE_LOST, StopReason.CANCEL):
+            return False
+        forget_variables(self.error)
+        return bool(given_up.send_robust(None, job=as_given_up(self, decision)))
+
+    def _route(self, *, on_loop: bool) -> BoundCall | Outcome:
+        if self.is_async:  # the runner's code may be newer than the worker's
+            return Unroutable(f"{self.job.name} has become a coroutine function. Restart the worker")
+        call = super()._route(on_loop=on_loop)
+        if isinstance(call, BoundCall):
+            return call._replace(function=partial(self._then_reset_signals, call.function))
+        return call
+
+    def _then_reset_signals(self, function: Callable[[], Any]) -> Any:
+        """A timer that the handler has left must not interrupt the commit or the report."""
+        try:
+            return function()
+        finally:
+            self.exit_if_forked()
+            self._reset_signals()
+
+    @contextmanager
+    def _completing(self, outcome: Callable[[], Succeeded], *, waits: Callable[[], None]) -> Iterator[None]:
+        def announced() -> Succeeded:
+            success = outcome()
+            self._send(messages.Committing(success))
+            return success
+
+        try:
+            with super()._completing(announced, waits=waits):
+                # First of all: the handler's own functions may take long, and must not be killed for a lease.
+                transaction.on_commit(self._committed, using=self.using)
+                yield
+        finally:
+            if self.recorded is None:
+                self._send(messages.RolledBack())
+
+    def _committed(self) -> None:
+        self.switch.complete()
+        self._send(messages.Committed())
+
+    def _share_progress(self) -> None:
+        if (progress := self.notes.news) is not None and self.ended_at is None:
+            self._page.write_progress(self.job, progress)
+
+    def _send(self, message: messages.Message) -> None:
+        if os.getpid() != self._pid:
+            return  # a fork doesn't speak for the attempt
+        if isinstance(message, messages.Committing) and len(message.success.output) > messages.AT_ONCE:
+            # Signal handlers run in the main thread. One that raises there would leave half a message.
+            thread = threading.Thread(target=self._channel.send, args=[message])
+            thread.start()
+            thread.join()
+        else:
+            self._channel.send(message)

@@ -1,0 +1,157 @@
+"""A worker's runners: started on demand, kept between jobs, and ended when idle or too large."""
+
+import math
+import threading
+import time
+from collections.abc import Callable
+
+from django_backwave.core.policy import Backoff
+from django_backwave.logs import get_logger
+from django_backwave.worker import clock
+from django_backwave.worker.processes.ending import EXIT_GRACE
+from django_backwave.worker.processes.memory import MEGABYTE
+from django_backwave.worker.runners.runner import START_WITHIN, Launch, Runner
+
+logger = get_logger("worker")
+
+#: Seconds without a job after which a runner is ended.
+IDLE_FOR = 300.0
+
+#: For how long no runner is started after one that failed to start, by the failures in a row.
+RESTART = Backoff(base=1.0, cap=30.0, jitter=0.0)
+
+
+class NoRunner(Exception):
+    """No runner can be had. The text says why, and becomes the job's cause."""
+
+
+class RunnerPool:
+    """Has the runners without a job. A slot takes one at a time, so no more are kept than there are slots.
+
+    Safe from any thread.
+    """
+
+    def __init__(self, launch: Launch | None, *, max_memory: int | None = None) -> None:
+        """``launch``: None under ``call_command``. ``max_memory``: the bytes of ``--max-memory``."""
+        self._launch = launch
+        self._max_memory = max_memory
+        self._lock = threading.Lock()
+        self._idle: dict[Runner, float] = {}  # each with the time of its last job; the latest comes last
+        self._ending: dict[Runner, float] = {}  # each with the time at which it is killed
+        self._failures = 0  # starts that have failed in a row
+        self._failure = ""  # the cause of the last one
+        self._start_at = -math.inf
+
+    def take(self, *, limit: int | None, wanted: Callable[[], bool]) -> Runner | None:
+        """Return a runner that is ready, or None if it is no longer ``wanted``. Raises NoRunner.
+
+        ``limit``: the bytes of the job's ``max_memory``.
+        """
+        while (runner := self._last_used()) is not None:
+            if not runner.has_ended and not _has_grown(runner, limit):
+                return runner
+            self.dismiss(runner)
+        return self._start(wanted)
+
+    def give_back(self, runner: Runner) -> None:
+        """Keep a runner for the next job, unless it has outgrown ``--max-memory``."""
+        if self._max_memory is not None and runner.size > self._max_memory:
+            self.dismiss(runner)
+            return
+        with self._lock:
+            self._idle[runner] = clock.monotonic()
+
+    def dismiss(self, runner: Runner) -> None:
+        """Ask a runner without a job to end. ``tidy`` sees to the rest."""
+        runner.ask_to_end()
+        with self._lock:
+            self._ending[runner] = clock.monotonic() + EXIT_GRACE
+
+    def tidy(self, *, all_idle: bool = False) -> None:
+        """Dismiss the runners that have long been idle, and clear away those that have ended."""
+        now = clock.monotonic()
+        with self._lock:
+            old = [
+                runner
+                for runner, since in self._idle.items()
+                if all_idle or now - since >= IDLE_FOR or runner.has_ended
+            ]
+            over = [runner for runner, end in self._ending.items() if now >= end or runner.has_ended]
+            for runner in old:
+                del self._idle[runner]
+            for runner in over:
+                del self._ending[runner]
+        for runner in old:
+            self.dismiss(runner)
+        for runner in over:
+            runner.kill()  # also what its handlers have left running
+            runner.close()
+
+    def close(self) -> None:
+        """End all runners without a job, and wait for them: they may have traces to send."""
+        self.tidy(all_idle=True)
+        while self._ending:
+            time.sleep(0.01)
+            self.tidy(all_idle=True)
+
+    def _last_used(self) -> Runner | None:
+        with self._lock:
+            return self._idle.popitem()[0] if self._idle else None
+
+    def _start(self, wanted: Callable[[], bool]) -> Runner | None:
+        if self._launch is None:
+            raise NoRunner(
+                "process=True needs a worker with a command line of its own, and this one runs under "
+                "call_command. Start manage.py backwave_worker; in tests, use run_jobs()"
+            )
+        began = clock.monotonic()
+        if began < self._start_at:
+            raise NoRunner(self._failure)
+        try:
+            runner = Runner(self._launch)
+        except OSError as error:
+            raise self._failed(str(error)) from error
+        try:
+            if _becomes_ready(runner, wanted):
+                self._started(runner, seconds=clock.monotonic() - began)
+                return runner
+            how = runner.how_it_ended() if runner.is_gone else f"was not ready after {START_WITHIN:g} s"
+        except Exception as error:
+            how = f"sent something unreadable ({type(error).__name__})"
+        runner.kill()
+        runner.close()
+        if wanted():
+            raise self._failed(f"it {how}. The worker's standard error has its output")
+        return None
+
+    def _started(self, runner: Runner, *, seconds: float) -> None:
+        self._failures = 0
+        runner.fresh_size = runner.size
+        line = "action=runner_started pid=%s seconds=%.3f megabytes=%s"
+        logger.info(line, runner.pid, seconds, runner.fresh_size // MEGABYTE)
+
+    def _failed(self, why: str) -> NoRunner:
+        """Record a failed start. Each costs a start of Django, so the next one has to wait."""
+        now = clock.monotonic()
+        with self._lock:
+            self._failure = f"its runner did not start: {why}"
+            if now >= self._start_at:  # starts that fail side by side count once
+                self._failures += 1
+                self._start_at = now + RESTART.delay(self._failures, jitter=0.0)
+            line = "action=runner_not_started failures=%s restart_in=%.1f: %s"
+            values = self._failures, self._start_at - now, why
+        logger.error(line, *values)
+        return NoRunner(self._failure)
+
+
+def _becomes_ready(runner: Runner, wanted: Callable[[], bool]) -> bool:
+    end = clock.monotonic() + START_WITHIN
+    while runner.receive() is None:  # its first message is ``Ready``
+        if runner.is_gone or not wanted() or clock.monotonic() >= end:
+            return False
+    return True
+
+
+def _has_grown(runner: Runner, limit: int | None) -> bool:
+    """Whether earlier jobs have used up half of the room that a fresh runner would have under a limit."""
+    return limit is not None and runner.fresh_size < limit and runner.size > (runner.fresh_size + limit) / 2

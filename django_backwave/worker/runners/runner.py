@@ -1,0 +1,214 @@
+"""The worker's handle of a runner: starts the process, and ends it with all that it has started.
+
+A runner is a fresh interpreter with the worker's command line; ``processes/child.py`` says why it is no fork.
+It leads a session of its own, so that one signal kills its children too, and Ctrl-C reaches only the worker.
+"""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import ExitStack, suppress
+from typing import IO, NamedTuple, Self
+
+from django_backwave import __version__
+from django_backwave.worker import clock
+from django_backwave.worker.processes import memory
+from django_backwave.worker.processes.child import own_command_line
+from django_backwave.worker.runners import shared
+from django_backwave.worker.runners.messages import Channel, Message
+
+#: The environment variable that makes a process a runner. It holds the ``Inheritance``.
+VARIABLE = "BACKWAVE_RUNNER"
+
+#: Seconds from a request to stop until the kill. It must be less than STOP_GRACE and TIMEOUT_GRACE, after
+#: which the driver gives the handler up.
+KILL_AFTER = 2.0
+
+#: Seconds between two looks at a runner that has a job.
+LOOK_EVERY = 0.1
+
+#: Seconds in which a runner must be ready, and in which it must then call a job's handler.
+START_WITHIN = 120.0
+
+#: Seconds in which a runner must have read a job.
+SEND_WITHIN = 10.0
+
+#: At this signal a runner writes its stack. It has so many seconds for that, and so many bytes are read.
+STACK_SIGNAL, STACK_WITHIN, STACK_LENGTH = signal.SIGUSR2, 0.25, 15_000
+
+
+class Launch(NamedTuple):
+    """How to start a runner. It is noted at the worker's start, because handlers may change all of it."""
+
+    command: list[str]
+    environment: dict[str, str]
+    directory: str | None
+
+    @classmethod
+    def of_this_process(cls) -> Self:
+        """Return what this process has now."""
+        try:
+            directory = os.getcwd()
+        except OSError:  # a deploy has deleted it
+            directory = None
+        return cls(own_command_line(), dict(os.environ), directory)
+
+
+class Inheritance(NamedTuple):
+    """What a runner gets from its worker: the package's version, a process id, and file descriptors."""
+
+    version: str
+    worker: int
+    channel: int
+    page: int
+    stack: int
+    tether: int
+
+    @classmethod
+    def take(cls) -> Self | None:
+        """Return it, or None if this process is no runner. Programs that a handler starts get none of it."""
+        if (text := os.environ.pop(VARIABLE, None)) is None:
+            return None
+        version, *numbers = text.split()
+        if version != __version__:  # the numbers and the messages may mean something else
+            sys.exit(
+                f"The worker runs django_backwave {version}, but {__version__} is installed. Restart it."
+            )
+        inheritance = cls(version, *map(int, numbers))
+        for descriptor in inheritance.descriptors:
+            os.set_inheritable(descriptor, False)
+        return inheritance
+
+    @property
+    def descriptors(self) -> tuple[int, ...]:
+        """The files that stay open in the runner."""
+        return self.channel, self.page, self.stack, self.tether
+
+
+class Runner:
+    """One process. Only one thread at a time may use it, and ``close`` must come last."""
+
+    def __init__(self, launch: Launch) -> None:
+        """Start the process. Raises OSError."""
+        with ExitStack() as theirs, ExitStack() as ours:
+            near, far = socket.socketpair()
+            ours.enter_context(near).settimeout(SEND_WITHIN)
+            theirs.enter_context(far)
+            self.channel = Channel(near)
+            page = theirs.enter_context(_nameless_file())
+            page.truncate(shared.SIZE)
+            self.page = shared.SharedPage(page.fileno())
+            ours.callback(self.page.close)
+            self._stack = ours.enter_context(_nameless_file())
+            tether, held = os.pipe()
+            theirs.callback(os.close, tether)
+            ours.callback(os.close, held)
+            given = Inheritance(
+                __version__, os.getpid(), far.fileno(), page.fileno(), self._stack.fileno(), tether
+            )
+            self._process = subprocess.Popen(  # noqa: S603 - our own command line
+                launch.command,
+                env={**launch.environment, VARIABLE: " ".join(map(str, given))},
+                cwd=launch.directory,
+                stdin=subprocess.DEVNULL,
+                pass_fds=given.descriptors,
+                start_new_session=True,
+            )
+            self.pid = self._process.pid
+            _kill_when_cut(tether, group=self.pid)
+            self._files = ours.pop_all()
+        self.fresh_size = 0  # its ``size`` before the first job
+
+    @property
+    def size(self) -> int:
+        """Its resident bytes; 0 except on Linux."""
+        return memory.resident_of(self.pid)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the process has ended. The socket doesn't tell: a handler's forks keep that open."""
+        return self._process.poll() is not None
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the process has ended, or has closed the socket and so is about to."""
+        return self.channel.closed or self.has_ended
+
+    def receive(self) -> Message | None:
+        """Return the next message, or None after ``LOOK_EVERY`` seconds."""
+        return self.channel.receive(LOOK_EVERY)
+
+    def how_it_ended(self) -> str:
+        """Say what became of a runner that ``is_gone``."""
+        try:
+            code = self._process.wait(1.0)
+        except subprocess.TimeoutExpired:
+            return "closed its socket to the worker, and was killed"
+        if code >= 0:
+            return f"exited with code {code}"
+        names = {each.value: each.name for each in signal.Signals}  # not all numbers have one
+        hint = ", perhaps because the system ran out of memory" if -code == signal.SIGKILL else ""
+        return f"died of signal {names.get(-code, -code)}{hint}"
+
+    def ask_to_end(self) -> None:
+        """Make an idle runner send ``runner_stopping``, run its ``atexit`` functions, and exit."""
+        with suppress(OSError):
+            self.channel.finish()
+
+    def ask_for_stack(self) -> None:
+        """Make it write where it is, and wait for that. This needs no interpreter lock."""
+        before = last = self._stack_size()
+        self._process.send_signal(STACK_SIGNAL)
+        end = clock.monotonic() + STACK_WITHIN
+        while clock.monotonic() < end and not self.has_ended:
+            time.sleep(0.01)
+            if before < (size := self._stack_size()) == last:
+                break
+            last = size
+
+    def stack(self) -> str:
+        """Return the stack that it wrote when asked, or when it crashed."""
+        start = max(0, self._stack_size() - STACK_LENGTH)
+        return os.pread(self._stack.fileno(), STACK_LENGTH, start).decode(errors="replace")
+
+    def kill(self) -> None:
+        """Kill it and its process group, and wait for its end. Its messages stay readable."""
+        with suppress(ProcessLookupError, PermissionError):  # macOS says the latter of zombies
+            os.killpg(self.pid, signal.SIGKILL)
+        self._process.wait()
+        end = clock.monotonic() + 1.0
+        with suppress(ChildProcessError):  # there are none, unless the worker is PID 1 and inherits orphans
+            while clock.monotonic() < end:
+                if not os.waitpid(-self.pid, os.WNOHANG)[0]:
+                    time.sleep(0.005)
+
+    def close(self) -> None:
+        """Close the worker's files for a runner that was killed."""
+        self._files.close()
+
+    def _stack_size(self) -> int:
+        return os.fstat(self._stack.fileno()).st_size
+
+
+def _nameless_file() -> IO[bytes]:
+    if hasattr(os, "memfd_create"):  # a container may have no folder to write to
+        return open(os.memfd_create("backwave"), "r+b", buffering=0)
+    return tempfile.TemporaryFile(buffering=0)
+
+
+def _kill_when_cut(tether: int, *, group: int) -> None:
+    """Make Linux kill a process group when the other end of a pipe closes, as at the worker's death.
+
+    The runner's ``Guard`` does that too, but not while the handler keeps the interpreter lock.
+    """
+    if sys.platform == "linux":
+        import fcntl
+
+        with suppress(OSError):  # a sandbox may not have it
+            fcntl.fcntl(tether, fcntl.F_SETOWN, -group)
+            fcntl.fcntl(tether, fcntl.F_SETSIG, signal.SIGKILL)
+            fcntl.fcntl(tether, fcntl.F_SETFL, os.O_ASYNC)

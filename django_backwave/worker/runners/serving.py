@@ -1,0 +1,106 @@
+"""A runner's own loop: runs the attempts that its worker sends, one at a time, in the main thread."""
+
+import io
+import socket
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from django.db import connections
+from django.db.backends.signals import connection_created
+
+from django_backwave.client import hooks
+from django_backwave.client.backend import BackWaveBackend
+from django_backwave.core.outcome import Failed, Released
+from django_backwave.signals import runner_started, runner_stopping
+from django_backwave.store.database.timeouts import end_statements_with_client
+from django_backwave.worker.database import pools, sessions
+from django_backwave.worker.database.connections import Hygiene, doubt_older, doubted_at, separate_at_forks
+from django_backwave.worker.loggers import Loggers
+from django_backwave.worker.processes import memory, signals
+from django_backwave.worker.runners import messages
+from django_backwave.worker.runners.guard import Guard
+from django_backwave.worker.runners.inside import InsideExecution
+from django_backwave.worker.runners.runner import Inheritance
+from django_backwave.worker.runners.shared import SharedPage
+from django_backwave.worker.runners.signal_state import SignalState
+from django_backwave.worker.running import leftovers
+from django_backwave.worker.running.threads import base_context
+
+
+def serve(inheritance: Inheritance, loggers: Loggers) -> None:
+    """Run attempts until the worker closes the socket. Raises what a ``runner_started`` receiver raises."""
+    # A service manager may signal all processes, and the worker decides. Programs would inherit SIG_IGN.
+    with signals.caught(lambda *_: None):
+        end = socket.socket(fileno=inheritance.channel)
+        end.setblocking(True)  # whatever socket.setdefaulttimeout() says
+        guard = Guard(inheritance.worker)
+        guard.start()
+        _prepare()
+        runner_started.send(BackWaveBackend)
+        memory.collect_less_often()
+        _Loop(inheritance, messages.Channel(end), guard, loggers).run()
+        runner_stopping.send_robust(BackWaveBackend)
+        connections.close_all()
+        end.close()
+
+
+def _prepare() -> None:
+    with suppress(OSError):  # short of memory, Linux should kill this process and not the worker
+        Path("/proc/self/oom_score_adj").write_text("1000")
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)  # a kill flushes nothing
+    hooks.around()  # loaded here, so a wrong path stops the runner and fails no job
+    connections.close_all()
+    pools.do_without()
+    separate_at_forks()
+    connection_created.connect(end_statements_with_client)
+
+
+class _Loop:
+    """Does for a runner what ``HandlerThreads`` does for a thread."""
+
+    def __init__(
+        self, inheritance: Inheritance, channel: messages.Channel, guard: Guard, loggers: Loggers
+    ) -> None:
+        self._channel = channel
+        self._guard = guard
+        self._loggers = loggers
+        self._page = SharedPage(inheritance.page)
+        self._signals = SignalState(inheritance.stack)
+        self._hygiene = Hygiene()
+        self._context = base_context()
+
+    def run(self) -> None:
+        self._channel.send(messages.Ready())
+        while isinstance(order := self._channel.receive(None), messages.Run):
+            self._channel.send(self._attempt(order))
+
+    def _attempt(self, order: messages.Run) -> messages.Ended:
+        sessions.remember(order.marks_using, order.route)
+        if order.doubted_at > doubted_at():
+            doubt_older(order.doubted_at)
+        execution = InsideExecution(
+            order, channel=self._channel, page=self._page, reset_signals=self._signals.restore
+        )
+        self._guard.switch = execution.switch
+        # Each job gets a copy, so that its language and time zone don't reach the next.
+        context = self._context.copy()
+        report = context.run(execution.run if self._hygiene.before() else execution.put_off)
+        leftovers.clear(order.job.name)  # hooks and on_commit functions run after the handler
+        execution.exit_if_forked()
+        self._signals.restore()  # again, after on_commit functions and a backoff function
+        in_vain = isinstance(report.outcome, Failed | Released)
+        self._hygiene.after(failed_on=order.using if in_vain else None)
+        self._loggers.restore(lambda: [order.job.name])
+        error_tracked = context.run(execution.track_error, report)
+        self._guard.switch = None
+        execution.switch.detach()
+        execution.error = None  # its traceback holds all that the handler held
+        return messages.Ended(
+            outcome=report.outcome,
+            settled=report.settled,
+            tags=report.tags,
+            error_tracked=error_tracked,
+            spoiled=leftovers.is_spoiled(),
+        )

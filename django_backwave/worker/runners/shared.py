@@ -1,0 +1,118 @@
+"""A page of memory that a worker shares with its runner, for the stop switch and the handler's progress.
+
+Messages would need a thread in the runner, which can't run while the handler keeps the interpreter lock.
+After a long call into C, the handler would find its lease over, though the worker has renewed it.
+"""
+
+import json
+import mmap
+import struct
+import zlib
+
+from django_backwave.client.context import StopSwitch
+from django_backwave.client.notes import Progress
+from django_backwave.core.protocol import StopReason
+from django_backwave.core.work import Claimed
+from django_backwave.worker import clock
+
+#: Bytes. The longest progress, with every character escaped, takes about 2,500.
+SIZE = 4096
+
+# The worker writes the lease's end, and a byte for each reason to stop. The runner writes the rest.
+_LEASE_ENDS, _REASONS, _SAFE, _PROGRESS = slice(0, 8), slice(8, 8 + len(StopReason)), 24, 32
+_INSTANT = struct.Struct("d")
+_HEAD = struct.Struct("II")  # the length of a progress, and its checksum
+_ALL_REASONS = tuple(StopReason)
+
+
+class SharedPage:
+    """Each field has one writer, so there is no lock that a killed runner could keep."""
+
+    def __init__(self, descriptor: int) -> None:
+        """``descriptor``: of a file with ``SIZE`` bytes."""
+        self._memory = mmap.mmap(descriptor, SIZE)
+
+    def close(self) -> None:
+        """Unmap the page."""
+        self._memory.close()
+
+    def write_stop(self, switch: StopSwitch) -> None:
+        """Copy the state of the worker's switch."""
+        self._memory[_LEASE_ENDS] = _INSTANT.pack(switch.lease_ends)
+        self._memory[_REASONS] = bytes(map(switch.was_requested, _ALL_REASONS))
+
+    def read_stop(self, switch: StopSwitch) -> None:
+        """Bring the runner's switch up to date."""
+        switch.extend(_INSTANT.unpack(self._memory[_LEASE_ENDS])[0])
+        for reason, requested in zip(_ALL_REASONS, self._memory[_REASONS], strict=True):
+            if requested:
+                switch.request_stop(reason)
+
+    @property
+    def safe(self) -> bool:
+        """``StopSwitch.safe`` in the runner: its handler holds SQLite's write lock."""
+        return bool(self._memory[_SAFE])
+
+    @safe.setter
+    def safe(self, value: bool) -> None:
+        self._memory[_SAFE] = value
+
+    def write_progress(self, job: Claimed, progress: Progress) -> None:
+        """Replace the progress."""
+        text = json.dumps([progress.done, progress.total, progress.message]).encode()
+        data = _HEAD.pack(len(text), _checksum(job, text)) + text
+        self._memory[_PROGRESS : _PROGRESS + len(data)] = data
+
+    def read_progress(self, job: Claimed) -> Progress | None:
+        """Return this attempt's progress; None if it has none, or the runner is just writing it."""
+        length, checksum = _HEAD.unpack_from(self._memory, _PROGRESS)
+        text = self._memory[_PROGRESS + _HEAD.size : _PROGRESS + _HEAD.size + length]
+        return Progress(*json.loads(text)) if length and checksum == _checksum(job, text) else None
+
+
+def _checksum(job: Claimed, text: bytes) -> int:
+    """It covers the attempt too, so that the progress of an earlier one doesn't count."""
+    return zlib.crc32(job.job_id.bytes + text, job.attempt)
+
+
+class MirroredSwitch(StopSwitch):
+    """A handler's switch in a runner. It reads the worker's switch whenever it is asked."""
+
+    def __init__(self, page: SharedPage) -> None:
+        self._page: SharedPage | None = page
+        self._completed = False
+        super().__init__(lease_ends=0.0, clock=clock.monotonic)
+
+    def detach(self) -> None:
+        """Leave the page to the next attempt. A thread that the handler left behind may still ask."""
+        self._page = None
+
+    def complete(self) -> None:
+        """The job's success is committed, whatever the worker's switch says about the lease."""
+        self._completed = True
+
+    @property
+    def safe(self) -> bool:
+        """Kept in the page, or the worker would kill the handler whose lock holds up the heartbeat."""
+        return (page := self._page) is not None and page.safe
+
+    @safe.setter
+    def safe(self, value: bool) -> None:
+        if (page := self._page) is not None:
+            page.safe = value
+
+    @property
+    def lease_lost(self) -> bool:
+        """Whether the lease is lost now. ``reason`` asks this first."""
+        self._read()
+        return not self._completed and super().lease_lost
+
+    @property
+    def cancel_requested(self) -> bool:
+        """Whether the worker has seen a cancel request."""
+        self._read()
+        return super().cancel_requested
+
+    def _read(self) -> None:
+        if (page := self._page) is not None:
+            page.read_stop(self)

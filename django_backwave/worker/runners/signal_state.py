@@ -1,0 +1,36 @@
+"""Keeps the timers and signal handlers that one job leaves behind from hitting the next."""
+
+import faulthandler
+import signal
+
+from django_backwave.worker.runners.runner import STACK_SIGNAL
+
+_TIMERS = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
+
+
+class SignalState:
+    """The runner's timers, signal handlers and mask before its first job. For the main thread."""
+
+    def __init__(self, stack: int) -> None:
+        """``stack``: the descriptor to which the stack is written at a crash, or when the worker asks."""
+        self._stack = stack
+        self._timers = [timer for timer in _TIMERS if not signal.getitimer(timer)[0]]  # a profiler's stay
+        handlers = {number: signal.getsignal(number) for number in signal.valid_signals()}
+        # None is a handler that was not set from Python, and can't be set again.
+        self._handlers = {number: handler for number, handler in handlers.items() if handler is not None}
+        self._mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+        self.restore()
+
+    def restore(self) -> None:
+        """Put all of it back."""
+        for timer in self._timers:
+            signal.setitimer(timer, 0)
+        for number in signal.sigpending() - self._mask:
+            signal.signal(number, signal.SIG_IGN)  # drops a signal that the handler has kept blocked
+        faulthandler.unregister(STACK_SIGNAL)  # or it would not notice that its handler was replaced
+        for number, handler in self._handlers.items():
+            if signal.getsignal(number) is not handler:
+                signal.signal(number, handler)
+        faulthandler.register(STACK_SIGNAL, self._stack, all_threads=False)
+        faulthandler.enable(self._stack, all_threads=False)
+        signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)

@@ -1,0 +1,224 @@
+"""An attempt in a runner, as the worker sees it: the slot's thread watches, and kills if it has to."""
+
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from django_backwave.client.jobs import BackWaveTask
+from django_backwave.client.notes import Notes, Progress
+from django_backwave.core.outcome import (
+    ErrorInfo,
+    Failed,
+    InDoubt,
+    Outcome,
+    Released,
+    TimedOut,
+    Unroutable,
+    timed_out,
+)
+from django_backwave.core.protocol import Report, StopReason
+from django_backwave.exceptions import FailedInProcess, ProcessDied, Stopped
+from django_backwave.logs import get_logger
+from django_backwave.store.atomic import turn
+from django_backwave.worker import clock
+from django_backwave.worker.database import connections, sessions
+from django_backwave.worker.processes.memory import MEGABYTE
+from django_backwave.worker.runners import messages
+from django_backwave.worker.runners.pool import NoRunner, RunnerPool
+from django_backwave.worker.runners.runner import KILL_AFTER, START_WITHIN, Runner
+from django_backwave.worker.running.execution import Execution, NotItsTurn, describe, storable
+
+logger = get_logger("worker")
+
+
+class _Death(NamedTuple):
+    """Why a runner has ended during an attempt, or is to be killed."""
+
+    how: str  # continues "its runner ..."
+    reason: StopReason | None = None  # why the handler had been asked to stop
+
+
+class WatchingExecution(Execution):
+    """Hands its attempt to a runner, and reports only when the handler's code no longer runs."""
+
+    def __init__(self, task: BackWaveTask, pool: RunnerPool, *args: Any, **kwargs: Any) -> None:
+        """The other arguments are those of ``Execution``."""
+        super().__init__(*args, **kwargs)
+        self.notes = Notes(on_progress=self.on_progress)
+        self._task = task
+        self._pool = pool
+        self._limit = None if task.max_memory is None else task.max_memory * MEGABYTE
+        self._progress: Progress | None = None  # the last that was read from the runner
+        self._stopped_at: float | None = None  # since when the handler has had a reason to stop
+        self._end: messages.Ended | None = None
+
+    def run(self) -> Report:
+        """Run the attempt in a runner, unless it is to stop before it starts. Raises nothing."""
+        self.taken_at = clock.monotonic()
+        try:
+            runner = self._pool.take(limit=self._limit, wanted=self._is_wanted) if self._is_wanted() else None
+        except NoRunner as error:
+            return self._ended(Unroutable(storable(str(error))))
+        if runner is None:
+            return self._ended(self._stopped())
+        outcome: Outcome
+        if self._limit is not None and runner.fresh_size >= self._limit:
+            outcome = Unroutable(
+                f"max_memory={self._task.max_memory} is too little: a runner has "
+                f"{runner.fresh_size // MEGABYTE} MB before its first job. Give it twice as much, or more"
+            )
+        else:
+            try:
+                with self._turn():
+                    return self._run_in(runner)
+            except NotItsTurn:
+                outcome = Released()
+            except Stopped:
+                outcome = self._stopped()
+        self._pool.give_back(runner)
+        return self._ended(outcome)
+
+    def _is_wanted(self) -> bool:
+        return self.switch.reason is None
+
+    def _turn(self) -> AbstractContextManager[None]:
+        """On SQLite, take turns with the worker's other atomic jobs, which leaves room for the heartbeat."""
+        self.taken_at = clock.monotonic()  # the runner's start is no part of the wait, nor of the job's pace
+        return turn(self.using, self._waits_to_begin) if self._task.atomic else nullcontext()
+
+    def _run_in(self, runner: Runner) -> Report:
+        try:
+            self._send_job(runner)
+            death = self._watch(runner)
+        except Exception as error:  # it doesn't read, or its handler has written to the socket
+            how = runner.how_it_ended() if runner.is_gone else f"broke its socket ({error!r}), and was killed"
+            death = _Death(how)
+        if death is not None:
+            return self._after_death(runner, death)
+        assert self._end is not None  # noqa: S101 - ``_watch`` returns None only then
+        self._read_progress(runner)
+        (self._pool.dismiss if self._end.spoiled else self._pool.give_back)(runner)
+        return self._report_of(self._end)
+
+    def _send_job(self, runner: Runner) -> None:
+        marks_using = self.marks_using or self.using
+        runner.page.write_stop(self.switch)
+        runner.channel.send(
+            messages.Run(
+                job=self.job,
+                worker=self.worker,
+                claimed_at=self.claimed_at,
+                using=self.using,
+                marks_using=marks_using,
+                route=sessions.route_of(marks_using),
+                doubted_at=connections.doubted_at(),
+            )
+        )
+
+    def _watch(self, runner: Runner) -> _Death | None:
+        """Follow the attempt. Return None at its end, or else why the runner has to go."""
+        while True:
+            if (message := runner.receive()) is not None:
+                self._handle(message)
+            if self._end is not None:
+                return None
+            self._read_progress(runner)
+            reason = self._mirror_switch(runner)
+            if message is None and runner.is_gone:
+                return _Death(runner.how_it_ended(), reason)
+            if (how := self._why_kill(runner, reason)) is not None:
+                runner.ask_for_stack()
+                return _Death(f"{how}, and was killed", reason)
+
+    def _handle(self, message: messages.Message) -> None:
+        match message:
+            case messages.Began(at):
+                self.started_at = at
+                if self.began is not None:
+                    self.began(self)
+            case messages.Committing(success):
+                self.recorded = self._report(success)
+            case messages.RolledBack():
+                self.recorded = None
+            case messages.Committed():
+                self.landed = True
+            case messages.Completed():
+                self.completed(self.job.key)
+            case messages.Ended():
+                self._end = message
+
+    def _read_progress(self, runner: Runner) -> None:
+        progress = runner.page.read_progress(self.job)
+        if progress is not None and progress != self._progress:
+            self._progress = progress
+            self.notes.set_progress(progress)
+
+    def _mirror_switch(self, runner: Runner) -> StopReason | None:
+        """Bring both switches up to date, and return the reason to stop."""
+        if self.landed:  # at each look, because a heartbeat takes the finished job for a lost one
+            self.switch.complete()
+        self.switch.safe = runner.page.safe
+        runner.page.write_stop(self.switch)
+        return self.switch.reason
+
+    def _why_kill(self, runner: Runner, reason: StopReason | None) -> str | None:
+        now = clock.monotonic()
+        self._stopped_at = None if reason is None else self._stopped_at or now
+        if reason is not None and now - (self._stopped_at or now) >= KILL_AFTER:
+            return f"did not stop within {KILL_AFTER:g} s ({reason.value})"
+        if self.started_at is None:
+            return "hung" if now - (self.taken_at or now) >= START_WITHIN else None
+        if self._limit is not None and (size := runner.size) > self._limit:
+            return f"had {size // MEGABYTE} MB, more than max_memory={self._task.max_memory}"
+        return None
+
+    def _after_death(self, runner: Runner, death: _Death) -> Report:
+        runner.kill()
+        # It may have begun, committed or ended between the last look and the kill.
+        with suppress(Exception):
+            while (message := runner.channel.receive(0.0)) is not None:
+                self._handle(message)
+        self._read_progress(runner)
+        stack = storable(runner.stack())
+        runner.close()
+        if self._end is not None:
+            return self._report_of(self._end)
+        line = "action=process_ended job=%s name=%s attempt=%s pid=%s: its runner %s"
+        logger.warning(line, self.job.job_id, self.job.name, self.job.attempt, runner.pid, death.how)
+        self.switch.safe = False
+        outcome = self._outcome_of(death, stack)
+        if isinstance(outcome, Failed | TimedOut | InDoubt):
+            self.error = _with_note(ProcessDied(f"its runner {death.how}"), stack)
+        return self._ended(outcome)
+
+    def _outcome_of(self, death: _Death, stack: str) -> Outcome:
+        if self.started_at is None and death.reason is None:
+            return Unroutable(storable(f"its runner {death.how} before the handler began"))
+        error = _with_stack(describe(ProcessDied(f"its runner {death.how}")), stack)
+        if death.reason is StopReason.TIMEOUT:
+            error = timed_out(self.job.timeout_seconds or 0.0, traceback=error.traceback).error
+        if self.recorded is not None and not self.landed:
+            return InDoubt(error)  # only the history knows whether the COMMIT has landed
+        if death.reason is StopReason.TIMEOUT:
+            return TimedOut(error)
+        return Failed(error) if death.reason is None else self._stopped()
+
+    def _report_of(self, end: messages.Ended) -> Report:
+        """Return the runner's report. The exception stays there, so logs and signals get a stand-in."""
+        self.ended_at = clock.monotonic()
+        self.error_tracked = end.error_tracked
+        if isinstance(end.outcome, Failed | TimedOut | InDoubt):
+            error = end.outcome.error
+            self.error = _with_note(FailedInProcess(f"{error.class_path}: {error.message}"), error.traceback)
+        self.report = self._report(end.outcome, settled=end.settled)._replace(tags=end.tags)
+        return self.report
+
+
+def _with_stack(error: ErrorInfo, stack: str) -> ErrorInfo:
+    return replace(error, traceback=stack + error.traceback)
+
+
+def _with_note(error: Exception, note: str) -> Exception:
+    if note:
+        error.add_note(note.rstrip())
+    return error

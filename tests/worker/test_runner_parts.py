@@ -1,0 +1,98 @@
+"""The parts of a runner that need no worker: the socket, the shared page, the check, and `run_jobs()`."""
+
+from __future__ import annotations
+
+import os
+import socket
+import tempfile
+
+import pytest
+
+from django_backwave import job
+from django_backwave.checks import runners as checks
+from django_backwave.client.context import StopSwitch
+from django_backwave.client.notes import Progress
+from django_backwave.core.outcome import Succeeded
+from django_backwave.core.protocol import StopReason
+from django_backwave.testing import run_jobs
+from django_backwave.worker import clock
+from django_backwave.worker.runners import messages, runner, shared
+from tests.factories import claimed
+
+
+@job(process=True, max_memory=1)
+def own_pid():
+    return os.getpid()
+
+
+@pytest.fixture
+def page():
+    with tempfile.TemporaryFile() as file:
+        file.truncate(shared.SIZE)
+        page = shared.SharedPage(file.fileno())
+    yield page
+    page.close()
+
+
+def test_half_a_message_holds_nobody_up():
+    near, far = socket.socketpair()
+    with near, far:
+        message = messages.Committing(Succeeded("1"))
+        messages.Channel(far).send(message)
+        data, channel = near.recv(4096), messages.Channel(near)
+
+        far.sendall(data + data[:-1])
+        assert [channel.receive(0), channel.receive(0), channel.closed] == [message, None, False]
+        far.close()
+        assert [channel.receive(None), channel.closed] == [None, True]
+
+
+@pytest.mark.django_db
+def test_a_progress_counts_only_for_its_attempt(page):
+    first = claimed()
+    longest = Progress(0.1, 2**53 - 1, "\N{GRINNING FACE}" * 200)
+    assert page.read_progress(first) is None
+
+    page.write_progress(first, longest)
+
+    assert page.read_progress(first) == longest
+    assert page.read_progress(first._replace(attempt=first.attempt + 1)) is None
+
+
+def test_a_runners_switch_follows_the_workers_until_it_is_detached(page):
+    theirs, ours = StopSwitch(lease_ends=0.0, clock=clock.monotonic), shared.MirroredSwitch(page)
+    page.write_stop(theirs)
+    assert ours.reason is StopReason.LEASE_LOST
+
+    theirs.extend(clock.monotonic() + 3600)
+    theirs.request_stop(StopReason.TIMEOUT)
+    page.write_stop(theirs)
+    assert ours.reason is StopReason.TIMEOUT
+
+    ours.detach()
+    theirs.request_stop(StopReason.CANCEL)
+    page.write_stop(theirs)
+    assert not ours.cancel_requested
+
+
+def test_a_runner_refuses_a_worker_of_another_version(monkeypatch):
+    monkeypatch.setenv(runner.VARIABLE, "0.0.1 whatever it says")
+
+    with pytest.raises(SystemExit, match=r"The worker runs django_backwave 0\.0\.1"):
+        runner.Inheritance.take()
+
+
+@pytest.mark.parametrize("is_linux", [True, False])
+def test_max_memory_is_warned_of_except_on_linux(monkeypatch, is_linux):
+    monkeypatch.setattr(checks, "_measures_memory", lambda: is_linux)
+
+    found = [(each.id, own_pid.job_name in each.msg) for each in checks.check_runners()]
+
+    assert found == ([] if is_linux else [("django_backwave.W021", True)])
+
+
+@pytest.mark.django_db
+def test_run_jobs_runs_the_handler_in_the_tests_process():
+    own_pid.enqueue()
+
+    assert [run.result.output for run in run_jobs()] == [os.getpid()]
