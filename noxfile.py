@@ -21,6 +21,7 @@ DJANGOS = ["5.2", "6.0", "6.1"]
 PARTS = [
     "admin",
     "api",
+    "arguments",
     "bridge",
     "commands",
     "contract",

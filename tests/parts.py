@@ -112,6 +112,7 @@ REPEATED_IN_EXTRA = {
         *_THROUGH_THE_ORM,
         *_FUZZ,
         "api",
+        "arguments/test_features.py",
         "bridge",
         "limits/test_turns.py",
         "monitoring",

@@ -1,5 +1,7 @@
 """The business tables: what a view writes beside the job it enqueues, and what a handler writes."""
 
+from uuid import uuid4
+
 from django.db import models
 
 from django_backwave.models import Job
@@ -32,3 +34,41 @@ class Invoice(models.Model):
 
     def __str__(self) -> str:
         return str(self.pk)
+
+
+class Voucher(models.Model):
+    """A row whose primary key is not a number."""
+
+    id = models.UUIDField(primary_key=True, default=uuid4)
+    note = models.CharField(max_length=100, default="")
+
+    def __str__(self) -> str:
+        return self.note
+
+
+class GiftVoucher(Voucher):
+    """A row in two tables, whose primary key is a relation."""
+
+
+class OpenVoucher(Voucher):
+    """A proxy, whose default manager hides every row."""
+
+    class Hiding(models.Manager):
+        def get_queryset(self):
+            return super().get_queryset().none()
+
+    objects = Hiding()
+
+    class Meta:
+        proxy = True
+
+
+class Seat(models.Model):
+    """A row with a composite primary key."""
+
+    pk = models.CompositePrimaryKey("hall", "day")
+    hall = models.CharField(max_length=20)
+    day = models.DateField()
+
+    def __str__(self) -> str:
+        return self.hall

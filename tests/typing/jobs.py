@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
+from dataclasses import dataclass
+from datetime import date, timedelta
+from decimal import Decimal
 from typing import TYPE_CHECKING, assert_type
 
 from django_backwave import Backoff, JobContext, JobHandle, JobResult, job
@@ -31,6 +33,19 @@ async def fetch(url: str) -> str:
     return url
 
 
+@dataclass
+class Address:
+    street: str
+
+
+@job(types=[Address, bytes])
+def ship(to: Address, due: date, amount: Decimal) -> None: ...
+
+
+@job(types=["Address"])  # wrong
+def with_a_name_for_a_class() -> None: ...
+
+
 @job(max_atempts=3)  # wrong
 def misspelt() -> None: ...
 
@@ -46,6 +61,7 @@ def without_context(order_id: int) -> None: ...
 def right() -> None:
     assert_type(add.enqueue(1), JobResult)
     add.enqueue(1, 2)
+    ship.enqueue(Address("Elm"), date.min, Decimal(1))
     add.enqueue(a=1, b=2)
     add.using(priority=5, run_after=None, max_attempts=2).enqueue(1)
     greet.enqueue("Ada", loud=True)
@@ -68,6 +84,9 @@ async def right_in_a_coroutine() -> None:
 
 def wrong() -> None:
     add.enqueue()  # wrong
+    ship.enqueue({"street": "Elm"}, date.min, Decimal(1))  # wrong
+    ship.enqueue(Address("Elm"), "2026-03-01", Decimal(1))  # wrong
+    ship.prepare(Address("Elm"), date.min, 9.9)  # wrong
     add.enqueue("1")  # wrong
     add.enqueue(1, 2, 3)  # wrong
     add.enqueue(1, c=3)  # wrong

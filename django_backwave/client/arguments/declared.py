@@ -73,7 +73,7 @@ _known: dict[tuple[Any, ...], Declared] = {}
 
 def classes_named(task: BackWaveTask, name: str) -> set[type]:
     """Return the classes of this name that a job declares."""
-    key = (task.func, task.types)
+    key = (inspect.unwrap(task.func), task.types)  # an error tracker may wrap it anew for each enqueue
     found = _known.get(key)
     # A module that was still being imported at the last look may have the class by now.
     if found is None or (found.unresolved and name not in found.classes):

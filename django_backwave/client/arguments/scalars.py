@@ -40,7 +40,7 @@ def _write_clock(value: datetime | time) -> Any:
     An offset would not do for a ZoneInfo: adding a day across a change of the clocks would go wrong.
     """
     zone, name = value.tzinfo, None
-    if type(zone) is ZoneInfo and zone.key in _zone_names():
+    if type(zone) is ZoneInfo and _is_known(zone.key):
         value, name = value.replace(tzinfo=None), zone.key
     elif type(zone) is timezone:
         name = zone.tzname(None) if repr(zone) != repr(timezone(zone.utcoffset(None))) else None
@@ -50,6 +50,11 @@ def _write_clock(value: datetime | time) -> Any:
             'astimezone(ZoneInfo("Europe/Berlin")) or astimezone(UTC))'
         )
     return value.isoformat() if name is None and not value.fold else [value.isoformat(), name, value.fold]
+
+
+def _is_known(key: str | None) -> bool:
+    """Whether a zone is installed. ZoneInfo would make a path and a package's name of any text."""
+    return key is not None and key.removeprefix("posix/").removeprefix("right/") in _zone_names()
 
 
 def _is_fixed(zone: tzinfo, value: datetime | time) -> bool:
@@ -69,7 +74,7 @@ def _parse_clock(kind: type[datetime | time], content: Any) -> datetime | time:
         return value
     if (offset := value.utcoffset()) is not None:
         return value.replace(tzinfo=timezone(offset, name))
-    if name not in _zone_names():  # ZoneInfo would make a path and a package's name of it
+    if not _is_known(name):
         raise LookupError(name)
     return value.replace(tzinfo=ZoneInfo(name))
 

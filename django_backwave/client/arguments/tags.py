@@ -60,14 +60,20 @@ def read_call(stored: Any) -> Any:
     """Return the JSON of a payload with a dict for ``kwargs``, and its tags as ``Tagged``."""
     if not is_typed(stored):
         return stored
-    return stored | {"args": unescaped(stored.get("args")), "kwargs": unescaped(stored["kwargs"][1])}
+    try:
+        return stored | {"args": unescaped(stored.get("args")), "kwargs": unescaped(stored["kwargs"][1])}
+    except RecursionError:  # no enqueue wrote it, and like this no reader takes it for a call
+        return stored
 
 
 def has_tags(value: Any) -> bool:
     """Whether there is a ``Tagged`` anywhere in a JSON value."""
-    if type(value) is dict:
-        return any(map(has_tags, value.values()))
-    return any(map(has_tags, value)) if type(value) is list else type(value) is Tagged
+    left = [value]
+    while left:
+        if (kind := type(each := left.pop())) is Tagged:
+            return True
+        left += each.values() if kind is dict else each if kind is list else ()
+    return False
 
 
 def escaped(value: Any) -> Any:

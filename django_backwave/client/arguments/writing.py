@@ -42,6 +42,8 @@ _JSON_REMEDY = (
 #: takes a byte at least, so no call that fits gets there.
 _VALUE, _ROOM = 8, 10
 
+_SIMPLE = frozenset({str, int, float, bool, type(None)})
+
 
 class Encoded(NamedTuple):
     """A call as it is stored. ``had_tags``: the caller gave tags, as in a result's ``args``."""
@@ -85,7 +87,7 @@ class _Writer:
     def argument(self, place: int | str | None, value: Any) -> Any:
         """Return an argument as JSON with tags. ``place`` is its position or name, None for a name itself."""
         try:
-            return payload.checked_key(value) if place is None else self._loose(value, 0)
+            return self._key(value) if place is None else self._loose(value, 0)
         except (_TooLarge, OverflowError):  # len() of a huge range overflows
             raise InvalidJob(
                 f"The payload of {self._task.module_path} is far more than {self._most:,} bytes of JSON. "
@@ -100,13 +102,24 @@ class _Writer:
     def _loose(self, value: Any, depth: int) -> Any:
         """Write a value outside any declared class, where a tuple may become a list."""
         kind = type(value)
+        if kind in _SIMPLE:
+            return self._simple(value)
+        if kind is list or kind is dict:
+            return self._container(value, depth, self._loose)
+        return self._unusual(value, depth)
+
+    def _unusual(self, value: Any, depth: int) -> Any:
+        """Do what ``_loose`` does with a value that is not of JSON's own types."""
+        kind = type(value)
         if kind is Tagged:
             return self._given_tag(value, depth)
         if issubclass(kind, self._task.types):
             return self._exact(value, depth)
-        if value is None or issubclass(kind, (str, int, float, bytes)):
+        if issubclass(kind, str | int | float):
             return self._simple(value)
-        if isinstance(value, (list, dict, Mapping, Sequence)) and not isinstance(value, (str, bytes)):
+        if issubclass(kind, bytes):
+            return self._text_in(value)
+        if isinstance(value, Mapping | Sequence) and not isinstance(value, str | bytes):
             return self._container(value, depth, self._loose)
         if self._task.json_only or kind in COLLECTIONS:
             raise TypeError(f"Unsupported type {kind.__qualname__} ({_brief(value)})")
@@ -115,7 +128,7 @@ class _Writer:
     def _exact(self, value: Any, depth: int) -> Any:
         """Write a value so that it comes back as it is."""
         kind = type(value)
-        if value is None or kind in (str, int, float, bool):
+        if kind in _SIMPLE:
             return self._simple(value)
         if kind is dict and (odd := [key for key in value if type(key) is not str]):
             raise TypeError(f"Dict key that is not a plain string ({shown(odd[0])})")
@@ -161,26 +174,39 @@ class _Writer:
         self.typed = self.had_tags = True
         return Tagged(self._container(value, depth, self._loose))
 
+    def _text_in(self, value: bytes) -> Any:
+        try:
+            return self._simple(value)
+        except ValueError as error:
+            if self._task.json_only:
+                raise
+            raise ValueError(f"{error} without @job(types=[bytes])") from None
+
     def _simple(self, value: Any) -> Any:
-        plain = payload.plain_json(value)
-        if isinstance(plain, str):
-            self._left -= len(plain)
-        elif isinstance(plain, int):
-            self._left -= plain.bit_length() // 4
+        if type(value) is not str or not value.isascii() or "\0" in value:
+            value = payload.plain_json(value)
+        if isinstance(value, str):
+            self._left -= len(value)
+        elif isinstance(value, int):
+            self._left -= value.bit_length() // 4
         if self._left < 0:
             raise _TooLarge
-        return plain
+        return value
+
+    def _key(self, key: Any) -> Any:
+        return self._simple(key if type(key) is str else payload.checked_key(key))
 
     def _container(self, value: Any, depth: int, write: Callable[[Any, int], Any]) -> Any:
-        payload.check_container(value, depth)
+        kind = type(value)
+        if kind is not list and kind is not dict:
+            payload.check_container(value)
+        payload.check_depth(depth)
         self._left -= _VALUE * len(value)
         if self._left < 0:
             raise _TooLarge
-        if not isinstance(value, Mapping):
+        if kind is list or (kind is not dict and not isinstance(value, Mapping)):
             return [write(item, depth + 1) for item in value]
-        plain = {
-            self._simple(payload.checked_key(key)): write(item, depth + 1) for key, item in value.items()
-        }
+        plain = {self._key(key): write(item, depth + 1) for key, item in value.items()}
         payload.check_keys_differ(plain, value)
         return plain
 
