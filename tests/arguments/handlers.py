@@ -42,6 +42,11 @@ async def show_later(value: Any):
     return repr(value)
 
 
+@job(process=True)
+def show_in_process(value: Known | Any):
+    return repr(value)
+
+
 @job(atomic=True, takes_context=True, retry_on=OSError)
 def rename(context, entry: Entry, to: Address):
     entry.value = to.street

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import pickle
 import sys
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from unittest import mock
 from uuid import UUID
@@ -28,7 +28,7 @@ from django_backwave.store.operate.again import run_again
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, run_jobs, run_schedules
 from django_backwave.worker.running.binding import arguments_of
 from tests.admin.conftest import staff
-from tests.app.models import Entry, GiftVoucher, Voucher
+from tests.app.models import Entry, GiftVoucher, Seat, Voucher
 from tests.arguments import damaged
 from tests.arguments.classes import BERLIN, DAY, Address, Box, Colour, Status
 from tests.arguments.handlers import deliver, limited, receipt, rename, show
@@ -89,6 +89,14 @@ def test_a_missing_row_dead_letters_at_once_and_a_requeue_looks_again(entry):
     entry.save()
     show.get_backend().requeue(result.id)
     assert outputs() == ["<Entry: first>"]
+
+
+def test_a_key_that_only_the_collation_finds_equal_is_another_row():
+    show.enqueue(Seat.objects.create(hall="a", day=DAY))
+    Seat.objects.all().delete()
+    Seat.objects.create(hall="A", day=DAY)
+
+    assert [run.result.state for run in run_jobs()] == [JobState.DEAD_LETTERED]
 
 
 class Router:
@@ -212,9 +220,7 @@ def test_a_limited_job_after_another_runs_in_its_own_lane(entry):
 def test_declared_and_stored_schedules(entry, clock):
     declare(receipt.using(unique_for="unfinished"), "0 * * * *", args=[entry, DAY, Decimal(1)])
     schedules.put("typed", show, "0 * * * *", kwargs={"value": [entry, Address("Elm")]})
-    run_schedules()
-    clock.advance(hours=1)
-    run_schedules()
+    run_schedules(receipt.job_name, "typed", until=timedelta(minutes=61))
 
     assert sorted(outputs()) == [
         "Decimal('1')",

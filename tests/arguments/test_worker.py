@@ -21,6 +21,7 @@ def test_values_arrive_and_damaged_or_missing_ones_start_no_handler():
     gift, seat = GiftVoucher.objects.create(note="gift"), Seat.objects.create(hall="0", day=DAY)
     rows = [entry, gift, OpenVoucher._base_manager.get(), seat]
     calls = [*((handlers.show, value) for value in [*EXACT, *rows]), (handlers.show_later, [DAY, *rows])]
+    calls.append((handlers.show_in_process, [Address("Elm"), *rows]))
     expected = {task.enqueue(value).id: repr(value) for task, value in calls}
     renamed = handlers.rename.enqueue(entry, Address("Elm"))
     missing = [handlers.rename.enqueue(gone, Address("Elm")), handlers.show_later.enqueue(gone)]
