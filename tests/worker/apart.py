@@ -6,6 +6,7 @@ BACKWAVE_TEST_FOLDER_OF    a folder: runners write to its `runners`, and read `d
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import multiprocessing
 import os
@@ -43,6 +44,7 @@ resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 @receiver(runner_started)
 def _started(**_):
     append(FOLDER / "runners", f"started {os.getpid()}")
+    atexit.register(append, FOLDER / "atexit", str(os.getpid()))  # where libraries send their last traces
     if (FOLDER / "refuse").exists():
         raise RuntimeError("no licence")
 
@@ -200,13 +202,13 @@ def echo(text):
 
 
 @job(process=True, takes_context=True, limit=Limit("apart", at_once=1))
-def everything(context, text):
+def everything(context, text, entry: Entry):
     context.tag("seen", "yes")
     context.progress(3, 3, "\N{GRINNING FACE}" * 200)
     with context.once("effect") as once:
         once.result = once.first
     with context.atomic() as done:
-        Entry.objects.create(key="everything")
+        Entry.objects.create(key=f"after {entry.key}")
         parents = [parent.output for parent in context.parents()]
         done.output = [text, once.result, context.fence > 0, parents, echo.enqueue("child").id]
 

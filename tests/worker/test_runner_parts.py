@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import socket
+import sys
 import tempfile
+from pathlib import Path
 
 import pytest
 
@@ -73,6 +75,22 @@ def test_a_runners_switch_follows_the_workers_until_it_is_detached(page):
     theirs.request_stop(StopReason.CANCEL)
     page.write_stop(theirs)
     assert not ours.cancel_requested
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+def test_hundreds_of_kills_leave_no_file_open_and_no_zombie():
+    launch = runner.Launch(["sleep", "600"], dict(os.environ), None)
+    before = len(list(Path("/proc/self/fd").iterdir()))
+
+    killed = []
+    for _ in range(200):
+        killed.append(each := runner.Runner(launch))
+        assert os.getsid(each.pid) == each.pid  # out of reach of Ctrl-C
+        each.kill()
+        each.close()
+
+    assert len(list(Path("/proc/self/fd").iterdir())) <= before
+    assert not any(Path(f"/proc/{each.pid}").exists() for each in killed)
 
 
 def test_a_runner_refuses_a_worker_of_another_version(monkeypatch):

@@ -75,7 +75,8 @@ def test_a_handler_can_do_in_a_runner_what_it_can_in_a_thread(tmp_path):
 def test_the_context_works_in_a_runner(tmp_path):
     code = (
         "from tests.worker.apart import *; "
-        "everything.using(after=[echo.enqueue('parent')]).enqueue('y' * 100_000)"
+        "everything.using(after=[echo.enqueue('parent')])."
+        "enqueue('y' * 100_000, Entry.objects.create(key='argument'))"
     )
     given = environment(tmp_path, DJANGO_SETTINGS_MODULE=support.SETTINGS)
     assert run_command("shell", "-c", code, **given).code == 0
@@ -84,7 +85,7 @@ def test_the_context_works_in_a_runner(tmp_path):
         text, first, fenced, parents, child = output(everything)
         assert (text, first, fenced, parents) == ("y" * 100_000, True, True, ["parent"])
         assert output(Job.objects.get(pk=child)) == "child"
-        assert entries() == ["everything"]
+        assert entries() == ["after argument", "argument"]
         assert Tag.objects.filter(key="seen").count() == 1
         assert read(everything).progress["message"] == "\N{GRINNING FACE}" * 200
 
@@ -97,6 +98,7 @@ def test_the_context_works_in_a_runner(tmp_path):
         process.send(signal.SIGTERM)
         assert process.wait() == 0
     assert journal(tmp_path / "runners")[-1] == f"stopping {pid}"
+    assert journal(tmp_path / "atexit") == [str(pid)]
     assert not alive(pid)
 
 
@@ -283,6 +285,18 @@ class TestAtLength:
     def test_a_runner_has_no_pool_and_lets_the_server_watch_it(self, tmp_path):
         with worker(tmp_path, BACKWAVE_TEST_OPTIONS=json.dumps({"pool": {"max_size": 12}})):
             assert output(enqueue("setting", "client_connection_check_interval")) == ["1s", False]
+
+    @pytest.mark.only_on("postgres")
+    def test_a_runner_reconnects_when_its_worker_has_lost_the_server(self, tmp_path):
+        with worker(tmp_path, "--concurrency", "1") as process:
+            output(enqueue("ends_after", "before", 0))
+            with connection.cursor() as cursor:
+                cursor.execute(
+                    "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity "
+                    "WHERE datname = current_database() AND pid <> pg_backend_pid()"
+                )
+            assert output(enqueue("setting", "application_name"))  # it has only one attempt
+            assert len(process.said("action=runner_started")) == 1
 
     def test_a_killed_atomic_job_leaves_no_row_and_no_lock(self, tmp_path):
         how = "wait_in_recv" if connection.vendor == "sqlite" else "sleep_in_the_database"
