@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import decimal
 import enum
+import pickle
 from collections import OrderedDict, UserDict, deque
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, timedelta, tzinfo
@@ -22,6 +23,7 @@ from hypothesis import strategies as st
 from django_backwave.client.arguments.reading import rebuilt
 from django_backwave.client.arguments.tags import call_in
 from django_backwave.client.arguments.writing import encode_call
+from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.payload import plain_json
 from django_backwave.core.jsontext import encode_json
 from django_backwave.exceptions import InvalidArguments, InvalidJob
@@ -248,6 +250,11 @@ def test_shared_references_are_refused_before_they_fill_the_memory(leaf, pair):
 
 def test_the_densest_call_that_fits_is_taken():
     assert len(encode_call(show, [[0] * 488], {}, most=1000).text) == 1000
+
+
+def test_only_the_decorator_job_lifts_the_rule_of_json():
+    assert BackWaveTask.unchecked(func=show.func).json_only
+    assert not pickle.loads(pickle.dumps(show_named.using(priority=1))).json_only  # noqa: S301
 
 
 def test_a_class_may_move_and_grow():

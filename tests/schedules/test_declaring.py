@@ -79,7 +79,7 @@ def test_a_schedule_that_workers_would_not_import_is_reported(module):
         (tick, {"name": "stored:x"}, "not begin with"),
         (tick, {"args": "ab"}, "list or a tuple"),
         (tick, {"kwargs": []}, "must be a dict"),
-        (tick, {"args": [NOW]}, "Jobs take JSON"),
+        (tick, {"args": [{NOW}]}, "Jobs take JSON"),
         (tick, {"kwargs": {"woh": 1}}, "It takes: at, who"),
         (tick, {"occurrence": "day"}, "'day'"),
         (tick, {"occurrence": "at:YYYY-MM-DD"}, "strftime"),
