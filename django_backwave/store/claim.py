@@ -25,6 +25,8 @@ def claim(request: ClaimRequest, *, worker: str, using: str, now: datetime | Non
     - One that is past its expiry becomes CANCELLED: ``expired``.
     - One that was enqueued with a limit becomes WAITING in its lane: ``moved_to_lanes``.
     - One that can't be prefetched stays READY once ``request.slots`` are used up. ``skipped`` counts those.
+
+    If a row can't be read, as after an edit by hand, the decorator quarantines it and claims again.
     """
     request = with_windows(request, using=using, now=now)
     return sorted_result(request, engine(using).claim(request, worker=worker, using=using, now=now))
@@ -64,7 +66,7 @@ def sorted_result(request: ClaimRequest, result: ClaimResult) -> ClaimResult:
 def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None = None) -> dict[str, float]:
     """Return the queues with ready jobs, each with the seconds until its earliest comes due.
 
-    Zero or less means due now. None asks for all queues. It reads only, one index step for each pair of
+    Zero or less means due now. None asks for all queues. It takes one index step for each pair of
     queue and priority: this is the whole cost of an idle poll.
     """
     return engine(using).scan(queues, using=using, now=now)

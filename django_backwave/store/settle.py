@@ -121,7 +121,7 @@ def complete(report: Report, *, worker: str, using: str, now: datetime | None = 
     settlement = settlement_of(report, unroutable_grace=0.0)
     completion = engine(using).complete(settlement, worker=worker, using=using, now=now)
     if completion is CompletionResult.HAS_CHILDREN:
-        with by_primary_key(using):
+        with by_primary_key(using):  # or MySQL may choose an index that locks other jobs
             unblock_children([], succeeded=[settlement.job_id], using=using, now=now)
     return completion is not CompletionResult.STALE
 

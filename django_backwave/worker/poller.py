@@ -64,8 +64,8 @@ class Poller(Watched):
     def run(self) -> None:
         """Serve until the worker has exited."""
         runtime = self._runtime
-        self._poller_queue.poller = threading.current_thread()
-        own_connection(runtime.using, lease=runtime.options.lease)
+        self._poller_queue.poller = threading.current_thread()  # its own commands need not wake it
+        own_connection(runtime.using, lease=runtime.options.lease)  # with time-outs shorter than the lease
         try:
             while not runtime.exited.is_set():
                 self._round()
@@ -80,9 +80,10 @@ class Poller(Watched):
         runtime, commands = self._runtime, self._poller_queue.commands
         for event in self._poller_queue.events(0.0 if commands else self._idle_seconds()):
             self._attempts.feed(event)
-        tidy(runtime.using)
+        tidy(runtime.using)  # replaces an old connection
         if commands and not runtime.exited.is_set():
-            self.connection = connections[runtime.using]
+            self.connection = connections[runtime.using]  # for the watchdog to cut, if it hangs
+            # On SQLite, share the one write lock with the other threads and processes. Elsewhere, a no-op.
             with runtime.write_lock.held(), self._throttle.writing():
                 events = self._carry_out(commands.popleft())
             for event in events:
@@ -106,7 +107,7 @@ class Poller(Watched):
         sent = [command] if combined is None else [command, combined]
         sent_at = clock.monotonic()  # the driver counts leases, and how long a scan took, from here
         try:
-            self._failover.follow(connections[self._runtime.using])
+            self._failover.follow(connections[self._runtime.using])  # connects, and checks for lost commits
             if isinstance(command, Settle) and combined is not None:
                 events = self._settle_and_claim(command, combined, sent_at)
             else:
@@ -189,7 +190,7 @@ class Poller(Watched):
 
     def _failed(self, command: StoreCommand, error: Exception) -> None:
         self._failing.add(_name(command))
-        trouble.met(error, self._runtime.using)
+        trouble.met(error, self._runtime.using)  # all threads reconnect, in case of a failover
         drop_connection(self._runtime.using)
         self._runtime.reporter.log(
             logging.WARNING,
