@@ -269,8 +269,7 @@ def test_nothing_waits_for_a_commit() -> None:
         or (isinstance(node, ast.alias) and node.name == "on_commit")
     ]
 
-    # A runner tells its worker of an atomic job's commit, which writes nothing.
-    assert listed([use for use in found if use.file != "worker/runners/inside.py"]) == []
+    assert listed(found) == []
 
 
 def test_clocks_and_chance_have_their_places() -> None:

@@ -128,8 +128,7 @@ def _ending(connection: BaseDatabaseWrapper, kind: type[BaseException] | None) -
     if commits:
         # A callback that failed earlier may have left it up: then they are called after a failed COMMIT, too.
         connection.run_commit_hooks_on_set_autocommit_on = False
-        # Before all others, because each of them may fail, and open transactions of its own.
-        connection.run_on_commit.insert(0, (set(), partial(landed.append, True), False))
+        when_committed(connection, partial(landed.append, True))
     try:
         yield landed
     except BaseException as failure:
@@ -137,6 +136,14 @@ def _ending(connection: BaseDatabaseWrapper, kind: type[BaseException] | None) -
             unknown = commits and (bool(landed) or in_doubt(failure))
             dispose(failure, Disposition.UNKNOWN if unknown else Disposition.KNOWN_NOT_APPLIED)
         raise
+
+
+def when_committed(connection: BaseDatabaseWrapper, note: Callable[[], None]) -> None:
+    """Call ``note`` as soon as the open transaction's COMMIT has succeeded. It must write nothing.
+
+    It comes before the application's callbacks, because each of them may fail, hang or open a transaction.
+    """
+    connection.run_on_commit.insert(0, (set(), note, False))
 
 
 def _is_sound(connection: BaseDatabaseWrapper) -> bool:

@@ -7,13 +7,14 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from django.db import transaction
+from django.db import connections
 
 from django_backwave.audience import given_up
 from django_backwave.client import hooks
 from django_backwave.core.outcome import Failed, Outcome, Succeeded, TimedOut, Unroutable, decide
 from django_backwave.core.protocol import Report, StopReason
 from django_backwave.core.states import GIVEN_UP
+from django_backwave.store.database.transactions import when_committed
 from django_backwave.worker import clock
 from django_backwave.worker.reporter import as_given_up
 from django_backwave.worker.runners import messages
@@ -95,8 +96,8 @@ class InsideExecution(Execution):
 
         try:
             with super()._completing(announced, waits=waits):
-                # First of all: the handler's own functions may take long, and must not be killed for a lease.
-                transaction.on_commit(self._committed, using=self.using)
+                # The handler's ``on_commit`` functions may take long, and must not be killed for a lease.
+                when_committed(connections[self.using], self._committed)
                 yield
         finally:
             if self.recorded is None:
