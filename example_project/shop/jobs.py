@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import time
 from datetime import date, timedelta
@@ -78,10 +79,29 @@ def pack_parcel(context: JobContext, order_id: int, steps: int = STEPS) -> dict[
 
 
 @job(queue_name="parcels", takes_context=True)
-def tell_customer(context: JobContext, order_id: int) -> str:
+def tell_customer(context: JobContext, order: Order) -> str:
     """Write to the customer. It comes after the payment and the packing, and reads their outputs (G14)."""
     paid, _packed = context.parents(as_given=True)
-    return f"Order {order_id} is on its way. Your receipt is {paid.output['receipt']}."
+    return f"Order {order.pk} is on its way. Your receipt is {paid.output['receipt']}."
+
+
+@job(
+    queue_name="reports",
+    key="invoice:{order.pk}",
+    process=True,
+    timeout=3,
+    max_memory=500,
+    takes_context=True,
+)
+def write_invoice(context: JobContext, order: Order, due: date, hangs: bool = False) -> str:
+    """Write an invoice in a child process, which the worker kills if it ignores its time-out.
+
+    ``order`` is read again for each attempt, and ``due`` arrives as a date. With ``hangs`` the first attempt
+    gets stuck in a regular expression, where no thread could be stopped.
+    """
+    if hangs and context.attempt == 1:
+        re.fullmatch(r"(\w+\s?)+", "a" * 100 + "!")
+    return f"Please pay {order.price} by {due:%d %B %Y}."
 
 
 @job(queue_name="stock", atomic=True, max_attempts=100, backoff=Backoff(base=1, cap=1))

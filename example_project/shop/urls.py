@@ -15,6 +15,7 @@ urlpatterns = [
     path("trouble/decline/", views.decline, name="decline"),
     path("trouble/misroute/", views.misroute, name="misroute"),
     path("trouble/rush/", views.rush, name="rush"),
+    path("trouble/jam/", views.jam, name="jam"),
     path("orders/newest/", views.newest_orders, name="newest_orders"),
     path("orders/<int:order_id>/", views.track, name="track"),
     path("orders/<int:order_id>/transfer/", views.transfer, name="transfer"),

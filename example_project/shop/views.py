@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Any
 
 from django import forms
@@ -19,7 +20,7 @@ from django.views.decorators.http import require_POST, require_safe
 from django_backwave.amqp import publish
 from django_backwave.models import Job
 from shop import gateway
-from shop.jobs import UNSERVED, pack_parcel, send_receipt, tell_customer
+from shop.jobs import UNSERVED, pack_parcel, send_receipt, tell_customer, write_invoice
 from shop.lines import JobLine, OrderCard
 from shop.models import Order
 
@@ -91,7 +92,7 @@ def place_order(request: HttpRequest) -> HttpResponse:
             order.receipt_job = paid.id
             if "pack" in request.POST:
                 packed = pack_parcel.using(after=paid).enqueue(order.pk)
-                tell_customer.using(after=[paid, packed]).enqueue(order.pk)
+                tell_customer.using(after=[paid, packed]).enqueue(order)
                 order.parcel_job = packed.id
             order.save(update_fields=["receipt_job", "parcel_job"])
             if _has_broker():
@@ -140,6 +141,18 @@ def rush(request: HttpRequest) -> HttpResponse:
             order.save()
     messages.warning(request, f"The gateway hangs for {RUSH} orders. See the admin's overview in a minute.")
     return _to(placed[-1])
+
+
+@require_POST
+def jam(request: HttpRequest) -> HttpResponse:
+    """Place an order whose invoice hangs, so that the worker has to kill the process that writes it."""
+    with transaction.atomic():
+        order = _any_order()
+        order.receipt_job = send_receipt.enqueue(order.pk).id
+        order.save()
+        write_invoice.enqueue(order, timezone.localdate() + timedelta(days=14), hangs=True)
+    messages.warning(request, f"The invoice for order {order.pk} will hang once. See the admin's jobs.")
+    return _to(order)
 
 
 def _any_order() -> Order:

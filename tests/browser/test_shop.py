@@ -170,6 +170,24 @@ def test_a_running_job_is_cancelled_from_the_admin(browser: Browser, shop: Runni
         browser.shoot("12-admin-job-cancelled")
 
 
+def test_an_invoice_that_hangs_is_killed_and_its_page_shows_where(browser, shop):
+    place(browser, shop, "#jam")
+    browser.shoot("12a-invoice-hangs")
+    open_in_admin(browser, shop, "django_backwave/job/?name=shop.jobs.write_invoice")
+    page = browser.one("#result_list tbody a").get_attribute("href")
+
+    def is_written():
+        browser.open(page)
+        return "succeeded" in browser.text(".bw-identity")
+
+    browser.wait(is_written, "the second attempt")
+
+    shown = browser.script("return document.body.textContent")
+    for text in ("shop.Order(pk=", "date(20", "timed out", "in write_invoice", "Please pay 12.50 €"):
+        assert text in shown
+    browser.shoot("12b-invoice-written")
+
+
 def test_several_jobs_are_cancelled_by_the_action_in_the_admins_list(
     browser: Browser, shop: RunningShop
 ) -> None:

@@ -92,6 +92,16 @@ def test_a_declined_card_holds_the_parcel_until_an_operator_decides(client, oper
     assert [job.job_state for job in Job.objects.all()] == [end, end]
 
 
+def test_an_invoice_gets_its_order_and_its_date(client: Client) -> None:
+    client.post(reverse("shop:jam"))
+    with mock.patch("shop.jobs.re") as hang:  # `run_jobs` would not kill it
+        [run] = run_jobs(queue="reports")
+
+    due = timezone.localdate() + timedelta(days=14)
+    assert run.result.output == f"Please pay 12.50 € by {due:%d %B %Y}."
+    assert (run.result.key, hang.fullmatch.call_count) == (f"invoice:{Order.objects.get().pk}", 1)
+
+
 def test_a_rush_is_more_than_the_limit_and_the_gateway_holds_all_of_it(client: Client) -> None:
     with mock.patch.object(views.gateway, "hold") as hold:
         client.post(reverse("shop:rush"))
