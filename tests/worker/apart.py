@@ -38,6 +38,7 @@ holding.TIMEOUT_GRACE = 60.0  # a slow machine must not give a handler up before
 watching.KILL_AFTER = float(os.environ.get("BACKWAVE_TEST_KILL_AFTER", "0.3"))
 guard.MARGIN = float(os.environ.get("BACKWAVE_TEST_MARGIN", "60"))
 pool.IDLE_FOR = float(os.environ.get("BACKWAVE_TEST_IDLE_FOR", "300"))
+pool.START_WITHIN = float(os.environ.get("BACKWAVE_TEST_START_WITHIN", "120"))
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
 
@@ -47,6 +48,8 @@ def _started(**_):
     atexit.register(append, FOLDER / "atexit", str(os.getpid()))  # where libraries send their last traces
     if (FOLDER / "refuse").exists():
         raise RuntimeError("no licence")
+    if (FOLDER / "hang").exists():
+        wait_in_recv()
 
 
 @receiver(runner_stopping)
@@ -100,9 +103,14 @@ def sleep_in_the_database():
         cursor.execute("SELECT pg_sleep(600)" if connection.vendor == "postgresql" else "SELECT sleep(600)")
 
 
+def _start_programs(name, *, own_group=False):
+    groups = [None, 0] if own_group and sys.platform == "linux" else [None]
+    programs = [subprocess.Popen(["sleep", "600"], process_group=group).pid for group in groups]
+    append(FOLDER / name, " ".join(map(str, [os.getpid(), *programs])))
+
+
 def _misbehave(name, how):
-    child = subprocess.Popen(["sleep", "600"])
-    append(FOLDER / name, f"{os.getpid()} {child.pid}")
+    _start_programs(name)
     globals()[how]()
 
 
@@ -163,8 +171,16 @@ def holds_the_lock_for(context, seconds):
 
 
 @job(process=True, takes_context=True)
+def hangs_after_its_success(context, name):
+    with context.atomic():
+        Entry.objects.create(key=name)
+    _start_programs(name, own_group=True)
+    wait_in_recv()
+
+
+@job(process=True, takes_context=True)
 def obedient(context, name):
-    append(FOLDER / name, str(os.getpid()))
+    _start_programs(name, own_group=True)
     while True:
         context.raise_if_stopped()
         time.sleep(0.01)
@@ -227,6 +243,25 @@ def forks():
         return "the fork's output"
     os.waitpid(child, 0)
     return sizes
+
+
+def _codes_of_forks():
+    codes = []
+    for error in (ValueError("in the fork"), SystemExit(3), SystemExit("the fork's words"), SystemExit()):
+        if (child := os.fork()) == 0:
+            raise error
+        codes.append(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+    return codes
+
+
+@job(process=True)
+def failing_forks():
+    return _codes_of_forks()
+
+
+@job
+def failing_forks_in_thread():
+    return _codes_of_forks()
 
 
 class SoftLimit(Exception):

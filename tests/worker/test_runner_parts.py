@@ -93,6 +93,13 @@ def test_hundreds_of_kills_leave_no_file_open_and_no_zombie():
     assert not any(Path(f"/proc/{each.pid}").exists() for each in killed)
 
 
+def test_a_fork_of_a_launcher_script_is_no_runner(monkeypatch):
+    monkeypatch.setenv(runner.VARIABLE, f"{runner.__version__} {os.getppid() + 1} 3 4 5 6")
+
+    with pytest.raises(SystemExit, match="not its worker's own child"):
+        runner.Inheritance.take()
+
+
 def test_a_runner_refuses_a_worker_of_another_version(monkeypatch):
     monkeypatch.setenv(runner.VARIABLE, "0.0.1 whatever it says")
 

@@ -48,6 +48,8 @@ def test_a_handler_can_do_in_a_runner_what_it_can_in_a_thread(tmp_path):
         assert first["pid"] != process.pid
         assert output(enqueue("echo", large)) == large
         assert output(enqueue("forks")) == [1, 2]
+        assert output(enqueue("failing_forks")) == output(enqueue("failing_forks_in_thread")) == [1, 3, 1, 0]
+        process.wait_for("ValueError: in the fork")
 
         raised = {
             what: enqueue("raises", what, max_attempts=3) for what in ("snooze", "slow", "retry", "own")
@@ -90,15 +92,16 @@ def test_the_context_works_in_a_runner(tmp_path):
         assert read(everything).progress["message"] == "\N{GRINNING FACE}" * 200
 
         obedient = enqueue("obedient", "obedient")
-        pids(tmp_path / "obedient")
+        started = pids(tmp_path / "obedient")
         operations.cancel([obedient.pk])
         wait_for_state(obedient, JobState.CANCELLED)
+        wait_until_gone(started)
 
         pid = output(enqueue("where"))["pid"]
         process.send(signal.SIGTERM)
         assert process.wait() == 0
     assert journal(tmp_path / "runners")[-1] == f"stopping {pid}"
-    assert journal(tmp_path / "atexit") == [str(pid)]
+    assert journal(tmp_path / "atexit")[-1] == str(pid)
     assert not alive(pid)
 
 
@@ -124,6 +127,27 @@ def test_on_commit_functions_are_not_killed_for_the_lease_that_their_commit_has_
         process.wait_for("action=attempt_ended", "outcome=succeeded")
 
     assert journal(tmp_path / "after") == ["done"]
+
+
+@once
+def test_a_hang_after_the_atomic_block_is_killed_with_all_programs_and_the_success_stays(tmp_path):
+    with worker(tmp_path, "--concurrency", "1") as process:
+        hung = enqueue("hangs_after_its_success", "hung", timeout_seconds=3)
+        wait_until_gone(pids(tmp_path / "hung"))
+        process.wait_for("action=process_ended", "time-out")
+        output(support.enqueue("write", "/dev/null", "the slot is free"))
+
+    assert (outcomes(hung), entries()) == ([(1, "succeeded")], ["hung"])
+
+
+@once
+@pytest.mark.extra
+def test_a_start_that_hangs_shows_where(tmp_path):
+    (tmp_path / "hang").touch()
+    with worker(tmp_path, BACKWAVE_TEST_START_WITHIN="15") as process:
+        assert attempt(enqueue("where")).outcome == "unroutable"
+        process.wait_for("in wait_in_recv")
+        process.wait_for("action=runner_not_started", "was not ready after 15 s")
 
 
 @once

@@ -59,7 +59,7 @@ class Committed:
 
 @dataclass(frozen=True, slots=True)
 class Completed:
-    """The handler has left ``context.atomic()``, and goes on without a lease or a time-out."""
+    """The handler has left ``context.atomic()``, and goes on without a lease."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,9 +1,11 @@
 """A worker's runners: started on demand, kept between jobs, and ended when idle or too large."""
 
 import math
+import os
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 from django_backwave.core.policy import Backoff
 from django_backwave.logs import get_logger
@@ -115,12 +117,12 @@ class RunnerPool:
             if _becomes_ready(runner, wanted):
                 self._started(runner, seconds=clock.monotonic() - began)
                 return runner
-            how = runner.how_it_ended() if runner.is_gone else f"was not ready after {START_WITHIN:g} s"
+            how = _why_not_ready(runner) if wanted() else ""
         except Exception as error:
             how = f"sent something unreadable ({type(error).__name__})"
         runner.kill()
         runner.close()
-        if wanted():
+        if how and wanted():
             raise self._failed(f"it {how}. The worker's standard error has its output")
         return None
 
@@ -150,6 +152,16 @@ def _becomes_ready(runner: Runner, wanted: Callable[[], bool]) -> bool:
         if runner.is_gone or not wanted() or clock.monotonic() >= end:
             return False
     return True
+
+
+def _why_not_ready(runner: Runner) -> str:
+    if runner.is_gone:
+        return runner.how_it_ended(within=EXIT_GRACE)
+    runner.ask_for_stack()
+    if stack := runner.stack():
+        with suppress(OSError):
+            os.write(2, stack.encode())  # where its other output is
+    return f"was not ready after {START_WITHIN:g} s"
 
 
 def _has_grown(runner: Runner, limit: int | None) -> bool:

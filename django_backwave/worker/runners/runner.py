@@ -1,7 +1,7 @@
 """The worker's handle of a runner: starts the process, and ends it with all that it has started.
 
 A runner is a fresh interpreter with the worker's command line; ``processes/child.py`` says why it is no fork.
-It leads a session of its own, so that one signal kills its children too, and Ctrl-C reaches only the worker.
+It leads a session of its own, so that its children can be killed with it, and Ctrl-C reaches only the worker.
 """
 
 import os
@@ -79,6 +79,11 @@ class Inheritance(NamedTuple):
                 f"The worker runs django_backwave {version}, but {__version__} is installed. Restart it."
             )
         inheritance = cls(version, *map(int, numbers))
+        if os.getppid() != inheritance.worker:  # the worker would measure and watch the wrong process
+            sys.exit(
+                "This runner is not its worker's own child, as happens if a script starts workers with "
+                "multiprocessing. Start manage.py backwave_worker, with --processes for several."
+            )
         for descriptor in inheritance.descriptors:
             os.set_inheritable(descriptor, False)
         return inheritance
@@ -142,10 +147,10 @@ class Runner:
         """Return the next message, or None after ``LOOK_EVERY`` seconds."""
         return self.channel.receive(LOOK_EVERY)
 
-    def how_it_ended(self) -> str:
-        """Say what became of a runner that ``is_gone``."""
+    def how_it_ended(self, *, within: float = 1.0) -> str:
+        """Say what became of a runner that ``is_gone``, and that may take some seconds to exit."""
         try:
-            code = self._process.wait(1.0)
+            code = self._process.wait(within)
         except subprocess.TimeoutExpired:
             return "closed its socket to the worker, and was killed"
         if code >= 0:
@@ -176,9 +181,10 @@ class Runner:
         return os.pread(self._stack.fileno(), STACK_LENGTH, start).decode(errors="replace")
 
     def kill(self) -> None:
-        """Kill it and its process group, and wait for its end. Its messages stay readable."""
+        """Kill it and its programs, and wait for its end. Its messages stay readable."""
         with suppress(ProcessLookupError, PermissionError):  # macOS says the latter of zombies
             os.killpg(self.pid, signal.SIGKILL)
+        self.kill_programs()
         self._process.wait()
         end = clock.monotonic() + 1.0
         with suppress(ChildProcessError):  # there are none, unless the worker is PID 1 and inherits orphans
@@ -186,12 +192,34 @@ class Runner:
                 if not os.waitpid(-self.pid, os.WNOHANG)[0]:
                     time.sleep(0.005)
 
+    def kill_programs(self) -> None:
+        """On Linux, kill the other processes of its session. Some leave its group, as timeout(1) does."""
+        killed = {self.pid}
+        for _ in range(10):  # they may have forked meanwhile
+            if not (found := _session(self.pid) - killed):
+                break
+            for pid in found:
+                with suppress(ProcessLookupError, PermissionError):
+                    os.kill(pid, signal.SIGKILL)
+            killed |= found
+
     def close(self) -> None:
         """Close the worker's files for a runner that was killed."""
         self._files.close()
 
     def _stack_size(self) -> int:
         return os.fstat(self._stack.fileno()).st_size
+
+
+def _session(leader: int) -> set[int]:
+    """Return the processes of a session. Only Linux lists them."""
+    found = set()
+    with suppress(OSError):
+        for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+            with suppress(OSError):
+                if os.getsid(pid) == leader:
+                    found.add(pid)
+    return found
 
 
 def _nameless_file() -> IO[bytes]:

@@ -1,5 +1,6 @@
 """An attempt in a runner, as the worker sees it: the slot's thread watches, and kills if it has to."""
 
+import math
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -97,7 +98,11 @@ class WatchingExecution(Execution):
             return self._after_death(runner, death)
         assert self._end is not None  # noqa: S101 - ``_watch`` returns None only then
         self._read_progress(runner)
-        (self._pool.dismiss if self._end.spoiled else self._pool.give_back)(runner)
+        # A handler that stops on request leaves its programs running, and they would overlap the retry.
+        stopped = self.switch.reason is not None
+        if stopped:
+            runner.kill_programs()
+        (self._pool.dismiss if stopped or self._end.spoiled else self._pool.give_back)(runner)
         return self._report_of(self._end)
 
     def _send_job(self, runner: Runner) -> None:
@@ -157,6 +162,9 @@ class WatchingExecution(Execution):
         """Bring both switches up to date, and return the reason to stop."""
         if self.landed:  # at each look, because a heartbeat takes the finished job for a lost one
             self.switch.complete()
+            # The driver's time-out ends with the success, but this handler would keep its slot for ever.
+            if (timeout := self.job.timeout_seconds) is not None and self.seconds >= timeout:
+                self.switch.request_stop(StopReason.TIMEOUT)
         self.switch.safe = runner.page.safe
         runner.page.write_stop(self.switch)
         return self.switch.reason
@@ -169,7 +177,7 @@ class WatchingExecution(Execution):
         if self.started_at is None:
             return "hung" if now - (self.taken_at or now) >= START_WITHIN else None
         if self._limit is not None and (size := runner.size) > self._limit:
-            return f"had {size // MEGABYTE} MB, more than max_memory={self._task.max_memory}"
+            return f"had {math.ceil(size / MEGABYTE)} MB, more than max_memory={self._task.max_memory}"
         return None
 
     def _after_death(self, runner: Runner, death: _Death) -> Report:
