@@ -1,4 +1,4 @@
-"""The check for classes of arguments that only type checkers import."""
+"""The check for classes of arguments that an annotation names, but does not declare."""
 
 import ast
 import inspect
@@ -17,7 +17,7 @@ from django_backwave.client.arguments.hints import Hint, Unresolved
 
 
 def hidden_classes() -> Iterator[CheckMessage]:
-    """Report annotations that would declare a class if they could be evaluated (W020).
+    """Report annotations that name a class in vain: it is not imported, or passes as JSON (W020).
 
     Most names under ``TYPE_CHECKING`` are models or need no declaration for another reason. So each one is
     looked up in the modules that are loaded, and only reported if it is known to matter.
@@ -33,6 +33,14 @@ def hidden_classes() -> Iterator[CheckMessage]:
                 f"The annotations of the job {task.job_name!r} lead to {names} only under TYPE_CHECKING, so "
                 "an enqueue with such an argument is refused.",
                 hint="Import what they name outside TYPE_CHECKING, or list the classes in @job(types=[...]).",
+                id="django_backwave.W020",
+            )
+        flattened = (kind for kind in found.flattened | hidden.flattened if not issubclass(kind, task.types))
+        if names := ", ".join(sorted(kind.__qualname__ for kind in flattened)):
+            yield Warning(
+                f"The annotations of the job {task.job_name!r} lead to {names}, whose instances pass as "
+                "JSON: the handler gets a plain list, dict, string or number in place of the fields.",
+                hint="List the classes in @job(types=[...]), or annotate what the handler gets.",
                 id="django_backwave.W020",
             )
 

@@ -1,7 +1,7 @@
 """The classes that a job declares, as a manifest lists them, and what a change of them breaks."""
 
 from collections.abc import Iterator
-from enum import Enum, Flag
+from enum import Enum
 
 from django_backwave.client.arguments.declared import declared_by
 from django_backwave.client.arguments.objects import fields_of
@@ -26,8 +26,6 @@ def types_of(task: BackWaveTask) -> Types:
 
 
 def _parts(kind: type) -> list[str]:
-    if issubclass(kind, Flag):  # stored by value
-        return [f"{_MEMBER}{name}={member.value}" for name, member in kind.__members__.items()]
     if issubclass(kind, Enum):
         return [f"{_MEMBER}{name}" for name in kind.__members__]
     return [name if default is None else f"{name}{_OPTIONAL}" for name, default in fields_of(kind).items()]
@@ -48,11 +46,13 @@ def breaches_of_types(before: Types, after: Types) -> Iterator[str]:
 def _of_class(name: str, olds: list[str], news: list[str]) -> Iterator[str]:
     kept = {part.removesuffix(_OPTIONAL) for part in news}
     for gone in sorted({part.removesuffix(_OPTIONAL) for part in olds} - kept):
-        fate = "misread or quarantined" if "=" in gone else "quarantined"
         yield (
-            f"{name}.{gone.removeprefix(_MEMBER)} is gone, and stored jobs that have it would be {fate}. "
-            "Keep it until none is left."
+            f"{name}.{gone.removeprefix(_MEMBER)} is gone, and stored jobs that have it would be "
+            "quarantined. Keep it until none is left."
         )
     for part in news:
         if part not in olds and not part.startswith(_MEMBER) and not part.endswith(_OPTIONAL):
-            yield f"stored jobs may lack {name}.{part}, and would be quarantined. Give that field a default."
+            yield (
+                f"stored jobs may lack {name}.{part}, and would be quarantined. Give that field a default "
+                "that needs neither validation nor other fields."
+            )

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from datetime import date
+from contextlib import contextmanager
+from datetime import date, timedelta
 from typing import Any
 
 from django_backwave import Limit, job
@@ -28,7 +29,7 @@ type Known = Colour | Access | Parcel | Box | Price | Customer | Days | Checked
 
 
 @job
-def show(value: Known | Any = None, *more: Status | Level | Point | Settings | bytes, **named: Any):
+def show(value: Known | Any = None, *more: Status | Level | Point | bytes, **named: Any):
     return repr(value)
 
 
@@ -70,3 +71,26 @@ def deliver(order, to: Address): ...
 @job(limit=Limit("typed-tenants", at_once=1, each="{tenant}"))
 def limited(tenant: Colour | Any):
     return Job.objects.get(name=limited.job_name).lane
+
+
+@job(turns="tenant:{tenant.pk}")
+def in_turns(tenant: Entry):
+    return [tenant.key, Job.objects.get(name=in_turns.job_name).lane]
+
+
+def wait_for(exception, task_result):
+    return timedelta(*task_result.args[1]["$timedelta"])
+
+
+@job(backoff=wait_for)
+def flaky(entry: Entry, wait):
+    if entry.value == "old":
+        raise OSError
+    return entry.value
+
+
+@contextmanager
+def renaming(context):
+    """An AROUND hook that changes the rows."""
+    Entry.objects.update(key="in the hook")
+    yield

@@ -14,9 +14,10 @@ from django_backwave import job
 from django_backwave.checks.annotations import hidden_classes
 from django_backwave.client import registry
 from django_backwave.client.arguments.declared import classes_named, declared_by
+from django_backwave.client.arguments.writing import encode_call
 from django_backwave.exceptions import InvalidJob
 from django_backwave.management import manifest
-from tests.arguments.classes import Access, Address, Colour
+from tests.arguments.classes import Access, Address, Colour, Settings
 from tests.arguments.support import task_at
 
 SOURCE = """
@@ -25,7 +26,7 @@ from dataclasses import dataclass
 from functools import wraps
 from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, NamedTuple, NewType, TypedDict
 from django_backwave import job
-from tests.arguments.classes import Address, Colour, Parcel, Point, Status
+from tests.arguments.classes import Address, Colour, Parcel, Point, Settings, Status
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from only_stubs import Unknown
@@ -107,6 +108,18 @@ def test_the_check_reports_a_class_that_only_type_checkers_import(define, annota
     assert "'annotated_job.send' lead to Box only under TYPE_CHECKING" in warning.msg
 
 
+def test_the_check_reports_a_dataclass_that_passes_as_json_unless_types_has_it(define):
+    task = define("list[Settings]")
+
+    [warning] = hidden_classes()
+
+    assert warning.id == "django_backwave.W020"
+    assert "lead to Settings, whose instances pass as JSON" in warning.msg
+    assert encode_call(task, [Settings("dark")], {}).call.args == [{"theme": "dark"}]
+    with mock.patch.object(registry, "tasks", return_value=[replace(task, types=(Settings,))]):
+        assert list(hidden_classes()) == []
+
+
 def test_a_class_that_is_defined_after_the_first_look_is_found(define):
     task = define("Later")
     assert not classes_named(task, "Address")
@@ -148,7 +161,8 @@ def test_a_manifest_has_types_only_for_jobs_with_classes():
         (Address, Colour, "Address is no longer declared"),
         (Colour, enum.Enum("Colour", ["GREEN", "RED", "BLUE"]), None),
         (Colour, enum.Enum("Colour", ["RED"]), "Colour.BLUE is gone"),
-        (Access, enum.Flag("Access", ["READ", "LIST", "WRITE"]), "Access.WRITE=2 is gone"),
+        (Access, enum.Flag("Access", ["READ", "LIST", "WRITE"]), None),
+        (Access, enum.Flag("Access", ["READ", "LIST"]), "Access.WRITE is gone"),
     ],
 )
 def test_a_manifest_finds_changes_that_strand_jobs(before, after, told):

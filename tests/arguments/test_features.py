@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import pickle
 import sys
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from unittest import mock
@@ -12,7 +13,7 @@ from uuid import UUID
 
 import pytest
 from django.contrib.auth.models import User
-from django.db import connection
+from django.db import connection, connections
 from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 from django.utils.functional import SimpleLazyObject
@@ -20,6 +21,7 @@ from django.utils.html import escape
 
 from django_backwave import PreparedEnqueue, enqueue_many, schedules
 from django_backwave.client import lanes
+from django_backwave.client.arguments.rows import Reference
 from django_backwave.client.arguments.writing import encode_call
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import InvalidArguments
@@ -30,8 +32,8 @@ from django_backwave.worker.running.binding import arguments_of
 from tests.admin.conftest import staff
 from tests.app.models import Entry, GiftVoucher, Seat, Voucher
 from tests.arguments import damaged
-from tests.arguments.classes import BERLIN, DAY, Address, Box, Colour, Status
-from tests.arguments.handlers import deliver, limited, receipt, rename, show
+from tests.arguments.classes import BERLIN, DAY, Address, Box, Colour, Parcel, Status
+from tests.arguments.handlers import deliver, flaky, in_turns, limited, receipt, rename, show
 from tests.arguments.support import task_at
 from tests.factories import ready
 from tests.schedules.support import declare
@@ -91,31 +93,137 @@ def test_a_missing_row_dead_letters_at_once_and_a_requeue_looks_again(entry):
     assert outputs() == ["<Entry: first>"]
 
 
-def test_a_key_that_only_the_collation_finds_equal_is_another_row():
-    show.enqueue(Seat.objects.create(hall="a", day=DAY))
-    Seat.objects.all().delete()
-    Seat.objects.create(hall="A", day=DAY)
+@pytest.mark.django_db(databases=["default", "other"])
+@pytest.mark.parametrize(
+    ("is_allowed", "alias", "is_retried"),
+    [(True, "other", True), (True, "default", False), (False, "other", False)],
+)
+def test_a_row_that_may_not_be_committed_yet_is_waited_for(settings, is_allowed, alias, is_retried):
+    settings.BACKWAVE = {"ALLOW_SEPARATE_TRANSACTION": is_allowed}
+    show.enqueue(Entry.objects.using(alias).create(key="late"))
+    Entry.objects.using(alias).all().delete()
 
-    assert [run.result.state for run in run_jobs()] == [JobState.DEAD_LETTERED]
+    [run] = run_jobs(raise_errors=False)
+
+    assert (run.result.state is not JobState.DEAD_LETTERED) is is_retried
+
+
+def test_the_database_says_which_keys_are_equal():
+    seat = Seat.objects.create(hall="Abc", day=DAY)
+    seat.hall = "abc"
+    show.enqueue(seat)
+
+    [run] = run_jobs(raise_errors=False)
+
+    assert (run.result.state is not JobState.DEAD_LETTERED) is Seat.objects.filter(pk=seat.pk).exists()
+
+
+@pytest.fixture
+def key_field(monkeypatch):
+    """Return a function that makes the primary key of Entry convert its values as a custom field does."""
+
+    def convert(**methods):
+        for name, method in methods.items():
+            monkeypatch.setitem(vars(Entry._meta.pk), name, method)
+
+    return convert
+
+
+def test_a_row_is_found_although_its_key_comes_back_in_another_form(entry, key_field):
+    key_field(to_python=lambda value: value)
+    entry.pk = str(entry.pk)
+    show.enqueue(entry)
+
+    assert outputs() == ["<Entry: first>"]
+
+
+def test_keys_in_a_repeated_hour_are_two_rows(entry, key_field):
+    key_field(to_python=lambda value: value)
+    references = set()
+    for fold in (0, 1):
+        entry.pk = datetime(2026, 10, 25, 2, 30, tzinfo=BERLIN, fold=fold)
+        references.add(Reference.to(entry))
+
+    assert len(references) == 2
+
+
+@dataclass(frozen=True)
+class Hashid:
+    number: int
+
+    def __str__(self):
+        return f"h{self.number}"
+
+
+def test_a_custom_primary_key_counts_as_its_text(entry, key_field):
+    key_field(
+        to_python=lambda value: value if isinstance(value, Hashid) else Hashid(value),
+        get_prep_value=lambda value: value.number,
+    )
+    entry.pk = Hashid(3)
+
+    assert receipt.enqueue(entry, DAY).key == receipt.enqueue(str(entry.pk), DAY).key
+    row = Job.objects.filter(pk=limited.enqueue(entry).id)
+    lane, payload = row.values_list("lane", Job.as_stored("payload")).get()
+    assert lanes._lane_of_stored(limited, payload) == lane == "typed-tenants/h3"
 
 
 class Router:
-    def __init__(self, *, is_replica):
-        self.is_replica = is_replica
+    def __init__(self, *, relates):
+        self.relates = relates
 
     def db_for_write(self, model, **_):
         return "default"
 
     def allow_relation(self, *_, **__):
-        return self.is_replica or None
+        return self.relates or None
 
 
-@pytest.mark.parametrize(("is_replica", "alias"), [(True, []), (False, ["other"])])
-def test_a_row_is_read_from_its_own_database_unless_that_is_a_replica(entry, settings, is_replica, alias):
+@pytest.mark.parametrize(
+    ("relates", "other", "alias"),
+    [(True, "mirror", []), (False, "mirror", []), (True, "same", []), (False, "apart", ["other"])],
+)
+def test_a_row_is_read_from_its_own_database_unless_that_is_a_replica(entry, settings, relates, other, alias):
     entry._state.db = "other"
-    settings.DATABASE_ROUTERS = [Router(is_replica=is_replica)]
+    settings.DATABASE_ROUTERS = [Router(relates=relates)]
+    changes = {"mirror": {"TEST": {"MIRROR": "default"}}, "same": connection.settings_dict, "apart": {}}
 
-    assert encode_call(show, [entry], {}).call.args == [{"$row": ["app.Entry", entry.pk, *alias]}]
+    with mock.patch.dict(connections["other"].settings_dict, changes[other]):
+        assert encode_call(show, [entry], {}).call.args == [{"$row": ["app.Entry", entry.pk, *alias]}]
+
+
+def test_a_row_of_what_may_or_may_not_be_a_replica_is_refused(entry, settings):
+    entry._state.db = "other"
+    settings.DATABASE_ROUTERS = [Router(relates=True)]
+
+    with pytest.raises(InvalidArguments, match=r'"MIRROR": "default".*pass the primary key'):
+        show.enqueue(entry)
+
+
+def test_turns_go_by_an_instance(entry):
+    in_turns.enqueue(entry)
+
+    [(key, lane)] = outputs()
+
+    assert (key, lane.rpartition("/")[2]) == ("first", f"tenant:{entry.pk}")
+
+
+def test_a_retry_after_a_backoff_function_reads_the_row_again(entry, clock):
+    flaky.enqueue(entry, timedelta(hours=3))
+    run_jobs(raise_errors=False)
+    Entry.objects.update(value="new")
+
+    clock.advance(timedelta(hours=2))
+    assert outputs() == []
+    clock.advance(timedelta(hours=2))
+    assert outputs() == ["new"]
+
+
+def test_rows_are_read_inside_the_hooks(entry, settings):
+    settings.BACKWAVE = {"AROUND": ["tests.arguments.handlers.renaming"]}
+    show.enqueue(entry)
+
+    assert outputs() == ["<Entry: in the hook>"]
 
 
 def test_no_damaged_tag_is_routed_and_none_imports_or_reads_anything(django_assert_num_queries):
@@ -237,7 +345,9 @@ def test_saving_the_form_of_a_schedule_changes_no_argument(value):
     data = {field.name: field.value() or "" for field in form}
 
     data["_save"] = client.post(url, data).context["form"].rule.text
-    assert client.post(url, data).status_code == 302
+    saved = client.post(url, data, follow=True)
+    assert "The schedule is saved." in saved.text
+    assert ("“$date” as a plain dict" in saved.text) is isinstance(value, dict)
     assert Schedule.objects.get(pk="stored:typed").call == before
 
 
@@ -265,6 +375,19 @@ def test_pages_and_results_bear_damaged_tags():
     for job in jobs:
         assert client.get(reverse("admin:django_backwave_job_change", args=[job.pk])).status_code == 200
         assert show.get_result(str(job.pk)).state is JobState.READY
+
+
+@pytest.mark.parametrize(
+    "wrap", [lambda row: row, lambda row: {"a": [Parcel(row, colours={row})]}], ids=["bare", "nested"]
+)
+def test_assert_enqueued_tells_databases_apart(entry, wrap):
+    twin = Entry.objects.get()
+    twin._state.db = "other"
+    show.enqueue(wrap(entry), copies=1)
+
+    assert_enqueued(show, wrap(entry), copies=mock.ANY)
+    assert_enqueued(show, wrap(Entry(pk=entry.pk)), copies=1)
+    assert_not_enqueued(show, wrap(twin), copies=1)
 
 
 def test_assert_enqueued_compares_values(entry):

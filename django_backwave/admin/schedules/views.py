@@ -159,6 +159,8 @@ class ScheduleAdmin(ReadOnlyAdmin):
                 form.add_error(None, error)
             else:
                 messages.success(request, _("The schedule is saved."))
+                for warning in form.warnings():
+                    messages.warning(request, warning)
                 return HttpResponseRedirect(self._url(schedule_id))
         shown = self._shown(request, [status])[0] if status else None
         return self.render(

@@ -24,6 +24,7 @@ class Declared:
     def __init__(self) -> None:
         self.classes: dict[str, set[type]] = {}
         self.unresolved: set[Unresolved] = set()
+        self.flattened: set[type] = set()  # dataclasses and pydantic models that pass as JSON
         self._seen: dict[tuple[Any, ...], Hint] = {}  # holds the hints, so that their ids stay unique
 
     def add(self, hints: Iterable[Hint | Unresolved], *, exact: bool) -> None:
@@ -40,6 +41,8 @@ class Declared:
         if objects.is_declarable(kind):
             if exact := exact or not objects.passes_as_json(kind):
                 self.classes.setdefault(kind.__qualname__, set()).add(kind)
+            elif not issubclass(kind, Enum) and not objects.is_named_tuple(kind):
+                self.flattened.add(kind)
             self.add(_field_hints(kind), exact=exact)
         elif typing.is_typeddict(kind):
             self.add(hints_of(kind).values(), exact=exact)
@@ -57,7 +60,7 @@ def _field_hints(kind: Any) -> list[Hint]:
     if objects.is_pydantic(kind):
         return [Hint(field.annotation, kind) for field in kind.model_fields.values()]
     hints = {name: hint for base in reversed(kind.__mro__) for name, hint in hints_of(base).items()}
-    return [hints[name] for name in objects.fields_of(kind) if name in hints]
+    return [hints[name] for name in objects.names_of(kind) if name in hints]
 
 
 def declared_by(task: BackWaveTask) -> Declared:

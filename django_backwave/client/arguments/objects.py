@@ -1,19 +1,22 @@
 """Takes enums, dataclasses, named tuples and pydantic models apart, and puts them together again.
 
-No ``__init__``, ``__post_init__`` or validator runs: they have run once, and could change a value twice.
+No ``__init__``, ``__post_init__``, setter or validator runs: each has run once, and may change a value again.
 pydantic is recognised by its attributes, and never imported.
 """
 
 import dataclasses
+import inspect
 from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from enum import Enum, Flag
-from functools import cached_property, partial
+from functools import partial, reduce
+from operator import or_
 from typing import Any
 
+from django_backwave.client.arguments import attributes
 from django_backwave.client.payload import shown
 
-#: Makes the default of a field. None stands for a required field.
+#: Makes the default of a field. None stands for a field that a stored object must have.
 type Default = Callable[[], Any] | None
 
 
@@ -40,33 +43,72 @@ def passes_as_json(kind: type) -> bool:
     return issubclass(kind, str | int | float | bytes | Mapping | Sequence)
 
 
-def member_content(member: Enum) -> Any:
-    """Return a member's name, since a new member shifts the values of ``auto()``; of flags the value."""
+def member_content(member: Enum) -> str:
+    """Return a member's name, or those of flags as ``READ|WRITE``. A new member shifts ``auto()`` values."""
+    kind = type(member)
     if isinstance(member, Flag):
-        return member.value
-    if type(member).__members__.get(member._name_) is not member:
-        raise TypeError(f"Value that is no member of {type(member).__qualname__} ({shown(member)})")
+        return _flag_names(member)
+    if kind.__members__.get(member._name_) is not member:
+        raise TypeError(f"Value that is no member of {kind.__qualname__} ({shown(member)})")
     return member._name_
 
 
-def member_of(kind: type[Enum], content: Any) -> Enum:
-    """Undo ``member_content``. Raises LookupError or ValueError."""
-    if not issubclass(kind, Flag):
-        if content in kind.__members__:
-            return kind.__members__[content]
-    elif type(content) is int and type(flags := kind(content)) is kind and flags.value == content:
-        return flags
-    raise LookupError(f"{kind.__qualname__} has no member {shown(content)}")
+def _flag_names(flags: Flag) -> str:
+    names, bits = [], 0
+    # Single bits come first, because a combination such as ALL may grow.
+    for name, each in sorted(type(flags).__members__.items(), key=lambda item: item[1].value.bit_count()):
+        if each in flags and each.value & ~bits:
+            names.append(name)
+            bits |= each.value
+    if bits != flags.value:
+        raise TypeError(f"Flags with bits that have no name ({shown(flags)}; name them, or pass the value)")
+    return "|".join(sorted(names))
+
+
+def member_of(kind: type[Enum], content: str) -> Enum:
+    """Undo ``member_content``. Raises LookupError."""
+    if issubclass(kind, Flag):
+        return reduce(or_, (_member(kind, name) for name in content.split("|") if content), kind(0))
+    return _member(kind, content)
+
+
+def _member[E: Enum](kind: type[E], name: str) -> E:
+    if name not in kind.__members__:
+        raise LookupError(f"{kind.__qualname__} has no member {shown(name)}")
+    return kind.__members__[name]
+
+
+def names_of(kind: Any) -> list[str]:
+    """Return the names of the fields of a class that is no enum."""
+    if is_pydantic(kind):
+        return list(kind.model_fields)
+    return list(kind._fields) if is_named_tuple(kind) else [field.name for field in dataclasses.fields(kind)]
 
 
 def fields_of(kind: Any) -> dict[str, Default]:
-    """Return the fields of a class that is no enum."""
+    """Return the fields of a class that is no enum, with their defaults."""
     if is_pydantic(kind):
-        return {name: _pydantic_default(field) for name, field in kind.model_fields.items()}
+        return {name: _plain_default(field, kind.model_config) for name, field in kind.model_fields.items()}
     if is_named_tuple(kind):
         given = kind._field_defaults
         return {name: partial(given.get, name) if name in given else None for name in kind._fields}
-    return {field.name: _dataclass_default(field) for field in dataclasses.fields(kind)}
+    return {field.name: _dataclass_default(kind, field) for field in dataclasses.fields(kind)}
+
+
+def _plain_default(field: Any, config: Mapping[str, Any]) -> Default:
+    """Return the default of a pydantic field, unless only a validation could tell its value."""
+    is_validated = (
+        config.get("validate_default") if field.validate_default is None else field.validate_default
+    )
+    return None if is_validated or _takes_data(field.default_factory) else _pydantic_default(field)
+
+
+def _takes_data(factory: Any) -> bool:
+    try:
+        parameters = list(inspect.signature(factory).parameters.values())
+    except (TypeError, ValueError):  # None, or a built-in class
+        return False
+    return any(each.default is each.empty and each.kind < each.VAR_POSITIONAL for each in parameters)
 
 
 def _pydantic_default(field: Any) -> Default:
@@ -77,9 +119,10 @@ def _pydantic_default(field: Any) -> Default:
     return None if is_required else partial(deepcopy, field.default)
 
 
-def _dataclass_default(field: dataclasses.Field[Any]) -> Default:
-    if type(field.default).__module__ == "pydantic.fields":
-        return _pydantic_default(field.default)
+def _dataclass_default(kind: type, field: dataclasses.Field[Any]) -> Default:
+    described = getattr(kind, "__pydantic_fields__", {}).get(field.name, field.default)
+    if type(described).__module__ == "pydantic.fields":
+        return _plain_default(described, getattr(kind, "__pydantic_config__", {}))
     if field.default is not dataclasses.MISSING:
         return lambda: field.default
     return None if field.default_factory is dataclasses.MISSING else field.default_factory
@@ -88,31 +131,38 @@ def _dataclass_default(field: dataclasses.Field[Any]) -> Default:
 def state_of(value: Any) -> list[Any]:
     """Return what ``built`` takes after the class. Raises TypeError if that would lose something."""
     kind = type(value)
-    names = fields_of(kind)
+    state: list[Any] = [_fields_in(value)]
+    if is_pydantic(kind):
+        state += [sorted(value.model_fields_set), value.__pydantic_private__ or {}, value.model_extra or {}]
+    built(kind, *state)  # what a worker would not rebuild is refused now
+    return state
+
+
+def _fields_in(value: Any) -> dict[str, Any]:
+    kind = type(value)
+    names, held = names_of(kind), attributes.held_by(value)
+    if is_named_tuple(kind):
+        held |= zip(names, tuple.__iter__(value), strict=True)
     if unset := [name for name in names if not hasattr(value, name)]:
         raise TypeError(f"{kind.__qualname__} without a value for {', '.join(unset)} (set every field)")
-    if more := _other_attributes(value) - names.keys():
+    fields = {name: getattr(value, name) for name in names}
+    for name, each in fields.items():
+        # Without a descriptor, a field that the object doesn't hold is a default in its class.
+        if held[name] is not each if name in held else attributes.has_descriptor(kind, name):
+            raise _converted(kind, name)
+    if more := [name for name in held if name not in fields and not attributes.is_incidental(kind, name)]:
         raise TypeError(
             f"{kind.__qualname__} with attributes that are no fields ({', '.join(sorted(more))}; make them "
             "fields, for example with field(init=False), or cached properties)"
         )
-    fields = {name: getattr(value, name) for name in names}
-    if is_pydantic(kind):
-        private = [value.__pydantic_private__] if value.__pydantic_private__ else []
-        return [fields | (value.model_extra or {}), sorted(value.model_fields_set), *private]
-    if not is_named_tuple(kind):
-        _blank(kind)
-    return [fields]
+    return fields
 
 
-def _other_attributes(value: Any) -> set[str]:
-    kind = type(value)
-    names = set(getattr(value, "__dict__", ()))
-    for base in kind.__mro__:
-        slots = vars(base).get("__slots__", ())
-        names |= {name for name in ([slots] if isinstance(slots, str) else slots) if hasattr(value, name)}
-    own = (name for name in names if not (name.startswith("__") and name.endswith("__")))
-    return {name for name in own if not isinstance(getattr(kind, name, None), cached_property)}
+def _converted(kind: type, name: str) -> TypeError:
+    return TypeError(
+        f"{kind.__qualname__} whose field {name!r} is converted when read, or kept elsewhere (make it a "
+        "plain field, and give the property or descriptor another name)"
+    )
 
 
 def _blank(kind: type) -> Any:
@@ -127,54 +177,76 @@ def _blank(kind: type) -> Any:
 
 def built(kind: Any, fields: dict[str, Any], *more: Any) -> Any:
     """Undo ``state_of``. A field that the class has got since then takes its default."""
-    if is_pydantic(kind):
-        return _built_model(kind, fields, *more)
-    if more:
+    if more and not is_pydantic(kind):
         raise TypeError(f"{kind.__qualname__} is no pydantic model")
     values = _completed(kind, fields)
-    if is_named_tuple(kind):
-        return tuple.__new__(kind, values.values())
-    value = _blank(kind)
-    for name, each in values.items():
-        object.__setattr__(value, name, each)  # it may be frozen
+    if is_pydantic(kind):
+        value = _built_model(kind, values, *more)
+        _expect_no_field_in_extra(kind, value.model_extra or {}, values.keys() - fields.keys())
+    elif is_named_tuple(kind):
+        value = tuple.__new__(kind, values.values())
+    else:
+        value = _built_dataclass(kind, values, stored=fields)
+    for name, each in fields.items():
+        if getattr(value, name, dataclasses.MISSING) is not each:
+            raise _converted(kind, name)
     return value
 
 
 def _completed(kind: type, fields: dict[str, Any]) -> dict[str, Any]:
-    known, values = fields_of(kind), {}
-    if gone := fields.keys() - known.keys():
+    names = names_of(kind)
+    if gone := fields.keys() - names:
         raise TypeError(f"{kind.__qualname__} has no field {shown(min(gone))}")
-    for name, default in known.items():
-        if name in fields:
-            values[name] = fields[name]
-        elif default is not None:
-            values[name] = default()
-        else:
-            raise TypeError(f"the field {name!r} of {kind.__qualname__} is not stored, and has no default")
-    return values
+    return {name: fields[name] if name in fields else _default_of(kind, name) for name in names}
 
 
-def _built_model(
-    kind: Any, fields: dict[str, Any], given: list[str] | None = None, private: dict[str, Any] | None = None
-) -> Any:
+def _default_of(kind: type, name: str) -> Any:
+    if (default := fields_of(kind)[name]) is None:
+        raise TypeError(
+            f"the field {name!r} of {kind.__qualname__} is not stored, and has no default, or one that "
+            "needs validation or other fields"
+        )
+    return default()
+
+
+def _built_dataclass(kind: Any, values: dict[str, Any], *, stored: dict[str, Any]) -> Any:
+    value = _blank(kind)
+    is_guarded = kind.__dataclass_params__.frozen or hasattr(kind, "__pydantic_fields__")
+    assign = object.__setattr__ if is_guarded else setattr
+    for name, each in values.items():
+        # A new field's default has not been through its setter yet, so it is assigned as in __init__.
+        (attributes.put if name in stored else assign)(value, name, each)
+    return value
+
+
+def _built_model(kind: Any, values: dict[str, Any], given: Any, private: Any, extra: Any) -> Any:
     """Build a pydantic model as unpickling does. ``model_construct`` would run ``model_post_init``."""
-    extra = None
-    if kind.model_config.get("extra") == "allow":
-        extra = {name: each for name, each in fields.items() if name not in kind.model_fields}
-    values = _completed(kind, {name: each for name, each in fields.items() if name not in (extra or ())})
-    names = list(fields) if given is None else given
-    if type(names) is not list or not all(type(name) is str for name in names):
-        raise TypeError(f"the names of the fields that were set in {kind.__qualname__} are damaged")
-    value = kind.__new__(kind)
+    if (type(given), type(private), type(extra)) != (list, dict, dict) or set(map(type, given)) - {str}:
+        raise TypeError(f"the state of {kind.__qualname__} is damaged")
+    allows_extra = kind.model_config.get("extra") == "allow"
+    if extra and not allows_extra:
+        raise TypeError(f"{kind.__qualname__} allows no extra value such as {shown(min(extra))}")
+    value, private = kind.__new__(kind), _private(kind, private)
     value.__setstate__(
         {
-            "__dict__": values,
-            "__pydantic_extra__": extra,
-            "__pydantic_fields_set__": set(names),
-            "__pydantic_private__": _private(kind, {} if private is None else private),
+            "__dict__": dict(values),
+            "__pydantic_extra__": dict(extra) if allows_extra else None,
+            "__pydantic_fields_set__": set(given),
+            "__pydantic_private__": private,
         }
     )
+    if private is not None:  # the __setstate__ of a RootModel drops them
+        object.__setattr__(value, "__pydantic_private__", private)
     return value
+
+
+def _expect_no_field_in_extra(kind: Any, extra: dict[str, Any], new: set[str]) -> None:
+    """Raise TypeError if an extra value has become a field. Its default would hide that value."""
+    for name in new:
+        field = kind.model_fields[name]
+        aliases = getattr(field.validation_alias, "choices", [field.validation_alias])
+        if any(getattr(each, "path", [each])[0] in extra for each in (name, *aliases)):
+            raise TypeError(f"the field {name!r} of {kind.__qualname__} is stored as an extra value")
 
 
 def _private(kind: Any, stored: dict[str, Any]) -> dict[str, Any] | None:

@@ -76,7 +76,7 @@ class _Reader:
                 return _COLLECTIONS[tag](self.value(content))
             case [str(), _] | [str(), _, str()] if tag == ROW:
                 return self._row_for(Reference.read(*self.value(content)))
-            case [str(name), str() | int() as member] if tag == ENUM:
+            case [str(name), str(member)] if tag == ENUM:
                 return objects.member_of(self._class(name, is_enum=True), member)
             case [str(name), fields, *more] if tag == OBJECT and type(fields) is dict:
                 return objects.built(self._class(name, is_enum=False), self.value(fields), *self.value(more))

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 from copy import copy
-from typing import Any, NamedTuple
+from datetime import UTC, datetime
+from typing import Any, NamedTuple, cast
 
 from django.apps import apps
 from django.core.exceptions import ValidationError
@@ -13,9 +14,11 @@ from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.db.models import Model
 from django.db.models.base import ModelState
 
+from django_backwave import conf
 from django_backwave.client.arguments.scalars import scalar_of
 from django_backwave.client.payload import as_stored, shown
 from django_backwave.exceptions import RowGone
+from django_backwave.store.database.aliases import address_of
 
 
 class Reference(NamedTuple):
@@ -33,7 +36,7 @@ class Reference(NamedTuple):
             raise ValueError(f"Instance of {label} that is not saved, or was deleted (save it first)")
         if row._meta.apps is not apps:
             raise ValueError(f"Instance of a migration's own {label} (pass its primary key)")
-        return cls(model, key_of(row), _alias_of(row))
+        return cls(model, _key_of(row), alias_of(row))
 
     @classmethod
     def read(cls, label: str, pk: Any, alias: str = DEFAULT_DB_ALIAS) -> Reference:
@@ -65,23 +68,44 @@ class Reference(NamedTuple):
 
 
 def fetch(references: Iterable[Reference]) -> dict[Reference, Model]:
-    """Read rows, with one query for each model and database. Raises RowGone."""
+    """Read rows, with one query for each model and database. Raises RowGone or DoesNotExist."""
     wanted = defaultdict[tuple[type[Model], str], list[Reference]](list)
     for reference in references:
         wanted[reference.model, reference.alias].append(reference)
     found: dict[Reference, Model] = {}
     for (model, alias), group in wanted.items():
         rows = model._base_manager.using(alias).in_bulk([each.unread().pk for each in group])
-        found |= {Reference(model, key_of(row), alias): row for row in rows.values()}
-        if gone := next((each for each in group if each not in found), None):
-            raise RowGone(
-                f"{model._meta.label} with the primary key {shown(gone.pk)} is not in the database "
-                f"{alias!r}. If a missing row is normal for this job, pass the primary key instead."
-            )
+        by_key = {_key_of(row): row for row in rows.values()}
+        found |= {each: by_key[each.pk] if each.pk in by_key else _fetch_one(each) for each in group}
     return found
 
 
-def key_of(row: Model) -> Any:
+def _fetch_one(reference: Reference) -> Model:
+    """Read a row whose key may be equal only for the database, as "abc" and "Abc" are for MySQL."""
+    model, pk, alias = reference
+    row: Model | None = model._base_manager.using(alias).filter(pk=reference.unread().pk).first()
+    if row is not None:
+        return row
+    text = f"{model._meta.label} with the primary key {shown(pk)} is not in the database {alias!r}."
+    if conf.value("ALLOW_SEPARATE_TRANSACTION") and alias != conf.jobs_database():
+        raise cast("Any", model).DoesNotExist(f"{text} Its transaction may not have committed yet.")
+    raise RowGone(f"{text} If a missing row is normal for this job, pass the primary key instead.")
+
+
+def spelled_key(row: Model) -> Any:
+    """Return an instance's primary key for a job's key or lane: a custom field's own class as its text.
+
+    It starts from the stored form, because that is all that a worker has.
+    """
+    stored = _key_of(row)
+    if row._meta.is_composite_pk:
+        return stored
+    pk = row._meta.pk.to_python(stored)
+    has_text = any(vars(base).keys() & {"__str__", "__repr__"} for base in type(pk).__mro__[:-1])
+    return str(pk) if _is_custom(pk) and has_text else stored
+
+
+def _key_of(row: Model) -> Any:
     """Return an instance's primary key in its field's own type: ``create(pk="7")`` leaves it a string."""
     return _normal(row.__class__, row.pk)
 
@@ -98,29 +122,47 @@ def _normal(model: type[Model], pk: Any) -> Any:
     try:
         pairs = zip(_key_fields(model), _parts(model, pk), strict=True)
         parts = tuple(_normal_part(field, part) for field, part in pairs)
-    except (TypeError, ValidationError, ValueError):
+    except (OverflowError, TypeError, ValidationError, ValueError):
         raise ValueError(f"Primary key that does not fit {model._meta.label}") from None
     return parts if model._meta.is_composite_pk else parts[0]
 
 
+def _is_custom(part: Any) -> bool:
+    """Whether a part of a primary key is of a custom field's own class."""
+    return not isinstance(part, str | int | float) and scalar_of(type(part)) is None
+
+
 def _normal_part(field: Any, part: Any) -> Any:
     value = field.to_python(part)
-    if not isinstance(value, str | int | float) and scalar_of(type(value)) is None:
-        value = field.get_prep_value(value)  # a custom field's own class
+    if _is_custom(value):
+        value = field.get_prep_value(value)
+    if isinstance(value, datetime) and value.utcoffset() is not None:
+        return value.astimezone(UTC)  # in their own zone, the two times of a repeated hour are equal
     if isinstance(value, memoryview):
         return bytes(value)
     return as_stored(value) if isinstance(value, str | int | float) else value
 
 
-def _alias_of(row: Model) -> str:
+def alias_of(row: Model) -> str:
     """Return where a worker reads the row. It can't ask a router, which may go by the request's tenant.
 
-    A replica may not have the row yet, so the database for writes is preferred. Routers allow relations
-    between a replica and its primary; in any other database the same key would be another row.
+    A replica may not have the row yet, so its primary is preferred. In any other database the same key is
+    another row. Raises ValueError if it could be either: routers allow relations in both cases.
     """
     own, for_writes = row._state.db, router.db_for_write(row.__class__, instance=row)
-    if own is None or own == for_writes:
+    if own is None or own == for_writes or _has_the_rows_of(own, for_writes):
         return for_writes
     twin = copy(row)
     twin._state.db = for_writes
-    return for_writes if router.allow_relation(row, twin) else own
+    if not router.allow_relation(row, twin):
+        return own
+    raise ValueError(
+        f"Instance of {row._meta.label} from the database {own!r}, while the router writes it to "
+        f'{for_writes!r} (if {own!r} is a replica, declare that with "TEST": {{"MIRROR": "{for_writes}"}} in '
+        "DATABASES; otherwise pass the primary key)"
+    )
+
+
+def _has_the_rows_of(alias: str, primary: str) -> bool:
+    mirrored = connections[alias].settings_dict["TEST"].get("MIRROR")
+    return mirrored == primary or address_of(alias) == address_of(primary)

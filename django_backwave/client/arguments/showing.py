@@ -35,10 +35,13 @@ def _tag_text(value: Tagged, wrap: bool) -> str | None:
         case [str(label), pk, *alias] if tag == ROW:
             using = "".join(f", using={value_text(each)}" for each in alias)
             return f"{label}(pk={value_text(pk)}{using})"
-        case [str(name), member] if tag == ENUM:
-            return f"{name}.{member}" if isinstance(member, str) else f"{name}({value_text(member)})"
-        case [str(name), dict(fields), *_] if tag == OBJECT:
-            items = [f"{field}={value_text(each, wrap=wrap)}" for field, each in fields.items()]
+        case [str(name), str(member)] if tag == ENUM:
+            return f"{name}.{member}" if member else f"{name}(0)"
+        case [str(name), dict(fields), *more] if tag == OBJECT:
+            extra = more[-1] if more and type(more[-1]) is dict else {}  # of a pydantic model
+            items = [
+                f"{key}={value_text(each, wrap=wrap)}" for key, each in (*fields.items(), *extra.items())
+            ]
             return _enclosed(f"{name}(", items, ")", wrap)
         case list() if tag in COLLECTIONS.values():
             return _enclosed(f"{tag[1:]}(", [value_text(each, wrap=wrap) for each in content], ")", wrap)

@@ -194,7 +194,11 @@ class _Writer:
         return value
 
     def _key(self, key: Any) -> Any:
-        return self._simple(key if type(key) is str else payload.checked_key(key))
+        if type(key) is str:
+            return self._simple(key)
+        if issubclass(type(key), self._task.types):
+            raise TypeError(f"Dict key that would lose its type ({shown(key)}; use a plain string)")
+        return self._simple(payload.checked_key(key))
 
     def _container(self, value: Any, depth: int, write: Callable[[Any, int], Any]) -> Any:
         kind = type(value)
