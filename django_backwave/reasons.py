@@ -515,6 +515,13 @@ SUMMARIES = {
         _("The job %(job)s still waits for one that ended %(time)s ago."),
         WORDINGS["after-untold/late"].remedy,
     ),
+    "unroutable": Wording(
+        _("Workers of the queue %(queue)s have handed back the job %(job)s of %(name)s for %(time)s."),
+        _(
+            "Its cause says why. Deploy code that accepts its name, schema and arguments, or let its runner "
+            "start. Otherwise cancel it, or it is quarantined."
+        ),
+    ),
     "lapsed": Wording(
         _("The lease of the job %(job)s ran out %(time)s ago, and no worker has swept it."),
         _("Start a worker: any worker sweeps the leases of all queues. Look for a lock on the job's row."),

@@ -73,10 +73,12 @@ def without_echoes(concerns: Iterable[Concern]) -> list[Concern]:
     named = {each.rule for each in found}
     echoes = {"no-worker"} if named & {"unserved", "unserved-lane"} else set()
     echoes |= {"schedule-unserved"} if "no-worker" in named else set()
+    unknown = {(each.queue, each.subject) for each in found if each.rule == "unserved-name"}
     return [
         each
         for each in found
         if each.rule not in echoes
+        and not (each.rule == "unroutable" and (each.queue, each.subject) in unknown)
         and not any(
             (rule, each.queue or each.subject) in about
             for rule in _BETTER.get(each.rule, ())

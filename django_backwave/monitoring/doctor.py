@@ -50,7 +50,7 @@ def _thresholds(limits: Limits) -> rules.Thresholds:
         "max_dead": limits.dead,
         "max_paused": limits.pause_age,
         "require_served": LATE,  # a deploy may leave a queue alone for a moment
-        **dict.fromkeys(("lapsed", "untold", "schedule-late"), min(LATE, limits.due_age)),
+        **dict.fromkeys(("lapsed", "untold", "unroutable", "schedule-late"), min(LATE, limits.due_age)),
     }
 
 

@@ -217,6 +217,21 @@ def unserved_names(figures: Figures) -> Iterator[Concern]:
             yield _of(said, math.inf, "worker", example=example, queue=queue, subject=name, excused=excused)
 
 
+def unroutable(figures: Figures) -> Iterator[Concern]:
+    """For how long workers have handed back a job of each queue and name. It is put off, and so not late."""
+    for queue, name, age, job_id in figures.handed_back:
+        yield _of(
+            reason("unroutable", queue=queue, name=name, job=str(job_id), seconds=age),
+            age,
+            "job",
+            query={"job": name, "queue": queue},
+            example=_the(job_id),
+            queue=queue,
+            subject=name,
+            excused=queue in figures.paused.queues or name in figures.paused.names,
+        )
+
+
 def lapsed(figures: Figures) -> Iterator[Concern]:
     """The lease that ran out first, if no worker has swept it."""
     for job_id, end in figures.leases.values_list("pk", "lease_expires_at")[:1]:

@@ -49,6 +49,7 @@ RULES = {
     "unserved": Rule("unserved", "require_served", "unserved-queues", findings.unserved_queues),
     "unserved-lane": Rule("unserved", "require_served", "unserved-lanes", findings.unserved_lanes),
     "unserved-name": Rule("unserved", "require_served", "unserved-names", findings.unserved_names),
+    "unroutable": Rule("unserved", "max_due_age", "unroutable-jobs", findings.unroutable),
     "undeclared-limit": Rule("unserved", "require_served", "stopped-lanes", findings.undeclared_limits),
     "no-consumer": Rule("unserved", "require_served", "consumers", findings.no_consumer),
     "consumer-stuck": Rule("blocked", "max_due_age", "consumers", findings.stuck_consumers),

@@ -41,7 +41,7 @@ groups:
         # All rules that no other alert has, also those of later releases.
         expr: >
           max by (job, database, rule) (backwave_needs_attention{
-            rule!~"late|unsent|undelivered|behind-limit|failing|unserved.*|undeclared-limit|silent"}) > 0
+            rule!~"late|unsent|undelivered|behind-limit|failing|unserved.*|unroutable|undeclared-limit|silent"}) > 0
         for: 15m
         annotations:
           summary: "The rule {{ $labels.rule }} has found something. The admin's overview says what."

@@ -114,6 +114,50 @@ def paused(**what):
     return make
 
 
+def keep_handing_back(scene, take):
+    """Twenty minutes, which is less than the grace. At the end the job is not due."""
+    for _ in range(20):
+        scene.clock.advance(seconds=60)
+        end(take(), Unroutable("its runner did not start"))
+
+
+def handed_back(then=None):
+    def make(scene):
+        job = one()
+        keep_handing_back(scene, lambda: scene.running(job))
+        if then:
+            scene.clock.advance(seconds=60)
+            then(scene, job)
+        return job
+
+    return make
+
+
+def started(scene, job):
+    scene.running(job)
+    Job.objects.update(started_at=time.read("default"))
+
+
+def handed_back_and_paused(scene):
+    job = handed_back()(scene)
+    operations.pause(name="step")
+    return scene.wait(job)
+
+
+def handed_back_to_lane(scene):
+    [job] = lanes.many(limited.single, "a")
+    hand = lanes.Hand()
+    keep_handing_back(scene, lambda: (hand.claim(), hand.start())[1][0])
+    scene.clock.advance(seconds=60), hand.claim()
+    assert Job.objects.get().state == 0
+    return job
+
+
+def accept(job):
+    assert operations.reschedule([job.id], time.read("default"))
+    finish(job)
+
+
 def slots_busy(scene):
     scene.running(one(queue_name="mail")), one(queue_name="mail")
     return scene.wait(one(queue_name="mail"), concurrency=1)
@@ -316,7 +360,12 @@ WAYS = {
     ),
     "unserved": Way(lambda scene: scene.wait(one(), queues=["other"]), "late unserved", "queue-unserved"),
     "unknown name": Way(lambda scene: scene.wait(one(), names=[]), "late unserved-name", "name-unknown"),
-    "handed back": Way(ended(Unroutable("it does not fit")), "late", "no-route"),
+    "handed back": Way(ended(Unroutable("it does not fit")), "late unroutable", "no-route"),
+    "handed back again and again": Way(handed_back(), "unroutable", "no-route", clear=cancel),
+    "handed back until a deploy": Way(handed_back(), "unroutable", "no-route", clear=accept),
+    "handed back, and claimed again": Way(handed_back(Scene.running), "unroutable", "no-route claimed"),
+    "handed back, and started at last": Way(handed_back(started), "", "running", QUIET),
+    "handed back, and paused": Way(handed_back_and_paused, "paused", "name-paused no-route", PAUSED),
     "spent": Way(edited(attempt=LAST_ATTEMPT), "late", "spent", clear=cancel),
     "paused queue": Way(paused(queue="mail"), "paused", "queue-paused", PAUSED),
     "paused name": Way(paused(name="step"), "paused", "name-paused", PAUSED),
@@ -350,6 +399,7 @@ WAYS = {
     "hung holder, and a paused name": Way(
         behind_a_paused_name, "behind-limit", "limit-full limit-turn limit-full"
     ),
+    "handed back to a lane": Way(handed_back_to_lane, "unroutable", "no-route limit-turn", clear=cancel),
     "pace": Way(paced, "", "limit-closed limit-turn", QUIET),
     "stopped": Way(stopped, "limit-stopped", "limit-stopped limit-turn", STOPPED),
     "closed": Way(

@@ -33,7 +33,7 @@ from django_backwave.store.latches.rows import AFTER_OTHERS
 from django_backwave.store.limits.lanes import queues_with_waiting
 from django_backwave.store.operate.pause import Pauses, pauses
 from django_backwave.store.pending import ready_jobs, waiting_jobs
-from django_backwave.store.reads import backlog, children, lane_waits, messages, monitor, tally
+from django_backwave.store.reads import backlog, children, lane_waits, messages, monitor, tally, unroutable
 from django_backwave.store.reads.backlog import Backlog, Counts
 from django_backwave.store.reads.failures import last_error_path
 from django_backwave.store.reads.lane_waits import Wait
@@ -213,6 +213,11 @@ class Figures:
     def lane_waits(self) -> list[Wait]:
         """The longest waits in lanes, for each queue, limit and cause."""
         return lane_waits.waits(self.at, self.paused, using=self.using) if self.limited_queues else []
+
+    @cached_property
+    def handed_back(self) -> list[unroutable.HandedBack]:
+        """For each queue and name, the job that has been unroutable for longest."""
+        return unroutable.longest(self.heads, self.limited_queues, self.at, using=self.using)
 
     @property
     def buried(self) -> list[str]:

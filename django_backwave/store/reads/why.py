@@ -140,7 +140,7 @@ class _Inquiry:
             case JobState.READY:
                 return self._with_verdict(self._ready())
             case JobState.RUNNING:
-                return self._lapsed() if self._is_past(job.lease_expires_at) else [self._running()]
+                return self._lapsed() if self._is_past(job.lease_expires_at) else self._leased()
             case JobState.SUCCEEDED:
                 return [reason("succeeded", seconds=self._since(job.finished_at))]
         return self._ended()
@@ -262,6 +262,12 @@ class _Inquiry:
         yield reason(wording, worker=self.job.worker, seconds=self._since(self.job.lease_expires_at))
         yield from self._locked()  # the sweep skips a locked row
 
+    def _leased(self) -> Iterator[Reason]:
+        said = self._running()
+        if said.code == "claimed":  # an unroutable job is claimed again before each hand-back
+            yield from self._handed_back()
+        yield said
+
     def _running(self) -> Reason:
         job = self.job
         row = monitor.workers_named([job.worker], using=self.using).get(job.worker)
@@ -307,7 +313,10 @@ class _Inquiry:
             yield said
         if job.queue == MESSAGES:
             yield from messages.why_unsent(job, self._able, self.at, using=self.using)
-        if (seconds := self._since(job.unroutable_since)) is not None:
+        yield from self._handed_back()
+
+    def _handed_back(self) -> Iterator[Reason]:
+        if (seconds := self._since(self.job.unroutable_since)) is not None:
             until = clock.after(self.at, conf.seconds("UNROUTABLE_GRACE") - seconds)
             yield reason("no-route", until=until, seconds=seconds)
 

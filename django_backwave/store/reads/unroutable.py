@@ -1,0 +1,135 @@
+"""Finds the jobs that workers keep handing back, at a cost that does not grow with the number of jobs.
+
+No index has ``unroutable_since``. But a hand-back makes a job due within ``UNROUTABLE_CAP`` seconds, so it is
+enough to read a few short ranges of the indexes of ready, limited and running jobs.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
+from itertools import batched, chain, islice
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.db import connections
+from django.db.models.expressions import RawSQL
+
+from django_backwave.core.policy import UNROUTABLE_CAP
+from django_backwave.core.states import READY, RUNNING, WAITING
+from django_backwave.durations import seconds_between
+from django_backwave.models import Job
+from django_backwave.models.fields import InstantField, readable
+from django_backwave.store.database import clock
+from django_backwave.store.pending import waiting_jobs
+
+#: Seconds ahead within which a job that was handed back is due, also if that happens during the read.
+REACH = UNROUTABLE_CAP + 5.0
+
+#: The rows that all ranges share, and the most that one of them gets.
+ROWS, ROWS_OF_A_RANGE = 20_000, 5_000
+
+#: The most ranges, and those of one statement: SQLite joins at most 500 with UNION.
+RANGES, RANGES_OF_A_STATEMENT = 1_000, 200
+
+#: The pages that are read of a queue's limited jobs, and the rows of each.
+PAGES, PAGE = 5, 500
+
+
+class HandedBack(NamedTuple):
+    """The job of a queue and name that has been unroutable for longest, and for how many seconds."""
+
+    queue: str
+    name: str
+    age: float
+    job_id: UUID
+
+
+class _Range(NamedTuple):
+    """Adjacent rows of an index, as SQL. Without ``most``, the range gets its share of ``ROWS``."""
+
+    index_name: str
+    where: str
+    params: Sequence[Any]
+    order: str
+    most: int | None = None
+
+
+class _Window(NamedTuple):
+    """The present, and ``REACH`` seconds later, as the database stores them."""
+
+    at: Any
+    end: Any
+
+    def ranges(self, index: str, where: str, *params: Any) -> Iterator[_Range]:
+        """Yield the jobs that come due next, and those that came due last. Older ones count as late."""
+        yield _Range(
+            index, f"{where} AND due_at > %s AND due_at <= %s", [*params, self.at, self.end], "due_at"
+        )
+        yield _Range(index, f"{where} AND due_at <= %s", [*params, self.at], "due_at DESC")
+
+
+def longest(
+    heads: Mapping[str, tuple[float, list[int]]], limited_queues: Iterable[str], at: datetime, *, using: str
+) -> list[HandedBack]:
+    """Return one job for each queue and name, the oldest first. ``heads`` are those of ``backlog.heads``."""
+    instants = (at, clock.after(at, REACH))
+    window = _Window(*(InstantField().get_db_prep_value(each, connections[using]) for each in instants))
+    running = _Range("backwave_lease", f"state = {RUNNING}", [], "lease_expires_at", ROWS_OF_A_RANGE)
+    in_lanes = (each for queue in sorted(limited_queues) for each in _in_lanes(queue, window, using))
+    ranges = list(islice(chain([running], _ready(heads, window), in_lanes), RANGES))
+    share = min(ROWS_OF_A_RANGE, ROWS // len(ranges))
+    found = [
+        HandedBack(queue, name, max(0.0, seconds_between(since, at)), job_id)
+        for some in batched(ranges, RANGES_OF_A_STATEMENT)
+        for queue, name, since, job_id in _read(some, share, window, using)
+    ]
+    oldest = dict[tuple[str, str], HandedBack]()
+    for each in sorted(found, key=lambda each: (-each.age, each.queue, each.name)):
+        oldest.setdefault((each.queue, each.name), each)
+    return list(oldest.values())
+
+
+def _ready(heads: Mapping[str, tuple[float, list[int]]], window: _Window) -> Iterator[_Range]:
+    where = f"state = {READY} AND queue = %s AND priority = %s"
+    for queue, (age, priorities) in heads.items():
+        for priority in priorities if age >= -REACH else ():
+            yield from window.ranges("backwave_claim", where, queue, priority)
+
+
+def _in_lanes(queue: str, window: _Window, using: str) -> Iterator[_Range]:
+    """Yield pages of a queue's limited jobs. Of a lane that goes on past its page, yield only the window."""
+    index, of_queue, after = "backwave_waiting", f"state = {WAITING} AND queue = %s", ""
+    jobs = waiting_jobs(using).filter(queue=queue).only("lane", "priority").readable()
+    in_order = jobs.order_by("lane", "-priority")
+    for _ in range(PAGES):
+        yield _Range(index, f"{of_queue} AND lane > %s", [queue, after], "lane, priority DESC, due_at", PAGE)
+        last = in_order.filter(lane__gt=after).values_list("lane", "priority")[PAGE - 1 : PAGE].first()
+        if last is None:
+            return
+        after, priority = last
+        yield from window.ranges(index, f"{of_queue} AND lane = %s AND priority = %s", queue, after, priority)
+
+
+def _read(ranges: Sequence[_Range], share: int, window: _Window, using: str) -> Iterable[Any]:
+    """Read the ranges in one statement, so that a job which moves from one to another is not missed."""
+    connection = connections[using]
+    table = connection.ops.quote_name(Job._meta.db_table)
+    # Left alone, MariaDB takes another index, or walks through all later jobs to the start of a range.
+    hint = "FORCE INDEX ({})" if connection.vendor == "mysql" else ""
+    rows = " UNION ALL ".join(
+        f"""SELECT * FROM (
+            SELECT id, queue, name, state, due_at, started_at, unroutable_since
+              FROM {table} {hint.format(each.index_name)}
+             WHERE {each.where} ORDER BY {each.order} LIMIT {each.most or share:d}) part
+            WHERE unroutable_since IS NOT NULL"""
+        for each in ranges
+    )
+    # A running job keeps ``unroutable_since`` until its attempt ends, even if its handler has started.
+    ids = f"""SELECT id FROM (
+        SELECT id, ROW_NUMBER() OVER (PARTITION BY queue, name ORDER BY unroutable_since, id) AS place
+          FROM ({rows}) jobs
+         WHERE {readable("unroutable_since", connection.vendor)} IS NOT NULL
+           AND due_at <= %s AND (state <> {RUNNING} OR started_at IS NULL)) ranked WHERE place = 1"""
+    params = [*chain.from_iterable(each.params for each in ranges), window.end]
+    jobs = Job.objects.using(using).filter(pk__in=RawSQL(ids, params))  # noqa: S611
+    columns = ("queue", "name", "unroutable_since")
+    return jobs.only(*columns).readable().values_list(*columns, "pk")

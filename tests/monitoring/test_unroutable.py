@@ -1,0 +1,83 @@
+"""Jobs that workers keep handing back: where they are found, and what is said of them."""
+
+import pytest
+from django.test import Client
+
+from django_backwave.core.states import WAITING
+from django_backwave.models import Job
+from django_backwave.store.reads import unroutable
+from django_backwave.store.reads.figures import Figures
+from tests.factories import after, ready
+from tests.monitoring.support import BEARER, PAGE, scrape
+from tests.monitoring.test_overview import lines
+from tests.why.support import NAME, serve
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+
+
+def job(due_in, since=None, **columns):
+    pk = ready().pk
+    columns = {"queue": "default", "name": NAME, "unroutable_since": since and after(-since)} | columns
+    Job.objects.filter(pk=pk).update(due_at=after(due_in), **columns)
+    return pk
+
+
+def found():
+    return [tuple(each) for each in Figures("default").handed_back]
+
+
+def test_each_queue_and_name_has_its_oldest_job(monkeypatch):
+    monkeypatch.setattr(unroutable, "RANGES_OF_A_STATEMENT", 3)
+    job(5, 100), job(6, 200, priority=7), job(7), job(86400, 900), job(86400, 900, state=WAITING, lane="a/")
+    oldest, named, queued = job(60, 400), job(-5, 300, name="other"), job(5, 10, queue="mail")
+
+    assert found() == [
+        ("default", NAME, 400, oldest),
+        ("default", "other", 300, named),
+        ("mail", NAME, 10, queued),
+    ]
+
+
+@pytest.mark.parametrize("where", [{}, {"state": WAITING, "lane": "a/"}], ids=["ready", "in a lane"])
+@pytest.mark.parametrize("due_in", [-1, 30])
+def test_long_backlogs_on_both_sides_hide_nothing(monkeypatch, where, due_in):
+    monkeypatch.setattr(unroutable, "ROWS_OF_A_RANGE", 2)
+    monkeypatch.setattr(unroutable, "PAGE", 2)
+    for other in (-50, 50, 9999) * 3:
+        job(other, **where)
+    pk = job(due_in, 100, **where)
+    in_next_lane = job(30, 90, state=WAITING, lane="b/", name="other")
+
+    assert found() == [("default", NAME, 100, pk), ("default", "other", 90, in_next_lane)]
+
+
+def test_many_queues_take_one_statement(django_assert_num_queries):
+    for number in range(30):
+        job(5, 100, queue=f"queue{number}")
+    figures = Figures("default")
+    assert (len(figures.heads), figures.limited_queues) == (30, set())
+
+    with django_assert_num_queries(1):
+        assert len(figures.handed_back) == 30
+
+
+def test_the_alarm_names_the_job_and_not_its_cause(superuser):
+    pk = job(30, 120, cause="s3cret")
+    serve()
+    health = Client().get("/backwave/health?max_due_age=119", headers=BEARER).text
+    page = superuser.get(PAGE).text
+
+    assert f"have handed back the job {pk} of {NAME} for 2 min" in health
+    assert Client().get("/backwave/health?max_due_age=120", headers=BEARER).status_code == 200
+    assert f"/job/{pk}/change/" in page
+    assert "s3cret" not in health + page
+    assert scrape()["queue_unserved default default"] == 1
+
+
+def test_an_unknown_name_has_one_line_and_hides_no_other(superuser):
+    job(30, 120, name="unknown")
+    serve()
+    assert lines(superuser) == ["unserved name-unknown"]
+
+    job(30, 120)
+    assert lines(superuser) == ["unserved name-unknown", "unserved no-route"]
