@@ -18,7 +18,6 @@ from django_backwave import conf
 from django_backwave.client.arguments.scalars import scalar_of
 from django_backwave.client.payload import as_stored, shown
 from django_backwave.exceptions import RowGone
-from django_backwave.store.database.aliases import address_of
 
 
 class Reference(NamedTuple):
@@ -164,5 +163,8 @@ def alias_of(row: Model) -> str:
 
 
 def _has_the_rows_of(alias: str, primary: str) -> bool:
+    # It imports models, and jobs may be defined before the apps are ready.
+    from django_backwave.store.database.aliases import address_of
+
     mirrored = connections[alias].settings_dict["TEST"].get("MIRROR")
     return mirrored == primary or address_of(alias) == address_of(primary)
