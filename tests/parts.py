@@ -69,6 +69,7 @@ WHERE = {
 #: Each test of these is quick, but together they would take `make test` past its five minutes.
 NOT_FIRST = (
     "admin/test_identity.py",
+    "admin/test_operate.py",
     "admin/test_paging.py",
     "admin/test_rows.py",
     "admin/test_schedules.py",
@@ -79,6 +80,7 @@ NOT_FIRST = (
     "monitoring/test_limits.py",
     "monitoring/test_overview.py",
     "monitoring/test_ways.py",
+    "schedules/test_deploys.py",
     "schedules/test_wording.py",
     "store/test_doctor.py",
     "store/test_keys_races.py",
@@ -92,6 +94,14 @@ REPEATED_FIRST = tuple(
 )
 
 _THROUGH_THE_ORM = ("admin", "commands", "contract", "example", "testing")
+# The guarantees' own tests run these features on every server.
+_RULES_NOT_SQL = (
+    "latches/test_api.py",
+    "limits/test_api.py",
+    "limits/test_turns.py",
+    "schedules/test_deploys.py",
+    "schedules/test_looks.py",
+)
 _FUZZ = ("fuzz/test_admin.py", "fuzz/test_commands.py", "fuzz/test_garbage.py", "fuzz/test_others.py")
 
 #: Files and folders whose repeats are in the extra part.
@@ -99,8 +109,10 @@ REPEATED_IN_EXTRA = {
     "postgres": (
         *_THROUGH_THE_ORM,
         *_FUZZ,
+        *_RULES_NOT_SQL,
         *THREADS_AND_PROCESSES,
         "bridge/test_operating.py",
+        "monitoring/test_limits.py",
         "monitoring/test_overview.py",
         "monitoring/test_ways.py",
         "simulation/test_schedules.py",
@@ -111,10 +123,10 @@ REPEATED_IN_EXTRA = {
     "mysql": (
         *_THROUGH_THE_ORM,
         *_FUZZ,
+        *_RULES_NOT_SQL,
         "api",
         "arguments/test_features.py",
         "bridge",
-        "limits/test_turns.py",
         "monitoring",
         "store/test_doctor.py",
         "store/test_keys_model.py",

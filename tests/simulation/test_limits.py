@@ -33,6 +33,7 @@ def first_violation(database, seeds):
     return next(filter(None, (run(plan, database).violation for plan in plans))).oracle
 
 
+@pytest.mark.extra
 @pytest.mark.only_on("postgres")  # on SQLite nobody comes between the statements of a claim
 def test_the_oracle_notices_a_place_without_its_guard(database, monkeypatch):
     guarded = postgres._start_sql
