@@ -207,7 +207,8 @@ def needs_a_runner():
 
 
 @once
-def test_under_call_command_the_job_is_handed_back_with_the_reason():
+def test_under_call_command_the_job_is_handed_back_with_the_reason(caplog):
+    caplog.set_level("ERROR", "django_backwave")  # or the command sets a level that outlasts this test
     result = needs_a_runner.enqueue()
 
     call_command("backwave_worker", processes=1, drain=True, verbosity=0)
