@@ -55,7 +55,7 @@ def sorted_result(request: ClaimRequest, result: ClaimResult) -> ClaimResult:
     """
     rank = {queue: number for number, queue in enumerate(request.queues)}
     result.jobs.sort(key=lambda job: (rank[job.queue], -job.priority, job.due_at, job.job_id.int))
-    found = len(result.jobs) + len(result.expired) + len(result.moved_to_lanes)
+    found = len(result.jobs) + result.not_run
     may_have_more = found == request.limit or result.skipped > 0
     if request.windows is None or may_have_more:
         return result._replace(start_after=request.start_after)

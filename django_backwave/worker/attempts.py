@@ -9,6 +9,7 @@ from itertools import starmap
 
 from django_backwave.client import hooks, registry
 from django_backwave.client.context import StopSwitch
+from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.notes import Progress
 from django_backwave.core.driver.driver import Driver
 from django_backwave.core.protocol import (
@@ -192,10 +193,10 @@ class Attempts:
 
     def _new_execution(self, job: Claimed, lease_ends: float, claimed_at: float) -> Execution:
         runtime = self._runtime
-        if self._one_writer:
-            job = _with_default_time_out(job, lease=runtime.options.lease)
-        start_matters = runtime.reporter.hears_starts or job.timeout_seconds is not None
         task = registry.resolve(job.name)
+        if task is not None and job.timeout_seconds is None:
+            job = self._with_default_time_out(job, task)
+        start_matters = runtime.reporter.hears_starts or job.timeout_seconds is not None
         kind = partial(WatchingExecution, task, self.runners) if task and task.process else Execution
         execution: Execution = kind(
             job,
@@ -211,6 +212,13 @@ class Attempts:
         )
         self._executions[job.key] = execution
         return execution
+
+    def _with_default_time_out(self, job: Claimed, task: BackWaveTask) -> Claimed:
+        """Add the time-out that only the job's task can tell, and that its row lacks."""
+        if task.atomic and self._one_writer:
+            # On SQLite its transaction blocks all heartbeats, so the other jobs would lose their leases.
+            return job._replace(timeout_seconds=(job.lease_seconds or self._runtime.options.lease) / 2)
+        return job
 
     def _report_ends(self, verdicts: Mapping[AttemptKey, Verdict]) -> None:
         """Remove the attempts that are settled, and have them counted, logged and signalled."""
@@ -263,20 +271,6 @@ class Attempts:
         """Return the names of the jobs whose handlers run, or have just ended."""
         with self._lock:
             return [each.job.name for each in self._executions.values() if each.started_at is not None]
-
-
-def _with_default_time_out(job: Claimed, *, lease: float) -> Claimed:
-    """Give an atomic job without a time-out one of half its lease. This is for SQLite.
-
-    There its transaction blocks all heartbeats, so the other jobs would lose their leases. The store can't
-    set this time-out, because only the task says whether a job is atomic.
-    """
-    if job.timeout_seconds is not None:
-        return job
-    task = registry.resolve(job.name)
-    if task is None or not task.atomic:
-        return job
-    return job._replace(timeout_seconds=(lease if job.lease_seconds is None else job.lease_seconds) / 2)
 
 
 def _started_at(execution: Execution) -> datetime | None:

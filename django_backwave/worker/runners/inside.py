@@ -19,6 +19,7 @@ from django_backwave.worker import clock
 from django_backwave.worker.reporter import as_given_up
 from django_backwave.worker.runners import messages
 from django_backwave.worker.runners.shared import MirroredSwitch, SharedPage
+from django_backwave.worker.running import forks
 from django_backwave.worker.running.execution import BoundCall, Execution
 from django_backwave.worker.running.frames import forget_variables
 
@@ -53,11 +54,6 @@ class InsideExecution(Execution):
         self._reset_signals = reset_signals
         self._pid = os.getpid()
 
-    def exit_if_forked(self) -> None:
-        """End a child that the handler has forked, and that has come back here."""
-        if os.getpid() != self._pid:
-            os._exit(0)
-
     def track_error(self, report: Report) -> bool:
         """Give error trackers the real exception of a job's last attempt, and return whether that was done.
 
@@ -84,7 +80,7 @@ class InsideExecution(Execution):
         try:
             return function()
         finally:
-            self.exit_if_forked()
+            forks.exit_if_forked(self._pid)
             self._reset_signals()
 
     @contextmanager

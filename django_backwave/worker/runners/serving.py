@@ -2,6 +2,7 @@
 
 import faulthandler
 import io
+import os
 import socket
 import sys
 from contextlib import suppress
@@ -25,7 +26,7 @@ from django_backwave.worker.runners.inside import InsideExecution
 from django_backwave.worker.runners.runner import STACK_SIGNAL, Inheritance
 from django_backwave.worker.runners.shared import SharedPage
 from django_backwave.worker.runners.signal_state import SignalState
-from django_backwave.worker.running import leftovers
+from django_backwave.worker.running import forks, leftovers
 from django_backwave.worker.running.threads import base_context
 
 
@@ -74,6 +75,7 @@ class _Loop:
         self._loggers = loggers
         self._page = SharedPage(inheritance.page)
         self._signals = SignalState(inheritance.stack)
+        self._pid = os.getpid()
         self._hygiene = Hygiene()
         self._context = base_context()
 
@@ -94,7 +96,7 @@ class _Loop:
         context = self._context.copy()
         report = context.run(execution.run if self._hygiene.before() else execution.put_off)
         leftovers.clear(order.job.name)  # hooks and on_commit functions run after the handler
-        execution.exit_if_forked()
+        forks.exit_if_forked(self._pid)
         self._signals.restore()  # again, after on_commit functions and a backoff function
         in_vain = isinstance(report.outcome, Failed | Released)
         self._hygiene.after(failed_on=order.using if in_vain else None)

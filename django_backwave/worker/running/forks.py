@@ -1,18 +1,21 @@
-"""Ends a process that a handler has forked, and that has left the handler with an exception."""
+"""Ends a process that a handler has forked, once it has left the handler."""
 
 import os
 import traceback
-from typing import NoReturn
 
 
-def exit_with(error: BaseException) -> NoReturn:
-    """Exit with the code and the message that Python would give, so that the parent sees the failure.
+def exit_if_forked(pid: int, error: BaseException | None = None) -> None:
+    """Unless this is the process ``pid``, exit with the code and the message that Python would give.
 
-    Nothing else may run: the worker's code would report the attempt a second time.
+    Nothing else may run in a fork: the worker's code would report the attempt a second time.
     """
+    if os.getpid() == pid:
+        return
     code = 1
     try:
-        if not isinstance(error, SystemExit):
+        if error is None:
+            code = 0
+        elif not isinstance(error, SystemExit):
             _print("".join(traceback.format_exception(error)))
         elif error.code is None or isinstance(error.code, int):
             code = (error.code or 0) & 0xFF

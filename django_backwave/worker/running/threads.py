@@ -16,7 +16,7 @@ from django_backwave.compat import task_backends
 from django_backwave.core.outcome import Failed, Released
 from django_backwave.core.protocol import Report
 from django_backwave.worker.database.connections import Hygiene
-from django_backwave.worker.running import leftovers
+from django_backwave.worker.running import forks, leftovers
 from django_backwave.worker.running.execution import Execution
 
 
@@ -108,8 +108,7 @@ class HandlerThreads:
             # Each job gets a copy, so that its language and time zone don't reach the next.
             report = base.copy().run(run)
             leftovers.clear(execution.job.name)  # hooks and on_commit functions run after the handler
-            if os.getpid() != process:
-                os._exit(0)  # a child that the handler forked, and that came back here
+            forks.exit_if_forked(process)
             # An atomic job that gets no connection is put off, and has not failed.
             in_vain = isinstance(report.outcome, (Failed, Released))
             hygiene.after(failed_on=execution.using if in_vain else None)
