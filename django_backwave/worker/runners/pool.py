@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from typing import NamedTuple
 
 from django_backwave.core.policy import Backoff
 from django_backwave.logs import get_logger
@@ -27,16 +28,24 @@ class NoRunner(Exception):
     """No runner can be had. The text says why, and becomes the job's cause."""
 
 
+class Lifetime(NamedTuple):
+    """When a runner is ended: after so many jobs, above so many bytes, or after so many idle seconds."""
+
+    jobs: float = math.inf
+    size: float = math.inf
+    idle: float | None = None  # None: ``IDLE_FOR``
+
+
 class RunnerPool:
     """Has the runners without a job. A slot takes one at a time, so no more are kept than there are slots.
 
     Safe from any thread.
     """
 
-    def __init__(self, launch: Launch | None, *, max_memory: int | None = None) -> None:
-        """``launch``: None under ``call_command``. ``max_memory``: the bytes of ``--max-memory``."""
+    def __init__(self, launch: Launch | None, lifetime: Lifetime) -> None:
+        """``launch``: None under ``call_command``."""
         self._launch = launch
-        self._max_memory = max_memory
+        self._lifetime = lifetime
         self._lock = threading.Lock()
         self._idle: dict[Runner, float] = {}  # each with the time of its last job; the latest comes last
         self._ending: dict[Runner, float] = {}  # each with the time at which it is killed
@@ -56,8 +65,9 @@ class RunnerPool:
         return self._start(wanted)
 
     def give_back(self, runner: Runner) -> None:
-        """Keep a runner for the next job, unless it has outgrown ``--max-memory``."""
-        if self._max_memory is not None and runner.size > self._max_memory:
+        """Keep a runner for the next job, unless its lifetime is over."""
+        jobs, size, _ = self._lifetime
+        if runner.jobs >= jobs or (size < math.inf and runner.size > size):
             self.dismiss(runner)
             return
         with self._lock:
@@ -76,7 +86,7 @@ class RunnerPool:
             old = [
                 runner
                 for runner, since in self._idle.items()
-                if all_idle or now - since >= IDLE_FOR or runner.has_ended
+                if all_idle or now - since >= (self._lifetime.idle or IDLE_FOR) or runner.has_ended
             ]
             over = [runner for runner, end in self._ending.items() if now >= end or runner.has_ended]
             for runner in old:

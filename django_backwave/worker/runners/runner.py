@@ -127,6 +127,7 @@ class Runner:
             _kill_when_cut(tether, group=self.pid)
             self._files = ours.pop_all()
         self.fresh_size = 0  # its ``size`` before the first job
+        self.jobs = 0  # how many it was sent
 
     @property
     def size(self) -> int:
