@@ -1,5 +1,6 @@
 """The app's entry in INSTALLED_APPS."""
 
+from importlib import import_module
 from typing import Any
 
 import django
@@ -17,9 +18,11 @@ class BackWaveConfig(AppConfig):
 
     def ready(self) -> None:
         """Register the system checks, and keep our migrations from blocking workers."""
-        from django_backwave import checks, compat  # noqa: F401 - importing registers them
+        from django_backwave import checks, compat, conf  # noqa: F401 - importing registers them
 
         pre_migrate.connect(_before_migrate, sender=self)
+        if conf.has_celery():
+            import_module("django_backwave.contrib.celery")  # which makes backwave:// a broker
         if django.VERSION < (6, 0) and apps.is_installed("django.contrib.auth"):
             compat.spare_endpoints_the_session()
 

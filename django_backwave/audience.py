@@ -1,4 +1,4 @@
-"""Whether a task signal has receivers, and the signal for an error tracker's hook."""
+"""Whether a task signal has receivers, and the signals for the adapters in ``contrib``."""
 
 import logging
 from contextvars import ContextVar
@@ -14,6 +14,10 @@ from django_backwave.core.states import JobState
 #: Sent with ``job``, a ``GivenUp``, after the write; but before it by a runner that has the exception. Unlike
 #: ``task_finished`` it reads nothing. Not public.
 given_up = Signal()
+
+#: Sent with ``job_ids``, ``using`` and ``killed`` for jobs that an operator's cancel or a worker has just made
+#: CANCELLED, in the transaction if there is one. Not public.
+cancelled = Signal()
 
 #: True while the log lines and signals about an attempt's end are sent.
 reporting_attempt = ContextVar("reporting_attempt", default=False)

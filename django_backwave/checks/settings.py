@@ -171,6 +171,7 @@ _DURATION_OR_NONE = (
     "a positive number of seconds, a timedelta, or None",
 )
 _HOOKS = (are_callables, "a list of dotted paths of callables that can be imported")
+_FLAG = (lambda value: isinstance(value, bool), "True or False")
 _SIZE = (_is_size, "a positive number of bytes")
 
 #: For each key of BACKWAVE: whether a value can be used, and the rule in words.
@@ -183,7 +184,7 @@ RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "ON_ENQUEUE": _HOOKS,
     "AROUND": _HOOKS,
     "ON_DEAD_LETTER": (_is_reaction, "the dotted path of a job without a key that takes a job's id, or None"),
-    "ALLOW_SEPARATE_TRANSACTION": (lambda value: isinstance(value, bool), "True or False"),
+    "ALLOW_SEPARATE_TRANSACTION": _FLAG,
     "MAX_PAYLOAD": _SIZE,
     "MAX_OUTPUT": _SIZE,
     "LEASE": (lambda value: _is_duration(value, 1), "at least one second, or a timedelta"),
@@ -197,6 +198,12 @@ RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "KEEP_DONE": _DURATION_OR_NONE,
     "KEEP_DEAD": _DURATION_OR_NONE,
     "KEEP_RECEIVED": _DURATION_OR_NONE,
+    "CELERY_APP": (
+        lambda value: value is None or (isinstance(value, str) and bool(value)),
+        'what follows "celery -A", such as "proj", or None',
+    ),
+    "CELERY_BEAT": _FLAG,
+    "CELERY_LOW_FIRST": _FLAG,
     "METRICS_TOKEN": (
         lambda value: value is None or conf.metrics_token() is not None,
         f"a secret of at least {conf.SHORTEST_TOKEN} ASCII characters, or None",

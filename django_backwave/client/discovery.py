@@ -28,6 +28,9 @@ APP_MODULES = ("jobs", "tasks")
 #: The modules with the package's own jobs.
 BUILTIN = ("django_backwave.client.outbox", "django_backwave.amqp.sending", "django_backwave.amqp.sequences")
 
+#: The module that makes jobs of a Celery app's tasks.
+CELERY = "django_backwave.contrib.celery.discovery"
+
 _lock = threading.RLock()
 _done_for: list[str] | None = None  # the modules that ``discover_once`` has been through
 
@@ -64,7 +67,7 @@ def _modules() -> list[str]:
     further = conf.value("MODULES")
     if isinstance(further, str):
         raise ImproperlyConfigured(f'BACKWAVE["MODULES"] must be a list of module names, got {further!r}.')
-    return list(dict.fromkeys([*_app_modules(), *further]))
+    return list(dict.fromkeys([*_app_modules(), *further, *([CELERY] if conf.has_celery() else [])]))
 
 
 def _app_modules() -> Iterator[str]:
@@ -78,12 +81,16 @@ def _app_modules() -> Iterator[str]:
 
 def _load(name: str) -> None:
     try:
-        _register_plain_tasks(import_module(name))
+        module = import_module(name)
+        if name == CELERY:
+            module.register()  # each time, because any module that was imported since may have added tasks
+        _register_plain_tasks(module)
     except Exception as error:
+        what = f"The module {name!r}, which may define jobs,"
+        if name == CELERY:
+            what = f"The Celery app {conf.value('CELERY_APP')!r}"
         raise ImportError(
-            f"The module {name!r}, which may define jobs, failed while it was imported: "
-            f"{type(error).__name__}: {error}",
-            name=name,
+            f"{what} failed while it was imported: {type(error).__name__}: {error}", name=name
         ) from error
 
 

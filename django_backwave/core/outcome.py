@@ -78,7 +78,9 @@ class InDoubt:
 
 @dataclass(frozen=True, slots=True)
 class Cancelled:
-    """The handler stopped, or never started, because a cancel was requested."""
+    """The handler stopped, or never started, because a cancel was requested; or it gave another ``cause``."""
+
+    cause: str = CANCEL_CAUSE
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,12 +207,12 @@ def decide(  # noqa: C901 - a flat table of the outcomes
             return _abandonment(numbers, again=again, jitter=jitter)
         case Unroutable(reason):
             return _no_route(numbers, reason, jitter=jitter, grace=unroutable_grace)
-        case Cancelled():
+        case Cancelled(cause):
             return Decision(
                 state=JobState.CANCELLED,
                 outcome=AttemptOutcome.CANCELLED,
                 failures=numbers.failures,
-                cause=CANCEL_CAUSE,
+                cause=cause,
             )
         case Snoozed(seconds):
             return Decision(

@@ -215,6 +215,8 @@ class Attempts:
 
     def _with_default_time_out(self, job: Claimed, task: BackWaveTask) -> Claimed:
         """Add the time-out that only the job's task can tell, and that its row lacks."""
+        if task.is_celery:  # Celery's worker has limits of its own, for all tasks
+            return job._replace(timeout_seconds=task.timeout)
         if task.atomic and self._one_writer:
             # On SQLite its transaction blocks all heartbeats, so the other jobs would lose their leases.
             return job._replace(timeout_seconds=(job.lease_seconds or self._runtime.options.lease) / 2)

@@ -19,6 +19,7 @@ from django_backwave.audience import (
     starts_are_heard,
     successes_are_heard,
 )
+from django_backwave.core import celery
 from django_backwave.core.outcome import (
     Decision,
     Failed,
@@ -214,7 +215,7 @@ def _report_end(
     if execution.error is not None:
         forget_variables(execution.error)
     written = verdict in (Verdict.APPLIED, Verdict.REFUSED)
-    if decision.state in GIVEN_UP and written and not execution.error_tracked:
+    if decision.state in GIVEN_UP and written and not (execution.error_tracked or celery.has_logged(report)):
         # Before the log line: Sentry takes an exception only the first time that it sees it.
         given_up.send_robust(None, job=as_given_up(execution, decision))
     _log_end(execution, report, verdict, decision)
@@ -265,6 +266,8 @@ def _log_end(execution: Execution, report: Report, verdict: Verdict, decision: D
         dead = decision.state is JobState.DEAD_LETTERED
         level = logging.ERROR if dead else logging.WARNING
         error = execution.error
+        if celery.has_logged(report):  # at the level that the task wants, and for error trackers
+            level, error = logging.WARNING, None
         note = f" failures={decision.failures}/{job.max_attempts} next={_next(decision.due_in, dead)}"
         note += " note=refused_by_the_database" if verdict is Verdict.REFUSED else ""
     elif isinstance(outcome, Unroutable):

@@ -12,6 +12,7 @@ from uuid import UUID
 from django.db.models import Q
 from django.db.models.functions import Coalesce
 
+from django_backwave.audience import cancelled
 from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.bounds import ACTOR_LENGTH, LAST_ATTEMPT
 from django_backwave.core.states import PENDING, REQUEUEABLE, UNFINISHED, JobState
@@ -54,6 +55,8 @@ def cancel(
         results = {job_id: _cancel_result(state) for job_id, state in states.items()}
         done = {job_id: results[job_id].value for job_id in states if states[job_id] in UNFINISHED}
         record("cancel", done, actor=actor, at=at, using=using)
+        ended = [job_id for job_id, state in states.items() if state in PENDING]
+        cancelled.send(None, job_ids=ended, using=using, killed=False)
     return results
 
 

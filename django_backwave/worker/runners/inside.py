@@ -11,6 +11,7 @@ from django.db import connections
 
 from django_backwave.audience import given_up
 from django_backwave.client import hooks
+from django_backwave.core import celery
 from django_backwave.core.outcome import Failed, Outcome, Succeeded, TimedOut, Unroutable, decide
 from django_backwave.core.protocol import Report, StopReason
 from django_backwave.core.states import GIVEN_UP
@@ -59,7 +60,7 @@ class InsideExecution(Execution):
 
         The worker would do it after the write, but it has only the exception's text.
         """
-        if self.error is None or not isinstance(report.outcome, Failed | TimedOut):
+        if self.error is None or not isinstance(report.outcome, Failed | TimedOut) or celery.has_logged(report):
             return False
         decision = decide(report.outcome, self.job, jitter=0.0, unroutable_grace=0.0)
         if decision.state not in GIVEN_UP or self.switch.reason in (StopReason.LEASE_LOST, StopReason.CANCEL):

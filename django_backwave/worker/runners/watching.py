@@ -108,6 +108,7 @@ class WatchingExecution(Execution):
     def _send_job(self, runner: Runner) -> None:
         marks_using = self.marks_using or self.using
         runner.page.write_stop(self.switch)
+        runner.jobs += 1
         runner.channel.send(
             messages.Run(
                 job=self.job,
@@ -172,6 +173,8 @@ class WatchingExecution(Execution):
     def _why_kill(self, runner: Runner, reason: StopReason | None) -> str | None:
         now = clock.monotonic()
         self._stopped_at = None if reason is None else self._stopped_at or now
+        if reason is StopReason.TIMEOUT and self._task.is_celery:  # it can't see a request to stop
+            return "reached its time limit"
         if reason is not None and now - (self._stopped_at or now) >= KILL_AFTER:
             return f"did not stop within {KILL_AFTER:g} s ({reason.value})"
         if self.started_at is None:
