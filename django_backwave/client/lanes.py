@@ -30,7 +30,7 @@ def fields_of(task: BackWaveTask, args: Sequence[Any], kwargs: Mapping[str, Any]
 
 def _lane(task: BackWaveTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
     first = limits.of(task)[0]
-    name, text = first.name or "", first.each or task.turns
+    name, text = _name(first), first.each or task.turns
     if not text:
         return lane_of(name)
     try:
@@ -61,9 +61,14 @@ def _lane_of_stored(task: BackWaveTask, payload: str) -> str:
         return lane_of(_names(task)[0])
 
 
+def _name(limit: limits.Limit) -> str:
+    """Return a limit's name as its row has it. A ``(str, Enum)`` member would be formatted as another."""
+    return str.__str__(limit.name or "")
+
+
 def _names(task: BackWaveTask) -> tuple[str, ...]:
     """Return the names of a task's limits. Only the first one's position matters."""
-    first, *others = (each.name or "" for each in limits.of(task))
+    first, *others = map(_name, limits.of(task))
     return (first, *sorted(others))
 
 
@@ -85,7 +90,7 @@ def declared(tasks: Iterable[BackWaveTask]) -> dict[str, Rule]:
     found, where = dict[str, Rule](), dict[str, str]()
     for task in limited:
         for limit in limits.of(task):
-            name, numbers = limit.name or "", Numbers(limit.at_once, limit.starts, duration(limit.per))
+            name, numbers = _name(limit), Numbers(limit.at_once, limit.starts, duration(limit.per))
             rule = found.get(name, Rule(bool(limit.each), numbers))
             first = where.setdefault(name, task.module_path)
             if (rule.each, rule.numbers) != (bool(limit.each), numbers):

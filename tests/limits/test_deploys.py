@@ -11,6 +11,7 @@ from django_backwave.core.outcome import Snoozed, Unroutable
 from django_backwave.models import Job
 from django_backwave.store.release import release_unknown
 from django_backwave.testing import run_jobs
+from tests.api.keyed import Size
 from tests.factories import WORKER, after
 from tests.latches.support import end, now
 from tests.limits.handlers import export, free, push, resize, single
@@ -54,6 +55,24 @@ def test_a_second_limit_holds_for_the_backlog():
     many(push, "abcd")
 
     one_by_one(Hand([changed(push, limit=(push.limit, Limit("second", at_once=1)))]), 4)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"limit": Limit(Size.LARGE, at_once=1)},
+        {"limit": Limit(Size.LARGE, at_once=1, each="{tenant}"), "turns": None},
+        {"limit": (Limit("first", at_once=5), Limit(Size.LARGE, at_once=1))},
+        {"limit": Limit(at_once=1), "job_name": Size.LARGE},
+    ],
+)
+def test_a_limit_that_an_enum_member_names_is_that_of_its_value(options: dict[str, object]) -> None:
+    task = changed(push, **options)
+    former, _ = many(task, "aa")
+    assert "Size" not in Job.objects.get(pk=former.id).lane
+    Job.objects.filter(pk=former.id).update(lane=f"{Size.LARGE}/a")  # as 0.2.0 stores it
+
+    one_by_one(Hand([task]), 2)
 
 
 def test_a_job_that_has_left_a_stopped_limit_starts_and_the_log_says_so(caplog):
