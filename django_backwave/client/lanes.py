@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 
 from django_backwave.client import limits, registry
 from django_backwave.client.arguments.reading import rebuilt
-from django_backwave.client.arguments.tags import call_in
+from django_backwave.client.arguments.tags import Call, call_in
 from django_backwave.client.keys import KeyFormat
 from django_backwave.core.limits import Numbers, Rule, lane_of
 from django_backwave.core.policy import duration
 from django_backwave.core.routes import JobLimits, Routes
 from django_backwave.core.states import READY, WAITING
-from django_backwave.exceptions import InvalidJob
+from django_backwave.exceptions import InvalidArguments, InvalidJob
 
 if TYPE_CHECKING:
     from django_backwave.client.jobs import BackWaveTask
@@ -55,10 +55,21 @@ def _lacks_tenant(task: BackWaveTask, text: str, args: Sequence[Any], kwargs: Ma
 def _lane_of_stored(task: BackWaveTask, payload: str) -> str:
     """Return the lane of a limited job's row. Jobs whose arguments name no tenant share one."""
     try:
-        call = rebuilt(task, call_in(payload))
-        return _lane(task, call.args, call.kwargs)
+        args, kwargs, typed = call_in(payload)
+        if typed:
+            args = [_rebuilt_if_possible(task, each) for each in args]
+            kwargs = {name: _rebuilt_if_possible(task, each) for name, each in kwargs.items()}
+        return _lane(task, args, kwargs)
     except (TypeError, ValueError, RecursionError):
         return lane_of(_names(task)[0])
+
+
+def _rebuilt_if_possible(task: BackWaveTask, stored: Any) -> Any:
+    """Return one argument, so that a job keeps its tenant when the class of another has changed."""
+    try:
+        return rebuilt(task, Call([stored], {}, typed=True)).args[0]
+    except InvalidArguments:
+        return stored
 
 
 def _name(limit: limits.Limit) -> str:

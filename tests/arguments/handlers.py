@@ -69,7 +69,7 @@ def deliver(order, to: Address): ...
 
 
 @job(limit=Limit("typed-tenants", at_once=1, each="{tenant}"))
-def limited(tenant: Colour | Any):
+def limited(tenant: Colour | Any, other: Any = None):
     return Job.objects.get(name=limited.job_name).lane
 
 

@@ -319,6 +319,22 @@ def test_a_worker_finds_the_lane_of_the_enqueue_without_a_query(django_assert_nu
             assert lanes._lane_of_stored(limited, payload) == lane == f"typed-tenants/{text}"
 
 
+@pytest.mark.parametrize(
+    ("args", "kwargs", "tenant"),
+    [
+        ([{"$enum": ["Colour", "BLUE"]}, {"$enum": ["Colour", "GONE"]}], {}, "2"),
+        ([], {"tenant": {"$date": "2026-03-01"}, "other": [{"$object": ["Gone", {}]}]}, "2026-03-01"),
+        ([{"$enum": ["Colour", "GONE"]}, 1], {}, ""),
+    ],
+)
+def test_a_job_keeps_its_tenant_if_another_argument_no_longer_fits(
+    args: list[object], kwargs: dict[str, object], tenant: str
+) -> None:
+    payload = json.dumps({"args": args, "kwargs": ["typed/1", kwargs]})
+
+    assert lanes._lane_of_stored(limited, payload) == f"typed-tenants/{tenant}"
+
+
 def test_a_limited_job_after_another_runs_in_its_own_lane(entry):
     limited.using(after=show.enqueue()).enqueue(entry)
 
