@@ -15,7 +15,7 @@ from django_backwave.core.states import JobState
 #: ``task_finished`` it reads nothing. Not public.
 given_up = Signal()
 
-#: Sent with ``job_ids``, ``using`` and ``killed`` for jobs that an operator's cancel or a worker has just made
+#: Sent with ``job_ids``, ``using`` and ``killed`` for jobs that a cancel or a worker has just made
 #: CANCELLED, in the transaction if there is one. Not public.
 cancelled = Signal()
 

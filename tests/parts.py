@@ -40,6 +40,7 @@ WHERE = {
     # These know no database, so once is enough.
     ("sqlite",): (
         "browser",
+        "celery_tasks/test_checks.py",
         "chaos/test_checker.py",
         "commands/test_manifest.py",
         "core",
@@ -76,6 +77,7 @@ NOT_FIRST = (
     "api/test_checks.py",
     "api/test_schema.py",
     "bridge/test_content.py",
+    "celery_tasks/test_checks.py",
     "bridge/test_operating.py",
     "bridge/test_outbox_order.py",
     "core/test_driver_properties.py",
@@ -125,6 +127,7 @@ REPEATED_IN_EXTRA = {
         *_RULES_NOT_SQL,
         *THREADS_AND_PROCESSES,
         "bridge/test_operating.py",
+        "celery_tasks/test_workers.py",
         "monitoring/test_limits.py",
         "monitoring/test_overview.py",
         "monitoring/test_ways.py",
@@ -140,6 +143,7 @@ REPEATED_IN_EXTRA = {
         "api",
         "arguments/test_features.py",
         "bridge",
+        "celery_tasks/test_workers.py",
         "monitoring",
         "store/test_doctor.py",
         "store/test_keys_model.py",

@@ -48,6 +48,9 @@ MAY_WRITE = ("store/", "migrations/", "core/")
 # File → the calls it may make although it is no writer, and why.
 WRITING_EXCEPTIONS: dict[str, tuple[set[str], str]] = {
     "amqp/sending.py": ({"atomic"}, "a handler's `context.atomic()`, whose transaction the store opens"),
+    "contrib/celery/connection.py": ({"atomic"}, "our public `atomic()`, around an enqueue"),
+    "contrib/celery/messages.py": ({"update"}, "a dict of Celery's"),
+    "contrib/celery/running.py": ({"atomic"}, "a handler's `context.atomic()`"),
     "management/answering.py": ({"execute"}, "a command's `execute`, and no cursor's"),
     "management/commands/backwave_consume.py": ({"execute"}, "a command's `execute`, and no cursor's"),
     "management/commands/backwave_worker.py": ({"execute"}, "a command's `execute`, and no cursor's"),

@@ -3,6 +3,8 @@
 A page of rows costs a fixed number of queries.
 """
 
+import json
+import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -69,6 +71,14 @@ def details(
     }
 
 
+#: The beginning of a Celery task's payload, with its arguments as Celery spells them.
+_CELERY = re.compile(
+    r'\{"args":\[\],"kwargs":\{"args":(STRING),"kwargs":(STRING),"message":"\{'.replace(
+        "STRING", r'"(?:[^"\\\x00-\x1f]|\\["\\bfnrt]|\\u[0-9a-f]{4})*"'
+    )
+)
+
+
 def name_cell(job: Job, its: Details) -> SafeString:
     """Return the job's name and queue, with its arguments below."""
     name = display.name_and_queue(job)
@@ -88,6 +98,9 @@ def state_cell(job: Job, its: Details, *, error_url: str = "") -> SafeString:
 
 def arguments_line(payload: str) -> str:
     """Return arguments as a call has them, ``7, to="a@b.example"``, from their JSON or its beginning."""
+    if found := _CELERY.match(payload):
+        args, kwargs = (json.loads(each) for each in found.groups())
+        return _line(args if kwargs == "{}" else f"{args} {kwargs}")
     try:
         call = read_call(decode_json(payload))
         named = (f"{name}={_value(value)}" for name, value in call["kwargs"].items())

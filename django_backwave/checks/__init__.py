@@ -3,6 +3,7 @@
 Each has an id, a hint, and a heading of the same name in docs/checks.md.
 """
 
+from django_backwave.checks.celery import check_celery
 from django_backwave.checks.databases import check_databases, check_row_locks
 from django_backwave.checks.deployment import check_deployment
 from django_backwave.checks.handlers import check_handlers
@@ -11,6 +12,7 @@ from django_backwave.checks.runners import check_runners
 from django_backwave.checks.settings import check_options, check_sentry, check_settings
 
 __all__ = [
+    "check_celery",
     "check_databases",
     "check_deployment",
     "check_handlers",

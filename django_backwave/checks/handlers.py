@@ -130,7 +130,11 @@ def _schema(name: str | None) -> str:
 
 def _defined() -> Iterator[tuple[str, str]]:
     """Yield each job and each handler of messages in words, with its module."""
-    yield from ((f"the job {task.job_name!r}", task.func.__module__) for task in registry.tasks())
+    yield from (
+        (f"the job {task.job_name!r}", task.func.__module__)
+        for task in registry.tasks()
+        if not task.is_celery
+    )
     for queue, receiver in receivers.declared().items():
         yield f"the handler of the broker queue {queue!r}", receiver.handler.__module__
 

@@ -36,9 +36,14 @@ def new_job(task: BackWaveTask, argument: Any, **fields: Any) -> NewJob:
     return NewJob(**{"id": new_id(), "payload": payload, **task.shared_fields(), **fields})
 
 
+def announce(jobs: Sequence[NewJob], enqueuing: Enqueuing, *, using: str) -> None:
+    """Record that jobs are about to be written to a database, in case its reply is lost."""
+    enqueuing.sends(using, lambda: [of_plain(job, OURS, database=using) for job in jobs])
+
+
 def insert(jobs: Sequence[NewJob], enqueuing: Enqueuing, *, using: str) -> datetime:
     """Insert jobs in the caller's transaction on a database, and return when that was."""
-    enqueuing.sends(using, lambda: [of_plain(job, OURS, database=using) for job in jobs])
+    announce(jobs, enqueuing, using=using)
     if len(jobs) == 1:
         return enqueue.insert_one(jobs[0], using=using)
     return enqueue.insert_many(jobs, using=using)

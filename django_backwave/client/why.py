@@ -6,8 +6,10 @@ from uuid import UUID
 from asgiref.sync import sync_to_async
 
 from django_backwave.client.payload import shown
-from django_backwave.conf import jobs_database
-from django_backwave.core.typed import ids_in
+from django_backwave.conf import has_celery, jobs_database
+from django_backwave.core import celery
+from django_backwave.core.bounds import TAG_VALUE_LENGTH
+from django_backwave.core.typed import cleaned, ids_in
 from django_backwave.reasons import Answer
 
 
@@ -35,7 +37,19 @@ def why(job: UUID | str | HasId, *, using: str | None = None) -> Answer:
     """
     from django_backwave.store.reads.why import explain  # this module may load before the models
 
-    return explain(id_of(job), using=using or jobs_database())
+    using, given = using or jobs_database(), getattr(job, "id", job)
+    of_task = celery_jobs(str(given), using=using) if isinstance(given, UUID | str) else set()
+    return explain(max(of_task) if of_task else id_of(job), using=using)
+
+
+def celery_jobs(pasted: str, *, using: str) -> set[UUID]:
+    """Return the jobs of the Celery tasks whose ids are in a text. Other projects make no query."""
+    from django_backwave.store.tags import tagged
+
+    if not has_celery():
+        return set()
+    ids = {*map(str, ids_in(pasted)[0]), cleaned(pasted)[:TAG_VALUE_LENGTH]}
+    return {job for id in ids if id.isprintable() for job in tagged(celery.TAG, id, limit=20, using=using)}
 
 
 async def awhy(job: UUID | str | HasId, *, using: str | None = None) -> Answer:

@@ -9,9 +9,6 @@ SCHEMA = "backwave.celery/1"
 #: The key of the tag that holds the task's id.
 TAG = "celery"
 
-#: How a payload begins. It goes on with ``args`` and ``kwargs`` as Celery spells them, and the ``message``.
-PAYLOAD_START = '{"args":[],"kwargs":{"args":'
-
 
 def has_logged(report: Report) -> bool:
     """Whether Celery has reported this failure itself. A task's job is given up at once in just that case."""

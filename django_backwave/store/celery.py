@@ -62,7 +62,9 @@ def _mark(key: AttemptKey, name: str, using: str) -> None:
 
 def marked(job_ids: Sequence[UUID], name: str, *, using: str) -> dict[UUID, int]:
     """Return the attempt in a mark, for each of these jobs that has it."""
-    return dict(Mark.objects.using(using).filter(job_id__in=job_ids, name=name).values_list("job_id", "attempt"))
+    return dict(
+        Mark.objects.using(using).filter(job_id__in=job_ids, name=name).values_list("job_id", "attempt")
+    )
 
 
 def revoke(job_ids: Sequence[UUID], *, actor: str, using: str) -> None:
@@ -75,4 +77,6 @@ def revoke(job_ids: Sequence[UUID], *, actor: str, using: str) -> None:
             if started[job_id] == attempt:
                 _mark(AttemptKey(job_id, attempt), REVOKED, using)
                 del states[job_id]
-        actions.cancel([job_id for job_id in states if states[job_id] in UNFINISHED], actor=actor, using=using)
+        actions.cancel(
+            [job_id for job_id in states if states[job_id] in UNFINISHED], actor=actor, using=using
+        )

@@ -60,7 +60,11 @@ class InsideExecution(Execution):
 
         The worker would do it after the write, but it has only the exception's text.
         """
-        if self.error is None or not isinstance(report.outcome, Failed | TimedOut) or celery.has_logged(report):
+        if (
+            self.error is None
+            or not isinstance(report.outcome, Failed | TimedOut)
+            or celery.has_logged(report)
+        ):
             return False
         decision = decide(report.outcome, self.job, jitter=0.0, unroutable_grace=0.0)
         if decision.state not in GIVEN_UP or self.switch.reason in (StopReason.LEASE_LOST, StopReason.CANCEL):

@@ -1,0 +1,53 @@
+"""Checks of a Celery project: all that would behave differently with ``backwave://``."""
+
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from importlib.util import find_spec
+from typing import Any
+
+from django.conf import settings
+from django.core.checks import CheckMessage, Error, register
+from django.urls import get_resolver
+
+from django_backwave import conf
+from django_backwave.client import discovery
+
+
+@register()
+def check_celery(**_: Any) -> list[CheckMessage]:
+    """Report a set-up that can't work (E011 to E014), and the differences from Celery (W022 to W031)."""
+    if not conf.has_celery():
+        return list(_half_set_up())
+    if getattr(settings, "ROOT_URLCONF", None):
+        with suppress(Exception):  # Django reports it
+            get_resolver().url_patterns  # noqa: B018 - views may define tasks and receivers
+    try:
+        discovery.discover()
+    except Exception:  # other checks report it
+        return []
+    from django_backwave.checks import celery_app  # which imports Celery
+
+    return list(celery_app.findings())
+
+
+def _half_set_up() -> Iterator[CheckMessage]:
+    is_named = conf.is_set("CELERY_APP") and conf.value("CELERY_APP")
+    urls = [getattr(settings, name, None) for name in ("CELERY_BROKER_URL", "BROKER_URL")]
+    if is_named and find_spec("celery") is None:
+        yield _error(
+            'BACKWAVE["CELERY_APP"] is set, but Celery is not installed.', "Install the extra [celery]."
+        )
+    elif _has_ours([*urls, os.environ.get("CELERY_BROKER_URL")]):
+        hint = 'Set it to what follows "celery -A".'
+        yield _error('Celery\'s broker is backwave://, but BACKWAVE["CELERY_APP"] is not set.', hint)
+    elif conf.is_set("CELERY_BEAT") and conf.value("CELERY_BEAT"):
+        yield _error('BACKWAVE["CELERY_BEAT"] does nothing without "CELERY_APP".', "Set both, or neither.")
+
+
+def _has_ours(urls: Iterable[object]) -> bool:
+    return any(str(url).startswith("backwave:") for url in urls)
+
+
+def _error(text: str, hint: str) -> Error:
+    return Error(text, hint=hint, id="django_backwave.E011")

@@ -1,0 +1,222 @@
+"""What in a Celery app would fail or behave differently with ``backwave://``. This module imports Celery."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from importlib import import_module
+from typing import Any
+
+from celery import signals
+from celery.app.defaults import DEFAULTS
+from celery.worker.control import Panel
+from django.apps import apps
+from django.core.checks import CheckMessage, Error, Warning
+from django.db import connections
+
+from django_backwave import conf
+from django_backwave.contrib.celery import definitions, private, project
+
+#: The signals that only Celery's own worker sends.
+_UNSENT = (
+    *("celeryd_init", "celeryd_after_setup", "worker_init", "worker_before_create_process", "worker_ready"),
+    *("worker_shutting_down", "worker_shutdown", "heartbeat_sent", "task_rejected", "task_unknown"),
+    *(
+        "eventlet_pool_started",
+        "eventlet_pool_preshutdown",
+        "eventlet_pool_postshutdown",
+        "eventlet_pool_apply",
+    ),
+)
+
+#: Settings that have no effect, each with what takes its place.
+_IDLE = {
+    "worker_send_task_events": "the admin and the metrics",
+    "task_send_sent_event": "the admin and the metrics",
+    "worker_direct": "a queue for each worker",
+    "worker_consumer": "an AROUND hook",
+    "worker_autoscaler": "--autoscale",
+    "task_publish_retry": "always 3 more tries",
+}
+
+
+def findings() -> Iterator[CheckMessage]:
+    """Yield the errors and the warnings."""
+    app = project.app()
+    yield from _broker(app)
+    yield from _unsupported(app)
+    if conf.value("CELERY_BEAT"):
+        yield from _beat(app)
+    for number, names, text, hint in _differences(app):
+        if found := sorted(set(names)):
+            yield Warning(f"{text}: {', '.join(found)}.", hint=hint, id=f"django_backwave.W{number:03}")
+
+
+def _broker(app: Any) -> Iterator[CheckMessage]:
+    urls = app.conf.broker_write_url or "amqp://"
+    schemes = {url.partition(":")[0] for url in (urls.split(";") if isinstance(urls, str) else urls)}
+    # Tests often run tasks eagerly, or send them nowhere.
+    if schemes not in ({"backwave"}, {"memory"}) and not app.conf.task_always_eager:
+        yield Error(
+            f"Celery sends its tasks to {', '.join(sorted(schemes))}://, so backwave_worker gets none.",
+            hint="Set the broker's URL to \"backwave://\"; the environment's CELERY_BROKER_URL and "
+            "CELERY_BROKER_WRITE_URL beat the settings. To go back to that broker, silence this check.",
+            id="django_backwave.E012",
+        )
+
+
+def _unsupported(app: Any) -> Iterator[CheckMessage]:
+    found = [
+        (f"the broadcast queue {name!r}", "A job runs on one worker: send a task to a queue for each.")
+        for name, queue in app.amqp.queues.items()
+        if queue.exchange and queue.exchange.type == "fanout"
+    ]
+    if str(app.conf.result_backend).startswith(("rpc", "amqp")):
+        found.append(("the result backend rpc://", 'Use "django-db" of django-celery-results, or Redis.'))
+    if app.conf.task_protocol != 2:
+        found.append((f"task_protocol {app.conf.task_protocol}", "Leave that setting out."))
+    for what, hint in found:
+        yield Error(f"backwave:// doesn't have {what}.", hint=hint, id="django_backwave.E013")
+
+
+def _beat(app: Any) -> Iterator[CheckMessage]:
+    refused = import_module("django_backwave.contrib.celery.beat").refused
+    found = [f"Workers can't run the beat entry {name!r}. {why}" for name, why in refused.items()]
+    if apps.is_installed("django_celery_beat"):
+        found.append("Workers don't run the entries of django_celery_beat.")
+    elif app.conf.beat_scheduler != DEFAULTS["beat_scheduler"]:
+        found.append(f"Workers don't run the beat_scheduler {app.conf.beat_scheduler!r}.")
+    for text in found:
+        yield Error(text, hint='Unset "CELERY_BEAT", and keep celery beat.', id="django_backwave.E014")
+
+
+def _differences(app: Any) -> Iterator[tuple[int, Iterable[str], str, str]]:
+    """Yield each check's number, the names that it is about, its text and its hint."""
+
+    def tasks(has: Callable[[Any], object]) -> list[str]:
+        return [name for name, task in app.tasks.items() if not name.startswith("celery.") and has(task)]
+
+    database = connections[conf.jobs_database()]
+    yield (
+        22,
+        [database.alias] * database.settings_dict["ATOMIC_REQUESTS"],
+        "A view that raises rolls back the tasks that it has sent, because of ATOMIC_REQUESTS on",
+        'Give the tasks that must be sent anyway, such as alarms, backwave={"detached": True}.',
+    )
+    yield (
+        23,
+        [
+            each
+            for each in map(str, app.conf.accept_content)
+            if "pickle" in each or "x-python-serialize" in each
+        ],
+        "Whoever can write to the jobs' table can run code in your workers, because accept_content has",
+        "Use JSON if you can. Otherwise guard that table as you guarded the broker, and silence this.",
+    )
+    yield (
+        24,
+        _extensions(app, tasks),
+        "Only celery worker calls these, so they don't run",
+        "Move their work to worker_process_init or AppConfig.ready(); for probes use --heartbeat-file.",
+    )
+    yield (
+        25,
+        tasks(lambda task: task.rate_limit) if not app.conf.worker_disable_rate_limits else [],
+        "rate_limit counts over all workers, and no longer for each, in",
+        "Multiply it by the number of your Celery workers to keep the pace. Then silence this.",
+    )
+    yield (
+        26,
+        tasks(lambda task: task.acks_late and not task.reject_on_worker_lost),
+        "With acks_late a task runs again even if only its own process died, up to 9 starts",
+        "Nothing is to do if these tasks are safe to repeat: silence this.",
+    )
+    routes = _routes(app)
+    prioritized = tasks(lambda task: task.priority) + [
+        name for name in routes if routes[name].get("priority")
+    ]
+    yield (
+        27,
+        [] if conf.is_set("CELERY_LOW_FIRST") else prioritized,
+        "A higher priority goes first, as on RabbitMQ and unlike on Redis, for",
+        'Set BACKWAVE["CELERY_LOW_FIRST"] to True if your broker was Redis, and to False if not.',
+    )
+    routed = [getattr(task, "queue", None) for task in app.tasks.values()]
+    routed += [route.get("queue") for route in routes.values()]
+    declared = {app.conf.task_default_queue} | {
+        getattr(each, "name", each) for each in app.conf.task_queues or ()
+    }
+    yield (
+        28,
+        {str(getattr(each, "name", each)) for each in routed if each} - declared,
+        "A worker without -Q serves every queue, and so also these, which celery worker left alone",
+        "Give each worker -Q or -X. Then silence this.",
+    )
+    pool = app.conf.worker_pool
+    yield (
+        29,
+        _of_the_pool(str(pool), tasks(lambda task: task.time_limit or app.conf.task_time_limit)),
+        f"The worker_pool {pool!r} differs",
+        "With prefork, Celery's default, tasks run in processes that can be killed.",
+    )
+    yield (30, _idle_settings(app), "These have no effect with backwave://", "Remove them, or silence this.")
+    yield (
+        31,
+        tasks(lambda task: definitions.of(task.name).detached) if database.vendor == "sqlite" else [],
+        "On SQLite a detached task joins the caller's transaction all the same",
+        "Use PostgreSQL, MariaDB or MySQL in production, and silence this in development.",
+    )
+
+
+def _extensions(app: Any, tasks: Callable[[Callable[[Any], object]], list[str]]) -> Iterator[str]:
+    beat = ("beat_init", "beat_embedded_init") if conf.value("CELERY_BEAT") else ()
+    for signal in (*_UNSENT, *beat):
+        for receiver in private.receivers_of(getattr(signals, signal, signals.worker_init)):
+            if hasattr(signals, signal) and _is_foreign(receiver):
+                yield f"{_name(receiver)} (receives {signal})"
+    for kind in ("worker", "consumer"):
+        yield from (f"{_name(step)} (a boot step)" for step in app.steps[kind])
+    yield from (f"{_name(each)} (a remote command)" for each in Panel.data.values() if _is_foreign(each))
+    yield from (f"the Strategy of {name}" for name in tasks(lambda task: task.Strategy != app.Task.Strategy))
+
+
+def _is_foreign(function: Any) -> bool:
+    return not _name(function).startswith(("celery.", "django_backwave."))
+
+
+def _name(thing: Any) -> str:
+    return f"{thing.__module__}.{thing.__qualname__}" if hasattr(thing, "__qualname__") else str(thing)
+
+
+def _routes(app: Any) -> dict[str, Mapping[str, Any]]:
+    """Return the routes that are written out. A router function can't be asked without a call."""
+    given = app.conf.task_routes
+    tables = [
+        each for each in (given if isinstance(given, list | tuple) else [given]) if isinstance(each, Mapping)
+    ]
+    return {
+        str(name): route if isinstance(route, Mapping) else {"queue": route}
+        for table in tables
+        for name, route in table.items()
+    }
+
+
+def _of_the_pool(pool: str, limited: list[str]) -> Iterator[str]:
+    if pool in ("gevent", "eventlet"):
+        yield "tasks run in at most 50 threads, and nothing is monkey-patched"
+    elif pool not in ("prefork", "processes", "solo", "threads"):
+        yield "it is not used, and tasks run in processes"
+    if pool in project.THREAD_POOLS:
+        yield from (f"{name} fails at its time_limit, but its thread goes on" for name in limited)
+    elif pool == "solo":
+        yield from (f"the time_limit of {name} now applies" for name in limited)
+
+
+def _idle_settings(app: Any) -> Iterator[str]:
+    for name, instead in _IDLE.items():
+        if app.conf.get(name) != DEFAULTS[name]:
+            yield f"{name} (there is {instead})"
+    if (app.conf.task_publish_retry_policy or {}).get("max_retries", 3) != 3:
+        yield "max_retries of task_publish_retry_policy (there is always 3 more tries)"
+    if (app.conf.broker_transport_options or {}).get("queue_order_strategy") in ("priority", "sorted"):
+        yield "queue_order_strategy (there is --strict)"
+    for name, queue in app.amqp.queues.items():
+        for argument in (queue.queue_arguments or {}).keys() - {"x-max-priority", "x-queue-type"}:
+            yield f"{argument} of the queue {name!r}"

@@ -1,0 +1,79 @@
+"""Declares a schedule for each entry of ``beat_schedule``. Its job sends the task as ``celery beat`` does."""
+
+from datetime import timedelta
+from typing import Any
+
+from celery import schedules, signals
+from celery.beat import Scheduler
+
+from django_backwave.client.builtin import builtin
+from django_backwave.client.context import JobContext
+from django_backwave.client.declarations import schedule
+from django_backwave.contrib.celery import project
+from django_backwave.core.bounds import HIGHEST, SCHEDULE_NAME_LENGTH
+from django_backwave.exceptions import InvalidJob, InvalidSchedule
+
+#: The entries that can't be schedules, each with the reason. The system checks report them.
+refused: dict[str, str] = {}
+
+
+def _scheduler() -> Any:
+    """Return a scheduler with the app's entries, and with Celery's own for expired results."""
+    return Scheduler(project.app(), schedule={})
+
+
+@builtin("backwave.celery_beat", "celery", atomic=True, priority=HIGHEST)
+def send(context: JobContext, name: str) -> None:
+    """Send the task of an entry. Each occurrence gets one, because this job is atomic."""
+    scheduler = _scheduler()
+    scheduler.apply_async(scheduler.schedule[name], advance=False)
+
+
+def _when(given: Any) -> str | timedelta:
+    if type(given) is schedules.schedule:
+        every: timedelta = given.run_every
+        return every
+    if type(given) is not schedules.crontab or given.nowfun:
+        raise InvalidSchedule(f"It is {given!r}, and workers know only intervals and plain crontabs.")
+    fields = given.minute, given.hour, given.day_of_month, given.month_of_year, given.day_of_week
+    texts = [
+        "*" if len(values) == whole else ",".join(map(str, sorted(values)))
+        for values, whole in zip(fields, (60, 24, 31, 12, 7), strict=True)
+    ]
+    if "*" not in (texts[2], texts[4]):
+        raise InvalidSchedule(
+            "It needs both a day of the month and a weekday, and for cron either one is enough."
+        )
+    return " ".join(texts)
+
+
+def _queue(entry: Any) -> str:
+    """Return the queue of an entry's task, because some worker must serve that one."""
+    app = project.app()
+    if (task := app.tasks.get(entry.task)) is not None:
+        options = {"queue": getattr(task, "queue", None)} | entry.options
+        route = app.amqp.router.route(options, entry.task, entry.args, entry.kwargs, task)
+        if queue := route.get("queue"):
+            return str(queue.name)
+    return str(app.conf.task_default_queue)
+
+
+def _declare() -> None:
+    for name, entry in _scheduler().schedule.items():
+        try:
+            when = _when(entry.schedule)
+            zone = str(project.app().timezone) if isinstance(when, str) else None
+            job = send.with_checked(queue_name=_queue(entry))
+            schedule(job, when, tz=zone, args=[name], name=str(name)[:SCHEDULE_NAME_LENGTH].strip())
+        except InvalidJob as error:
+            refused[name] = str(error)
+
+
+def _refuse_beat(**_: Any) -> None:
+    raise SystemExit(
+        'Workers run beat_schedule, so celery beat would send each task twice. Unset "CELERY_BEAT".'
+    )
+
+
+_declare()
+signals.beat_init.connect(_refuse_beat)

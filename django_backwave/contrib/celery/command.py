@@ -1,0 +1,166 @@
+"""What ``backwave_worker`` does for a Celery project: Celery's flags, defaults and process signals."""
+
+import argparse
+import math
+import os
+from typing import Any
+
+from celery import signals
+from celery.utils.nodenames import node_format
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import CommandError, CommandParser
+
+from django_backwave import conf
+from django_backwave.contrib.celery import definitions, private, project
+from django_backwave.logs import get_logger
+from django_backwave.signals import runner_started, runner_stopping
+from django_backwave.worker.runners.pool import Lifetime
+
+logger = get_logger("celery")
+
+#: The most threads for a pool of greenlets, because each may have a connection.
+MOST_THREADS = 50
+
+#: Celery waits for its tasks at a shutdown, however long they take.
+SHUTDOWN_TIMEOUT = 10.0**7
+
+_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
+
+#: Flags that tune what we don't have, and whether each takes a value.
+_IDLE = {
+    **dict.fromkeys(
+        ["-O --optimization", "--prefetch-multiplier", "--heartbeat-interval", "-S --statedb"], True
+    ),
+    **dict.fromkeys(["-s --schedule --schedule-filename", "--pool-start-method"], True),
+    **dict.fromkeys(["--without-gossip", "--without-mingle", "--without-heartbeat"], False),
+    **dict.fromkeys(["--disable-prefetch", "-E --task-events --events"], False),
+}
+
+_SERVICE = "Let systemd or your container do that."
+
+#: Flags that are refused, each with what to do instead.
+_REFUSED = {
+    "-A --app": 'BACKWAVE["CELERY_APP"] names the app.',
+    "--scheduler": "Run celery beat as a process of its own.",
+    "--purge --discard": "Run celery purge before the worker.",
+    **dict.fromkeys(["-D --detach", "--pidfile", "--uid", "--gid", "--umask", "--executable"], _SERVICE),
+}
+
+
+def _positive(text: str) -> float:
+    try:
+        if 0 < (number := float(text)) < math.inf:
+            return number
+    except ValueError:
+        pass
+    raise argparse.ArgumentTypeError(f"must be a number above 0, got {text!r}.")
+
+
+def add_arguments(parser: CommandParser, *, slots: Any) -> None:
+    """Add the flags of ``celery worker``. ``slots`` parses a number of slots."""
+    add = parser.add_argument_group("Celery's flags").add_argument
+    add("-Q", "--queues", action="append", dest="queues", metavar="NAMES", help="As --queue.")
+    add(
+        "-X",
+        "--exclude-queues",
+        action="append",
+        dest="excluded",
+        metavar="NAMES",
+        help="As --exclude-queue.",
+    )
+    add("-c", dest="concurrency", type=slots, metavar="N", help="As --concurrency.")
+    add(
+        "--autoscale",
+        type=lambda text: slots(text.partition(",")[0].strip()),
+        metavar="MAX,MIN",
+        help="As -c MAX.",
+    )
+    add("-P", "--pool", dest="worker_pool", choices=("prefork", "processes", "solo", *project.THREAD_POOLS))
+    for flag, setting, unit in (
+        ("--time-limit", "task_time_limit", "S"),
+        ("--soft-time-limit", "task_soft_time_limit", "S"),
+        ("--max-tasks-per-child", "worker_max_tasks_per_child", "N"),
+        ("--max-memory-per-child", "worker_max_memory_per_child", "KIB"),
+    ):
+        add(flag, dest=setting, type=_positive, metavar=unit, help=f"Overrides {setting}.")
+    add("-l", "--loglevel", type=str.upper, choices=_LEVELS, default="WARNING")
+    add("-f", "--logfile", metavar="PATH")
+    add("-n", "--hostname", metavar="NAME", help="What tasks see as request.hostname.")
+    add("-I", "--include", default="", metavar="MODULES", help="Further modules with tasks.")
+    add("-B", "--beat", action="store_true", help='Needs BACKWAVE["CELERY_BEAT"].')
+    for names in (*_IDLE, *_REFUSED):
+        value: dict[str, Any] = (
+            {"nargs": "?", "const": True} if _IDLE.get(names, True) else {"action": "store_true"}
+        )
+        add(*names.split(), dest=names, help=argparse.SUPPRESS, **value)
+
+
+def configure(options: dict[str, Any]) -> None:
+    """Apply the flags, and fill in Celery's defaults. Call it before discovery. Raises CommandError."""
+    for names, remedy in _REFUSED.items():
+        if options[names]:
+            raise CommandError(f"backwave_worker has no {' or '.join(names.split())}. {remedy}")
+    if options["beat"] and not conf.value("CELERY_BEAT"):
+        raise CommandError(
+            'For -B, set BACKWAVE["CELERY_BEAT"] = True. Any number of workers may then run it.'
+        )
+    given = {name: each for name, each in options.items() if each and name.startswith(("task_", "worker_"))}
+    modules = [each.strip() for each in options["include"].split(",") if each.strip()]
+    project.flags = given | {"hostname": options["hostname"], "modules": modules}
+    definitions.forget()
+    try:
+        options["concurrency"] = options["autoscale"] or options["concurrency"] or _concurrency()
+    except ImproperlyConfigured as error:
+        raise CommandError(str(error)) from error
+    if project.setting("worker_pool") == "solo":
+        options["concurrency"] = 1
+    elif project.setting("worker_pool") in ("gevent", "eventlet"):
+        options["concurrency"] = min(options["concurrency"], MOST_THREADS)
+    if options["shutdown_timeout"] is None:
+        options["shutdown_timeout"] = SHUTDOWN_TIMEOUT
+    runner_started.connect(_runner_started)
+    runner_stopping.connect(_runner_stopping)
+
+
+def _concurrency() -> int:
+    given = str(project.setting("worker_concurrency") or "auto")
+    if given in ("auto", "0"):
+        return os.cpu_count() or 1
+    if not given.isdecimal():
+        raise CommandError(f"worker_concurrency must be a whole number, got {given!r}.")
+    return int(given)
+
+
+def set_up_logging(options: dict[str, Any]) -> None:
+    """Do that as Celery's worker does. Call it after discovery, which may connect ``setup_logging``."""
+    logfile = options["logfile"] and node_format(options["logfile"], project.hostname())
+    project.app().log.setup(options["loglevel"], logfile, hostname=project.hostname())
+
+
+def log_idle_flags(options: dict[str, Any]) -> None:
+    """Say which of the given flags do nothing."""
+    for names in filter(options.get, _IDLE):
+        logger.warning(
+            "action=flag_ignored flag=%s: backwave_worker has nothing of that kind", names.split()[-1]
+        )
+
+
+def lifetime(ours: Lifetime, *, autoscale: bool) -> Lifetime:
+    """Return when a runner ends. Celery's children stay, with whatever they have loaded at their start."""
+    jobs, size = (
+        float(project.setting(f"worker_max_{each}_per_child") or math.inf) for each in ("tasks", "memory")
+    )
+    return Lifetime(jobs, min(ours.size, size * 1024), None if autoscale else math.inf)
+
+
+def _runner_started(**_: Any) -> None:
+    app = project.app()
+    app.set_current()
+    app.set_default()
+    private.forbid_waiting_for_results()
+    app.loader.init_worker_process()
+    signals.worker_process_init.send(sender=None)
+
+
+def _runner_stopping(**_: Any) -> None:
+    signals.worker_process_shutdown.send(sender=None, pid=os.getpid(), exitcode=0)

@@ -1,0 +1,123 @@
+"""Chooses the connection on which a task is written, so that ``delay()`` works wherever it did."""
+
+import asyncio
+import os
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any
+
+from django.db import Error, connections
+from kombu.exceptions import OperationalError
+
+from django_backwave.client import receipts
+from django_backwave.client.results import JobResult
+from django_backwave.exceptions import EnqueueOutcomeUnknown, ForeignTransaction
+from django_backwave.store.database.errors import is_outage
+from django_backwave.store.database.transactions import is_pending
+
+#: Seconds before each further try of a write outside a transaction.
+PAUSES = (0.0, 0.2, 0.4)
+
+#: Seconds after which an idle sender closes its connections. A test run must be able to drop its database.
+IDLE_FOR = 2.0
+
+#: The status of a transaction in which PostgreSQL has seen an error.
+_IN_ERROR = 3
+
+type Write = Callable[[], JobResult | None]
+
+
+class _Sender(threading.Thread):
+    """A thread with connections of its own, for callers that can't use theirs."""
+
+    def __init__(self) -> None:
+        super().__init__(name="backwave-sender", daemon=True)
+        self.calls: SimpleQueue[tuple[Future[Any], Callable[[], Any]]] = SimpleQueue()
+        self._opened: list[Any] = []  # or a fork would collect them, and so close its parent's
+
+    def run(self) -> None:
+        while True:
+            try:
+                future, function = self.calls.get(timeout=IDLE_FOR)
+            except Empty:
+                connections.close_all()
+                future, function = self.calls.get()
+            try:
+                future.set_result(function())
+            except BaseException as error:
+                future.set_exception(error)
+            self._opened = connections.all(initialized_only=True)
+            for each in self._opened:
+                each.queries_log.clear()
+                if each.errors_occurred or each.settings_dict["OPTIONS"].get("pool"):
+                    each.close()
+
+
+#: By process id, because a fork has no threads.
+_senders: dict[int, _Sender] = {}
+
+
+def by_sender[Result](function: Callable[[], Result]) -> Result:
+    """Call a function in this process's sender thread, and wait for it."""
+    if (sender := _senders.get(os.getpid())) is None:
+        new = _Sender()
+        if (sender := _senders.setdefault(os.getpid(), new)) is new:
+            new.start()
+    if threading.current_thread() is sender:
+        return function()
+    future: Future[Result] = Future()
+    sender.calls.put((future, function))
+    return future.result()
+
+
+def outside_the_loop[Result](function: Callable[[], Result]) -> Result:
+    """Call a function that asks the database, also from a coroutine."""
+    return function() if asyncio._get_running_loop() is None else by_sender(function)
+
+
+def write(insert: Write, *, using: str, detached: bool = False) -> JobResult | None:
+    """Write a job in the caller's transaction if that is sound, and otherwise at once."""
+    at_once = partial(_repeating, insert, using)
+    if asyncio._get_running_loop() is not None:
+        return by_sender(at_once)
+    connection = connections[using]
+    pending = is_pending(connection)
+    # A server that forks later would hand a connection that is opened here to all its children.
+    unfit = (detached or _is_broken(connection)) if pending else connection.connection is None
+    if unfit and connection.vendor != "sqlite":  # there a second connection would wait for the caller's lock
+        return by_sender(at_once)
+    return _at_home(insert, using) if pending else at_once()
+
+
+def _is_broken(connection: Any) -> bool:
+    status = getattr(getattr(connection.connection, "info", None), "transaction_status", None)
+    return bool(connection.needs_rollback or connection.closed_in_transaction or status == _IN_ERROR)
+
+
+def _at_home(insert: Write, using: str) -> JobResult | None:
+    try:
+        return insert()
+    except ForeignTransaction:  # Celery never promised to join a transaction on another database
+        with receipts.atomic(using):
+            return insert()
+
+
+def _repeating(insert: Write, using: str) -> JobResult | None:
+    """Try again after an outage, as Celery does with a broker. kombu repeats none of Django's errors."""
+    pauses = iter(PAUSES)
+    while True:
+        try:
+            return _at_home(insert, using)
+        except (EnqueueOutcomeUnknown, Error) as error:
+            if isinstance(error, EnqueueOutcomeUnknown):
+                insert = error.prepared[0].enqueue  # one job, whether or not it was written
+            elif not is_outage(error):
+                raise
+            connections[using].close()
+            if (pause := next(pauses, None)) is None:
+                raise OperationalError(str(error)) from error
+            time.sleep(pause)

@@ -1,0 +1,110 @@
+"""A task's message, as a job stores it and as Celery's worker would receive it."""
+
+from base64 import b64decode, b64encode
+from datetime import UTC, datetime
+from typing import Any, NamedTuple, Self
+
+import kombu
+from celery.utils.imports import symbol_by_name
+from celery.utils.time import maybe_iso8601, maybe_make_aware
+from kombu.serialization import prepare_accept_content
+from kombu.utils import json
+
+from django_backwave.contrib.celery import project
+from django_backwave.core.bounds import TAG_VALUE_LENGTH
+from django_backwave.models import Job
+from django_backwave.worker.running.execution import storable
+
+#: How the headers begin that differ in each retry, and say nothing of what is to be done.
+_VOLATILE = (
+    *("retries", "eta", "argsrepr", "kwargsrepr", "origin", "parent_id", "root_id", "headers"),
+    *("baggage", "trace", "sentry-", "x-datadog-"),
+)
+
+
+class Message(NamedTuple):
+    """A message of Celery's protocol 2. The body is as Celery has serialized it."""
+
+    queue: str
+    body: str | bytes
+    content_type: str
+    content_encoding: str
+    headers: dict[str, Any]
+    properties: dict[str, Any]
+
+    def dumps(self) -> str:
+        """Return all but the queue as one JSON text, in which NUL and NaN do no harm."""
+        body = (
+            {"body": self.body} if isinstance(self.body, str) else {"base64": b64encode(self.body).decode()}
+        )
+        kind = [self.content_type, self.content_encoding]
+        return str(json.dumps({"headers": self.headers, "properties": self.properties, "type": kind, **body}))
+
+    @classmethod
+    def loads(cls, text: str, *, name: str, queue: str) -> Self:
+        """Return a job's message. The job's name decides what runs, and its queue where a retry goes."""
+        stored = json.loads(text)
+        body = b64decode(stored["base64"]) if "base64" in stored else stored["body"]
+        kind, encoding = stored["type"]
+        return cls(queue, body, kind, encoding, stored["headers"] | {"task": name}, stored["properties"])
+
+    @classmethod
+    def of_row(cls, job: Job) -> Self:
+        """Return the message in a job's row."""
+        return cls.loads(job.payload["kwargs"]["message"], name=job.name, queue=job.queue)
+
+    @property
+    def id(self) -> str:
+        """The task's id."""
+        return str(self.headers["id"])
+
+    @property
+    def name(self) -> str:
+        """The task's name."""
+        return str(self.headers["task"])
+
+    def instant(self, header: str) -> datetime | None:
+        """Return ``eta`` or ``expires`` in UTC."""
+        if not (given := self.headers.get(header)):
+            return None
+        aware: datetime = maybe_make_aware(maybe_iso8601(given), project.app().timezone)
+        return aware.astimezone(UTC)
+
+    def repeats(self, other: Self) -> bool:
+        """Whether this retry asks for the very same work as another message."""
+        return self._essence() == other._essence()
+
+    def _essence(self) -> tuple[Any, ...]:
+        headers = {key: each for key, each in self.headers.items() if each and not key.startswith(_VOLATILE)}
+        return (
+            self.queue,
+            self.body,
+            self.properties.get("priority") or 0,
+            json.dumps(headers, sort_keys=True),
+        )
+
+    def received(self, accept: Any, *, redelivered: bool = False) -> Any:
+        """Return it as kombu hands it to a consumer that decodes the content types in ``accept``."""
+        return kombu.Message(
+            self.body,
+            content_type=self.content_type,
+            content_encoding=self.content_encoding,
+            headers=self.headers,
+            properties=self.properties,
+            delivery_info={"exchange": "", "routing_key": self.queue, "redelivered": redelivered},
+            accept=prepare_accept_content(accept),
+        )
+
+    def request(self, *, redelivered: bool = False, **callbacks: Any) -> Any:
+        """Return the task's ``Request``. Raises if ``accept_content`` refuses the body."""
+        app = project.app()
+        task, received = app.tasks[self.name], self.received(app.conf.accept_content, redelivered=redelivered)
+        kind = symbol_by_name(task.Request)
+        request = kind(received, app=app, task=task, hostname=project.hostname(), **callbacks)
+        request.request_dict.update(received.payload[2] or {}, is_eager=False)
+        return request
+
+
+def tag_of(task_id: object) -> str:
+    """Return a task's id as the value of its job's tag."""
+    return storable(str(task_id))[:TAG_VALUE_LENGTH]

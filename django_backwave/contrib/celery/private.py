@@ -1,0 +1,54 @@
+"""All use of Celery's private names."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+from weakref import ReferenceType
+
+from celery import _state
+
+
+@contextmanager
+def same_current_app() -> Iterator[None]:
+    """Keep the current app. A new ``Celery()`` takes its place, even in the middle of a group."""
+    before = _state._tls.current_app
+    try:
+        yield
+    finally:
+        if before is not None:
+            _state._set_current_app(before)
+
+
+@contextmanager
+def without_django_setup(app: Any) -> Iterator[None]:
+    """Keep Celery from setting Django up again, and from running the checks, when it imports tasks."""
+    fixups = [each.worker_fixup for each in app._fixups if hasattr(each, "worker_fixup")]
+    for fixup in fixups:
+        fixup.validate_models = lambda: None
+    try:
+        yield
+    finally:
+        for fixup in fixups:
+            vars(fixup).pop("validate_models", None)
+
+
+def forbid_waiting_for_results() -> None:
+    """Make ``result.get()`` raise in this process, as in a child of Celery's pool."""
+    _state._set_task_join_will_block(True)
+
+
+def context_of(request: Any) -> Any:
+    """Return a request as result backends take it."""
+    return request._context
+
+
+def announce_revoked(request: Any, reason: str) -> None:
+    """Store REVOKED and send ``task_revoked``. ``reason`` is "revoked", "expired" or "terminated"."""
+    terminated = reason == "terminated"
+    request._announce_revoked(reason, terminated, 9 if terminated else None, reason == "expired")
+
+
+def receivers_of(signal: Any) -> list[Any]:
+    """Return the receivers of one of Celery's signals, whatever their senders."""
+    found = (each() if isinstance(each, ReferenceType) else each for _, each in signal.receivers)
+    return [each for each in found if each is not None]

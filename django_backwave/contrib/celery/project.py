@@ -1,0 +1,61 @@
+"""The project's Celery app, and its settings as a worker's flags have changed them."""
+
+import socket
+from functools import cache
+from typing import Any
+
+from celery import Celery
+from celery.app.utils import find_app
+from celery.backends.base import DisabledBackend
+from celery.utils.nodenames import node_format, nodesplit
+from django.core.exceptions import ImproperlyConfigured
+
+from django_backwave import conf
+from django_backwave.contrib.celery import private
+
+#: The pools whose tasks share a process.
+THREAD_POOLS = ("threads", "gevent", "eventlet")
+
+#: By Celery's names of settings. They can't go into ``app.conf``, where Django's settings would beat them.
+flags: dict[str, Any] = {}
+
+
+def app() -> Any:
+    """Return the app that ``CELERY_APP`` names. Raises ImproperlyConfigured."""
+    return _imported(conf.value("CELERY_APP"))
+
+
+@cache
+def _imported(path: object) -> Any:
+    rule = 'BACKWAVE["CELERY_APP"] must be what follows "celery -A", such as "proj"'
+    if not isinstance(path, str) or not path:
+        raise ImproperlyConfigured(f"{rule}, got {path!r}.")
+    try:
+        with private.same_current_app():
+            found = find_app(path)
+    except (AttributeError, ImportError, ValueError) as error:
+        raise ImproperlyConfigured(f"{rule}, got {path!r}: {error}.") from error
+    if not isinstance(found, Celery):
+        raise ImproperlyConfigured(f"{rule}, got {path!r}, which is no Celery app.")
+    return found
+
+
+def setting(name: str) -> Any:
+    """Return one of Celery's settings, or the flag for it."""
+    return flags[name] if name in flags else app().conf.get(name)
+
+
+def uses_threads() -> bool:
+    """Whether tasks run in the worker's threads, and not in runners."""
+    return setting("worker_pool") in THREAD_POOLS
+
+
+def hostname() -> str:
+    """Return what tasks see as ``request.hostname``."""
+    name, host = nodesplit(flags.get("hostname") or "celery@%h")
+    return str(node_format(f"{name or 'celery'}@{host}", f"celery@{socket.gethostname()}"))
+
+
+def state_of(backend: Any, task_id: str) -> str | None:
+    """Return a task's state in a result backend, or None if the project has none."""
+    return None if isinstance(backend, DisabledBackend) else str(backend.get_state(task_id))

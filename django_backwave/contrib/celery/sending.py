@@ -1,0 +1,161 @@
+"""Makes a job of a task's message, and writes it now or with the end of the task that sent it."""
+
+from collections.abc import Callable
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, NamedTuple
+
+from celery import signals
+
+from django_backwave import conf
+from django_backwave.client import builtin, discovery, hooks, keys, lanes, limits, payload
+from django_backwave.client.lookup import first_of_ours
+from django_backwave.client.receipts import Enqueuing
+from django_backwave.client.results import JobResult
+from django_backwave.contrib.celery import connection, definitions, project
+from django_backwave.contrib.celery.messages import Message, tag_of
+from django_backwave.core import celery
+from django_backwave.core.bounds import HIGHEST, LOWEST
+from django_backwave.core.jsontext import encode_json
+from django_backwave.core.keys import Intent
+from django_backwave.core.work import NewJob
+from django_backwave.exceptions import InvalidJob
+from django_backwave.ids import new_id
+from django_backwave.logs import get_logger, warn_once
+from django_backwave.worker.running.execution import storable
+
+logger = get_logger("celery")
+
+#: The most bytes of a job's payload. MariaDB takes statements of 16 MB, with escapes.
+MOST_BYTES = 8 * 2**20
+
+
+class Outgoing(NamedTuple):
+    """A message, and its job."""
+
+    message: Message
+    job: NewJob
+    definition: definitions.Definition
+
+    def write(self, *, joins: bool = False) -> None:
+        """Write the job. ``joins``: in the open transaction, even for a detached task."""
+        using, detached = conf.jobs_database(), self.definition.detached and not joins
+        found = connection.write(partial(self._insert, using), using=using, detached=detached)
+        if found is None or found.created or self.message.headers.get("ignore_result"):
+            return
+        first = Message.loads(found.kwargs["message"], name="", queue="").id
+        if first != self.message.id:  # a duplicate's result must end, or its get() would wait for ever
+            backend, reason = project.app().tasks[self.job.name].backend, f"The task {first} has its key."
+            connection.outside_the_loop(partial(backend.mark_as_revoked, self.message.id, reason))
+
+    def _insert(self, using: str) -> JobResult | None:
+        with Enqueuing() as enqueuing:
+            if self.job.intent is None:
+                builtin.insert([self.job], enqueuing, using=using)
+                return None
+            builtin.announce([self.job], enqueuing, using=using)
+            return first_of_ours().enqueue_by_key(self.definition.job, [self.job], enqueuing, using)[0]
+
+
+#: Set while a task runs here. It returns whether it keeps a job, to write it with the task's end.
+holder: ContextVar[Callable[[Outgoing], bool] | None] = ContextVar("backwave_celery_holder", default=None)
+
+
+def send(message: Message) -> None:
+    """Send a task. Raises InvalidJob before any write."""
+    if message.name not in project.app().tasks:
+        discovery.discover_if_possible()  # send_task() needs no import, but the task may have options
+    definition = definitions.of(message.name)
+    outgoing = Outgoing(message, _job_of(message, definition), definition)
+    if (holds := holder.get()) is not None:
+        if holds(outgoing):
+            return
+    elif (task := project.app().current_worker_task) and continues(message, task.request):
+        # In a "celery worker" that drains the old broker.
+        vars(task.request).setdefault("backwave_held", []).append(outgoing)
+        return
+    outgoing.write()
+
+
+def continues(message: Message, request: Any) -> bool:
+    """Whether a message retries or replaces a running task.
+
+    That task then raises, which rolls back any transaction around the call. So the message is held back.
+    """
+    nesting = "replaced_task_nesting"
+    return bool(
+        message.id == request.id or (message.headers.get(nesting) or 0) > (getattr(request, nesting) or 0)
+    )
+
+
+def _write_held(task: Any, **_: Any) -> None:
+    for outgoing in vars(task.request).pop("backwave_held", ()):
+        outgoing.write()
+
+
+signals.task_postrun.connect(_write_held)
+
+
+def _job_of(message: Message, definition: definitions.Definition) -> NewJob:
+    headers, where = message.headers, f"the task {message.name}"
+    intent, tenant = _key_and_tenant(message, definition.call)
+    call = {each: storable(str(headers.get(f"{each}repr") or "")) for each in ("args", "kwargs")}
+    call |= {"message": _stored(message)} | ({"lane": tenant} if tenant else {})
+    text = encode_json({"args": [], "kwargs": call})
+    if (size := len(text.encode())) > MOST_BYTES:
+        raise InvalidJob(
+            f"The message of {where} has {size:,} bytes as it is stored, more than {MOST_BYTES:,}. Store the "
+            "data elsewhere and pass its key."
+        )
+    job = definition.job
+    run_after = message.instant("eta")
+    # A job that is not due yet goes to its lane later.
+    lane = lanes.fields_of(job.with_checked(run_after=run_after), (), call) if limits.of(job) else {}
+    return NewJob(
+        id=new_id(),
+        name=job.job_name,
+        queue=payload.check_new_queue(message.queue, where),
+        priority=_priority(message),
+        payload=text,
+        run_after=run_after,
+        max_attempts=job.max_attempts,
+        backoff=definitions.BACKOFF,
+        lease_seconds=None,
+        headers=hooks.headers_for(job),
+        tags=((celery.TAG, tag_of(message.id)),),
+        timeout_seconds=definitions.timeout_of((headers.get("timelimit") or [None])[0]),
+        intent=intent,
+        schema=celery.SCHEMA,
+        **lane,
+    )
+
+
+def _stored(message: Message) -> str:
+    try:
+        return message.dumps()
+    except (TypeError, ValueError) as error:
+        raise InvalidJob(
+            f"The headers and options of the task {message.name} must be JSON: {error}."
+        ) from None
+
+
+def _key_and_tenant(message: Message, call: definitions.CeleryJob | None) -> tuple[Intent | None, str]:
+    if call is None or not (call.key or any(each.each or call.turns for each in limits.of(call))):
+        return None, ""
+    args, kwargs, links = message.received([message.content_type]).payload  # this process has made the body
+    # A retry is no duplicate of its own task, and others wait for a task with next steps.
+    is_free = not (message.headers.get("retries") or any(map(links.get, ("chain", "chord", "callbacks"))))
+    lane = lanes.fields_of(call, args, kwargs).get("lane", "")
+    return keys.intent_of(call, args, kwargs) if is_free else None, lane.partition("/")[2]
+
+
+def _priority(message: Message) -> int:
+    priority = max(min(int(message.properties.get("priority") or 0), HIGHEST), LOWEST)
+    if priority and not conf.is_set("CELERY_LOW_FIRST"):
+        warn_once(
+            logger,
+            "action=priority_unclear name=%s: a higher priority goes first, as on RabbitMQ. Set "
+            'BACKWAVE["CELERY_LOW_FIRST"] to True if your broker was Redis, and to False if not',
+            message.name,
+        )
+    return -priority if conf.value("CELERY_LOW_FIRST") else priority

@@ -1,0 +1,113 @@
+"""The kombu transport ``backwave://``. kombu may import it before Django is set up."""
+
+from functools import partial
+from importlib import import_module
+from types import SimpleNamespace
+from typing import Any
+
+import django
+from django.apps import apps
+from kombu import serialization
+from kombu.transport import memory
+
+#: How the names of the exchanges and queues for remote commands end.
+_REMOTE = ".pidbox"
+
+
+def _ours(module: str) -> Any:
+    """Return a module that needs Django's models."""
+    return import_module(f"django_backwave.contrib.celery.{module}")
+
+
+def _control(function: str, argument: Any) -> Any:
+    return _ours("connection").outside_the_loop(partial(getattr(_ours("control"), function), argument))
+
+
+def _refusal(text: str) -> Exception:
+    error: Exception = _ours("control").NotSupported(text)
+    return error
+
+
+class Channel(memory.Channel):  # type: ignore[misc]
+    """Tasks become jobs. Only the replies to remote commands pass through memory."""
+
+    _has_bindings = False
+
+    def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **_: Any) -> None:
+        """Send a task or carry out a remote command. Events are dropped."""
+        headers, kind = message["headers"], (message["content-type"], message["content-encoding"])
+        if "task" in headers and "id" in headers:
+            properties = {key: each for key, each in message["properties"].items() if key != "delivery_info"}
+            for queue in self._queues_of(exchange, routing_key):
+                _ours("sending").send(
+                    _ours("messages").Message(queue, message["body"], *kind, headers, properties)
+                )
+        elif exchange.endswith(_REMOTE):
+            self._command(serialization.loads(message["body"], *kind, accept={kind[0]}))
+        elif exchange != _ours("project").setting("event_exchange"):
+            raise _refusal("backwave:// takes only Celery's tasks of protocol 2. Leave out task_protocol.")
+
+    def _queues_of(self, exchange: str, routing_key: str) -> list[str]:
+        if not exchange:
+            return [routing_key]
+        if not self._has_bindings:  # they live in this process, and Celery declares only the routed queue
+            for queue in list(_ours("project").app().amqp.queues.values()):
+                queue(self).declare()
+            self._has_bindings = True
+        if self.typeof(exchange).type == "fanout":
+            raise _refusal(
+                f"{exchange!r} is a broadcast, but a job runs on one worker. Use a queue for each."
+            )
+        if not (queues := self._lookup(exchange, routing_key)):
+            raise _refusal(f"No queue is bound to {exchange!r} by {routing_key!r}. Add one to task_queues.")
+        return sorted(queues)
+
+    def _command(self, command: dict[str, Any]) -> None:
+        for reply in _control("answer", command):
+            to = command["reply_to"]["exchange"], command["reply_to"]["routing_key"]
+            kind, encoding, body = serialization.dumps(
+                reply, _ours("project").app().control.mailbox.serializer
+            )
+            made = self.prepare_message(body, None, kind, encoding, {"ticket": command["ticket"]})
+            super().basic_publish(made, *to)
+
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
+        """Count jobs only for a passive declaration: Celery makes another kind before it sends."""
+        declared = super().queue_declare(queue, **options)
+        return declared._replace(message_count=_control("size", queue)) if passive else declared
+
+    def queue_purge(self, queue: str, **options: Any) -> Any:
+        """Cancel the tasks that wait."""
+        return super().queue_purge(queue, **options) if queue.endswith(_REMOTE) else _control("purge", queue)
+
+    def basic_consume(self, queue: str, *args: Any, **options: Any) -> Any:
+        """Refuse all but the reader of replies."""
+        if not (queue.endswith(_REMOTE) and ".reply." in queue):
+            raise _refusal(
+                "celery worker and Flower can't read backwave://. Start manage.py backwave_worker."
+            )
+        return super().basic_consume(queue, *args, **options)
+
+    def basic_get(self, queue: str, *args: Any, **options: Any) -> Any:
+        """Refuse to say that a queue is empty."""
+        raise _refusal("Only manage.py backwave_worker can take tasks from backwave://.")
+
+    @property
+    def client(self) -> SimpleNamespace:
+        """Projects read a queue's length from the Redis client of Celery's channel."""
+        return SimpleNamespace(llen=partial(_control, "size"))
+
+
+class Transport(memory.Transport):  # type: ignore[misc]
+    """Needs no connection of its own."""
+
+    Channel = Channel
+    driver_type = driver_name = "backwave"
+    polling_interval = 0.05
+    default_connection_params: dict[str, Any] = {}  # or kombu warns of a missing host
+
+    def establish_connection(self) -> Any:
+        """Set Django up, which ``celery inspect``, ``call`` and ``purge`` don't."""
+        if not (apps.ready or apps.loading):
+            django.setup()
+        return super().establish_connection()
