@@ -204,7 +204,7 @@ class WatchingExecution(Execution):
 
     def _outcome_of(self, death: _Death, stack: str) -> Outcome:
         if self.started_at is None and death.reason is None:
-            return Unroutable(storable(f"its runner {death.how} before the handler began"))
+            return Unroutable(storable(f"the handler had not begun when its runner {death.how}"))
         error = _with_stack(describe(ProcessDied(f"its runner {death.how}")), stack)
         if death.reason is StopReason.TIMEOUT:
             error = timed_out(self.job.timeout_seconds or 0.0, traceback=error.traceback).error

@@ -1,0 +1,101 @@
+"""Jobs that wait for a runner's start, and starts that fail. Stand-ins take the place of the processes."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from django_backwave import job
+from django_backwave.client.context import StopSwitch
+from django_backwave.core.outcome import NOTHING, Unroutable
+from django_backwave.worker import clock
+from django_backwave.worker.runners import messages, pool
+from django_backwave.worker.runners.pool import Lifetime, RunnerPool
+from django_backwave.worker.runners.runner import Launch
+from django_backwave.worker.runners.watching import WatchingExecution
+from tests.core.bench import claimed
+
+
+@job(process=True)
+def apart():
+    pass
+
+
+class Machine:
+    """Has the time, and decides what becomes of the runners that are started."""
+
+    def __init__(self):
+        self.now = 1000.0
+        self.start_takes = 2.0
+        self.start = "works"  # or "fails", or "hangs"
+        self.kills_at_job = False
+        self.started = []
+
+
+class StandIn:
+    """A runner without a process. Its handlers succeed at once."""
+
+    pid, size, fresh_size, jobs, safe = 1, 100, 0, 0, False
+
+    def __init__(self, machine):
+        machine.started.append(self)
+        self._machine, self._messages = machine, [messages.Ready()]
+        self._hangs = machine.start == "hangs"
+        self.has_ended = self.is_gone = machine.start == "fails"
+        self.page = self.channel = self
+
+    def receive(self, _timeout=None):
+        if self.is_gone or self._hangs or not self._messages:
+            return None
+        if isinstance(self._messages[0], messages.Ready):
+            self._machine.now += self._machine.start_takes
+        return self._messages.pop(0)
+
+    def send(self, _order):
+        self.is_gone = self._machine.kills_at_job
+        end = messages.Ended(outcome=NOTHING, settled=False, tags=(), error_tracked=False, spoiled=False)
+        self._messages += [messages.Began(self._machine.now), end]
+
+    def how_it_ended(self, **_):
+        return "died of signal SIGKILL, perhaps because the system ran out of memory"
+
+    def kill(self):
+        self.has_ended = self.is_gone = True
+
+    def stack(self):
+        return ""
+
+    def _nothing(self, *_):
+        return None
+
+    ask_to_end = kill
+    close = write_stop = read_progress = _nothing
+
+
+@pytest.fixture
+def machine(monkeypatch):
+    machine = Machine()
+    monkeypatch.setattr(clock, "monotonic", lambda: machine.now)
+    monkeypatch.setattr(pool, "Runner", lambda _launch: StandIn(machine))
+    return machine
+
+
+def new_pool(**lifetime):
+    return RunnerPool(Launch([], {}, None), Lifetime(**lifetime))
+
+
+def run(runners, **changes):
+    """Run an attempt that has just been claimed, and return its report."""
+    switch = StopSwitch(lease_ends=math.inf, clock=clock.monotonic)
+    arguments = claimed(name=apart.job_name, **changes), "worker", switch, clock.monotonic()
+    return WatchingExecution(apart, runners, *arguments, using="default", completed=print).run()
+
+
+def test_a_death_before_the_handler_is_told_in_order(machine):
+    machine.kills_at_job = True
+
+    assert run(new_pool()).outcome == Unroutable(
+        "the handler had not begun when its runner died of signal SIGKILL, perhaps because the system ran "
+        "out of memory"
+    )
