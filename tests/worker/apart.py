@@ -292,10 +292,12 @@ def litters():
     signal.setitimer(signal.ITIMER_REAL, 600)
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1, signal.SIGUSR2])
     signal.raise_signal(signal.SIGUSR1)
+    os.chdir(FOLDER)
 
 
 @job(process=True)
 def finds():
+    assert not FOLDER.samefile(Path.cwd())
     os.kill(os.getpid(), signal.SIGTERM)
     defaults = [signal.getsignal(number) is signal.SIG_DFL for number in (signal.SIGALRM, signal.SIGUSR1)]
     return [defaults, signal.getitimer(signal.ITIMER_REAL)[0], list(signal.pthread_sigmask(0, []))]

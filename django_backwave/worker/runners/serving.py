@@ -78,6 +78,9 @@ class _Loop:
         self._pid = os.getpid()
         self._hygiene = Hygiene()
         self._context = base_context()
+        self._directory: str | None = None
+        with suppress(OSError):  # a deploy has deleted it
+            self._directory = os.getcwd()
 
     def run(self) -> None:
         self._channel.send(messages.Ready())
@@ -98,6 +101,9 @@ class _Loop:
         leftovers.clear(order.job.name)  # hooks and on_commit functions run after the handler
         forks.exit_if_forked(self._pid)
         self._signals.restore()  # again, after on_commit functions and a backoff function
+        if self._directory is not None:
+            with suppress(OSError):
+                os.chdir(self._directory)
         in_vain = isinstance(report.outcome, Failed | Released)
         self._hygiene.after(failed_on=order.using if in_vain else None)
         self._loggers.restore(lambda: [order.job.name])
