@@ -3,14 +3,14 @@
 import pytest
 from django.test import Client
 
-from django_backwave.core.states import WAITING
+from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.models import Job
 from django_backwave.store.reads import unroutable
 from django_backwave.store.reads.figures import Figures
 from tests.factories import after, ready
 from tests.monitoring.support import BEARER, PAGE, scrape
 from tests.monitoring.test_overview import lines
-from tests.why.support import NAME, serve
+from tests.why.support import NAME, codes, serve
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
@@ -49,6 +49,20 @@ def test_long_backlogs_on_both_sides_hide_nothing(monkeypatch, where, due_in):
     in_next_lane = job(30, 90, state=WAITING, lane="b/", name="other")
 
     assert found() == [("default", NAME, 100, pk), ("default", "other", 90, in_next_lane)]
+
+
+@pytest.mark.parametrize(
+    "where",
+    [{"state": WAITING}, {"state": RUNNING, "worker": "w", "lease_expires_at": after(60)}],
+    ids=["in its lane", "claimed at last"],
+)
+@pytest.mark.parametrize(("due_in", "counts"), [(-29, True), (-30, False)])
+def test_a_job_that_waits_for_its_limit_is_no_longer_unroutable(where, due_in, counts):
+    pk = job(due_in, 100, lane="a/", **where)
+    serve()
+
+    assert bool(found()) is counts
+    assert ("no-route" in codes(Job.objects.get(pk=pk))) is counts
 
 
 def test_many_queues_take_one_statement(django_assert_num_queries):

@@ -20,6 +20,7 @@ from django_backwave.models import Job
 from django_backwave.models.fields import InstantField, readable
 from django_backwave.store.database import clock
 from django_backwave.store.pending import waiting_jobs
+from django_backwave.store.reads.verdicts import UNROUTABLE_IN_LANE
 
 #: Seconds ahead within which a job that was handed back is due, also if that happens during the read.
 REACH = UNROUTABLE_CAP + 5.0
@@ -54,8 +55,9 @@ class _Range(NamedTuple):
 
 
 class _Window(NamedTuple):
-    """The present, and ``REACH`` seconds later, as the database stores them."""
+    """``UNROUTABLE_IN_LANE`` seconds ago, now, and ``REACH`` seconds later, as the database stores them."""
 
+    lately: Any
     at: Any
     end: Any
 
@@ -71,7 +73,7 @@ def longest(
     heads: Mapping[str, tuple[float, list[int]]], limited_queues: Iterable[str], at: datetime, *, using: str
 ) -> list[HandedBack]:
     """Return one job for each queue and name, the oldest first. ``heads`` are those of ``backlog.heads``."""
-    instants = (at, clock.after(at, REACH))
+    instants = (clock.after(at, -UNROUTABLE_IN_LANE), at, clock.after(at, REACH))
     window = _Window(*(InstantField().get_db_prep_value(each, connections[using]) for each in instants))
     running = _Range("backwave_lease", f"state = {RUNNING}", [], "lease_expires_at", ROWS_OF_A_RANGE)
     in_lanes = (each for queue in sorted(limited_queues) for each in _in_lanes(queue, window, using))
@@ -117,7 +119,7 @@ def _read(ranges: Sequence[_Range], share: int, window: _Window, using: str) -> 
     hint = "FORCE INDEX ({})" if connection.vendor == "mysql" else ""
     rows = " UNION ALL ".join(
         f"""SELECT * FROM (
-            SELECT id, queue, name, state, due_at, started_at, unroutable_since
+            SELECT id, queue, name, state, lane, due_at, started_at, unroutable_since
               FROM {table} {hint.format(each.index_name)}
              WHERE {each.where} ORDER BY {each.order} LIMIT {each.most or share:d}) part
             WHERE unroutable_since IS NOT NULL"""
@@ -128,8 +130,9 @@ def _read(ranges: Sequence[_Range], share: int, window: _Window, using: str) -> 
         SELECT id, ROW_NUMBER() OVER (PARTITION BY queue, name ORDER BY unroutable_since, id) AS place
           FROM ({rows}) jobs
          WHERE {readable("unroutable_since", connection.vendor)} IS NOT NULL
-           AND due_at <= %s AND (state <> {RUNNING} OR started_at IS NULL)) ranked WHERE place = 1"""
-    params = [*chain.from_iterable(each.params for each in ranges), window.end]
+           AND due_at <= %s AND (lane IS NULL OR due_at > %s)
+           AND (state <> {RUNNING} OR started_at IS NULL)) ranked WHERE place = 1"""
+    params = [*chain.from_iterable(each.params for each in ranges), window.end, window.lately]
     jobs = Job.objects.using(using).filter(pk__in=RawSQL(ids, params))  # noqa: S611
     columns = ("queue", "name", "unroutable_since")
     return jobs.only(*columns).readable().values_list(*columns, "pk")

@@ -9,6 +9,10 @@ from django_backwave.reasons import Reason, reason
 #: Seconds after which a wait needs attention.
 LATE = 60.0
 
+#: Seconds for which a limited job still counts as unroutable once it is due again. After that it only waits
+#: for its limit, and whether a worker can run it is unknown until its next start.
+UNROUTABLE_IN_LANE = 30.0
+
 #: The wording for each of the package's own jobs that is put off, and so never due for long, in an outage.
 PUT_OFF = {DELIVER: "undelivered", PUBLISH: "unsent"}
 

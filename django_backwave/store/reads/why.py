@@ -316,6 +316,9 @@ class _Inquiry:
         yield from self._handed_back()
 
     def _handed_back(self) -> Iterator[Reason]:
+        overdue = seconds_between(self.job.due_at, self.at)
+        if self.job.lane is not None and overdue >= verdicts.UNROUTABLE_IN_LANE:
+            return
         if (seconds := self._since(self.job.unroutable_since)) is not None:
             until = clock.after(self.at, conf.seconds("UNROUTABLE_GRACE") - seconds)
             yield reason("no-route", until=until, seconds=seconds)
