@@ -10,7 +10,7 @@ from enum import Enum
 from typing import NamedTuple
 from uuid import UUID
 
-from django_backwave.core.outcome import DATA_REFUSED, Outcome
+from django_backwave.core.outcome import DATA_REFUSED, Outcome, Released
 from django_backwave.core.work import AttemptKey, Claimed
 
 
@@ -27,6 +27,11 @@ class Report(NamedTuple):
     progress: str | None = None  # JSON text that no heartbeat has written yet
     took: float | None = None  # seconds for which the attempt held its slot; None: no slot, or not measured
     passed_over: bool = False  # an earlier settle skipped the job: locked, or given children since the claim
+
+    @property
+    def withdrawn(self) -> bool:
+        """Whether the job is handed back before anybody has looked for its handler."""
+        return self.took is None and self.started_after is None and isinstance(self.outcome, Released)
 
     def as_written(self, verdict: Verdict) -> Report:
         """Return the report as the store wrote it: a failure, if the database refused the outcome."""

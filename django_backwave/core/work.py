@@ -224,6 +224,8 @@ class _Row(NamedTuple):
     gate: str | None = None  # the key of the limit's row that a SlowDown closes
     # The gates whose rate this start used, each with its counter ``takes`` just after the start.
     paces: tuple[tuple[str, int], ...] = ()
+    spacing: float | None = None  # the seconds between two starts under the quickest of those rates
+    expires_in: float | None = None  # the seconds from the claim to the job's expiry
 
 
 class Claimed(_Row):

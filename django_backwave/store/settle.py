@@ -12,7 +12,7 @@ from dataclasses import replace
 from datetime import datetime
 from operator import attrgetter
 
-from django_backwave.core.outcome import DATA_REFUSED, InDoubt, Snoozed, Unroutable
+from django_backwave.core.outcome import DATA_REFUSED, InDoubt, Released, Snoozed, Unroutable
 from django_backwave.core.protocol import Report, Verdict
 from django_backwave.core.states import GIVEN_UP, AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
@@ -131,7 +131,8 @@ def _update_gates(reports: Sequence[Report], using: str, now: datetime | None) -
 
     A handler that raised ``SlowDown`` (a snooze that ``closes``) keeps its gate closed for some seconds. That
     must precede the outcome, or the next job would start at once and call the same overloaded service. An
-    unroutable job never reached a handler, so the rate limit gets its start back.
+    unroutable job never reached a handler, nor did one that is released unstarted, so the rate limit gets
+    its start back.
 
     These writes are not fenced, since they are true of a stale attempt too. If a report is sent again, its
     start is not given back twice, and its gate's seconds count anew.
@@ -142,7 +143,13 @@ def _update_gates(reports: Sequence[Report], using: str, now: datetime | None) -
         if each.job.gate and isinstance(each.outcome, Snoozed) and each.outcome.closes
     )
     gates.close(slowed, using=using, now=now)
-    gates.give_back((each.job for each in reports if isinstance(each.outcome, Unroutable)), using=using)
+    unrun = (
+        each.job
+        for each in reports
+        if isinstance(each.outcome, Unroutable)
+        or (each.started_after is None and isinstance(each.outcome, Released))
+    )
+    gates.give_back(unrun, using=using)
 
 
 def _may_need_follow_up(settlements: Sequence[Settlement]) -> bool:

@@ -12,7 +12,7 @@ from django.db.models import Value
 from django.db.models.functions import Coalesce
 
 from django_backwave.core.bounds import KEPT_ATTEMPTS
-from django_backwave.core.outcome import Decision, Released, decide
+from django_backwave.core.outcome import Decision, decide
 from django_backwave.core.protocol import Report
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt
@@ -58,8 +58,7 @@ def settlement_of(report: Report, *, unroutable_grace: float) -> Settlement:
     """Decide what to write for a report."""
     job, outcome = report.job, report.outcome
     decision = decide(outcome, job, jitter=report.jitter, unroutable_grace=unroutable_grace)
-    never_routed = report.started_after is None and report.took is None
-    if job.unroutable_for is not None and never_routed and isinstance(outcome, Released):
+    if job.unroutable_for is not None and report.withdrawn:
         # The job was released before the worker looked for its handler, so keep ``unroutable_since``.
         decision = decision._replace(unroutable=True)
     recorded = decision.recorded or report.started_after is not None

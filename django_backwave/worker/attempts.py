@@ -197,7 +197,11 @@ class Attempts:
         if task is not None and job.timeout_seconds is None:
             job = self._with_default_time_out(job, task)
         start_matters = runtime.reporter.hears_starts or job.timeout_seconds is not None
-        kind = partial(WatchingExecution, task, self.runners) if task and task.process else Execution
+        kind = (
+            partial(WatchingExecution, task, self.runners, self._is_paused)
+            if task and task.process
+            else Execution
+        )
         execution: Execution = kind(
             job,
             runtime.name,
@@ -250,6 +254,9 @@ class Attempts:
             self._report_ends({key: Verdict.APPLIED})
 
     # In a handler's thread.
+
+    def _is_paused(self, job: Claimed) -> bool:
+        return self.ask(lambda driver: driver.is_paused(job))
 
     def _began(self, execution: Execution) -> None:
         """Report that the handler starts, and start its time-out."""

@@ -551,6 +551,16 @@ def test_a_withdrawal_begins_at_every_queues_head_again():
     assert bench.driver._watermarks.start_after("mail", bench.now) == ()
 
 
+def test_a_job_that_its_slot_hands_back_unbegun_does_not_count_for_max_jobs():
+    bench = Bench(max_jobs=1)
+    [job] = bench.running()
+
+    commands = bench.feed(Finished(bench.now, [report(job, Released())._replace(started_after=None)]))
+
+    assert of_kind(commands + bench.settled(), Exit) == []
+    assert not bench.driver.limit_reached()
+
+
 def test_jobs_handed_back_unbegun_do_not_count_for_max_jobs():
     bench, jobs = ahead_of_the_slots(max_jobs=11)
     assert bench.driver.limit_reached(), "ten here, and one before"

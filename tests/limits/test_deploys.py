@@ -7,12 +7,12 @@ import pytest
 
 from django_backwave import JobState, Limit, models, operations, why
 from django_backwave.client import registry
-from django_backwave.core.outcome import Snoozed, Unroutable
+from django_backwave.core.outcome import Released, Snoozed, Unroutable
 from django_backwave.models import Job
 from django_backwave.store.release import release_unknown
 from django_backwave.testing import run_jobs
 from tests.api.keyed import Size
-from tests.factories import WORKER, after
+from tests.factories import WORKER, after, report, send
 from tests.latches.support import end, now
 from tests.limits.handlers import export, free, push, resize, single
 from tests.limits.support import Hand, changed, many, start, tenants
@@ -212,6 +212,18 @@ def test_a_worker_that_lacks_the_job_gives_its_start_back():
 
     assert [hand.start() for _ in range(2)] == [[], []]
     assert models.Limit.objects.get(pk="export/tenant:a").spent == 1
+
+
+@pytest.mark.parametrize(("started_after", "starts"), [(None, 1), (1.0, 0)])
+def test_a_released_job_gives_its_start_back_unless_its_handler_began(started_after, starts):
+    many(daily, "aa")
+    hand = Hand([daily])
+    [job] = hand.start()
+    assert job.spacing == pytest.approx(86400)
+
+    send(report(job, Released(), started_after=started_after), now=now())
+
+    assert len(hand.start()) == starts
 
 
 def test_a_take_that_is_handed_back_at_a_stop_gives_its_starts_back():

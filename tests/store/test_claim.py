@@ -363,3 +363,8 @@ def bounded_waits() -> Iterator[None]:
             yield
         finally:
             cursor.execute(end)
+
+
+@pytest.mark.parametrize("expires", [None, 90.0])
+def test_a_claimed_job_knows_when_it_expires(expires):
+    assert claimed(expires=expires).expires_in == expires

@@ -85,11 +85,13 @@ def new_pool(**lifetime):
     return RunnerPool(Launch([], {}, None), Lifetime(**lifetime))
 
 
-def run(runners, **changes):
+def run(runners, *, paused=False, **changes):
     """Run an attempt that has just been claimed, and return its report."""
     switch = StopSwitch(lease_ends=math.inf, clock=clock.monotonic)
     arguments = claimed(name=apart.job_name, **changes), "worker", switch, clock.monotonic()
-    return WatchingExecution(apart, runners, *arguments, using="default", completed=print).run()
+    return WatchingExecution(
+        apart, runners, lambda _: paused, *arguments, using="default", completed=print
+    ).run()
 
 
 def test_a_death_before_the_handler_is_told_in_order(machine):
@@ -99,3 +101,21 @@ def test_a_death_before_the_handler_is_told_in_order(machine):
         "the handler had not begun when its runner died of signal SIGKILL, perhaps because the system ran "
         "out of memory"
     )
+
+
+@pytest.mark.parametrize("why", [{"expires_in": 1.9}, {"spacing": 19.0}, {"paused": True}], ids=str)
+@pytest.mark.parametrize("lifetime", [{}, {"jobs": 1}, {"size": 1}], ids=str)
+def test_a_job_that_the_start_has_made_too_late_goes_back_and_its_runner_stays(machine, why, lifetime):
+    runners = new_pool(**lifetime)
+
+    assert run(runners, **why).withdrawn
+    assert run(runners, expires_in=0.001, spacing=0.001).outcome == NOTHING
+    assert len(machine.started) == 1
+
+
+@pytest.mark.parametrize(
+    "changes", [{}, {"expires_in": 2.1}, {"spacing": 21.0}, {"spacing": 1.0, "attempt": 6}], ids=str
+)
+@pytest.mark.usefixtures("machine")
+def test_any_other_job_runs_after_the_start(changes):
+    assert run(new_pool(), **changes).outcome == NOTHING

@@ -158,6 +158,10 @@ class Driver:
         limit = self.options.max_jobs
         return limit is not None and self._started >= limit
 
+    def is_paused(self, job: Claimed) -> bool:
+        """Return whether a claim would now leave this job alone."""
+        return bool(self._pauses.covered([job]))
+
     def backs_off(self, now: float) -> bool:
         """Return whether the wait after a database error still lasts."""
         return now < self._quiet_until
@@ -201,12 +205,12 @@ class Driver:
             case ClaimAnswered():
                 return self._claimed(event)
             case Finished(now, reports):
+                if withdrawn := sum(report.withdrawn for report in reports):  # they waited for runners
+                    self._handed_back(withdrawn)
                 self._finished(reports, now)
             case Withdrawn(now, reports):
                 self._withdrawing = False
-                self._watermarks.drop()
-                self._pauses.begin_again()
-                self._started -= len(reports)
+                self._handed_back(len(reports))
                 self._finished(reports, now)
             case Began(now, key, timeout):
                 self._held.began(key, timeout, now)
@@ -300,6 +304,12 @@ class Driver:
             self._streams.came_short(event)
         else:
             self._rotation.served(_more_queues_reached(event))
+
+    def _handed_back(self, count: int) -> None:
+        """Record that jobs go back to their places in the queues, and so don't count as started."""
+        self._watermarks.drop()
+        self._pauses.begin_again()
+        self._started -= count
 
     def _finished(self, reports: Sequence[Report], now: float) -> None:
         if reports and self._room_since is None:

@@ -204,11 +204,16 @@ class LimitClaimer:
             if job is None:
                 continue
             paces = tuple((gate.row.key, gate.row.next_takes) for gate in grant.paces)
+            spacing = min((1 / gate.rate for gate in grant.paces), default=None)
             closes = grant.gates[0].row.key if code.may_close(job.name) else None
             its = jobs if code.of_job(job) == routes[grant.lane] else wrong
             its.append(
                 job._replace(
-                    may_prefetch=False, fencing_number=grant.fencing_number, gate=closes, paces=paces
+                    may_prefetch=False,
+                    fencing_number=grant.fencing_number,
+                    gate=closes,
+                    paces=paces,
+                    spacing=spacing,
                 )
             )
         return jobs, wrong

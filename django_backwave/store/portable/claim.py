@@ -65,7 +65,10 @@ class Pick(NamedTuple):
         require(_fit(*map(type, row)))
         *plain, due_at, enqueued_at, unroutable_since, expires_at = row
         since = None if unroutable_since is None else (at - to_utc(unroutable_since)).total_seconds()
-        job = Claimed._make((*plain, to_utc(due_at), to_utc(enqueued_at), at, since, True, None, None, ()))
+        left = None if expires_at is None else (to_utc(expires_at) - at).total_seconds()
+        job = Claimed._make(
+            (*plain, to_utc(due_at), to_utc(enqueued_at), at, since, True, None, None, (), None, left)
+        )
         return cls(job, expires_at)
 
     @property

@@ -163,6 +163,7 @@ def returned(moment: str) -> str:
                ({fields.readable("j.enqueued_at")}) AT TIME ZONE 'UTC',
                {moment} AT TIME ZONE 'UTC',
                extract(epoch FROM {moment} - {fields.readable("j.unroutable_since")})::float8,
+               extract(epoch FROM {fields.readable("j.expires_at")} - {moment})::float8,
                {_PREFETCH}"""
 
 
@@ -176,10 +177,10 @@ class Aware(dict["datetime", "datetime"]):
 
 def claimed_of(row: tuple[Any, ...], aware: Aware) -> Claimed:
     """Return the job in a row of a statement's answer."""
-    due, enqueued, claimed, unroutable_for, may_prefetch = row[-5:]
+    due, enqueued, claimed, unroutable_for, expires_in, may_prefetch = row[-6:]
     return Claimed._make(
         (
-            *row[1:-5],
+            *row[1:-6],
             aware[due],
             aware[enqueued],
             aware[claimed],
@@ -188,6 +189,8 @@ def claimed_of(row: tuple[Any, ...], aware: Aware) -> Claimed:
             None,
             None,
             (),
+            None,
+            expires_in,
         )
     )
 

@@ -32,6 +32,6 @@ def summary(using: str, *, text: str = "NULL::text", number: str = "NULL::int") 
     One such row answers a whole settle. A row for each report would be most of a busy worker's traffic.
     """
     kinds = (arrays.type_of(Job._meta.get_field(name), using) for name in CLAIMED)
-    row = [f"NULL::{kind}" for kind in ("bool", *kinds, *["timestamp"] * 3, "float8", "bool")]
+    row = [f"NULL::{kind}" for kind in ("bool", *kinds, *["timestamp"] * 3, "float8", "float8", "bool")]
     row[TEXT], row[NUMBER] = text, number
     return f" SELECT {', '.join(row)}"

@@ -65,9 +65,9 @@ class RunnerPool:
         return self._start(wanted)
 
     def give_back(self, runner: Runner) -> None:
-        """Keep a runner for the next job, unless its lifetime is over."""
+        """Keep a runner for the next job, unless its lifetime is over. It lasts for one job at least."""
         jobs, size, _ = self._lifetime
-        if runner.jobs >= jobs or (size < math.inf and runner.size > size):
+        if runner.jobs and (runner.jobs >= jobs or (size < math.inf and runner.size > size)):
             self.dismiss(runner)
             return
         with self._lock:

@@ -1,6 +1,7 @@
 """An attempt in a runner, as the worker sees it: the slot's thread watches, and kills if it has to."""
 
 import math
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -18,6 +19,7 @@ from django_backwave.core.outcome import (
     timed_out,
 )
 from django_backwave.core.protocol import Report, StopReason
+from django_backwave.core.work import Claimed
 from django_backwave.exceptions import FailedInProcess, ProcessDied, Stopped
 from django_backwave.logs import get_logger
 from django_backwave.store.atomic import turn
@@ -31,6 +33,14 @@ from django_backwave.worker.running.execution import Execution, NotItsTurn, desc
 
 logger = get_logger("worker")
 
+#: A job is out of its pace if its runner's start took this share of the time between two starts, and this
+#: many seconds. A slow pace doesn't notice a start, and could lose much by a hand-back that gets no refund.
+PACE_SHARE, PACE_SECONDS = 0.1, 0.1
+
+#: After so many attempts without a failure, a job runs even out of its pace. Otherwise it could starve, if
+#: other jobs always use up the runner that it has left behind.
+PACE_ATTEMPTS = 5
+
 
 class _Death(NamedTuple):
     """Why a runner has ended during an attempt, or is to be killed."""
@@ -42,12 +52,20 @@ class _Death(NamedTuple):
 class WatchingExecution(Execution):
     """Hands its attempt to a runner, and reports only when the handler's code no longer runs."""
 
-    def __init__(self, task: BackWaveTask, pool: RunnerPool, *args: Any, **kwargs: Any) -> None:
+    def __init__(
+        self,
+        task: BackWaveTask,
+        pool: RunnerPool,
+        is_paused: Callable[[Claimed], bool],
+        *args: Any,
+        **kwargs: Any,
+    ) -> None:
         """The other arguments are those of ``Execution``."""
         super().__init__(*args, **kwargs)
         self.notes = Notes(on_progress=self.on_progress)
         self._task = task
         self._pool = pool
+        self._is_paused = is_paused
         self._limit = None if task.max_memory is None else task.max_memory * MEGABYTE
         self._progress: Progress | None = None  # the last that was read from the runner
         self._stopped_at: float | None = None  # since when the handler has had a reason to stop
@@ -55,7 +73,7 @@ class WatchingExecution(Execution):
 
     def run(self) -> Report:
         """Run the attempt in a runner, unless it is to stop before it starts. Raises nothing."""
-        self.taken_at = clock.monotonic()
+        taken_at = self.taken_at = clock.monotonic()
         try:
             runner = self._pool.take(limit=self._limit, wanted=self._is_wanted) if self._is_wanted() else None
         except NoRunner as error:
@@ -68,6 +86,9 @@ class WatchingExecution(Execution):
                 f"max_memory={self._task.max_memory} is too little: a runner has "
                 f"{runner.fresh_size // MEGABYTE} MB before its first job. Give it twice as much, or more"
             )
+        elif not runner.jobs and self._is_too_late(waited=clock.monotonic() - taken_at):
+            self._pool.give_back(runner)
+            return self._withdrawn()
         else:
             try:
                 with self._turn():
@@ -81,6 +102,19 @@ class WatchingExecution(Execution):
 
     def _is_wanted(self) -> bool:
         return self.switch.reason is None
+
+    def _is_too_late(self, *, waited: float) -> bool:
+        """Whether the claim's decision is out of date after the runner's start."""
+        job = self.job
+        if job.expires_in is not None and clock.monotonic() - self.claimed_at >= job.expires_in:
+            return True
+        out_of_pace = job.spacing is not None and waited > max(PACE_SECONDS, PACE_SHARE * job.spacing)
+        return (out_of_pace and job.attempt - job.failures <= PACE_ATTEMPTS) or self._is_paused(job)
+
+    def _withdrawn(self) -> Report:
+        """Hand the job back as if it had only been prefetched."""
+        self.taken_at = None
+        return self.never_ran()
 
     def _turn(self) -> AbstractContextManager[None]:
         """On SQLite, take turns with the worker's other atomic jobs, which leaves room for the heartbeat."""
