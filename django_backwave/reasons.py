@@ -107,7 +107,10 @@ _RUN_NOW = _("To start it at once, use Run now.")
 _START = _("Start a worker: manage.py backwave_worker")
 _SOONER = _("To start it sooner, add workers or raise its priority.")
 _GONE = _("It was pruned, its transaction was rolled back or is still open, or it is in another database.")
-_DEPLOY = _("Deploy the code that defines it, or keep the former name in aliases=.")
+_DEPLOY = _(
+    "Deploy the code that defines it, or keep the former name in aliases=. If it has process=True, look for "
+    "action=runner_not_started in the workers' logs."
+)
 
 #: By code. A suffix after "/" marks another wording of the same code.
 WORDINGS = {

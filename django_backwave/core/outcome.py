@@ -1,5 +1,6 @@
 """The outcomes of an attempt, and ``decide``, which turns one into the values that the store writes."""
 
+import math
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
@@ -105,10 +106,11 @@ class Snoozed:
 class Unroutable:
     """No handler here has the job's name, or it does not take its schema, or the arguments do not fit.
 
-    No failure counts.
+    No failure counts. ``workers_fault``: it says nothing about the job, which is therefore not quarantined.
     """
 
     reason: str
+    workers_fault: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,8 +207,9 @@ def decide(  # noqa: C901 - a flat table of the outcomes
             return _failure(numbers, error, jitter=jitter, outcome=AttemptOutcome.TIMED_OUT)
         case Abandoned(again):
             return _abandonment(numbers, again=again, jitter=jitter)
-        case Unroutable(reason):
-            return _no_route(numbers, reason, jitter=jitter, grace=unroutable_grace)
+        case Unroutable(reason, workers_fault):
+            grace = math.inf if workers_fault else unroutable_grace
+            return _no_route(numbers, reason, jitter=jitter, grace=grace)
         case Cancelled(cause):
             return Decision(
                 state=JobState.CANCELLED,

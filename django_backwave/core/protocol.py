@@ -205,6 +205,14 @@ class Paused:
 
 
 @dataclass(frozen=True, slots=True)
+class Unable:
+    """All the job names that this worker can't run for now, because it gets no runner. Others may."""
+
+    now: float
+    names: frozenset[str]
+
+
+@dataclass(frozen=True, slots=True)
 class StopRequested:
     """The worker should stop: claim nothing more, wait, hand back.
 
@@ -229,6 +237,7 @@ Event = (
     | CommandFailed
     | Woken
     | Paused
+    | Unable
     | StopRequested
 )
 
@@ -250,9 +259,10 @@ class Claim:
     queue: str
     limit: int
     slots: int  # the worker's free slots: at most so many of the jobs may be ones that can't be prefetched
-    skip_names: tuple[str, ...] = ()  # the paused job names
+    skip_names: tuple[str, ...] = ()  # the paused job names, and those of ``unable``
     start_after: tuple[QueuePosition, ...] = ()  # a hint from earlier claims, one for each priority at most
     more_queues: tuple[str, ...] = ()  # these fill the claim, in order, if ``queue`` has too few jobs
+    unable: frozenset[str] = frozenset()  # for lanes only: the names that this worker alone skips
 
 
 @dataclass(frozen=True, slots=True)

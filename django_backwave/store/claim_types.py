@@ -20,10 +20,11 @@ class ClaimRequest(NamedTuple):
     limit: int
     slots: int  # the worker's free slots: at most so many of the jobs may be ones that can't be prefetched
     lease: float  # seconds, for jobs without a lease of their own
-    skip_names: tuple[str, ...] = ()  # the paused job names
+    skip_names: tuple[str, ...] = ()  # the paused job names, and those of ``unable``
     start_after: tuple[QueuePosition, ...] = ()  # a hint from earlier claims, one for each priority at most
     windows: Windows | None = None  # where to search while names are paused; ``with_windows()`` sets it
     more_queues: tuple[str, ...] = ()  # these fill the claim, in order, if ``queue`` has too few jobs
+    unable: frozenset[str] = frozenset()  # for lanes only: the names that this worker alone skips
 
     @classmethod
     def of(cls, command: Claim, *, lease: float) -> ClaimRequest:
@@ -36,6 +37,7 @@ class ClaimRequest(NamedTuple):
             command.skip_names,
             command.start_after,
             more_queues=command.more_queues,
+            unable=command.unable,
         )
 
     @property

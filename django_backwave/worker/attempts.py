@@ -30,6 +30,7 @@ from django_backwave.core.protocol import (
     StopRequested,
     Stuck,
     Tick,
+    Unable,
     Verdict,
     Withdraw,
     Withdrawn,
@@ -72,12 +73,14 @@ class Attempts:
         self._overdue: dict[AttemptKey, Execution] = {}  # reported as timed out, but still running
         self.restore_loggers = partial(Loggers().restore, self._started_names)
         self.slots = Slots(runtime.options.concurrency, finished=self._finished)
+        self._unable: frozenset[str] = frozenset()  # as the driver was last told
         self.too_many_overdue = False
         self.left_running: tuple[Claimed, ...] = ()  # the jobs whose handlers had not ended at the exit
 
     def feed(self, event: Event) -> None:
         """Step the driver with an event, and carry out the commands that it returns."""
         with self._lock:
+            self._follow_runners(event.now)  # first, or a job that got no runner would be claimed again
             commands = self._driver.step(event)
             if isinstance(event, ClaimAnswered):
                 self._start([command for command in commands if isinstance(command, Start)])
@@ -116,6 +119,15 @@ class Attempts:
 
     # For the heartbeat.
 
+    def served_names(self) -> list[str]:
+        """Return the job names that the worker can run. Monitoring tells of those that no worker lists."""
+        with self._lock:
+            a_runner_works = bool(self._unable) and any(
+                each.job.name in self._unable and each.started_at is not None
+                for each in self._executions.values()
+            )
+            return [name for name in registry.served_names() if a_runner_works or name not in self._unable]
+
     def to_renew(self) -> dict[AttemptKey, datetime | None]:
         """Return the attempts whose leases are to be renewed, each with its handler's start."""
         return {execution.job.key: _started_at(execution) for execution in self._leased()}
@@ -144,6 +156,13 @@ class Attempts:
             return [self._executions[key] for key in self._driver.beating() if key in self._executions]
 
     # Under the lock.
+
+    def _follow_runners(self, now: float) -> None:
+        """Leave the jobs that need a runner to other workers for as long as the pool has none to give."""
+        if self.runners.has_none != bool(self._unable):
+            self._unable = frozenset(() if self._unable else filter(_needs_runner, registry.served_names()))
+            for command in self._driver.step(Unable(now, self._unable)):
+                self._carry_out(command)
 
     def _carry_out(self, command: Command) -> None:  # noqa: C901 - a flat table of the commands
         runtime = self._runtime
@@ -280,6 +299,11 @@ class Attempts:
         """Return the names of the jobs whose handlers run, or have just ended."""
         with self._lock:
             return [each.job.name for each in self._executions.values() if each.started_at is not None]
+
+
+def _needs_runner(name: str) -> bool:
+    task = registry.resolve(name)
+    return task is not None and task.process
 
 
 def _started_at(execution: Execution) -> datetime | None:

@@ -15,7 +15,6 @@ from django.db import DatabaseError, connections
 
 from django_backwave import __version__
 from django_backwave.amqp.links import Link
-from django_backwave.client import registry
 from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.driver.driver import Driver
 from django_backwave.core.protocol import Paused, Renewal, Renewed
@@ -149,7 +148,7 @@ class Heartbeat(Watched):
                     started_at=self._started_at,
                     queues=runtime.options.queues,
                     excluded=sorted(runtime.options.excluded),
-                    names=registry.served_names(),
+                    names=self._attempts.served_names(),
                     schedules=None if self._schedules is None else sorted(self._schedules),
                     rules=self._schedules,
                     limits=sorted(self._limits),

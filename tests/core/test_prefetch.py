@@ -25,6 +25,7 @@ from django_backwave.core.protocol import (
     Start,
     StopHandler,
     StopReason,
+    Unable,
     Withdraw,
     Withdrawn,
 )
@@ -549,6 +550,22 @@ def test_a_withdrawal_begins_at_every_queues_head_again():
     withdrawn(bench, *jobs[2:])
 
     assert bench.driver._watermarks.start_after("mail", bench.now) == ()
+
+
+def test_names_that_the_worker_is_unable_to_run_are_skipped_beside_paused_ones_and_a_drain_ends():
+    bench = Bench(drain=True)
+    bench.feed(Unable(bench.now, frozenset({"apart"})))
+    bench.paused(names=["paused"])
+    bench.swept(SWEEP)
+    commands = []
+
+    for _ in range(2):
+        assert only(bench.scanned(mail=0), Claim).skip_names == ("apart", "paused")
+        if of_kind(commands := bench.claimed(0), Exit):
+            break
+        bench.until(Scan, within=2.0)
+
+    assert of_kind(commands, Exit)
 
 
 def test_a_job_that_its_slot_hands_back_unbegun_does_not_count_for_max_jobs():

@@ -14,7 +14,7 @@ from django_backwave.testing import run_jobs
 from tests.api.keyed import Size
 from tests.factories import WORKER, after, report, send
 from tests.latches.support import end, now
-from tests.limits.handlers import export, free, push, resize, single
+from tests.limits.handlers import export, free, pull, push, resize, single
 from tests.limits.support import Hand, changed, many, start, tenants
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
@@ -224,6 +224,16 @@ def test_a_released_job_gives_its_start_back_unless_its_handler_began(started_af
     send(report(job, Released(), started_after=started_after), now=now())
 
     assert len(hand.start()) == starts
+
+
+def test_a_worker_without_runners_leaves_a_lane_alone_unless_it_has_other_jobs():
+    unable = {"skip_names": ("push",), "unable": frozenset({"push"})}
+    many(push, "aa")
+    assert Hand().start(**unable) == []
+    assert set(Job.objects.values_list("state", flat=True)) == {JobState.WAITING}
+
+    many(pull, "a")
+    assert [job.name for job in Hand().start(**unable)] == ["pull"]
 
 
 def test_a_take_that_is_handed_back_at_a_stop_gives_its_starts_back():

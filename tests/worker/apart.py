@@ -27,6 +27,7 @@ from django_backwave import GiveUp, Limit, Retry, SlowDown, Snooze, job
 from django_backwave.compat import task_finished
 from django_backwave.core.driver import holding
 from django_backwave.signals import job_retrying, job_stale, runner_started, runner_stopping
+from django_backwave.worker import heartbeat
 from django_backwave.worker.runners import guard, pool, watching
 from tests.app.models import Entry
 from tests.processes import append
@@ -39,6 +40,7 @@ watching.KILL_AFTER = float(os.environ.get("BACKWAVE_TEST_KILL_AFTER", "0.3"))
 guard.MARGIN = float(os.environ.get("BACKWAVE_TEST_MARGIN", "60"))
 pool.IDLE_FOR = float(os.environ.get("BACKWAVE_TEST_IDLE_FOR", "300"))
 pool.START_WITHIN = float(os.environ.get("BACKWAVE_TEST_START_WITHIN", "120"))
+heartbeat.ANNOUNCE_EVERY = float(os.environ.get("BACKWAVE_TEST_ANNOUNCE_EVERY", "10"))
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
 

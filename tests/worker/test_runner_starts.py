@@ -8,13 +8,15 @@ import pytest
 
 from django_backwave import job
 from django_backwave.client.context import StopSwitch
-from django_backwave.core.outcome import NOTHING, Unroutable
+from django_backwave.core.outcome import NOTHING, Unroutable, decide
+from django_backwave.core.states import JobState
 from django_backwave.worker import clock
 from django_backwave.worker.runners import messages, pool
 from django_backwave.worker.runners.pool import Lifetime, RunnerPool
 from django_backwave.worker.runners.runner import Launch
 from django_backwave.worker.runners.watching import WatchingExecution
 from tests.core.bench import claimed
+from tests.processes import wait_until
 
 
 @job(process=True)
@@ -119,3 +121,54 @@ def test_a_job_that_the_start_has_made_too_late_goes_back_and_its_runner_stays(m
 @pytest.mark.usefixtures("machine")
 def test_any_other_job_runs_after_the_start(changes):
     assert run(new_pool(), **changes).outcome == NOTHING
+
+
+def test_a_failed_start_quarantines_no_job(machine):
+    machine.start = "fails"
+
+    report = run(new_pool(), unroutable_for=7200.0)
+
+    decision = decide(report.outcome, report.job, jitter=0.0, unroutable_grace=3600.0)
+    assert (decision.state, decision.unroutable) == (JobState.READY, True)
+
+
+def test_after_a_failed_start_one_trial_runs_and_holds_no_slot(machine):
+    runners, machine.start = new_pool(), "fails"
+    run(runners)
+    runners.tidy()
+    assert (runners.has_none, len(machine.started)) == (True, 1)
+
+    machine.start = "hangs"
+    machine.now += 1.0
+    try:
+        runners.tidy()
+        wait_until(lambda: len(machine.started) == 2)
+        runners.tidy()
+        assert run(runners).withdrawn
+    finally:
+        runners.close()
+
+    assert [each.has_ended for each in machine.started] == [True, True]
+
+
+def test_the_runner_of_a_trial_gets_the_next_job(machine):
+    runners, machine.start = new_pool(), "fails"
+    run(runners)
+
+    machine.start = "works"
+    machine.now += 1.0
+    runners.tidy()
+    wait_until(lambda: runners._idle)
+
+    assert (runners.has_none, run(runners).outcome, len(machine.started)) == (False, NOTHING, 2)
+
+
+def test_a_runner_that_works_goes_on_while_starts_fail(machine):
+    runners = new_pool()
+    busy = runners.take(limit=None, wanted=lambda: True)
+    machine.start = "fails"
+    run(runners)
+
+    runners.give_back(busy)
+
+    assert (runners.has_none, run(runners).outcome) == (False, NOTHING)

@@ -184,15 +184,17 @@ def test_no_runner_outlives_a_killed_worker(tmp_path):
 
 
 @once
-def test_a_runner_that_cannot_start_costs_no_failure_and_is_not_started_for_each_job(tmp_path):
-    with worker(tmp_path, "--concurrency", "1") as process:
+def test_a_runner_that_cannot_start_costs_no_failure_and_its_jobs_are_left_to_others(tmp_path):
+    quick = {"BACKWAVE_TEST_BEAT_EVERY": "0.1", "BACKWAVE_TEST_ANNOUNCE_EVERY": "0.1"}
+    with worker(tmp_path, "--concurrency", "1", **quick) as process:
         (tmp_path / "deploy").write_text("import a_module_that_is_missing")
         jobs = [enqueue("changing") for _ in range(20)]
-        assert {attempt(each).outcome for each in jobs} == {"unroutable"}
+        wait_until(Job.objects.filter(cause__startswith="its runner did not start").exists)
         process.wait_for("a_module_that_is_missing")
         process.wait_for("action=runner_not_started", "exited with code 1")
-        assert len(process.said("action=runner_not_started")) < 10
-        assert any(read(each).cause.startswith("its runner did not start") for each in jobs)
+        output(support.enqueue("write", "/dev/null", "behind them, in a thread"))
+        wait_until(lambda: "name-unknown" in [each.code for each in why(jobs[-1].pk).reasons])
+        assert Job.objects.filter(attempt=0).count() == 19
 
         vanishing = enqueue("vanishing")
         (tmp_path / "deploy").write_text("@job\ndef changing():\n    return 'new'")

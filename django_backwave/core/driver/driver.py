@@ -56,6 +56,7 @@ from django_backwave.core.protocol import (
     StopReason,
     StopRequested,
     Stuck,
+    Unable,
     Verdict,
     Withdraw,
     Withdrawn,
@@ -228,7 +229,7 @@ class Driver:
                 self._failed(event)
             case Woken(now, queue):
                 self._woken(queue, now)
-            case Paused():
+            case Paused() | Unable():
                 return self._paused(event)
             case StopRequested(now, patient):
                 self._stopping = True
@@ -412,10 +413,11 @@ class Driver:
             self._scan_timer.notified(queue)
             self._streams.notified(queue, now)
 
-    def _paused(self, event: Paused) -> list[Command]:
-        for queue in (*event.queues, *map(lanes_of, event.queues)):
+    def _paused(self, event: Paused | Unable) -> list[Command]:
+        news = self._pauses.learn(event)
+        for queue in (*self._pauses.queues, *map(lanes_of, self._pauses.queues)):
             self._rotation.drop(queue)
-        if not self._pauses.learn(event):
+        if not news:
             return []
         self._saw_work(event.now)
         self._scan_timer.soon(event.now)

@@ -3,12 +3,14 @@
 No index finds the first due job of any other name, so each claim searches a bounded number of jobs, and the
 next continues from there. These positions are only hints, because a job may appear before them. They are
 dropped when the paused names change, when jobs are handed back, and a while after a search has ended.
+
+Names that the worker is unable to run count as paused, for this worker alone.
 """
 
 from collections.abc import Iterable
 
 from django_backwave.core.driver.dispatch import is_lanes
-from django_backwave.core.protocol import Claim, ClaimAnswered, Paused, QueuePosition
+from django_backwave.core.protocol import Claim, ClaimAnswered, Paused, QueuePosition, Unable
 from django_backwave.core.work import AttemptKey, Claimed
 
 #: While names are paused, a queue is searched from its head again after ``LOOK_SHARE`` times as long as the
@@ -24,20 +26,25 @@ class Pauses:
     def __init__(self) -> None:
         self.known = False
         self.queues: frozenset[str] = frozenset()
-        self._names: tuple[str, ...] = ()
+        self._paused: frozenset[str] = frozenset()
+        self._unable: frozenset[str] = frozenset()
+        self._names: tuple[str, ...] = ()  # of both kinds
         self._positions: dict[str, tuple[QueuePosition, ...]] = {}
         self._began_at: dict[str, float] = {}  # when each queue's search began at its head
         self._again_at: dict[str, float] = {}  # when it is to begin there again
 
-    def learn(self, event: Paused) -> bool:
-        """Store the pauses that a heartbeat has read, and return whether they have changed."""
-        names = tuple(sorted(event.names))
-        news = (self.known, self.queues, self._names) != (True, event.queues, names)
-        self.known, self.queues = True, event.queues
+    def learn(self, event: Paused | Unable) -> bool:
+        """Store what claims are to skip, and return whether that has changed."""
+        before = self.known, self.queues, self._names
+        if isinstance(event, Paused):
+            self.known, self.queues, self._paused = True, event.queues, event.names
+        else:
+            self._unable = event.names
+        names = tuple(sorted(self._paused | self._unable))
         if names != self._names:
             self._names = names
             self.begin_again()
-        return news
+        return before != (self.known, self.queues, names)
 
     def begin_again(self) -> None:
         """Search every queue from its head again."""
@@ -66,7 +73,7 @@ class Pauses:
         this queue alone, and continues where its last search stopped.
         """
         if is_lanes(queue):
-            return Claim(queue, limit, slots, self._names)
+            return Claim(queue, limit, slots, self._names, unable=self._unable)
         if not self._names:
             return Claim(queue, limit, slots, start_after=start_after, more_queues=more_queues)
         if queue in self._again_at and now >= self._again_at[queue]:

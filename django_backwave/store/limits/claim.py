@@ -155,9 +155,13 @@ class LimitClaimer:
         if not claim.request.skip_names:
             return turns
         for lane in dict.fromkeys(turns):
-            if lanes.evict_paused(claim.request, lane, using=claim.using):
+            if lanes.is_for_others(claim.request, lane, using=claim.using):
+                self.rotation.rest(lane)
+            elif lanes.evict_paused(claim.request, lane, using=claim.using):
                 self.rotation.served(lane)
-                turns = [each for each in turns if each != lane]
+            else:
+                continue
+            turns = [each for each in turns if each != lane]
         return turns
 
     def _grants(self, turns: list[str], found: Gates, claim: _Claim) -> list[Grant]:

@@ -79,6 +79,14 @@ def move_to_lanes(
     return count == len(jobs)
 
 
+def is_for_others(request: ClaimRequest, lane: str, *, using: str) -> bool:
+    """Whether this worker can run no job at a lane's head. Evicting those would only hinder other workers."""
+    if not request.unable:
+        return False
+    names = set(in_lane(request.queue, lane, using).values_list("name", flat=True)[:HEAD])
+    return bool(names) and names <= request.unable
+
+
 def evict_paused(request: ClaimRequest, lane: str, *, using: str) -> bool:
     """Make the jobs of paused names at a lane's head READY, and return whether there were any.
 

@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 from django_backwave.core.policy import Backoff
@@ -14,18 +15,19 @@ from django_backwave.worker import clock
 from django_backwave.worker.processes.ending import EXIT_GRACE
 from django_backwave.worker.processes.memory import MEGABYTE
 from django_backwave.worker.runners.runner import START_WITHIN, Launch, Runner
+from django_backwave.worker.untraced import own_thread
 
 logger = get_logger("worker")
 
 #: Seconds without a job after which a runner is ended.
 IDLE_FOR = 300.0
 
-#: For how long no runner is started after one that failed to start, by the failures in a row.
+#: The wait for the trial after a runner has failed to start, by the failures in a row.
 RESTART = Backoff(base=1.0, cap=30.0, jitter=0.0)
 
 
 class NoRunner(Exception):
-    """No runner can be had. The text says why, and becomes the job's cause."""
+    """The runner for a job did not start. The text says why, and becomes the job's cause."""
 
 
 class Lifetime(NamedTuple):
@@ -39,6 +41,9 @@ class Lifetime(NamedTuple):
 class RunnerPool:
     """Has the runners without a job. A slot takes one at a time, so no more are kept than there are slots.
 
+    After a failed start, no slot starts a runner until a *trial* has succeeded: one start at a time in a
+    thread of its own, so that a start which hangs holds neither a slot nor a job.
+
     Safe from any thread.
     """
 
@@ -50,19 +55,31 @@ class RunnerPool:
         self._idle: dict[Runner, float] = {}  # each with the time of its last job; the latest comes last
         self._ending: dict[Runner, float] = {}  # each with the time at which it is killed
         self._failures = 0  # starts that have failed in a row
-        self._failure = ""  # the cause of the last one
-        self._start_at = -math.inf
+        self._start_at = -math.inf  # when the next trial is due
+        self._trial: threading.Thread | None = None
+        self._closing = False
+
+    @property
+    def has_none(self) -> bool:
+        """Whether a job would get no runner now: starts fail, and none is idle."""
+        return self._failures > 0 and not self._idle
 
     def take(self, *, limit: int | None, wanted: Callable[[], bool]) -> Runner | None:
-        """Return a runner that is ready, or None if it is no longer ``wanted``. Raises NoRunner.
+        """Return a runner that is ready, or None if it is no longer ``wanted`` or the pool ``has_none``.
 
-        ``limit``: the bytes of the job's ``max_memory``.
+        ``limit``: the bytes of the job's ``max_memory``. Raises NoRunner.
         """
         while (runner := self._last_used()) is not None:
             if not runner.has_ended and not _has_grown(runner, limit):
                 return runner
             self.dismiss(runner)
-        return self._start(wanted)
+        if self._launch is None:
+            self._failures = 1  # for good
+            raise NoRunner(
+                "process=True needs a worker with a command line of its own, and this one runs under "
+                "call_command. Start manage.py backwave_worker; in tests, use run_jobs()"
+            )
+        return None if self._failures else self._start(self._launch, wanted)
 
     def give_back(self, runner: Runner) -> None:
         """Keep a runner for the next job, unless its lifetime is over. It lasts for one job at least."""
@@ -80,7 +97,7 @@ class RunnerPool:
             self._ending[runner] = clock.monotonic() + EXIT_GRACE
 
     def tidy(self, *, all_idle: bool = False) -> None:
-        """Dismiss the runners that have long been idle, and clear away those that have ended."""
+        """Dismiss the runners that have long been idle, clear away ended ones, and begin a due trial."""
         now = clock.monotonic()
         with self._lock:
             old = [
@@ -89,6 +106,7 @@ class RunnerPool:
                 if all_idle or now - since >= (self._lifetime.idle or IDLE_FOR) or runner.has_ended
             ]
             over = [runner for runner, end in self._ending.items() if now >= end or runner.has_ended]
+            trial_is_due = self._failures > 0 and now >= self._start_at
             for runner in old:
                 del self._idle[runner]
             for runner in over:
@@ -98,9 +116,14 @@ class RunnerPool:
         for runner in over:
             runner.kill()  # also what its handlers have left running
             runner.close()
+        if trial_is_due and not all_idle:
+            self._begin_trial()
 
     def close(self) -> None:
         """End all runners without a job, and wait for them: they may have traces to send."""
+        self._closing = True
+        if self._trial is not None:
+            self._trial.join()
         self.tidy(all_idle=True)
         while self._ending:
             time.sleep(0.01)
@@ -110,17 +133,26 @@ class RunnerPool:
         with self._lock:
             return self._idle.popitem()[0] if self._idle else None
 
-    def _start(self, wanted: Callable[[], bool]) -> Runner | None:
-        if self._launch is None:
-            raise NoRunner(
-                "process=True needs a worker with a command line of its own, and this one runs under "
-                "call_command. Start manage.py backwave_worker; in tests, use run_jobs()"
-            )
-        began = clock.monotonic()
-        if began < self._start_at:
-            raise NoRunner(self._failure)
+    def _begin_trial(self) -> None:
+        if self._launch is None or (self._trial is not None and self._trial.is_alive()):
+            return
+        trial = own_thread("runner-trial", partial(self._try_start, self._launch))
         try:
-            runner = Runner(self._launch)
+            trial.start()
+        except RuntimeError as error:  # a system that has no process to spare has no thread either
+            self._failed(str(error))
+        else:
+            self._trial = trial
+
+    def _try_start(self, launch: Launch) -> None:
+        with suppress(NoRunner):
+            if (runner := self._start(launch, lambda: not self._closing)) is not None:
+                self.give_back(runner)
+
+    def _start(self, launch: Launch, wanted: Callable[[], bool]) -> Runner | None:
+        began = clock.monotonic()
+        try:
+            runner = Runner(launch)
         except OSError as error:
             raise self._failed(str(error)) from error
         try:
@@ -137,7 +169,8 @@ class RunnerPool:
         return None
 
     def _started(self, runner: Runner, *, seconds: float) -> None:
-        self._failures = 0
+        with self._lock:
+            self._failures, self._start_at = 0, -math.inf
         runner.fresh_size = runner.size
         line = "action=runner_started pid=%s seconds=%.3f megabytes=%s"
         logger.info(line, runner.pid, seconds, runner.fresh_size // MEGABYTE)
@@ -146,14 +179,13 @@ class RunnerPool:
         """Record a failed start. Each costs a start of Django, so the next one has to wait."""
         now = clock.monotonic()
         with self._lock:
-            self._failure = f"its runner did not start: {why}"
             if now >= self._start_at:  # starts that fail side by side count once
                 self._failures += 1
                 self._start_at = now + RESTART.delay(self._failures, jitter=0.0)
             line = "action=runner_not_started failures=%s restart_in=%.1f: %s"
             values = self._failures, self._start_at - now, why
         logger.error(line, *values)
-        return NoRunner(self._failure)
+        return NoRunner(f"its runner did not start: {why}")
 
 
 def _becomes_ready(runner: Runner, wanted: Callable[[], bool]) -> bool:

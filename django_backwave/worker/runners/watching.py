@@ -77,9 +77,9 @@ class WatchingExecution(Execution):
         try:
             runner = self._pool.take(limit=self._limit, wanted=self._is_wanted) if self._is_wanted() else None
         except NoRunner as error:
-            return self._ended(Unroutable(storable(str(error))))
+            return self._ended(Unroutable(storable(str(error)), workers_fault=True))
         if runner is None:
-            return self._ended(self._stopped())
+            return self._withdrawn() if self._is_wanted() else self._ended(self._stopped())
         outcome: Outcome
         if self._limit is not None and runner.fresh_size >= self._limit:
             outcome = Unroutable(
