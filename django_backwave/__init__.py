@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from django_backwave.core.states import JobState
     from django_backwave.exceptions import EnqueueOutcomeUnknown, GiveUp, Retry, SlowDown, Snooze, Stopped
 
-__version__ = "0.3.0.dev8"
+__version__ = "0.3.0.dev9"
 
 # Earlier pickles name modules by paths that have changed since; those are found in `former/`.
 __path__.append(f"{__path__[0]}/former")

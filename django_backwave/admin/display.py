@@ -179,9 +179,13 @@ def pretty(value: Any) -> SafeString:
 def arguments(stored: Any, *, is_celery: bool = False) -> SafeString:
     """Return the JSON of a payload. A typed call is spelled out, unless it is damaged."""
     match stored:
-        case {"kwargs": {"args": str(args), "kwargs": str(kwargs), "message": str(message)}} if is_celery:
+        case {"kwargs": {"args": str(by_position), "kwargs": str(by_name), "message": str(message)}} if (
+            is_celery
+        ):
             folded = "{}<details><summary>{}</summary>{}</details>"
-            return format_html(folded, _any_text(f"{args}\n{kwargs}"), _("Message"), _any_text(message))
+            return format_html(
+                folded, _any_text(f"{by_position}\n{by_name}"), _("Message"), _any_text(message)
+            )
     if is_typed(stored):
         with suppress(RecursionError):
             match read_call(stored):

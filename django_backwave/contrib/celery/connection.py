@@ -50,7 +50,7 @@ class _Sender(threading.Thread):
                 future.set_result(function())
             except BaseException as error:
                 future.set_exception(error)
-            self._opened = connections.all(initialized_only=True)
+            self._opened = list(connections.all(initialized_only=True))
             for each in self._opened:
                 each.queries_log.clear()
                 if each.errors_occurred or each.settings_dict["OPTIONS"].get("pool"):

@@ -1,0 +1,1 @@
+"""A Celery project on the broker backwave://."""

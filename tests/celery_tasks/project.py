@@ -1,0 +1,168 @@
+"""A Celery app as projects write it. Results and the journal are files in BACKWAVE_TEST_CELERY_FOLDER."""
+
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+from celery import Celery, Task, signals
+from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
+from celery.schedules import crontab
+from django.contrib.auth.models import Group
+from django.db import transaction
+from kombu import Exchange, Queue
+
+from django_backwave import Limit, Snooze
+from tests.processes import append, journal
+
+FOLDER = Path(os.environ["BACKWAVE_TEST_CELERY_FOLDER"])
+JOURNAL = FOLDER / "journal"
+
+app = Celery("project", broker="backwave://", backend=f"file://{FOLDER}")
+app.conf.accept_content = ["json", "pickle"]
+app.conf.task_queues = [
+    Queue("celery"),
+    Queue("news", Exchange("feeds", type="topic"), "news.#"),
+    Queue("archive", Exchange("feeds", type="topic"), "#"),
+]
+app.conf.beat_schedule = {
+    "often": {"task": "note", "schedule": 1, "args": ["beat"]},
+    "nightly": {"task": "note", "schedule": crontab(0, 3, "mon-fri"), "options": {"queue": "news"}},
+}
+
+
+@app.task(name="note")
+def note(*words):
+    append(JOURNAL, " ".join(map(str, words)))
+    return words[-1]
+
+
+@app.task(name="add")
+def add(x, y):
+    return x + y
+
+
+@app.task(name="total")
+def total(numbers):
+    return sum(numbers)
+
+
+@app.task(name="spell")
+def spell(value):
+    return repr(value)[:200]
+
+
+@app.task(name="fail")
+def fail(*_):
+    raise KeyError("no such order")
+
+
+@app.task(name="errback")
+def errback(request, error, traceback):
+    note("errback", type(error).__name__)
+
+
+@app.task(name="flaky", bind=True, max_retries=20)
+def flaky(self, times, **options):
+    if self.request.retries < times:
+        with transaction.atomic():
+            raise self.retry(countdown=1, **options)
+    return [self.request.retries, self.request.get("colour")]
+
+
+class Wrapped(Task):
+    def __call__(self, *args, **kwargs):
+        return super().__call__(*args, **kwargs)
+
+
+@app.task(name="wrapped", bind=True, base=Wrapped)
+def wrapped(self):
+    if not self.request.retries:
+        raise self.retry(countdown=1)
+    return self.request.id
+
+
+@app.task(name="replaced", bind=True)
+def replaced(self):
+    with transaction.atomic():
+        return self.replace(add.s(1, 2) | add.s(4))
+
+
+@app.task(name="raises")
+def raises(what):
+    note("start")
+    raise {"ignore": Ignore(), "reject": Reject("no"), "exit": SystemExit(1), "snooze": Snooze(5)}[what]
+
+
+@app.task(name="rejects", bind=True, acks_late=True)
+def rejects(self):
+    if not self.request.delivery_info["redelivered"]:
+        raise Reject("later", requeue=True)
+    return self.request.retries
+
+
+@app.task(name="books", backwave={"atomic": True})
+def books(name, then=None):
+    Group.objects.create(name=name)
+    if then:
+        raise {"fail": ValueError(name), "ignore": Ignore()}[then]
+    return name
+
+
+@app.task(name="keyed", backwave={"key": "receipt:{order_id}"})
+def keyed(order_id):
+    return order_id
+
+
+@app.task(name="limited", rate_limit="1/m", backwave={"limit": Limit(at_once=1, each="t{tenant}")})
+def limited(tenant):
+    return tenant
+
+
+@app.task(name="alarm", backwave={"detached": True})
+def alarm(): ...
+
+
+def _die_once(name):
+    note(name)
+    if journal(JOURNAL).count(name) == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return name
+
+
+dies = app.task(name="dies")(_die_once)
+dies_late = app.task(name="dies_late", acks_late=True)(_die_once)
+
+
+@app.task(name="sleeps")
+def sleeps(name):
+    note(name)
+    try:
+        time.sleep(300)
+    except SoftTimeLimitExceeded:
+        return "interrupted"
+
+
+@app.task(name="gated", bind=True)
+def gated(self):
+    note("gated")
+    while not (FOLDER / self.request.id).exists():
+        time.sleep(0.02)
+    raise self.retry(countdown=1)
+
+
+@app.task(name="pid")
+def pid():
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)  # only the main thread may
+    return os.getpid()
+
+
+@signals.worker_process_init.connect
+def _started(**_):
+    note("init", os.getpid())
+
+
+@signals.worker_process_shutdown.connect
+def _ended(pid, **_):
+    print("process_shutdown", pid, file=sys.stderr)  # noqa: T201

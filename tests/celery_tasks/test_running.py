@@ -1,0 +1,183 @@
+"""What becomes of a task's job, under `run_jobs()`."""
+
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from unittest import mock
+from uuid import UUID
+
+import pytest
+from celery import chord
+from django.contrib.auth.models import Group
+
+from django_backwave import JobState, operations
+from django_backwave.core.work import AttemptKey
+from django_backwave.models import Job
+from django_backwave.store import celery as store
+from django_backwave.store.claim import claim
+from django_backwave.store.claim_types import ClaimRequest
+from django_backwave.testing import run_jobs
+from tests.processes import journal
+
+pytestmark = pytest.mark.django_db
+
+
+def run():
+    return [each.outcome for each in run_jobs(until=timedelta(minutes=5), raise_errors=False)]
+
+
+def test_arguments_arrive(tasks):
+    values = [date(2026, 3, 1), UUID(int=7), Decimal("9.90"), b"\xff", "a\0b", float("nan")]
+    sent = [tasks.spell.delay(each) for each in values]
+    pickled = tasks.spell.apply_async([{1}], serializer="pickle", compression="zlib")
+    large = tasks.spell.delay("x" * 5_000_000)
+
+    assert set(run()) == {"succeeded"}
+    assert [each.result for each in sent] == list(map(repr, values))
+    assert (pickled.result, large.result[:3]) == ("{1}", "'xx")
+
+
+def test_a_chain_a_chord_and_a_replacement(tasks):
+    chained = (tasks.add.s(1, 2) | tasks.add.s(3) | tasks.add.s(4)).delay()
+    summed = chord([tasks.flaky.si(1) | tasks.add.si(1, 1), tasks.add.s(2, 2)])(tasks.total.s())
+    replaced = tasks.replaced.delay()
+
+    assert "snoozed" in run()
+    assert (chained.result, summed.result, replaced.result) == (10, 6, 7)
+    assert Job.objects.get(name="celery.chord_unlock").failures == 0
+
+
+def test_a_failure_is_a_dead_letter_at_once_and_a_requeue_runs_it_again(tasks, caplog):
+    sent = tasks.fail.apply_async(link_error=tasks.errback.s(), link=tasks.note.s())
+
+    assert run() == ["failed"]
+    job = Job.objects.get()
+    assert (job.state, job.cause, sent.state) == (
+        JobState.DEAD_LETTERED,
+        "KeyError: 'no such order'",
+        "FAILURE",
+    )
+    assert 'raise KeyError("no such order")' in job.attempts.get().traceback
+    assert [each.name for each in caplog.records if each.levelname == "ERROR"] == ["celery.app.trace"]
+    for reset in (True, False):
+        operations.requeue([job.pk], reset_failures=reset)
+        run()
+    assert journal(tasks.JOURNAL) == ["errback KeyError"] * 3
+
+
+def test_retries_inside_a_transaction_are_attempts_of_one_job(tasks):
+    sent = tasks.flaky.delay(2)
+
+    assert run() == ["failed", "failed", "succeeded"]
+    assert (sent.result, Job.objects.count()) == ([2, None], 1)
+
+
+def test_only_max_retries_ends_the_retries(tasks):
+    many, changed = tasks.flaky.delay(11), tasks.flaky.delay(1, headers={"colour": "red"})
+    too_many = tasks.flaky.delay(5, max_retries=2)
+
+    run()
+    assert (many.result, changed.result, too_many.state) == ([11, None], [1, "red"], "FAILURE")
+
+
+def test_a_base_class_with_its_own_call_keeps_the_request(tasks):
+    sent = tasks.wrapped.delay()
+
+    run()
+    assert sent.result == sent.id
+
+
+@pytest.mark.parametrize(
+    ("what", "state", "result"),
+    [
+        ("ignore", JobState.SUCCEEDED, type(None)),
+        ("reject", JobState.DEAD_LETTERED, object),
+        ("snooze", JobState.DEAD_LETTERED, Exception),
+        ("exit", JobState.DEAD_LETTERED, Exception),
+    ],
+)
+def test_other_ends_start_the_task_once(tasks, what, state, result):
+    sent = tasks.raises.delay(what)
+
+    run()
+    assert (Job.objects.get().state, journal(tasks.JOURNAL)) == (state, ["start"])
+    assert isinstance(sent.result, result)
+
+
+def test_a_rejected_task_is_delivered_again_and_that_is_no_retry(tasks):
+    sent = tasks.rejects.delay()
+
+    assert (run(), sent.result) == (["failed", "succeeded"], 0)
+
+
+def test_an_expired_task_is_cancelled_until_it_is_requeued(tasks):
+    sent = tasks.add.apply_async((1, 2), expires=datetime(2020, 1, 1, tzinfo=UTC))
+
+    assert (run(), sent.state, Job.objects.get().cause) == (["cancelled"], "REVOKED", "expired")
+    operations.requeue([Job.objects.get().pk])
+    assert run() == ["succeeded"]
+
+
+def test_a_body_that_is_not_accepted_is_never_decoded(tasks):
+    sent = tasks.note.apply_async(["ran"], serializer="pickle")
+
+    with mock.patch.dict(tasks.app.conf.changes, accept_content=["json"]):
+        assert run() == ["failed"]
+    assert (sent.state, journal(tasks.JOURNAL)) == ("FAILURE", [])
+
+
+def test_the_job_s_name_decides_what_runs(tasks):
+    tasks.add.delay(1, 2)
+    Job.objects.update(name="note")
+
+    run()
+    assert journal(tasks.JOURNAL) == ["1 2"]
+
+
+def test_an_atomic_task_keeps_its_writes_only_with_its_success(tasks):
+    chained = (tasks.books.s("kept") | tasks.note.s()).delay()
+    tasks.books.delay("ignored", "ignore")
+    tasks.books.apply_async(("failed", "fail"), link_error=tasks.errback.s())
+
+    run()
+    assert sorted(Group.objects.values_list("name", flat=True)) == ["ignored", "kept"]
+    assert (chained.result, sorted(journal(tasks.JOURNAL))) == ("kept", ["errback ValueError", "kept"])
+
+
+def test_an_atomic_task_whose_result_is_not_stored_leaves_nothing(tasks):
+    sent = (tasks.books.s("lost") | tasks.note.s()).delay()
+
+    with mock.patch.object(type(tasks.app.backend), "mark_as_done", side_effect=OSError("away")):
+        assert run() == ["failed"]
+    assert (Group.objects.count(), Job.objects.count(), sent.state) == (0, 1, "FAILURE")
+
+
+def test_a_rate_limit_spreads_the_starts(tasks):
+    for tenant in range(3):
+        tasks.limited.delay(tenant)
+
+    assert len(run_jobs(until=timedelta(seconds=90))) == 2
+
+
+def test_a_revoke_and_an_operator_s_cancel_end_the_result(tasks):
+    revoked, cancelled = tasks.note.delay(1), tasks.note.delay(2)
+    later = (tasks.add.s(1, 2) | tasks.note.s()).delay()
+
+    revoked.revoke()
+    tasks.app.control.revoke(later.id)
+    operations.cancel(Job.objects.filter(tags__value=cancelled.id).values_list("pk", flat=True))
+
+    assert (run(), journal(tasks.JOURNAL)) == (["succeeded"], [])
+    assert {revoked.state, cancelled.state, later.state} == {"REVOKED"}
+
+
+def test_a_start_goes_through_the_fence_and_yields_to_a_revoke(tasks):
+    started, claimed_ahead = tasks.add.delay(1, 2), tasks.add.delay(3, 4)
+    first, second = claim(ClaimRequest("celery", 2, 2, 60.0), worker="w", using="default").jobs
+
+    assert not store.start(first.key, worker="another", using="default")
+    assert not store.start(AttemptKey(first.job_id, 2), worker="w", using="default")
+    assert store.start(first.key, worker="w", using="default")
+    tasks.app.control.revoke([started.id, claimed_ahead.id])
+
+    assert not store.start(second.key, worker="w", using="default")
+    assert Job.objects.get(pk=first.job_id).cancel_requested_at is None

@@ -1,0 +1,82 @@
+"""Celery's tasks under a real worker."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+from celery.exceptions import TimeLimitExceeded, WorkerLostError
+
+from django_backwave import JobState
+from django_backwave.models import Job
+from tests import processes
+from tests.databases import child_environment
+from tests.processes import journal, wait_until
+
+pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
+
+SETTINGS = {"DJANGO_SETTINGS_MODULE": "tests.celery_tasks.settings"}
+
+
+def worker(*arguments, **environment):
+    Job.objects.exists()  # with a connection of its own, this thread needs no sender
+    return processes.worker("--poll", "0.05", *arguments, **SETTINGS, **environment)
+
+
+def result(sent):
+    wait_until(sent.ready)
+    return sent.result
+
+
+def test_limits_losses_and_revokes(tasks):
+    with worker("-c", "2", "-Q", "celery", "--soft-time-limit", "200") as process:
+        soft = tasks.sleeps.apply_async(["soft"], soft_time_limit=1)
+        hard = tasks.sleeps.apply_async(["hard"], time_limit=1)
+        lost, late = tasks.dies.delay("lost"), tasks.dies_late.delay("late")
+        assert result(soft) == "interrupted"
+        assert isinstance(result(hard), TimeLimitExceeded)
+        assert isinstance(result(lost), WorkerLostError)
+        assert result(late) == "late"
+        assert [journal(tasks.JOURNAL).count(each) for each in ("hard", "lost", "late")] == [1, 1, 2]
+
+        stuck, spared = tasks.sleeps.delay("stuck"), tasks.gated.delay()
+        wait_until(lambda: {"stuck", "gated"} <= set(journal(tasks.JOURNAL)))
+        [active] = tasks.app.control.inspect(limit=1).active().values()
+        assert {each["id"] for each in active} == {stuck.id, spared.id}
+        spared.revoke()
+        stuck.revoke(terminate=True)
+        assert "terminated" in str(result(stuck))
+        assert Job.objects.get(name="gated").state == JobState.RUNNING
+        (tasks.FOLDER / spared.id).touch()
+        assert "revoked" in str(result(spared))
+        assert journal(tasks.JOURNAL).count("gated") == 1
+
+        ping = ["-m", "celery", "-A", "tests.celery_tasks.project", "inspect", "ping", "-d"]
+        name = f"celery@{os.uname().nodename}"
+        assert b"pong" in subprocess.check_output(
+            [sys.executable, *ping, name], env=child_environment(**SETTINGS)
+        )
+        assert process.running
+
+
+def test_children_have_their_signals_and_beat_runs(tasks):
+    arguments = "-c", "1", "--max-tasks-per-child", "4", "-B", "--without-gossip", "-l", "info"
+    with worker(*arguments, BACKWAVE_TEST_BEAT="yes") as process:
+        pids = [result(each) for each in [tasks.pid.delay() for _ in range(5)]]
+        assert len({*pids} - {process.pid}) > 1
+        assert {f"init {pid}" for pid in pids} <= set(journal(tasks.JOURNAL))
+        process.wait_for(f"process_shutdown {pids[0]}")
+        process.wait_for("action=flag_ignored", "--without-gossip")
+        process.wait_for("Task pid[", "succeeded")
+        wait_until(lambda: "beat" in journal(tasks.JOURNAL))
+
+
+def test_without_the_setting_celery_is_not_imported():
+    code = (
+        "import django, sys; django.setup();"
+        "from django.core.management import call_command, load_command_class;"
+        "call_command('check', verbosity=0);"
+        "load_command_class('django_backwave', 'backwave_worker').create_parser('', '');"
+        "sys.exit(bool({'celery', 'kombu'} & sys.modules.keys()))"
+    )
+    subprocess.run([sys.executable, "-c", code], env=child_environment(), check=True)
