@@ -9,7 +9,7 @@ from pathlib import Path
 from celery import Celery, Task, signals
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 from celery.schedules import crontab
-from django.contrib.auth.models import Group
+from django.apps import apps
 from django.db import transaction
 from kombu import Exchange, Queue
 
@@ -104,7 +104,7 @@ def rejects(self):
 
 @app.task(name="books", backwave={"atomic": True})
 def books(name, then=None):
-    Group.objects.create(name=name)
+    apps.get_model("auth.Group").objects.create(name=name)
     if then:
         raise {"fail": ValueError(name), "ignore": Ignore()}[then]
     return name

@@ -36,12 +36,12 @@ def no_sender_is_left(tasks):
 def test_a_task_is_a_job_with_its_options(tasks, settings):
     eta = datetime(9999, 1, 1, tzinfo=UTC)
     settings.BACKWAVE |= {"CELERY_LOW_FIRST": True}
-    sent = tasks.add.apply_async((1, 2), queue="news", priority=200, eta=eta, time_limit=0.5)
+    sent = tasks.add.apply_async((1, 2), queue="mail", priority=200, eta=eta, time_limit=0.5)
 
     job = Job.objects.get()
     assert (job.name, job.queue, job.priority, job.due_at, job.timeout_seconds) == (
         "add",
-        "news",
+        "mail",
         -100,
         eta,
         1,

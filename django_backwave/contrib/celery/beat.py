@@ -19,7 +19,9 @@ refused: dict[str, str] = {}
 
 def _scheduler() -> Any:
     """Return a scheduler with the app's entries, and with Celery's own for expired results."""
-    return Scheduler(project.app(), schedule={})
+    scheduler = Scheduler(project.app(), schedule={})
+    scheduler.install_default_entries(scheduler.schedule)
+    return scheduler
 
 
 @builtin("backwave.celery_beat", "celery", atomic=True, priority=HIGHEST)

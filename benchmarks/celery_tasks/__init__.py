@@ -1,0 +1,1 @@
+"""Celery's empty tasks on backwave:// and on other brokers."""
