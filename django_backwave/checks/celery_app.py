@@ -44,9 +44,9 @@ def findings() -> Iterator[CheckMessage]:
     yield from _unsupported(app)
     if conf.value("CELERY_BEAT"):
         yield from _beat(app)
-    for number, names, text, hint in _differences(app):
+    for id, names, text, hint in _differences(app):
         if found := sorted(set(names)):
-            yield Warning(f"{text}: {', '.join(found)}.", hint=hint, id=f"django_backwave.W{number:03}")
+            yield Warning(f"{text}: {', '.join(found)}.", hint=hint, id=id)
 
 
 def _broker(app: Any) -> Iterator[CheckMessage]:
@@ -87,21 +87,21 @@ def _beat(app: Any) -> Iterator[CheckMessage]:
         yield Error(text, hint='Unset "CELERY_BEAT", and keep celery beat.', id="django_backwave.E014")
 
 
-def _differences(app: Any) -> Iterator[tuple[int, Iterable[str], str, str]]:
-    """Yield each check's number, the names that it is about, its text and its hint."""
+def _differences(app: Any) -> Iterator[tuple[str, Iterable[str], str, str]]:
+    """Yield each check's id, the names that it is about, its text and its hint."""
 
     def tasks(has: Callable[[Any], object]) -> list[str]:
         return [name for name, task in app.tasks.items() if not name.startswith("celery.") and has(task)]
 
     database = connections[conf.jobs_database()]
     yield (
-        22,
+        "django_backwave.W022",
         [database.alias] * database.settings_dict["ATOMIC_REQUESTS"],
         "A view that raises rolls back the tasks that it has sent, because of ATOMIC_REQUESTS on",
         'Give the tasks that must be sent anyway, such as alarms, backwave={"detached": True}.',
     )
     yield (
-        23,
+        "django_backwave.W023",
         [
             each
             for each in map(str, app.conf.accept_content)
@@ -111,19 +111,19 @@ def _differences(app: Any) -> Iterator[tuple[int, Iterable[str], str, str]]:
         "Use JSON if you can. Otherwise guard that table as you guarded the broker, and silence this.",
     )
     yield (
-        24,
+        "django_backwave.W024",
         _extensions(app, tasks),
         "Only celery worker calls these, so they don't run",
         "Move their work to worker_process_init or AppConfig.ready(); for probes use --heartbeat-file.",
     )
     yield (
-        25,
+        "django_backwave.W025",
         tasks(lambda task: task.rate_limit) if not app.conf.worker_disable_rate_limits else [],
         "rate_limit counts over all workers, and no longer for each, in",
         "Multiply it by the number of your Celery workers to keep the pace. Then silence this.",
     )
     yield (
-        26,
+        "django_backwave.W026",
         tasks(lambda task: task.acks_late and not task.reject_on_worker_lost),
         "With acks_late a task runs again even if only its own process died, up to 9 starts",
         "Nothing is to do if these tasks are safe to repeat: silence this.",
@@ -133,7 +133,7 @@ def _differences(app: Any) -> Iterator[tuple[int, Iterable[str], str, str]]:
         name for name in routes if routes[name].get("priority")
     ]
     yield (
-        27,
+        "django_backwave.W027",
         [] if conf.is_set("CELERY_LOW_FIRST") else prioritized,
         "A higher priority goes first, as on RabbitMQ and unlike on Redis, for",
         'Set BACKWAVE["CELERY_LOW_FIRST"] to True if your broker was Redis, and to False if not.',
@@ -144,21 +144,26 @@ def _differences(app: Any) -> Iterator[tuple[int, Iterable[str], str, str]]:
         getattr(each, "name", each) for each in app.conf.task_queues or ()
     }
     yield (
-        28,
+        "django_backwave.W028",
         {str(getattr(each, "name", each)) for each in routed if each} - declared,
         "A worker without -Q serves every queue, and so also these, which celery worker left alone",
         "Give each worker -Q or -X. Then silence this.",
     )
     pool = app.conf.worker_pool
     yield (
-        29,
+        "django_backwave.W029",
         _of_the_pool(str(pool), tasks(lambda task: task.time_limit or app.conf.task_time_limit)),
         f"The worker_pool {pool!r} differs",
         "With prefork, Celery's default, tasks run in processes that can be killed.",
     )
-    yield (30, _idle_settings(app), "These have no effect with backwave://", "Remove them, or silence this.")
     yield (
-        31,
+        "django_backwave.W030",
+        _idle_settings(app),
+        "These have no effect with backwave://",
+        "Remove them, or silence this.",
+    )
+    yield (
+        "django_backwave.W031",
         tasks(lambda task: definitions.of(task.name).detached) if database.vendor == "sqlite" else [],
         "On SQLite a detached task joins the caller's transaction all the same",
         "Use PostgreSQL, MariaDB or MySQL in production, and silence this in development.",

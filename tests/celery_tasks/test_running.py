@@ -170,6 +170,18 @@ def test_a_revoke_and_an_operator_s_cancel_end_the_result(tasks):
     assert {revoked.state, cancelled.state, later.state} == {"REVOKED"}
 
 
+def test_a_requeue_undoes_the_revoke_of_a_task_that_had_started(tasks):
+    sent = tasks.flaky.delay(1, headers={"colour": "red"})
+    [job] = claim(ClaimRequest("celery", 1, 1, 60.0), worker="w", using="default").jobs
+    store.start(job.key, worker="w", using="default")
+    sent.revoke()
+    assert run() == ["cancelled"]  # once its lease has run out
+
+    operations.requeue([job.job_id])
+    run()
+    assert sent.backend.get_task_meta(sent.id, cache=False)["result"] == [1, "red"]
+
+
 def test_a_start_goes_through_the_fence_and_yields_to_a_revoke(tasks):
     started, claimed_ahead = tasks.add.delay(1, 2), tasks.add.delay(3, 4)
     first, second = claim(ClaimRequest("celery", 2, 2, 60.0), worker="w", using="default").jobs

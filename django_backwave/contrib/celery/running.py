@@ -287,7 +287,8 @@ class _Attempt:
         """End a held task that was revoked before it had a job, and return whether it is one."""
         context = self._context
         if message.id == self.request.id:
-            revoked = bool(store.marked([context.job_id], store.REVOKED, using=context.database))
+            marks = store.marked([context.job_id], store.REVOKED, using=context.database)
+            revoked = marks.get(context.job_id) == context.attempt  # a requeue has undone an older one
         else:
             revoked = project.state_of(self._task.backend, message.id) == states.REVOKED
         if revoked and message.name in project.app().tasks:
