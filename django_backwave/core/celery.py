@@ -9,6 +9,14 @@ SCHEMA = "backwave.celery/1"
 #: The key of the tag that holds the task's id.
 TAG = "celery"
 
+_OUTSIDE = ("billiard.exceptions.WorkerLostError", "billiard.exceptions.TimeLimitExceeded")
+
+
+def has_traced(report: Report) -> bool:
+    """Whether error trackers have seen this failure in the task. A lost or killed task raised nothing."""
+    outcome = report.outcome
+    return has_logged(report) and isinstance(outcome, Failed) and outcome.error.class_path not in _OUTSIDE
+
 
 def has_logged(report: Report) -> bool:
     """Whether Celery has reported this failure itself. A task's job is given up at once in just that case."""

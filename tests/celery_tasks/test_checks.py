@@ -28,6 +28,7 @@ def app(tasks, settings):
     with mock.patch.object(project, "app", return_value=made):
         yield made
     sys.modules.pop(BEAT, None)
+    vars(sys.modules[BEAT.rpartition(".")[0]]).pop("beat", None)
     signals.beat_init.receivers.clear()
 
 
@@ -112,6 +113,7 @@ def test_beat_entries_become_schedules_or_errors(app, settings):
     }
 
     assert "'unlucky'" in found()["E014"]
+    assert [each for each in check_handlers() if each.id.endswith("W009")] == []
     schedules = {each.name: each for each in declarations.declared().values()}
     assert schedules["nightly"].task.queue_name == "slow"
     assert "celery.backend_cleanup" in schedules

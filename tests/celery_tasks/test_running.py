@@ -170,6 +170,30 @@ def test_a_revoke_and_an_operator_s_cancel_end_the_result(tasks):
     assert {revoked.state, cancelled.state, later.state} == {"REVOKED"}
 
 
+@pytest.mark.parametrize("counts", [True, False])
+def test_a_revoked_chord_body_does_not_run(tasks, counts):
+    """A backend either counts the members, and the last one sends the body, or it polls."""
+    from celery.backends.cache import CacheBackend
+
+    backend = CacheBackend(tasks.app, backend="memory") if counts else tasks.app.backend
+    with mock.patch.object(type(tasks.app), "backend", backend):
+        body = chord([tasks.add.s(1, 2), tasks.add.s(3, 4)])(tasks.note.s())
+        tasks.app.control.revoke(body.id)
+        assert set(run()) <= {"succeeded", "snoozed"}
+
+        assert (body.state, journal(tasks.JOURNAL)) == ("REVOKED", [])
+    assert Job.objects.filter(name="celery.chord_unlock").exists() is not counts
+
+
+def test_error_trackers_hear_of_a_lost_task_but_not_again_of_a_failure(tasks):
+    tasks.fail.delay()
+    tasks.raises.delay("exit")
+
+    with mock.patch("django_backwave.worker.reporter.given_up") as given_up:
+        run()
+    assert [each.kwargs["job"].name for each in given_up.send_robust.call_args_list] == ["raises"]
+
+
 def test_a_requeue_undoes_the_revoke_of_a_task_that_had_started(tasks):
     sent = tasks.flaky.delay(1, headers={"colour": "red"})
     [job] = claim(ClaimRequest("celery", 1, 1, 60.0), worker="w", using="default").jobs

@@ -165,6 +165,10 @@ def test_what_cannot_be_sent_is_refused(tasks):
     assert not Job.objects.exists()
 
 
+def test_a_worker_that_drains_the_old_broker_may_look_for_neighbours(tasks):
+    assert tasks.app.control.inspect(timeout=0.05).hello("celery@old") is None
+
+
 def test_the_length_of_a_queue_and_a_purge(tasks):
     sent = [tasks.add.delay(1, 2), tasks.add.apply_async((1, 2), countdown=600)]
 

@@ -139,6 +139,8 @@ _REPLIES: dict[str, Callable[[Worker, list[Worker], bool], Any]] = {
 def answer(command: dict[str, Any]) -> list[dict[str, Any]]:
     """Carry out a remote command, and return the workers' replies if it wants any."""
     method, arguments = command["method"], command["arguments"]
+    if method == "hello":  # a "celery worker" that drains the old broker looks for its neighbours
+        return []
     if method not in _REPLIES or command.get("pattern"):
         raise NotSupported(
             f"backwave:// has no remote command {method!r}{' with a pattern' if method in _REPLIES else ''}. "

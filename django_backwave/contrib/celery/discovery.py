@@ -28,4 +28,4 @@ def register() -> None:
             job
         )
     if conf.value("CELERY_BEAT"):
-        import_module("django_backwave.contrib.celery.beat")
+        from django_backwave.contrib.celery import beat  # noqa: F401 - importing declares the schedules

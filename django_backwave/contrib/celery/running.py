@@ -237,9 +237,12 @@ class _Attempt:
 
     def _holds(self, outgoing: Outgoing) -> bool:
         is_next = self._task.name == UNLOCK or (self._returned and self._has_next_steps())
-        if is_held := is_next or sending.continues(outgoing.message, self.request):
+        if is_next or sending.continues(outgoing.message, self.request):
             self._held.append(outgoing)
-        return is_held
+            return True
+        # A chord's body goes out at once, unless it was revoked before it had a job.
+        is_body = self._returned and self.request.request_dict.get("chord")
+        return bool(is_body and self._ends_as_revoked(outgoing.message))
 
     # The job's outcome.
 
@@ -269,8 +272,8 @@ class _Attempt:
         """Write the held jobs with this job's success, so that each exists once."""
         if self._done is None and not self._held:
             return output
-        wanted = [each for each in list(self._held) if not self._ends_as_revoked(each.message)]
         sending.holder.set(None)
+        wanted = [each for each in self._held if not self._ends_as_revoked(each.message)]
         while self._done is None:
             try:
                 self._done = self._block.enter_context(self._context.atomic())
@@ -284,7 +287,7 @@ class _Attempt:
         return None
 
     def _ends_as_revoked(self, message: Message) -> bool:
-        """End a held task that was revoked before it had a job, and return whether it is one."""
+        """End a next step that was revoked before it had a job, and return whether it is one."""
         context = self._context
         if message.id == self.request.id:
             marks = store.marked([context.job_id], store.REVOKED, using=context.database)
@@ -292,7 +295,6 @@ class _Attempt:
         else:
             revoked = project.state_of(self._task.backend, message.id) == states.REVOKED
         if revoked and message.name in project.app().tasks:
-            sending.holder.set(None)
             private.announce_revoked(message.request(), "revoked")
         return revoked
 

@@ -63,7 +63,7 @@ class InsideExecution(Execution):
         if (
             self.error is None
             or not isinstance(report.outcome, Failed | TimedOut)
-            or celery.has_logged(report)
+            or celery.has_traced(report)
         ):
             return False
         decision = decide(report.outcome, self.job, jitter=0.0, unroutable_grace=0.0)
