@@ -78,6 +78,7 @@ NOT_FIRST = (
     "api/test_schema.py",
     "bridge/test_content.py",
     "celery_tasks/test_checks.py",
+    "celery_tasks/test_sending.py",
     "bridge/test_operating.py",
     "bridge/test_outbox_order.py",
     "core/test_driver_properties.py",
