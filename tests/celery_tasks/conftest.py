@@ -19,19 +19,17 @@ def folder(tmp_path_factory):
 @pytest.fixture
 def tasks(folder, settings):
     """The module with the app and its tasks."""
+    discovery.discover()  # or the jobs that it imports would be taken back with the tasks
     settings.BACKWAVE = {"CELERY_APP": "tests.celery_tasks.project"}
     project = import_module("tests.celery_tasks.project")
     project.JOURNAL.unlink(missing_ok=True)
     project.app.set_current()
-    discovery.discover_once()  # so that the registry below has all of the test project's own jobs
     known = registry._registry
-    for table in ("_tasks", "_builtin"):
-        setattr(
-            known, table, {name: task for name, task in getattr(known, table).items() if not task.is_celery}
-        )
+    # Other tests' jobs may have the names of these tasks.
+    others = {name: task for name, task in known._tasks.items() if name not in project.app.tasks}
     audience.cancelled.connect(apps._tell_celery)
     with (
-        mock.patch.multiple(known, _tasks=known._tasks, _builtin=known._builtin),
+        mock.patch.multiple(known, _tasks=others, _builtin=known._builtin),
         mock.patch.dict(declarations._declared),
     ):
         discovery.discover()
