@@ -10,11 +10,14 @@ from celery import chord
 from django.contrib.auth.models import Group
 
 from django_backwave import JobState, operations
+from django_backwave.core.outcome import DATA_REFUSED
+from django_backwave.core.protocol import Report
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job
 from django_backwave.store import celery as store
 from django_backwave.store.claim import claim
 from django_backwave.store.claim_types import ClaimRequest
+from django_backwave.store.settle import settle
 from django_backwave.testing import run_jobs
 from tests.processes import journal
 
@@ -192,6 +195,15 @@ def test_error_trackers_hear_of_a_lost_task_but_not_again_of_a_failure(tasks):
     with mock.patch("django_backwave.worker.reporter.given_up") as given_up:
         run()
     assert [each.kwargs["job"].name for each in given_up.send_robust.call_args_list] == ["raises"]
+
+
+def test_an_outcome_that_the_database_refuses_is_no_reason_to_start_again(tasks):
+    tasks.note.delay("ran")
+    [job] = claim(ClaimRequest("celery", 1, 1, 60.0), worker="w", using="default").jobs
+    store.start(job.key, worker="w", using="default")
+    settle([Report(job, DATA_REFUSED, 0.0, 0.0)], worker="w", unroutable_grace=60.0, using="default")
+
+    assert (run(), journal(tasks.JOURNAL)) == (["failed"], [])
 
 
 def test_a_requeue_undoes_the_revoke_of_a_task_that_had_started(tasks):

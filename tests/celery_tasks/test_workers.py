@@ -12,6 +12,7 @@ from django_backwave.models import Job
 from tests import processes
 from tests.databases import child_environment
 from tests.processes import journal, wait_until
+from tests.worker.support import end_lease
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
 
@@ -69,6 +70,49 @@ def test_children_have_their_signals_and_beat_runs(tasks):
         process.wait_for("action=flag_ignored", "--without-gossip")
         process.wait_for("Task pid[", "succeeded")
         wait_until(lambda: "beat" in journal(tasks.JOURNAL))
+
+
+@pytest.mark.extra
+def test_a_killed_worker_loses_nothing_silently(tasks):
+    with worker("-c", "1") as process:
+        sent = (tasks.sleeps.s("once") | tasks.note.s()).on_error(tasks.errback.s()).delay()
+        wait_until(lambda: "once" in journal(tasks.JOURNAL))
+        process.end()
+    end_lease(Job.objects.get())
+
+    with worker("-c", "1"):
+        assert isinstance(result(sent), WorkerLostError)
+        wait_until(lambda: "errback WorkerLostError" in journal(tasks.JOURNAL))
+    assert (journal(tasks.JOURNAL).count("once"), Job.objects.count()) == (1, 1)
+
+
+FORKS = """
+import django, os
+django.setup()
+from tests.celery_tasks.project import add
+add.delay(0, 0)
+for child in range(3):
+    if not os.fork():
+        for number in range(30):
+            add.delay(child, number)
+        os._exit(0)
+assert [os.wait()[1] for child in range(3)] == [0, 0, 0]
+"""
+
+
+@pytest.mark.extra
+@pytest.mark.only_on("postgres", "mysql")
+def test_forks_send_on_connections_of_their_own(tasks):
+    subprocess.run([sys.executable, "-c", FORKS], env=child_environment(**SETTINGS), check=True)
+
+    assert Job.objects.count() == 91
+
+
+@pytest.mark.extra
+def test_a_pool_of_threads_needs_no_runner(tasks):
+    with worker("-P", "threads", "-c", "3") as process:
+        assert result((tasks.flaky.si(1) | tasks.add.si(1, 2)).delay()) == 3
+        assert not process.said("action=runner_started")
 
 
 def test_without_the_setting_celery_is_not_imported():

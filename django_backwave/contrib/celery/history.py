@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from django_backwave.client.context import JobContext
-from django_backwave.core.outcome import TIMED_OUT_CLASS
+from django_backwave.core.outcome import DATA_REFUSED, TIMED_OUT_CLASS
 from django_backwave.core.states import FAILURES, AttemptOutcome
 from django_backwave.exceptions import ProcessDied, Retry
 from django_backwave.models import Attempt
@@ -29,6 +29,7 @@ def _path(kind: type) -> str:
 
 _ASKED_FOR = {_path(TaskRetry), _path(TaskRejected)}
 _CUT_OFF = {TIMED_OUT_CLASS, *map(_path, (TaskInterrupted, ProcessDied, SystemExit, KeyboardInterrupt))}
+_REFUSED = DATA_REFUSED.error.message
 
 
 class Past(NamedTuple):
@@ -71,5 +72,5 @@ def read(context: JobContext) -> Past:
 
 def _ended_the_job(attempt: Attempt) -> bool:
     if attempt.outcome == AttemptOutcome.FAILED:
-        return attempt.error_class not in _ASKED_FOR | _CUT_OFF
+        return attempt.error_class not in _ASKED_FOR | _CUT_OFF and attempt.message != _REFUSED
     return bool(attempt.outcome == AttemptOutcome.CANCELLED)
