@@ -94,7 +94,8 @@ def summary(reports: Mapping[tuple[str, str], Mapping[str, Any] | None]) -> Iter
             continue
         verdict = "FAILED" if report["exit_status"] else "ok"
         yield f"{part} on {database}: {verdict}, {report['passed']} passed"
-        yield from (f"  failed: {name}" for name in report["failures"])
+        # With the reason, because a log may be cut down to its last lines.
+        yield from (f"  failed: {name}: {report['reasons'][name]}" for name in report["failures"])
         yield from second_tries(report)
         yield from (f"  {line}" for line in without_rabbitmq(report))
         left += report["left_out"]

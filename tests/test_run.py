@@ -19,6 +19,7 @@ ONE_FAILURE = {
     "xfailed": 0,
     "skipped": {},
     "failures": {"a": True},
+    "reasons": {"a": "assert 1 == 2"},
     "unsteady": [],
     "left_out": 5,
 }
@@ -46,6 +47,7 @@ def test_a_real_failure(tmp_path, monkeypatch, part, test, failures, tries, gree
     told = (report["exit_status"], report["unsteady"], report["conformance"]["passed"])
     assert told == ((0, [name], {"G2": 1}) if green else (1, [], {}))
     assert read(file) == report
+    assert "unsteady.py" in report["reasons"][name]
 
 
 @pytest.mark.parametrize(
@@ -81,6 +83,6 @@ def test_the_last_lines_name_second_tries_and_what_was_left_out():
 def test_the_last_lines_name_failures():
     assert list(summary({(REST, "sqlite"): ONE_FAILURE, (REST, "mysql"): None})) == [
         "rest on sqlite: FAILED, 7 passed",
-        "  failed: a",
+        "  failed: a: assert 1 == 2",
         "rest on mysql: FAILED, pytest ended without a report",
     ]
