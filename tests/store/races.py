@@ -90,8 +90,8 @@ def behind(first: Callable[[str], Any], then: Callable[[], Any]) -> Any:
         return future.result(PATIENCE)
 
 
-def somebody_waits() -> bool:
-    """Tell whether a transaction of this database waits for a lock, after a moment."""
+def somebody_waits(at_least: int = 1) -> bool:
+    """Tell whether so many transactions of this database wait for a lock, after a moment."""
     match connection.vendor:
         case "sqlite":
             return True  # It cannot be seen there; but nobody can write before the transaction ends.
@@ -100,7 +100,7 @@ def somebody_waits() -> bool:
                 "SELECT count(*) FROM pg_stat_activity, (SELECT pg_sleep(0.02)) AS pause"
                 " WHERE datname = current_database() AND wait_event_type = 'Lock'"
             )
-            return bool(_ask(look))
+            return _ask(look) >= at_least
         case _:
             look = (
                 "SELECT count(*) FROM information_schema.innodb_trx"
@@ -108,7 +108,7 @@ def somebody_waits() -> bool:
                 " WHERE trx_state = 'LOCK WAIT' AND db = database()"
             )
             with fresh_transactions():
-                return bool(_ask(look))
+                return _ask(look) >= at_least
 
 
 @contextmanager

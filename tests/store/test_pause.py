@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 from django.db import transaction
 
@@ -13,7 +15,8 @@ from django_backwave.store.claim import claim as store_claim
 from django_backwave.store.claim_types import ClaimRequest
 from django_backwave.store.operate import pause
 from tests.factories import NOW, WORKER, after, ready, row, second_connection
-from tests.store.races import needs_row_locks, race, together
+from tests.processes import wait_until
+from tests.store.races import PATIENCE, needs_row_locks, race, somebody_waits, together
 
 pytestmark = pytest.mark.django_db
 committing = pytest.mark.django_db(transaction=True)
@@ -84,6 +87,21 @@ def test_of_two_pauses_at_one_instant_one_is_the_first():
         assert set(told) == {PAUSED, ALREADY_PAUSED}
         told = together(*[lambda: pause.resume(QUEUE, "mail", using="default")] * 2)
         assert set(told) == {RESUMED, NOT_PAUSED}
+
+
+@committing
+@pytest.mark.only_on("postgres", "mysql")
+def test_two_pauses_that_find_the_trace_of_an_earlier_one_both_end_well():
+    """On InnoDB they deadlock. After a resume that takes bad luck; behind a rollback it is certain."""
+    with second_connection() as other, ThreadPoolExecutor(1) as pool:
+        with transaction.atomic(using=other):
+            pause.pause(QUEUE, "mail", using=other)
+            told = pool.submit(together, *[lambda: pause.pause(QUEUE, "mail", using="default")] * 2)
+            wait_until(lambda: somebody_waits(at_least=2))
+            transaction.set_rollback(True, using=other)
+
+        assert set(told.result(PATIENCE)) == {PAUSED, ALREADY_PAUSED}
+    assert sorted(Action.objects.values_list("result", flat=True)) == ["already paused", "paused"]
 
 
 @committing

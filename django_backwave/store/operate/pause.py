@@ -4,12 +4,16 @@ from datetime import datetime
 from enum import Enum
 from typing import NamedTuple
 
+from django.db import OperationalError, connections
+
 from django_backwave.core.actions import PauseResult, ResumeResult
 from django_backwave.core.bounds import ACTOR_LENGTH
 from django_backwave.models import Action, Pause
 from django_backwave.store.database import clock
+from django_backwave.store.database.errors import lost_deadlock
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import writing
+from django_backwave.store.database.transactions import is_pending
 
 QUEUE, NAME = Pause.Kind.QUEUE, Pause.Kind.NAME
 
@@ -35,6 +39,17 @@ def pause(
 
     Joins the caller's transaction. Every call is recorded, because a past pause leaves no other trace.
     """
+    while True:
+        try:
+            return _pause(kind, target, actor=actor, using=using, now=now)
+        except OperationalError as error:
+            # On InnoDB, two inserts deadlock on what an earlier pause has left in the unique index. One of
+            # them wins, so the next try finds its row. A caller's transaction is lost, and must be told.
+            if not lost_deadlock(error) or is_pending(connections[using]):
+                raise
+
+
+def _pause(kind: Pause.Kind, target: str, *, actor: str, using: str, now: datetime | None) -> PauseResult:
     with writing(using):
         values = {"at": clock.instant(using, now), "actor": actor[:ACTOR_LENGTH]}
         _row, created = Pause.objects.using(using).get_or_create(kind=kind, target=target, defaults=values)
