@@ -281,8 +281,8 @@ class Attempts:
         """Report that the handler starts, and start its time-out."""
         self._runtime.reporter.began(execution)
         timeout = execution.job.timeout_seconds
-        if timeout is not None:
-            self.feed(Began(clock.monotonic(), execution.job.key, timeout))
+        if timeout is not None:  # the start in a runner is noticed up to a look later
+            self.feed(Began(execution.started_at or clock.monotonic(), execution.job.key, timeout))
 
     def _completed(self, key: AttemptKey) -> None:
         """Stop the heartbeat and the time-out of a handler whose atomic block has committed the success."""

@@ -38,7 +38,7 @@ class Machine:
 class StandIn:
     """A runner without a process. Its handlers succeed at once."""
 
-    pid, size, fresh_size, jobs, safe = 1, 100, 0, 0, False
+    pid, size, fresh_size, jobs, safe, started_at = 1, 100, 0, 0, False, 0.0
 
     def __init__(self, machine):
         machine.started.append(self)
@@ -57,7 +57,9 @@ class StandIn:
     def send(self, _order):
         self.is_gone = self._machine.kills_at_job
         end = messages.Ended(outcome=NOTHING, settled=False, tags=(), error_tracked=False, spoiled=False)
-        self._messages += [messages.Began(self._machine.now), end]
+        if not self.is_gone:
+            self.started_at = max(self._machine.now, math.nextafter(self.started_at, math.inf))
+        self._messages.append(end)
 
     def how_it_ended(self, **_):
         return "died of signal SIGKILL, perhaps because the system ran out of memory"

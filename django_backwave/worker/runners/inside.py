@@ -36,7 +36,7 @@ class InsideExecution(Execution):
         *,
         channel: messages.Channel,
         page: SharedPage,
-        reset_signals: Callable[[], None],
+        stop_timers: Callable[[], None],
     ) -> None:
         super().__init__(
             order.job,
@@ -46,13 +46,13 @@ class InsideExecution(Execution):
             using=order.using,
             marks_using=order.marks_using,
             completed=lambda _: self._send(messages.Completed()),
-            began=lambda _: self._send(messages.Began(clock.monotonic())),
+            began=self._share_start,
             on_progress=self._share_progress,
             around=hooks.around(),
         )
         self._channel = channel
         self._page = page
-        self._reset_signals = reset_signals
+        self._stop_timers = stop_timers
         self._pid = os.getpid()
 
     def track_error(self, report: Report) -> bool:
@@ -77,16 +77,16 @@ class InsideExecution(Execution):
             return Unroutable(f"{self.job.name} has become a coroutine function. Restart the worker")
         call = super()._route(on_loop=on_loop)
         if isinstance(call, BoundCall):
-            return call._replace(function=partial(self._then_reset_signals, call.function))
+            return call._replace(function=partial(self._then_stop_timers, call.function))
         return call
 
-    def _then_reset_signals(self, function: Callable[[], Any]) -> Any:
+    def _then_stop_timers(self, function: Callable[[], Any]) -> Any:
         """A timer that the handler has left must not interrupt the commit or the report."""
         try:
             return function()
         finally:
             forks.exit_if_forked(self._pid)
-            self._reset_signals()
+            self._stop_timers()
 
     @contextmanager
     def _completing(self, outcome: Callable[[], Succeeded], *, waits: Callable[[], None]) -> Iterator[None]:
@@ -107,6 +107,9 @@ class InsideExecution(Execution):
     def _committed(self) -> None:
         self.switch.complete()
         self._send(messages.Committed())
+
+    def _share_start(self, _: Execution) -> None:
+        self._page.started_at = clock.monotonic()
 
     def _share_progress(self) -> None:
         if (progress := self.notes.news) is not None and self.ended_at is None:

@@ -1,6 +1,7 @@
 """The messages between a worker and its runner, and the socket that carries them.
 
 Both ends are this package, in the same version, and nobody else has the socket. So the messages are pickled.
+The two that each job needs are tuples, which pickle several times as fast as dataclasses.
 """
 
 import pickle
@@ -8,15 +9,15 @@ import select
 import socket
 import struct
 import threading
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from typing import NamedTuple
 
 from django_backwave.core.outcome import Outcome, Succeeded
 from django_backwave.core.work import Claimed
 from django_backwave.worker.database.sessions import Route
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Run:
+class Run(NamedTuple):
     """The worker's only message: run this attempt. The first fields are those of ``Execution``."""
 
     job: Claimed
@@ -31,13 +32,6 @@ class Run:
 @dataclass(frozen=True, slots=True)
 class Ready:
     """The runner has loaded the project, and waits for a job."""
-
-
-@dataclass(frozen=True, slots=True)
-class Began:
-    """The handler is called, at this monotonic time."""
-
-    at: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,18 +56,17 @@ class Completed:
     """The handler has left ``context.atomic()``, and goes on without a lease."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Ended:
+class Ended(NamedTuple):
     """The attempt is over. The first fields are those of ``Report``."""
 
     outcome: Outcome
     settled: bool
-    tags: tuple[tuple[str, str], ...] = field(repr=False)
+    tags: tuple[tuple[str, str], ...]
     error_tracked: bool  # the runner has sent ``given_up`` with the real exception
     spoiled: bool  # the runner must not get another job
 
 
-type Message = Run | Ready | Began | Committing | RolledBack | Committed | Completed | Ended
+type Message = Run | Ready | Committing | RolledBack | Committed | Completed | Ended
 
 #: Each pickle is preceded by its length.
 _LENGTH = struct.Struct("!Q")

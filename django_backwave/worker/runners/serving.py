@@ -92,7 +92,7 @@ class _Loop:
         if order.doubted_at > doubted_at():
             doubt_older(order.doubted_at)
         execution = InsideExecution(
-            order, channel=self._channel, page=self._page, reset_signals=self._signals.restore
+            order, channel=self._channel, page=self._page, stop_timers=self._signals.stop_timers
         )
         self._guard.switch = execution.switch
         # Each job gets a copy, so that its language and time zone don't reach the next.
@@ -100,7 +100,7 @@ class _Loop:
         report = context.run(execution.run if self._hygiene.before() else execution.put_off)
         leftovers.clear(order.job.name)  # hooks and on_commit functions run after the handler
         forks.exit_if_forked(self._pid)
-        self._signals.restore()  # again, after on_commit functions and a backoff function
+        self._signals.restore()
         if self._directory is not None:
             with suppress(OSError):
                 os.chdir(self._directory)

@@ -1,7 +1,8 @@
-"""A page of memory that a worker shares with its runner, for the stop switch and the handler's progress.
+"""A page of memory that a worker shares with its runner: the stop switch, the handler's start and progress.
 
 Messages would need a thread in the runner, which can't run while the handler keeps the interpreter lock.
 After a long call into C, the handler would find its lease over, though the worker has renewed it.
+A message for the start would wake the worker once more for each job.
 """
 
 import json
@@ -19,7 +20,8 @@ from django_backwave.worker import clock
 SIZE = 4096
 
 # The worker writes the lease's end, and a byte for each reason to stop. The runner writes the rest.
-_LEASE_ENDS, _REASONS, _SAFE, _PROGRESS = slice(0, 8), slice(8, 8 + len(StopReason)), 24, 32
+_LEASE_ENDS, _REASONS = slice(0, 8), slice(8, 8 + len(StopReason))
+_SAFE, _STARTED_AT, _PROGRESS = 24, slice(32, 40), 40
 _INSTANT = struct.Struct("d")
 _HEAD = struct.Struct("II")  # the length of a progress, and its checksum
 _ALL_REASONS = tuple(StopReason)
@@ -56,6 +58,15 @@ class SharedPage:
     @safe.setter
     def safe(self, value: bool) -> None:
         self._memory[_SAFE] = value
+
+    @property
+    def started_at(self) -> float:
+        """The monotonic time at which the runner has last called a handler, or 0."""
+        return float(_INSTANT.unpack(self._memory[_STARTED_AT])[0])
+
+    @started_at.setter
+    def started_at(self, value: float) -> None:
+        self._memory[_STARTED_AT] = _INSTANT.pack(value)
 
     def write_progress(self, job: Claimed, progress: Progress) -> None:
         """Replace the progress."""

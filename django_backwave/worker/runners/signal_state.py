@@ -21,10 +21,14 @@ class SignalState:
         self._mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
         self.restore()
 
-    def restore(self) -> None:
-        """Put all of it back."""
+    def stop_timers(self) -> None:
+        """Stop the timers that a handler has left."""
         for timer in self._timers:
             signal.setitimer(timer, 0)
+
+    def restore(self) -> None:
+        """Put all of it back."""
+        self.stop_timers()
         for number in signal.sigpending() - self._mask:
             signal.signal(number, signal.SIG_IGN)  # drops a signal that the handler has kept blocked
         faulthandler.unregister(STACK_SIGNAL)  # or it would not notice that its handler was replaced

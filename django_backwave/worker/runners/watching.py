@@ -68,6 +68,7 @@ class WatchingExecution(Execution):
         self._is_paused = is_paused
         self._limit = None if task.max_memory is None else task.max_memory * MEGABYTE
         self._progress: Progress | None = None  # the last that was read from the runner
+        self._earlier_start = 0.0  # what the page has from the runner's last job
         self._stopped_at: float | None = None  # since when the handler has had a reason to stop
         self._end: messages.Ended | None = None
 
@@ -142,6 +143,7 @@ class WatchingExecution(Execution):
     def _send_job(self, runner: Runner) -> None:
         marks_using = self.marks_using or self.using
         runner.page.write_stop(self.switch)
+        self._earlier_start = runner.page.started_at
         runner.jobs += 1
         runner.channel.send(
             messages.Run(
@@ -158,7 +160,9 @@ class WatchingExecution(Execution):
     def _watch(self, runner: Runner) -> _Death | None:
         """Follow the attempt. Return None at its end, or else why the runner has to go."""
         while True:
-            if (message := runner.receive()) is not None:
+            message = runner.receive()
+            self._read_start(runner)
+            if message is not None:
                 self._handle(message)
             if self._end is not None:
                 return None
@@ -172,10 +176,6 @@ class WatchingExecution(Execution):
 
     def _handle(self, message: messages.Message) -> None:
         match message:
-            case messages.Began(at):
-                self.started_at = at
-                if self.began is not None:
-                    self.began(self)
             case messages.Committing(success):
                 self.recorded = self._report(success)
             case messages.RolledBack():
@@ -186,6 +186,12 @@ class WatchingExecution(Execution):
                 self.completed(self.job.key)
             case messages.Ended():
                 self._end = message
+
+    def _read_start(self, runner: Runner) -> None:
+        if self.started_at is None and (at := runner.page.started_at) != self._earlier_start:
+            self.started_at = at
+            if self.began is not None:
+                self.began(self)
 
     def _read_progress(self, runner: Runner) -> None:
         progress = runner.page.read_progress(self.job)
@@ -220,6 +226,7 @@ class WatchingExecution(Execution):
     def _after_death(self, runner: Runner, death: _Death) -> Report:
         runner.kill()
         # It may have begun, committed or ended between the last look and the kill.
+        self._read_start(runner)
         with suppress(Exception):
             while (message := runner.channel.receive(0.0)) is not None:
                 self._handle(message)
