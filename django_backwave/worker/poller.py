@@ -9,6 +9,7 @@ import threading
 from django.db import DatabaseError, InterfaceError, connections
 
 from django_backwave.core.driver.dispatch import is_lanes
+from django_backwave.core.driver.driver import Driver
 from django_backwave.core.protocol import (
     Chore,
     ChoreDone,
@@ -42,6 +43,9 @@ from django_backwave.worker.watched import Watched
 
 #: The longest wait for events, in seconds: each round shows the watchdog that the poller is alive.
 LONGEST_WAIT = 1.0
+
+#: A shorter rest, in seconds, saves no wake-up.
+SHORTEST_REST = 0.002
 
 
 class Poller(Watched):
@@ -78,6 +82,9 @@ class Poller(Watched):
         Each answer may lead to another command, so a loop over all of them might never get back to events.
         """
         runtime, commands = self._runtime, self._poller_queue.commands
+        # To wake up for the end of each quick job would cost more than all else that is done for it.
+        if not commands and (seconds := self._attempts.ask(Driver.gather_for)) >= SHORTEST_REST:
+            runtime.exited.wait(seconds)
         for event in self._poller_queue.events(0.0 if commands else self._idle_seconds()):
             self._attempts.feed(event)
         tidy(runtime.using)  # replaces an old connection

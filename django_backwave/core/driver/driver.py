@@ -184,6 +184,10 @@ class Driver:
             times += [deadline for deadline in deadlines if deadline > now]
         return min(times)
 
+    def gather_for(self) -> float:
+        """Return for how many seconds events may pile up, because the slots have enough to do meanwhile."""
+        return min(LINGER / 2, self._prefetch.lasts(self._waiting) / 4)
+
     def _store_commands_at(self, now: float) -> list[float]:
         """Return when there will be something to do at the database."""
         times: list[float] = []

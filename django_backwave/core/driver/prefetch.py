@@ -45,6 +45,10 @@ class Prefetch:
         self._mean = None
         self._share = max(LEAST, self._share * DOUBT)
 
+    def lasts(self, jobs: int) -> float:
+        """Return for about how many seconds so many prefetched jobs keep the slots busy."""
+        return jobs * (self._mean or 0.0) / self._concurrency
+
     @property
     def room(self) -> int:
         """How many jobs may be prefetched, in addition to those that have a slot."""
