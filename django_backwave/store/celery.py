@@ -8,8 +8,6 @@ from collections.abc import Sequence
 from functools import cache
 from uuid import UUID
 
-from django.db import connections
-
 from django_backwave.core.states import UNFINISHED, JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job, Mark
@@ -17,6 +15,7 @@ from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import is_postgres, waiting, writing
 from django_backwave.store.operate import actions, locks
+from django_backwave.store.postgres import plans
 
 #: The names of the marks. Each holds the number of the last attempt that started, or was revoked as it ran.
 STARTED, REVOKED = "celery-started", "celery-revoked"
@@ -25,9 +24,8 @@ STARTED, REVOKED = "celery-started", "celery-revoked"
 def start(key: AttemptKey, *, worker: str, using: str) -> bool:
     """Mark an attempt as started. Returns False if its lease is lost, or its cancel was requested."""
     if is_postgres(using) and not clock.is_virtual():
-        with connections[using].cursor() as cursor:
-            cursor.execute(_start_sql(), {"id": key.job_id, "attempt": key.attempt, "worker": worker})
-            return bool(cursor.rowcount)
+        values = {"id": key.job_id, "attempt": key.attempt, "worker": worker}
+        return bool(plans.write("begin", _start_sql(), values, using=using))
     with writing(using):
         list(waiting(Job.objects.using(using).filter(pk=key.job_id), using=using).values_list("pk"))
         held = fence.held([key.job_id], key.attempt, worker, using=using)

@@ -8,7 +8,7 @@ If a pooler drops these settings or changes the session, statements are sent unp
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from functools import lru_cache
 from hashlib import blake2b
@@ -18,6 +18,7 @@ from weakref import WeakKeyDictionary
 from django.db import DatabaseError, connections, transaction
 
 from django_backwave.store.database.errors import sqlstate
+from django_backwave.store.database.transactions import is_pooled
 
 #: In a connection's settings: whether plans may be kept on it.
 KEPT = "BACKWAVE_KEEPS_PLANS"
@@ -62,7 +63,7 @@ def fetch(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> list
     connection = connections[using]
     # Outside a transaction a statement is atomic by itself, and the first one has nothing to lose.
     is_own = connection.settings_dict.get(KEPT) and (not connection.in_atomic_block or _is_first(connection))
-    names = _names_of(connection) if is_own else None
+    names = _names_of(connection, _has_planner_settings) if is_own else None
     safe = transaction.atomic(using=using) if connection.in_atomic_block and not is_own else nullcontext()
     with safe, connection.cursor() as cursor:
         if names is None:
@@ -73,16 +74,39 @@ def fetch(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> list
         return rows
 
 
+def write(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> int:
+    """Run a statement of ours on a handler's connection, and return how many rows it has written.
+
+    That session has the project's settings, so each call forbids table scans for itself.
+    """
+    connection = connections[using]
+    with connection.cursor() as cursor:
+        names = None if connection.in_atomic_block else _names_of(connection, _may_prepare)
+        if names is None:
+            cursor.execute(sql, values)
+        else:
+            _execute(cursor, _statement(what, sql, "SET LOCAL enable_seqscan = off; "), sql, values, names)
+            if cursor.statusmessage == "SET":  # psycopg 3 shows the first result, psycopg2 the last
+                cursor.nextset()
+        return int(cursor.rowcount)
+
+
+def _may_prepare(connection: Any) -> bool:
+    options = connection.settings_dict["OPTIONS"]
+    refused = options.get("server_side_binding") or options.get("prepare_threshold", 0) is None
+    return connection.get_autocommit() and not (refused or is_pooled(connection))
+
+
 def _is_first(connection: Any) -> bool:
     """Whether the open block has sent nothing yet: the driver sends BEGIN with the first statement."""
     return connection.connection is not None and connection.connection.info.transaction_status == _IDLE
 
 
-def _names_of(connection: Any) -> set[str] | None:
+def _names_of(connection: Any, keeps_plans: Callable[[Any], bool]) -> set[str] | None:
     connection.ensure_connection()
     raw = connection.connection
     if raw not in _names:
-        _names[raw] = set() if _has_planner_settings(connection) else None
+        _names[raw] = set() if keeps_plans(connection) else None
     return _names[raw]
 
 
@@ -122,7 +146,7 @@ def _execute(
 
 
 @lru_cache(maxsize=64)
-def _statement(what: str, sql: str) -> _Statement:
+def _statement(what: str, sql: str, before: str = "") -> _Statement:
     numbers: dict[str, int] = {}
 
     def number(parameter: re.Match[str]) -> str:
@@ -131,4 +155,4 @@ def _statement(what: str, sql: str) -> _Statement:
     text = _PARAMETER.sub(number, sql).replace("%%", "%")
     name = f"backwave_{what}_{blake2b(text.encode(), digest_size=8).hexdigest()}"
     given = f"({', '.join(['%s'] * len(numbers))})" if numbers else ""
-    return _Statement(name, f"PREPARE {name} AS {text}", f"EXECUTE {name}{given}", tuple(numbers))
+    return _Statement(name, f"PREPARE {name} AS {text}", f"{before}EXECUTE {name}{given}", tuple(numbers))
