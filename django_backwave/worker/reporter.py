@@ -94,7 +94,9 @@ class Reporter:
             if report is None:
                 continue  # only ended attempts are settled; the type cannot say so
             usual = verdict is Verdict.APPLIED and isinstance(report.outcome, Succeeded)
-            if usual and not heard:  # the common case, which needs a log line at most
+            if usual and not (
+                heard and execution.is_signalled
+            ):  # the common case, which needs a log line at most
                 execution.error = None
                 if logged:
                     self._put(partial(_report_success, execution), execution.context, usual=True)
@@ -110,7 +112,8 @@ class Reporter:
 
     def began(self, execution: Execution) -> None:
         """Report a handler's start; called in the handler's context."""
-        if starts_are_heard() if self.hears_starts is None else self.hears_starts:
+        heard = starts_are_heard() if self.hears_starts is None else self.hears_starts
+        if heard and execution.is_signalled:
             context = contextvars.copy_context()
             self._put(lambda signaller: signaller.started(execution), context, usual=True)
 
