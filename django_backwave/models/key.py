@@ -53,5 +53,14 @@ class Key(models.Model):
     @staticmethod
     def id_of(queue: str, key: str) -> UUID:
         """Return the id of a queue and key. NUL can separate them, because neither contains one."""
-        digest = blake2b(f"{queue}\0{key}".encode(), digest_size=16).digest()
-        return UUID(bytes=digest, version=5)  # MariaDB refuses a UUID without a version
+        return _hashed("\0".join((queue, key)))
+
+    @staticmethod
+    def former_id_of(queue: str, key: str) -> UUID:
+        """Return the id that 0.2 gives them. It differs for a ``(str, Enum)`` member, by using its name."""
+        return _hashed(f"{queue}\0{key}")
+
+
+def _hashed(text: str) -> UUID:
+    digest = blake2b(text.encode(), digest_size=16).digest()
+    return UUID(bytes=digest, version=5)  # MariaDB refuses a UUID without a version

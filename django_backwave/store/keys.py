@@ -1,8 +1,9 @@
 """Enqueue with a key: one job for each piece of logical work, however many ask for it at once.
 
-Lock keys first, in the order of their ids, then jobs. Code that locks jobs first, like the pruner, must not
-wait for a key. An enqueue keeps its locks until the caller commits, so a returned or replaced job can't start
-before it sees the caller's writes. A RUNNING job is never locked here, because its worker must renew it.
+Lock keys first, in the order of their ids, then their twins, then jobs. Code that locks jobs first, like the
+pruner, must not wait for a key. An enqueue keeps its locks until the caller commits, so a returned or
+replaced job can't start before it sees the caller's writes. A RUNNING job is never locked here, because its
+worker must renew it.
 """
 
 from __future__ import annotations
@@ -95,6 +96,7 @@ def enqueue(
         with suppress(Moved), writing(using):
             rows, at = _locked_rows(jobs, using, now)
             refuse_never_due(jobs, at)
+            twins = _locked_twins(jobs, rows, at, using)
             failpoint("key: row locked")
             while True:
                 plan = _Plan([copy(row) for row in rows], {job.id for job in jobs}, at, using, copies=copies)
@@ -104,6 +106,8 @@ def enqueue(
                     break  # else one of them was claimed after it was read
             _refuse_unlatched(jobs, landed, using)
             plan.write(wakes=now is None)
+            if twins:
+                _write_twins(twins, plan, using)
             return landed
 
 
@@ -197,6 +201,65 @@ def _end(window: Window | float, start: Any) -> Any:
     return start if isinstance(window, Window) else start + clock.span(window)
 
 
+def _is_fresh(row: Key, own: Collection[UUID], at: datetime) -> bool:
+    """Whether this enqueue has inserted a row. ``own``: the ids of its jobs."""
+    # The instant tells it from one that an earlier call with the same ids has left.
+    return row.job_id in own and to_utc(row.enqueued_at) == at
+
+
+# Twins. If a queue or key is a ``(str, Enum)`` member, 0.2 keeps the key's row under ``Key.former_id_of``.
+# An enqueue with such a member takes over what 0.2 has written there, and leaves a copy for it to find.
+
+#: The ``settled_as`` of a twin that is only a copy; 0.2 clears it with each generation that it begins. It
+#: lets a prune delete the twin, and 0.2 reports a pruned job as cancelled anyway if its key knows no better.
+_COPY = JobState.CANCELLED.value
+
+
+def _locked_twins(jobs: Sequence[NewJob], rows: Sequence[Key], at: datetime, using: str) -> list[Key]:
+    """Insert or lock the twins of locked keys, bring these ``rows`` up to date, and return the twins.
+
+    Twins come after all keys, because whoever starts from a job's row locks only its key, and may enqueue it.
+    """
+    firsts = {Key.former_id_of(job.queue, _intent(job).key): job for job in jobs}
+    ids = firsts.keys() - {row.pk for row in rows}
+    if not ids:
+        return []
+    lock((Key(**_first(key_id, firsts[key_id], at)) for key_id in ids), using)
+    own, by_text = {job.id for job in jobs}, {(row.queue, row.key): row for row in rows}
+    found = (twin for batch in batched(ids, BATCH) for twin in Key.objects.using(using).filter(pk__in=batch))
+    # One with other texts is another key's: that of the text "Queue.MAIL", or of the member's former value.
+    twins = [twin for twin in found if (twin.queue, twin.key) in by_text]
+    changed = {}
+    for twin in twins:
+        row = by_text[twin.queue, twin.key]
+        is_fresh = _is_fresh(row, own, at)
+        if not _is_fresh(twin, own, at) and (is_fresh or twin.settled_as != _COPY):
+            changed[row.pk] = _take_over(twin, row, is_fresh=is_fresh)
+    upsert(Key, list(changed.values()), _CHANGING, using=using)
+    return twins
+
+
+def _take_over(twin: Key, row: Key, *, is_fresh: bool) -> Key:
+    """Give a key's row the later of both generations, and the later of both ends of a window."""
+    ends = [each.forget_at for each in ([twin] if is_fresh else [twin, row])]
+    if is_fresh or to_utc(twin.enqueued_at) > to_utc(row.enqueued_at):
+        _copy(twin, row, settled_as=None)
+    row.forget_at = None if None in ends else max(map(to_utc, ends))
+    return row
+
+
+def _write_twins(twins: Sequence[Key], plan: _Plan, using: str) -> None:
+    for twin in twins:
+        _copy(plan.row(twin.queue, twin.key), twin, settled_as=_COPY)
+    upsert(Key, twins, _CHANGING, using=using)
+
+
+def _copy(source: Key, target: Key, *, settled_as: int | None) -> None:
+    for name in _CHANGING:
+        setattr(target, name, getattr(source, name))
+    target.settled_as = settled_as
+
+
 # Deciding and writing.
 
 
@@ -288,8 +351,7 @@ class _Plan:
         self, rows: Sequence[Key], own: set[UUID], at: datetime, using: str, *, copies: bool
     ) -> None:
         """Read the generations. ``own``: the ids of the batch's jobs, one of which a row made now carries."""
-        # The instant tells it from one that an earlier call with the same ids has left.
-        fresh = {row.pk for row in rows if row.job_id in own and to_utc(row.enqueued_at) == at}
+        fresh = {row.pk for row in rows if _is_fresh(row, own, at)}
         found = generations.read([row for row in rows if row.pk not in fresh], at, using)
         self._known = {
             (row.queue, row.key): _Known.of(row, found.get(row.pk, []), fresh=row.pk in fresh) for row in rows
@@ -301,6 +363,10 @@ class _Plan:
         self.replaced: dict[UUID, NewJob] = {}
         self.held: set[UUID] = set()
         self._late: set[UUID] = set()
+
+    def row(self, queue: str, key: str) -> Key:
+        """Return the row of a key, as the enqueues so far leave it."""
+        return self._known[queue, key].row
 
     def add(self, number: int, job: NewJob, *, skip_refused: bool) -> Landed:
         """Decide about an enqueue, and note what it writes. Raises Refused."""
