@@ -29,6 +29,7 @@ from django_backwave.client.schedules import (
 from django_backwave.compat import AnyTask
 from django_backwave.conf import jobs_database
 from django_backwave.core.schedules import STORED, Rule
+from django_backwave.core.typed import text_in
 from django_backwave.exceptions import InvalidSchedule, ScheduleNotFound
 from django_backwave.logs import get_logger, warn_once
 from django_backwave.reasons import ScheduleAnswer, reason
@@ -118,7 +119,7 @@ def remove(name: str, *, actor: str = "") -> bool:
     from django_backwave.store.operate import schedules as store
 
     with naming(name):
-        name = check_schedule_name(str(name).removeprefix(STORED))
+        name = check_schedule_name(text_in(name).removeprefix(STORED))
     return store.remove(STORED + name, actor=actor, using=jobs_database())
 
 

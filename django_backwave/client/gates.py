@@ -9,7 +9,7 @@ from django_backwave.client.payload import checked_word, shown
 from django_backwave.core.bounds import LANE_LENGTH
 from django_backwave.core.limits import Numbers, Rule, lane_of, limit_of, tenant_of
 from django_backwave.core.routes import can_give
-from django_backwave.core.typed import cleaned, exact_name, read_name
+from django_backwave.core.typed import cleaned, exact_name, read_name, text_in
 from django_backwave.exceptions import InvalidJob
 from django_backwave.logs import get_logger
 from django_backwave.store.database import clock
@@ -33,9 +33,9 @@ def key_of(typed: str, each: str | None, using: str) -> str:
     """
     discovery.discover_if_possible()
     code, stored = lanes.declared(registry.tasks()), dict(reads.rules(using=using).values_list("pk", "each"))
-    if each is None and tenant_of(cleaned(str(typed))):
+    if each is None and tenant_of(cleaned(text_in(typed))):
         typed, each = limit_of(cleaned(typed)), cleaned(typed)
-    name, known, nearest = read_name(str(typed), {*code, *stored})
+    name, known, nearest = read_name(text_in(typed), {*code, *stored})
     if not known and any(limit_of(lane) == name for lane, _, _ in reads.waiting(using=using)):
         code[name], known = Rule(False, Numbers()), True  # the code has dropped it before any worker saw it
     if not known:
@@ -65,7 +65,8 @@ def _quoted(names: Iterable[str]) -> str:
 
 def _tenant(name: str, typed: str, names: Collection[str], using: str) -> str:
     """Return a tenant without what pasting adds, unless one with jobs is spelt exactly so."""
-    text = cleaned(checked_word(typed, "each", LANE_LENGTH, "Name the tenant as the limit's each= does."))
+    typed = checked_word(typed, "each", LANE_LENGTH, "Name the tenant as the limit's each= does.")
+    text = cleaned(typed)
     if "/" in text and limit_of(text) in names:
         text = tenant_of(text)
     if text != typed and tenants.is_seen(name, typed, using=using):

@@ -14,6 +14,7 @@ from django_backwave.core.limits import Numbers, Rule, lane_of
 from django_backwave.core.policy import duration
 from django_backwave.core.routes import JobLimits, Routes
 from django_backwave.core.states import READY, WAITING
+from django_backwave.core.typed import text_in
 from django_backwave.exceptions import InvalidArguments, InvalidJob
 
 if TYPE_CHECKING:
@@ -73,8 +74,8 @@ def _rebuilt_if_possible(task: BackWaveTask, stored: Any) -> Any:
 
 
 def _name(limit: limits.Limit) -> str:
-    """Return a limit's name as its row has it. A ``(str, Enum)`` member would be formatted as another."""
-    return str.__str__(limit.name or "")
+    """Return a limit's name as its row has it."""
+    return text_in(limit.name or "")
 
 
 def _names(task: BackWaveTask) -> tuple[str, ...]:

@@ -33,6 +33,11 @@ class Name(NamedTuple):
     nearest: str | None = None
 
 
+def text_in(value: object) -> str:
+    """Return a value as a plain string. ``str()`` and f-strings give a ``(str, Enum)`` member's name."""
+    return str.__str__(value) if issubclass(type(value), str) else str(value)
+
+
 def read_name(typed: str, known: Collection[str]) -> Name:
     """Clean a name and look it up. A name that is known exactly as typed is not cleaned."""
     return exact_name(typed if typed in known else cleaned(typed), known)

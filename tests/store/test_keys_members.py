@@ -186,3 +186,9 @@ def test_a_key_is_locked_before_its_twin():
         land(**MEMBER)
 
     assert [row.pk for row in locked] == [FORMER_ID]
+
+
+def test_an_enqueue_hands_the_members_to_the_store():
+    old = land_as_before(names=(keyless.job_name,))
+
+    assert keyless.using(queue_name=Size.LARGE, key=large).enqueue(7).id == str(old.job_id)
