@@ -1,0 +1,69 @@
+"""The values of the enum members that a job's key may be made of, and what a change of them breaks."""
+
+from collections.abc import Iterator, Mapping, Set
+from dataclasses import fields, is_dataclass
+from datetime import time, timedelta
+from decimal import Decimal
+from enum import Enum
+from inspect import unwrap
+from typing import Any
+
+from django_backwave.client import keys, registry
+from django_backwave.client.arguments.declared import Declared
+from django_backwave.client.arguments.hints import Hint, hints_of
+from django_backwave.client.jobs import BackWaveTask
+
+#: The value of each member as text, by a name such as ``Colour.RED``.
+type Members = dict[str, str]
+
+
+def members_of(task: BackWaveTask) -> Members:
+    """Return the members that can become a part of a job's key."""
+    values: dict[str, set[str]] = {}  # a set, because two classes may have one name
+    for kind in _enums(task):
+        for name, member in kind.__members__.items():
+            values.setdefault(f"{kind.__qualname__}.{name}", set()).add(_text(member))
+    return {name: " or ".join(sorted(texts)) for name, texts in values.items()}
+
+
+def _enums(task: BackWaveTask) -> list[type[Enum]]:
+    """A key function sees all arguments at any depth; a format sees only those that it names."""
+    match task.key:
+        case keys.KeyFunction():
+            names, types = list(registry.signature(task).parameters), list(task.types)
+        case keys.KeyFormat() as key:
+            names, types = key.names("key"), [kind for kind in task.types if issubclass(kind, Enum)]
+        case _:
+            return []
+    found, hints = Declared(), hints_of(unwrap(task.func))
+    # Exactly, because choices count by their value too.
+    found.add([*map(Hint, types), *(hints[name] for name in names if name in hints)], exact=True)
+    return [kind for kinds in found.classes.values() for kind in kinds if issubclass(kind, Enum)]
+
+
+def _text(value: Any) -> str:
+    """Return a text that is the same in every process, which a set's order and many a repr are not."""
+    match value := keys.spelled(value):
+        case None | str() | int() | float() | bytes():
+            return repr(value)
+        case Decimal() | time() | timedelta():
+            return str(value)
+        case tuple() | list():
+            return f"({', '.join(map(_text, value))})"
+        case Set() | Mapping():
+            items = value.items() if isinstance(value, Mapping) else value
+            return f"{{{', '.join(sorted(map(_text, items)))}}}"
+    if is_dataclass(value) and not isinstance(value, type):
+        return _text([getattr(value, field.name, None) for field in fields(value)])
+    return f"<{type(value).__qualname__}>"
+
+
+def breaches_of_members(before: Members, after: Members) -> Iterator[str]:
+    """Yield a line for each member that has another value."""
+    for name, old in sorted(before.items()):
+        if after.get(name, old) != old:
+            yield (
+                f"the value of {name} changes from {old} to {after[name]}, and so do the keys made of it. "
+                "Enqueues will not find the existing generations, so their work may be done twice. Keep the "
+                "old value; with auto(), add new members at the end."
+            )
