@@ -1,6 +1,7 @@
 """A Celery app as projects write it. Results and the journal are files in BACKWAVE_TEST_CELERY_FOLDER."""
 
 import os
+import re
 import signal
 import sys
 import time
@@ -140,6 +141,14 @@ def sleeps(name):
     note(name)
     try:
         time.sleep(300)
+    except SoftTimeLimitExceeded:
+        return "interrupted"
+
+
+@app.task(name="matches")
+def matches():
+    try:
+        return bool(re.match(r"(a+)+$", "a" * 60 + "b"))  # keeps the interpreter lock for ever
     except SoftTimeLimitExceeded:
         return "interrupted"
 

@@ -34,7 +34,7 @@ def test_limits_losses_and_revokes(tasks):
         soft = tasks.sleeps.apply_async(["soft"], soft_time_limit=1)
         hard = tasks.sleeps.apply_async(["hard"], time_limit=1)
         lost, late = tasks.dies.delay("lost"), tasks.dies_late.delay("late")
-        assert result(soft) == "interrupted"
+        assert result(soft) == result(tasks.matches.apply_async(soft_time_limit=1)) == "interrupted"
         assert isinstance(result(hard), TimeLimitExceeded)
         assert isinstance(result(lost), WorkerLostError)
         assert result(late) == "late"

@@ -2,10 +2,14 @@
 
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from celery.exceptions import SoftTimeLimitExceeded
+
+#: Seconds of processor time between two checks of the limit.
+CHECK_EVERY = 0.25
 
 
 @contextmanager
@@ -18,15 +22,21 @@ def soft_limit(seconds: float | None, exceeded: Callable[[], object]) -> Iterato
         yield
         return
 
+    is_over, end = False, time.monotonic() + float(seconds)
+
     def interrupt(*_: object) -> None:
-        if not is_over:
+        nonlocal is_over
+        if not is_over and time.monotonic() >= end:
+            is_over = True
             exceeded()
             raise SoftTimeLimitExceeded
 
-    is_over = False
     timer = threading.Timer(float(seconds), signal.pthread_kill, [threading.get_ident(), signal.SIGUSR1])
     timer.daemon = True
-    before = signal.signal(signal.SIGUSR1, interrupt)
+    before = {number: signal.signal(number, interrupt) for number in (signal.SIGUSR1, signal.SIGVTALRM)}
+    # The timer's thread can't run while the task keeps the interpreter lock, as in a regular expression. Such
+    # a task uses the processor, so a timer of processor time checks too.
+    profiler = signal.setitimer(signal.ITIMER_VIRTUAL, CHECK_EVERY, CHECK_EVERY)
     timer.start()
     try:
         yield
@@ -34,4 +44,6 @@ def soft_limit(seconds: float | None, exceeded: Callable[[], object]) -> Iterato
         is_over = True
         timer.cancel()
         timer.join()  # a signal that came after the handler is gone would end the process
-        signal.signal(signal.SIGUSR1, before)
+        signal.setitimer(signal.ITIMER_VIRTUAL, *profiler)
+        for number, handler in before.items():
+            signal.signal(number, handler)
