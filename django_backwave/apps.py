@@ -23,15 +23,15 @@ class BackWaveConfig(AppConfig):
         pre_migrate.connect(_before_migrate, sender=self)
         if conf.has_celery():
             import_module("django_backwave.contrib.celery")  # which makes backwave:// a broker
-            audience.cancelled.connect(_tell_celery)
+            audience.cut_short.connect(_tell_celery)
         if django.VERSION < (6, 0) and apps.is_installed("django.contrib.auth"):
             compat.spare_endpoints_the_session()
 
 
 def _tell_celery(*, job_ids: Any, using: str, killed: bool, **_: Any) -> None:
-    from django_backwave.contrib.celery.control import announce
+    from django_backwave.contrib.celery.ends import end_results
 
-    announce(job_ids, using=using, killed=killed)
+    end_results(job_ids, using=using, killed=killed)
 
 
 def _before_migrate(*, using: str, verbosity: int, plan: Any = (), stdout: Any = None, **_: Any) -> None:

@@ -15,9 +15,9 @@ from django_backwave.core.states import JobState
 #: ``task_finished`` it reads nothing. Not public.
 given_up = Signal()
 
-#: Sent with ``job_ids``, ``using`` and ``killed`` for jobs that a cancel or a worker has just made
-#: CANCELLED, in the transaction if there is one. Not public.
-cancelled = Signal()
+#: Sent with ``job_ids``, ``using`` and ``killed`` for jobs that were just cancelled, or given up with a
+#: failure that their handlers have not reported; in the transaction if there is one. Not public.
+cut_short = Signal()
 
 #: True while the log lines and signals about an attempt's end are sent.
 reporting_attempt = ContextVar("reporting_attempt", default=False)

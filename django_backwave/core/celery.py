@@ -19,5 +19,5 @@ def has_traced(report: Report) -> bool:
 
 
 def has_logged(report: Report) -> bool:
-    """Whether Celery has reported this failure itself. A task's job is given up at once in just that case."""
-    return report.job.schema == SCHEMA and isinstance(report.outcome, Failed) and report.outcome.final
+    """Whether Celery has reported this failure itself."""
+    return isinstance(report.outcome, Failed) and report.outcome.reported

@@ -42,11 +42,13 @@ class Failed:
     """The handler raised. ``final`` sends the job to the dead letters whatever is left of its tries.
 
     ``delay``: the seconds until the next try, if the handler named them; None for the job's backoff.
+    ``reported``: the handler is a Celery task, and Celery has logged and stored the failure.
     """
 
     error: ErrorInfo
     final: bool = False
     delay: float | None = None
+    reported: bool = False
 
 
 #: Replaces an outcome that the database refuses to store.

@@ -1,24 +1,23 @@
-"""Records that a Celery task starts, and revokes tasks by that.
+"""The marks of a Celery task's job: which attempt has started it, and when it was revoked or requeued.
 
 Most tasks must start at most once. The history can't tell whether one has, because a claim is no start. So
-each start writes a mark through the fence, and a revoke decides by it.
+each start writes a mark through the fence.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping
 from functools import cache
 from uuid import UUID
 
-from django_backwave.core.states import UNFINISHED, JobState
+from django_backwave.core.celery import SCHEMA
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job, Mark
-from django_backwave.store import fence
+from django_backwave.store import fence, marks
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import is_postgres, waiting, writing
-from django_backwave.store.operate import actions, locks
+from django_backwave.store.database.locking import is_postgres, writing
 from django_backwave.store.postgres import plans
 
-#: The names of the marks. Each holds the number of the last attempt that started, or was revoked as it ran.
-STARTED, REVOKED = "celery-started", "celery-revoked"
+#: The names of the marks. Each holds the number of the job's last attempt at that time.
+STARTED, REVOKED, REQUEUED = "celery-started", "celery-revoked", "celery-requeued"
 
 
 def start(key: AttemptKey, *, worker: str, using: str) -> bool:
@@ -27,11 +26,9 @@ def start(key: AttemptKey, *, worker: str, using: str) -> bool:
         values = {"id": key.job_id, "attempt": key.attempt, "worker": worker}
         return bool(plans.write("begin", _start_sql(), values, using=using))
     with writing(using):
-        list(waiting(Job.objects.using(using).filter(pk=key.job_id), using=using).values_list("pk"))
-        held = fence.held([key.job_id], key.attempt, worker, using=using)
-        if not held.filter(cancel_requested_at=None).exists():
+        if not marks.locked_lease(key, worker, using=using).filter(cancel_requested_at=None).exists():
             return False
-        _mark(key, STARTED, using)
+        mark({key.job_id: key.attempt}, STARTED, using=using)
     return True
 
 
@@ -47,34 +44,30 @@ def _start_sql() -> str:
     """
 
 
-def _mark(key: AttemptKey, name: str, using: str) -> None:
-    """Write a mark. The caller has locked the job's row."""
-    values = {"attempt": key.attempt, "begun_at": clock.instant(using)}
-    marks = Mark.objects.using(using)
-    # An UPDATE that finds nothing would lock a gap of the index on MySQL.
-    if marks.filter(job_id=key.job_id, name=name).exists():
-        marks.filter(job_id=key.job_id, name=name).update(**values)
-    else:
-        marks.bulk_create([Mark(job_id=key.job_id, name=name, **values)])
-
-
-def marked(job_ids: Sequence[UUID], name: str, *, using: str) -> dict[UUID, int]:
-    """Return the attempt in a mark, for each of these jobs that has it."""
-    return dict(
-        Mark.objects.using(using).filter(job_id__in=job_ids, name=name).values_list("job_id", "attempt")
-    )
-
-
-def revoke(job_ids: Sequence[UUID], *, actor: str, using: str) -> None:
-    """Cancel jobs, but let the tasks that have started go on. Those get a mark, which stops their retries."""
-    with locks.of_jobs(list(job_ids), using=using):
-        states = actions.locked_states(job_ids, using)
-        started = marked(job_ids, STARTED, using=using)
-        running = Job.objects.using(using).filter(pk__in=started, state=JobState.RUNNING.value)
-        for job_id, attempt in running.values_list("pk", "attempt"):
-            if started[job_id] == attempt:
-                _mark(AttemptKey(job_id, attempt), REVOKED, using)
-                del states[job_id]
-        actions.cancel(
-            [job_id for job_id in states if states[job_id] in UNFINISHED], actor=actor, using=using
+def mark(attempts: Mapping[UUID, int], name: str, *, using: str) -> None:
+    """Write a mark for each of these jobs, whose rows the caller has locked."""
+    if attempts:
+        rows, at = Mark.objects.using(using), clock.instant(using)
+        # A DELETE that finds nothing would lock a gap of the index on MySQL.
+        if old := list(rows.filter(job_id__in=attempts, name=name).values_list("pk", flat=True)):
+            rows.filter(pk__in=old).delete()
+        rows.bulk_create(
+            Mark(job_id=id, name=name, attempt=each, begun_at=at) for id, each in attempts.items()
         )
+
+
+def mark_requeued(job_ids: Collection[UUID], *, using: str) -> None:
+    """Let the tasks among these jobs start afresh. The caller has locked their rows."""
+    tasks = Job.objects.using(using).filter(pk__in=job_ids, schema=SCHEMA)
+    mark(dict(tasks.values_list("pk", "attempt")), REQUEUED, using=using)
+
+
+def marks_of(job_id: UUID, *, using: str) -> dict[str, int]:
+    """Return the attempt in each mark of a job, by the mark's name."""
+    return dict(Mark.objects.using(using).filter(job_id=job_id).values_list("name", "attempt"))
+
+
+def started(job_ids: Collection[UUID], *, using: str) -> dict[UUID, int]:
+    """Return the last attempt that has started, for each of these jobs that has one."""
+    found = Mark.objects.using(using).filter(job_id__in=job_ids, name=STARTED)
+    return dict(found.values_list("job_id", "attempt"))

@@ -32,7 +32,7 @@ def begin(
 ) -> Marked | None:
     """Mark an effect as begun, and return the mark's earlier state; None if the fence refused."""
     with writing(using):
-        if not _held(key, worker, using=using, now=now):
+        if not locked_lease(key, worker, using=using, now=now).exists():
             return None
         failpoint("once: row locked")
         # In no order: ``first()`` asks for one, and a connection that sorts nothing would read all marks.
@@ -54,7 +54,7 @@ def finish(
     A mark that is done already keeps the result that it has.
     """
     with writing(using):
-        if not _held(key, worker, using=using, now=now):
+        if not locked_lease(key, worker, using=using, now=now).exists():
             return False
         failpoint("once: row locked")
         open_marks = Mark.objects.using(using).filter(job_id=key.job_id, name=name, done_at=None)
@@ -63,8 +63,8 @@ def finish(
     return True
 
 
-def _held(key: AttemptKey, worker: str, *, using: str, now: datetime | None) -> bool:
-    """Hold the job's row until the end of the transaction, then ask the fence."""
+def locked_lease(key: AttemptKey, worker: str, *, using: str, now: datetime | None = None) -> LeaseQuerySet:
+    """Lock the job's row until the end of the transaction, and return the fence's query for its lease."""
     leases: LeaseQuerySet = Lease.objects.using(using)
     list(waiting(leases.of([key.job_id]), using=using).values_list("pk"))
-    return fence.held([key.job_id], key.attempt, worker, using=using, now=now).exists()
+    return fence.held([key.job_id], key.attempt, worker, using=using, now=now)

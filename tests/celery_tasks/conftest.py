@@ -27,12 +27,12 @@ def tasks(folder, settings):
     known = registry._registry
     # Other tests' jobs may have the names of these tasks.
     others = {name: task for name, task in known._tasks.items() if name not in project.app.tasks}
-    audience.cancelled.connect(apps._tell_celery)
+    audience.cut_short.connect(apps._tell_celery)
     with (
         mock.patch.multiple(known, _tasks=others, _builtin=known._builtin),
         mock.patch.dict(declarations._declared),
     ):
         discovery.discover()
         yield project
-    audience.cancelled.disconnect(apps._tell_celery)
+    audience.cut_short.disconnect(apps._tell_celery)
     discovery._done_for = None

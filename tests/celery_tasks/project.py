@@ -90,10 +90,14 @@ def replaced(self):
         return self.replace(add.s(1, 2) | add.s(4))
 
 
+class Exit(SystemExit): ...
+
+
 @app.task(name="raises")
 def raises(what):
     note("start")
-    raise {"ignore": Ignore(), "reject": Reject("no"), "exit": SystemExit(1), "snooze": Snooze(5)}[what]
+    errors = {"ignore": Ignore(), "reject": Reject("no"), "snooze": Snooze(5)}
+    raise (errors | {"exit": SystemExit(1), "own exit": Exit(1)})[what]
 
 
 @app.task(name="rejects", bind=True, acks_late=True)

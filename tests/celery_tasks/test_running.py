@@ -1,5 +1,6 @@
 """What becomes of a task's job, under `run_jobs()`."""
 
+from contextlib import contextmanager
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from unittest import mock
@@ -7,9 +8,10 @@ from uuid import UUID
 
 import pytest
 from celery import chord
+from celery.exceptions import NotRegistered, WorkerLostError
 from django.contrib.auth.models import Group
 
-from django_backwave import JobState, operations
+from django_backwave import GiveUp, JobState, operations, why
 from django_backwave.core.outcome import DATA_REFUSED
 from django_backwave.core.protocol import Report
 from django_backwave.core.work import AttemptKey
@@ -95,7 +97,8 @@ def test_a_base_class_with_its_own_call_keeps_the_request(tasks):
         ("ignore", JobState.SUCCEEDED, type(None)),
         ("reject", JobState.DEAD_LETTERED, object),
         ("snooze", JobState.DEAD_LETTERED, Exception),
-        ("exit", JobState.DEAD_LETTERED, Exception),
+        ("exit", JobState.DEAD_LETTERED, WorkerLostError),
+        ("own exit", JobState.DEAD_LETTERED, WorkerLostError),
     ],
 )
 def test_other_ends_start_the_task_once(tasks, what, state, result):
@@ -116,8 +119,68 @@ def test_an_expired_task_is_cancelled_until_it_is_requeued(tasks):
     sent = tasks.add.apply_async((1, 2), expires=datetime(2020, 1, 1, tzinfo=UTC))
 
     assert (run(), sent.state, Job.objects.get().cause) == (["cancelled"], "REVOKED", "expired")
+    assert why(sent).reasons[0].code == "expired"
     operations.requeue([Job.objects.get().pk])
     assert run() == ["succeeded"]
+
+
+def test_a_requeue_before_the_first_attempt_also_lifts_the_expiry(tasks):
+    tasks.add.apply_async((1, 2), expires=datetime(2020, 1, 1, tzinfo=UTC)).revoke()
+    operations.requeue([Job.objects.get().pk])
+
+    assert run() == ["succeeded"]
+
+
+@contextmanager
+def failing_hook(context):
+    tags = dict(Job.objects.filter(pk=context.job_id).values_list("tags__key", "tags__value"))
+    match tags["celery"]:
+        case "once" if context.attempt == 1:
+            raise OSError("the tenant's database is away")
+        case "always":
+            raise OSError("the tenant's database is away")
+        case "final":
+            raise GiveUp("no such tenant")
+    yield
+    if tags["celery"] == "after" and context.attempt == 1:
+        raise OSError("the trace was not sent")
+
+
+@pytest.mark.parametrize(
+    ("when", "state", "noted"),
+    [
+        ("once", "SUCCESS", ["ran"]),
+        ("after", "SUCCESS", ["ran"]),
+        ("always", "FAILURE", ["errback GiveUp"]),
+        ("final", "FAILURE", ["errback GiveUp"]),
+    ],
+)
+def test_a_hook_that_fails_leaves_no_result_pending(tasks, settings, caplog, when, state, noted):
+    settings.BACKWAVE = settings.BACKWAVE | {"AROUND": [f"{__name__}.failing_hook"]}
+    sent = tasks.note.apply_async(["ran"], task_id=when, link_error=tasks.errback.s())
+
+    run()
+    assert (sent.state, journal(tasks.JOURNAL)) == (state, noted)
+    assert any(each.levelname == "ERROR" and each.exc_info for each in caplog.records) is (state == "FAILURE")
+
+
+def test_a_quarantined_task_fails_as_not_registered(tasks):
+    sent = tasks.app.send_task("nobody.has.it")
+
+    run_jobs(until=timedelta(days=1), raise_errors=False)
+    assert Job.objects.get().state == JobState.QUARANTINED
+    assert isinstance(sent.result, NotRegistered)
+
+
+@pytest.mark.parametrize(("cancels", "state"), [(False, "FAILURE"), (True, "REVOKED")])
+def test_a_task_that_the_sweep_ends_has_a_result(tasks, cancels, state):
+    sent = tasks.note.delay("ran")
+    Job.objects.update(max_attempts=1)
+    claim(ClaimRequest("celery", 1, 1, 60.0), worker="w", using="default")
+    if cancels:
+        sent.revoke(terminate=True)
+
+    assert (run(), sent.state) == ([], state)
 
 
 def test_a_body_that_is_not_accepted_is_never_decoded(tasks):

@@ -1,9 +1,8 @@
-"""Answers Celery's remote commands from the tables, and tells Celery of cancelled jobs."""
+"""Answers Celery's remote commands from the tables."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from itertools import batched
 from typing import Any
-from uuid import UUID
 
 from celery import states
 from celery.utils.functional import maybe_list
@@ -12,16 +11,16 @@ from django.db.models import QuerySet
 
 from django_backwave.client import discovery
 from django_backwave.conf import jobs_database
-from django_backwave.contrib.celery import private, project
+from django_backwave.contrib.celery import project
 from django_backwave.contrib.celery.messages import Message, tag_of
 from django_backwave.core import celery
-from django_backwave.core.outcome import EXPIRED_CAUSE
 from django_backwave.core.states import PENDING, JobState
 from django_backwave.logs import get_logger
 from django_backwave.models import Job, Worker
 from django_backwave.store import celery as store
 from django_backwave.store.database import clock
 from django_backwave.store.operate import actions
+from django_backwave.store.operate import revoke as revoking
 from django_backwave.store.reads.monitor import live_workers
 from django_backwave.store.tags import ids_with
 
@@ -51,7 +50,7 @@ def purge(queue: str) -> int:
     """Cancel the tasks that wait in a queue, and return how many those were."""
     waiting = list(_jobs().filter(queue=queue, state__in=PENDING).values_list("pk", flat=True))
     for ids in batched(waiting, BATCH):
-        store.revoke(ids, actor="celery purge", using=jobs_database())
+        revoking.revoke(ids, actor="celery purge", using=jobs_database())
     return len(waiting)
 
 
@@ -66,30 +65,12 @@ def revoke(task_id: Any, *, terminate: bool = False, signal: object = None, **_:
         if ids := list(
             _jobs().filter(pk__in=ids_with(celery.TAG, tag_of(each))).values_list("pk", flat=True)
         ):
-            (actions.cancel if terminate else store.revoke)(ids, actor="celery revoke", using=using)
+            (actions.cancel if terminate else revoking.revoke)(ids, actor="celery revoke", using=using)
         elif (state := project.state_of(backend, each)) == states.PENDING:  # as a later step of a chain is
             backend.mark_as_revoked(each, "revoked")
         elif state is None:
             line = "action=revoke_unknown task=%s: it has no job, and no result backend can keep the revoke"
             logger.warning(line, each)
-
-
-def announce(job_ids: Sequence[UUID], *, using: str, killed: bool) -> None:
-    """Make the results of cancelled jobs REVOKED, so that ``get()`` and chords end."""
-    jobs = Job.objects.using(using).filter(
-        pk__in=job_ids, schema=celery.SCHEMA, state=JobState.CANCELLED.value
-    )
-    for job in jobs.readable():
-        try:
-            discovery.discover_if_possible()
-            message = Message.of_row(job)
-            if job.name in project.app().tasks:
-                reason = "terminated" if killed else "expired" if job.cause == EXPIRED_CAUSE else "revoked"
-                private.announce_revoked(message.request(), reason)
-            else:
-                project.app().backend.mark_as_revoked(message.id, "revoked")
-        except Exception:  # a result backend that is away must not keep an operator from cancelling
-            logger.exception("action=revoke_untold job=%s: its result stays as it was", job.pk)
 
 
 def _described(jobs: QuerySet[Job], safe: bool) -> Iterator[tuple[Job, dict[str, Any]]]:
@@ -99,7 +80,7 @@ def _described(jobs: QuerySet[Job], safe: bool) -> Iterator[tuple[Job, dict[str,
 
 def _active(worker: Worker, _: list[Worker], safe: bool) -> list[dict[str, Any]]:
     jobs = _jobs().filter(state=JobState.RUNNING.value, worker=worker.name)
-    started = store.marked(list(jobs.values_list("pk", flat=True)), store.STARTED, using=jobs.db)
+    started = store.started(list(jobs.values_list("pk", flat=True)), using=jobs.db)
     return [info for job, info in _described(jobs, safe) if started.get(job.pk) == job.attempt]
 
 

@@ -47,16 +47,18 @@ class Definition(NamedTuple):
     call: CeleryJob | None = None
     atomic: bool = False
     detached: bool = False
+    soft_limit: float | None = None
 
 
 def of(name: str) -> Definition:
     """Return the definition of a task, also of one that only another service has. Raises InvalidJob."""
     task = project.app().tasks.get(name)
-    return Definition(_job(name)) if task is None else _of_task(task)
+    return Definition(_job(name)) if task is None else of_task(task)
 
 
 @cache
-def _of_task(task: Any) -> Definition:
+def of_task(task: Any) -> Definition:
+    """Return the definition of one of the app's tasks. Raises InvalidJob."""
     options = _options(task)
     atomic, detached = (_flag(options.pop(each, False), each, task) for each in ("atomic", "detached"))
     if (paced := _rate_limit(task)) is not None:
@@ -74,12 +76,13 @@ def _of_task(task: Any) -> Definition:
         timeout=timeout_of(task.time_limit or project.setting("task_time_limit")),
         process=not project.uses_threads(),
     )
-    return Definition(job, call, atomic, detached)
+    soft_limit = task.soft_time_limit or project.setting("task_soft_time_limit")
+    return Definition(job, call, atomic, detached, soft_limit)
 
 
 def forget() -> None:
     """Make the definitions anew, because the settings have changed."""
-    _of_task.cache_clear()
+    of_task.cache_clear()
 
 
 def timeout_of(time_limit: Any) -> float | None:
@@ -99,7 +102,6 @@ def _job(name: str, **options: Any) -> CeleryJob:
         schema=celery.SCHEMA,
         backend=OURS,
         takes_context=True,
-        retry_on=(SystemExit, KeyboardInterrupt),
         backoff=BACKOFF,
         **options,
     )

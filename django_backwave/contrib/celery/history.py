@@ -3,10 +3,9 @@
 from typing import NamedTuple
 
 from django_backwave.client.context import JobContext
-from django_backwave.core.outcome import DATA_REFUSED, TIMED_OUT_CLASS
+from django_backwave.core.outcome import TIMED_OUT_CLASS
 from django_backwave.core.states import FAILURES, AttemptOutcome
-from django_backwave.exceptions import ProcessDied, Retry
-from django_backwave.models import Attempt
+from django_backwave.exceptions import Retry
 from django_backwave.store import celery as store
 from django_backwave.store.reads.monitor import attempts_before
 
@@ -19,17 +18,7 @@ class TaskRejected(Retry):
     """The task has asked for its message to be delivered again."""
 
 
-class TaskInterrupted(Retry):
-    """Something outside the task has failed, and Celery doesn't know of it yet."""
-
-
-def _path(kind: type) -> str:
-    return f"{kind.__module__}.{kind.__qualname__}"
-
-
-_ASKED_FOR = {_path(TaskRetry), _path(TaskRejected)}
-_CUT_OFF = {TIMED_OUT_CLASS, *map(_path, (TaskInterrupted, ProcessDied, SystemExit, KeyboardInterrupt))}
-_REFUSED = DATA_REFUSED.error.message
+_RETRY, _REJECTED = (f"{__name__}.{each.__name__}" for each in (TaskRetry, TaskRejected))
 
 
 class Past(NamedTuple):
@@ -47,30 +36,20 @@ class Past(NamedTuple):
 
 
 def read(context: JobContext) -> Past:
-    """Return the past of an attempt. The first one needs no query."""
-    if context.attempt == 1:
-        return Past()
-    job_id, using = context.job_id, context.database
-    attempts = attempts_before(job_id, context.attempt, using=using)
-    failures = [each for each in attempts if each.outcome in FAILURES]
-    forgiven = failures[: max(0, len(failures) - context.failures)]  # a requeue starts again from 0
-    since = max((each.number for each in (*forgiven, *filter(_ended_the_job, attempts))), default=0)
-    started, revoked = (
-        store.marked([job_id], name, using=using).get(job_id, 0) for name in (store.STARTED, store.REVOKED)
-    )
-    last = next((each for each in attempts if each.number == started > since), None)
-    in_order = last is not None and (last.outcome == AttemptOutcome.SNOOZED or last.error_class in _ASKED_FOR)
+    """Return the past of an attempt."""
+    marks = store.marks_of(context.job_id, using=context.database)
+    since = marks.get(store.REQUEUED, 0)
+    earlier = attempts_before(context.job_id, context.attempt, using=context.database)
+    attempts = {each.number: each for each in earlier if each.number > since}
+    failures = [each for each in attempts.values() if each.outcome in FAILURES]
+    started = marks.get(store.STARTED, 0)
+    last = attempts.get(started)
+    asked_for = last and (last.outcome == AttemptOutcome.SNOOZED or last.error_class in (_RETRY, _REJECTED))
     return Past(
-        retries=sum(each.number > since and each.error_class == _path(TaskRetry) for each in failures),
-        failures=sum(each.number > since for each in failures),
-        requeued=since > 0,
-        revoked=revoked > since,
-        cut_off=started > since and not in_order,
+        retries=sum(each.error_class == _RETRY for each in failures),
+        failures=len(failures),
+        requeued=store.REQUEUED in marks,
+        revoked=marks.get(store.REVOKED, 0) > since,
+        cut_off=started > since and not asked_for,
         timed_out=last is not None and last.error_class == TIMED_OUT_CLASS,
     )
-
-
-def _ended_the_job(attempt: Attempt) -> bool:
-    if attempt.outcome == AttemptOutcome.FAILED:
-        return attempt.error_class not in _ASKED_FOR | _CUT_OFF and attempt.message != _REFUSED
-    return bool(attempt.outcome == AttemptOutcome.CANCELLED)

@@ -52,7 +52,12 @@ def uses_threads() -> bool:
 
 def hostname() -> str:
     """Return what tasks see as ``request.hostname``."""
-    name, host = nodesplit(flags.get("hostname") or "celery@%h")
+    return _formatted(flags.get("hostname") or "celery@%h")
+
+
+@cache
+def _formatted(given: str) -> str:
+    name, host = nodesplit(given)
     return str(node_format(f"{name or 'celery'}@{host}", f"celery@{socket.gethostname()}"))
 
 

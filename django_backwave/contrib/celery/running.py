@@ -1,7 +1,7 @@
 """Hands a job's message to Celery's tracer, and turns what becomes of it into the attempt's outcome.
 
-A job is dead-lettered at once only with a failure that Celery has stored and logged. Any other failure leads
-to another attempt, which finds the mark of the start and tells Celery that the task was lost.
+A failure that Celery has stored and logged dead-letters the job at once. Any other failure leads to another
+attempt, which finds the mark of the start and tells Celery that the task was lost.
 """
 
 import os
@@ -13,17 +13,16 @@ from contextvars import ContextVar
 from functools import cache, partial, wraps
 from typing import Any, NoReturn
 
-from billiard.einfo import ExceptionInfo
 from celery import signals, states
 from celery.app import trace
 from celery.exceptions import Ignore, Reject, TimeLimitExceeded, WorkerLostError
 from django.db import connections
 
 from django_backwave.client.context import Completion, JobContext
-from django_backwave.contrib.celery import connection, definitions, history, private, project, sending
-from django_backwave.contrib.celery.history import Past, TaskInterrupted, TaskRejected, TaskRetry
+from django_backwave.contrib.celery import connection, definitions, ends, history, project, sending
+from django_backwave.contrib.celery.held import UNLOCK, Held
+from django_backwave.contrib.celery.history import Past, TaskRejected, TaskRetry
 from django_backwave.contrib.celery.messages import Message
-from django_backwave.contrib.celery.sending import Outgoing
 from django_backwave.contrib.celery.soft_limit import soft_limit
 from django_backwave.core.bounds import LONGEST
 from django_backwave.core.outcome import EXPIRED_CAUSE
@@ -38,15 +37,12 @@ from django_backwave.worker.running.execution import EndAsCancelled, storable
 
 logger = get_logger("celery")
 
-#: The task by which Celery polls for the end of a chord's header.
-UNLOCK = "celery.chord_unlock"
-
 _running: ContextVar["_Attempt | None"] = ContextVar("backwave_celery_attempt", default=None)
 _preparing = threading.Lock()
 
 
 class _Through(BaseException):
-    """Carries an exception past Celery's tracer and past ``run``, to the worker."""
+    """Carries an exception past Celery's tracer and past ``_Attempt.run``, to the worker."""
 
     def __init__(self, error: BaseException) -> None:
         self.error = error
@@ -58,10 +54,6 @@ def run(context: JobContext, name: str, text: str) -> str | None:
         return _Attempt(context, Message.loads(text, name=name, queue=context._claimed.queue)).run()
     except _Through as carried:
         error = carried.error
-    except (DatabaseBusy, EndAsCancelled, Retry, Snooze):
-        raise
-    except Exception as broken:
-        raise TaskInterrupted(1, reason=f"{type(broken).__name__}: {one_line(broken)}") from broken
     raise error
 
 
@@ -73,6 +65,8 @@ def _prepare_process(app: Any) -> None:
 def _watch(task: Any) -> None:
     """Wrap a task's body once, to know when it begins and when it has returned."""
     body = task.run
+    if getattr(body, "_backwave_watches", None) is task:
+        return
 
     @wraps(body)
     def watched(*args: Any, **kwargs: Any) -> Any:
@@ -81,37 +75,39 @@ def _watch(task: Any) -> None:
             return body(*args, **kwargs)
         return attempt.call(partial(body, *args, **kwargs))
 
-    if getattr(body, "_backwave_watches", None) is not task:
-        vars(watched)["_backwave_watches"] = task
-        task.run, task.__trace__ = watched, None  # the tracer keeps the function that it finds
+    vars(watched)["_backwave_watches"] = task
+    task.run, task.__trace__ = watched, None  # the tracer keeps the function that it finds
 
 
 class _Attempt:
     """Does for one attempt what Celery's worker does for one delivery."""
 
+    request: Any
+    _held: Held
+
     def __init__(self, context: JobContext, message: Message) -> None:
         self._context = context
         self._message = message
-        self._task = project.app().tasks[message.name]
-        self._atomic = definitions.of(message.name).atomic
-        self._held: list[Outgoing] = []  # written with the job's success
+        self._app = project.app()
+        self._task = self._app.tasks[message.name]
+        self._definition = definitions.of_task(self._task)
         self._block = ExitStack()
         self._done: Completion | None = None  # of an atomic task's open transaction
-        self._returned = False
         self._deliver_again = False
         self.entered = False
-        self.request: Any = None
 
     def run(self) -> str | None:
         with _preparing:
-            _prepare_process(project.app())
+            _prepare_process(self._app)
             _watch(self._task)
-        project.app().set_current()
-        past = history.read(self._context)
+        self._app.set_current()
+        # A job may have been requeued before its first attempt, which matters only for its expiry.
+        has_past = self._context.attempt > 1 or self._message.headers.get("expires")
+        past = history.read(self._context) if has_past else Past()
         if past.revoked:
             raise EndAsCancelled("revoked")
         self._receive(past)
-        tokens = _running.set(self), sending.holder.set(self._holds)
+        tokens = _running.set(self), sending.holder.set(lambda outgoing: self._held.takes(outgoing))
         try:
             with self._block:
                 return self._after_loss() if self._is_lost(past) else self._traced()
@@ -135,7 +131,8 @@ class _Attempt:
         except Exception as error:  # for example a body that accept_content refuses
             logger.exception("action=message_refused name=%s task=%s", message.name, message.id)
             self._task.backend.mark_as_failure(message.id, error)
-            raise _Through(error) from None
+            self._raise_reported(error)
+        self._held, self._deliver_again = Held(self._context, self.request), False
 
     def _rejected(self, _: object, __: object, requeue: bool) -> None:
         self._deliver_again = requeue
@@ -150,19 +147,19 @@ class _Attempt:
             if not self._deliver_again:
                 self._give_up(TimeLimitExceeded(seconds))
             self._receive(Past(cut_off=True))  # Celery has used that request up
-            self._deliver_again = False
         if past.failures and self._context.failures + 1 >= self._context._claimed.max_attempts:
             self._fail(WorkerLostError(f"The task was lost or rejected {past.failures} times."))
-        return past.cut_off and not (self._task.acks_late or self._atomic or self._task.name == UNLOCK)
+        may_repeat = self._task.acks_late or self._definition.atomic or self._task.name == UNLOCK
+        return past.cut_off and not may_repeat
 
     def _after_loss(self) -> str | None:
         error = WorkerLostError("The task had started when its process ended, so it does not run again.")
         if project.state_of(self._task.backend, self.request.id) == states.SUCCESS:
-            if self._has_next_steps():  # they were held back, and are lost
+            if self._held.has_next_steps:  # they were held back, and are lost
                 self._fail(error)
             return str(states.SUCCESS)
-        self.request.on_failure(_info_of(error))
-        if not any(each.message.id == self.request.id for each in self._held):  # by retry_on_worker_lost
+        self.request.on_failure(ends.info_of(error))
+        if not any(each.message.id == self.request.id for each in self._held.jobs):  # by retry_on_worker_lost
             self._give_up(error)
         return self._complete(states.RETRY)
 
@@ -170,12 +167,12 @@ class _Attempt:
 
     def _traced(self) -> str | None:
         request, task = self.request, self._task
-        if request.expires and request.expires < project.app().now():
+        if request.expires and request.expires < self._app.now():
             raise EndAsCancelled(EXPIRED_CAUSE)
         signals.task_received.send(sender=None, request=request)
         self._mark_start()
         request.on_accepted(os.getpid(), clock.monotonic())
-        soft = request.time_limits[1] or task.soft_time_limit or project.setting("task_soft_time_limit")
+        soft = request.time_limits[1] or self._definition.soft_limit
         try:
             with soft_limit(soft, partial(request.on_timeout, True, soft)):
                 call = task, request.id, request.args, request.kwargs, request.request_dict
@@ -183,9 +180,8 @@ class _Attempt:
         except (MemoryError, Reject) as error:  # the tracer lets these pass
             self._roll_back(error)
             self._fail(error)
-        if (
-            info and info.state != states.IGNORED and self._done is not None
-        ):  # as if the result can't be stored
+        # The body has returned, and then something else has failed, such as storing the result.
+        if info and info.state != states.IGNORED and self._done is not None:
             self._roll_back(info.retval)
             self._fail(info.retval)
         request.on_success((1, result, seconds) if info else (0, text, seconds))
@@ -198,11 +194,8 @@ class _Attempt:
         start = partial(store.start, context._claimed.key, worker=context._worker, using=context.database)
         database = connections[context.database]
         # An AROUND hook may have opened a transaction, and the mark must be committed before the start.
-        if not (
-            connection.by_sender(start)
-            if database.in_atomic_block and database.vendor != "sqlite"
-            else start()
-        ):
+        is_in_transaction = database.in_atomic_block and database.vendor != "sqlite"
+        if not (connection.by_sender(start) if is_in_transaction else start()):
             raise Snooze(1)  # the settle finds the cancel request, or the lost lease
 
     def call(self, body: Callable[[], Any]) -> Any:
@@ -210,7 +203,7 @@ class _Attempt:
         self.entered = True
         with ExitStack() as block:
             try:
-                done = block.enter_context(self._context.atomic()) if self._atomic else None
+                done = block.enter_context(self._context.atomic()) if self._definition.atomic else None
             except DatabaseBusy as error:
                 raise _Through(error) from None
             try:
@@ -223,44 +216,31 @@ class _Attempt:
 
     def _keep(self, block: ExitStack, done: Completion | None) -> None:
         self._block.push(block.pop_all())
-        self._done, self._returned = done, True
+        self._done, self._held.body_has_returned = done, True
 
     def _roll_back(self, error: BaseException) -> None:
         if self._done is not None:
-            self._done, self._held = None, []
+            self._done, self._held.jobs = None, []
             self._block.__exit__(type(error), error, None)
-
-    def _has_next_steps(self) -> bool:
-        # Not a chord's body: its counter is spent, so no later attempt would send it.
-        given = self.request.request_dict
-        return bool((given.get("chain") or given.get("callbacks")) and not given.get("chord"))
-
-    def _holds(self, outgoing: Outgoing) -> bool:
-        is_next = self._task.name == UNLOCK or (self._returned and self._has_next_steps())
-        if is_next or sending.continues(outgoing.message, self.request):
-            self._held.append(outgoing)
-            return True
-        # A chord's body goes out at once, unless it was revoked before it had a job.
-        is_body = self._returned and self.request.request_dict.get("chord")
-        return bool(is_body and self._ends_as_revoked(outgoing.message))
 
     # The job's outcome.
 
     def _ended(self, state: str, error: Any) -> str | None:
+        held = self._held.jobs
         if self._deliver_again:
             raise TaskRejected(1, reason=f"rejected: {one_line(error)}")
         if state in (states.FAILURE, states.REJECTED):
             self._give_up(error)
-        if state == states.RETRY and not self._held:
+        if state == states.RETRY and not held:
             self._fail(GiveUp(f"The task raised {error!r} and sent no retry. Write raise self.retry()."))
-        if state == states.RETRY and len(self._held) == 1 and self._held[0].message.repeats(self._message):
-            self._retry_in_this_job(self._held[0].message, error)
+        if state == states.RETRY and len(held) == 1 and held[0].message.repeats(self._message):
+            self._retry_in_this_job(held[0].message, error)
         return self._complete(state)
 
     def _retry_in_this_job(self, retry: Message, error: Any) -> None:
         """Raise, unless the retry needs a job of its own: ``max_retries`` alone must decide."""
         eta = retry.instant("eta")
-        wait = max((eta - project.app().now()).total_seconds() if eta else 0.0, 1.0)
+        wait = max((eta - self._app.now()).total_seconds() if eta else 0.0, 1.0)
         if self._task.name == UNLOCK and self.request.kwargs.get("max_retries") is None:
             raise Snooze(wait)  # polling is no failure
         is_next = retry.headers["retries"] == self._message.headers["retries"] + 1
@@ -270,10 +250,10 @@ class _Attempt:
 
     def _complete(self, output: str | None) -> str | None:
         """Write the held jobs with this job's success, so that each exists once."""
-        if self._done is None and not self._held:
+        if self._done is None and not self._held.jobs:
             return output
         sending.holder.set(None)
-        wanted = [each for each in self._held if not self._ends_as_revoked(each.message)]
+        wanted = self._held.wanted()
         while self._done is None:
             try:
                 self._done = self._block.enter_context(self._context.atomic())
@@ -286,44 +266,23 @@ class _Attempt:
         self._done.output = output
         return None
 
-    def _ends_as_revoked(self, message: Message) -> bool:
-        """End a next step that was revoked before it had a job, and return whether it is one."""
-        context = self._context
-        if message.id == self.request.id:
-            marks = store.marked([context.job_id], store.REVOKED, using=context.database)
-            revoked = marks.get(context.job_id) == context.attempt  # a requeue has undone an older one
-        else:
-            revoked = project.state_of(self._task.backend, message.id) == states.REVOKED
-        if revoked and message.name in project.app().tasks:
-            private.announce_revoked(message.request(), "revoked")
-        return revoked
-
     def _fail(self, error: BaseException) -> NoReturn:
         """Tell Celery of a failure that its tracer has not stored, and give the job up."""
-        request, info = self.request, _info_of(error)
-        logger.error("action=task_failed name=%s task=%s", request.name, request.id, exc_info=error)
-        self._held = []
-        stored = {"request": private.context_of(request), "store_result": request.store_errors}
-        self._task.backend.mark_as_failure(request.id, error, info.traceback, **stored)
-        call = {"task_id": request.id, "args": request.args, "kwargs": request.kwargs}
-        signals.task_failure.send(
-            self._task, **call, exception=error, traceback=error.__traceback__, einfo=info
-        )
+        logger.error("action=task_failed name=%s task=%s", self.request.name, self.request.id, exc_info=error)
+        self._held.jobs = []
+        ends.store_failure(self.request, error)
         self._give_up(error)
 
     def _give_up(self, error: BaseException) -> NoReturn:
-        for outgoing in self._held:
+        for outgoing in self._held.jobs:
             outgoing.write()
         if isinstance(error, DatabaseBusy | Retry | Snooze):  # the worker would run the job again
-            raise _Through(GiveUp(f"The task raised {error!r}, which only a @job may. Use self.retry()."))
+            error = GiveUp(f"The task raised {error!r}, which only a @job may. Use self.retry().")
+        self._raise_reported(error)
+
+    def _raise_reported(self, error: BaseException) -> NoReturn:
+        self._context._notes.reported = True
         raise _Through(error)
-
-
-def _info_of(error: BaseException) -> Any:
-    try:
-        raise error
-    except BaseException:
-        return ExceptionInfo()
 
 
 def _may_have_landed(error: BaseException) -> bool:

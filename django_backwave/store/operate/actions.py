@@ -12,12 +12,12 @@ from uuid import UUID
 from django.db.models import Q
 from django.db.models.functions import Coalesce
 
-from django_backwave.audience import cancelled
+from django_backwave.audience import cut_short
 from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.bounds import ACTOR_LENGTH, LAST_ATTEMPT
 from django_backwave.core.states import PENDING, REQUEUEABLE, UNFINISHED, JobState
 from django_backwave.models import Action, Job
-from django_backwave.store import keys
+from django_backwave.store import celery, keys
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import waiting
@@ -56,7 +56,7 @@ def cancel(
         done = {job_id: results[job_id].value for job_id in states if states[job_id] in UNFINISHED}
         record("cancel", done, actor=actor, at=at, using=using)
         ended = [job_id for job_id, state in states.items() if state in PENDING]
-        cancelled.send(None, job_ids=ended, using=using, killed=False)
+        cut_short.send(None, job_ids=ended, using=using, killed=False)
     return results
 
 
@@ -110,6 +110,7 @@ def requeue(
             state=JobState.READY.value,
         )
         requeued = [job_id for job_id in going if states[job_id] in _REQUEUEABLE]
+        celery.mark_requeued(requeued, using=using)
         shut.for_requeued(requeued, using=using)
         for children in _children_let_go(requeued, using):
             shut.call_back(requeued, children, using=using)

@@ -17,6 +17,7 @@ from django.db import OperationalError
 from django_backwave import conf
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.bridge import MESSAGES
+from django_backwave.core.outcome import EXPIRED_CAUSE
 from django_backwave.core.policy import UNROUTABLE_CAP
 from django_backwave.core.states import FAILURES, PENDING, AttemptOutcome, JobState
 from django_backwave.durations import seconds_between
@@ -216,6 +217,8 @@ class _Inquiry:
     def _cancelled(self) -> Reason:
         job, asked = self.job, self.job.cancel_requested_at
         expired = job.expires_at and to_utc(job.expires_at) <= to_utc(job.finished_at or self.at)
+        if asked is None and job.expires_at is None and job.cause == EXPIRED_CAUSE:  # by a task's message
+            return reason("expired", seconds=self._since(job.finished_at))
         if asked is None and not expired and (found := latches.why_cancelled(job, using=self.using)):
             return found
         if asked is None and self._is_past(job.expires_at):

@@ -1,0 +1,56 @@
+"""Holds back what a running task sends to follow it, so that it is written with the task's end, and once."""
+
+from typing import Any
+
+from celery import states
+
+from django_backwave.client.context import JobContext
+from django_backwave.contrib.celery import private, project, sending
+from django_backwave.contrib.celery.messages import Message
+from django_backwave.contrib.celery.sending import Outgoing
+from django_backwave.store import celery as store
+
+#: The task by which Celery polls for the end of a chord's header.
+UNLOCK = "celery.chord_unlock"
+
+
+class Held:
+    """The retries, replacements and next steps of one request."""
+
+    def __init__(self, context: JobContext, request: Any) -> None:
+        self._context = context
+        self._request = request
+        self.jobs: list[Outgoing] = []
+        self.body_has_returned = False  # what is sent from then on is a next step
+
+    @property
+    def has_next_steps(self) -> bool:
+        """Whether the task has a chain or a link. A chord's body doesn't count: its counter gets spent."""
+        given = self._request.request_dict
+        return bool((given.get("chain") or given.get("callbacks")) and not given.get("chord"))
+
+    def takes(self, outgoing: Outgoing) -> bool:
+        """Keep or drop a job that is being sent, and return True; or return False if it goes out at once."""
+        request = self._request
+        is_next = request.task.name == UNLOCK or (self.body_has_returned and self.has_next_steps)
+        if is_next or sending.continues(outgoing.message, request):
+            self.jobs.append(outgoing)
+            return True
+        is_chords_body = self.body_has_returned and request.request_dict.get("chord")
+        return bool(is_chords_body and self._ends_as_revoked(outgoing.message))
+
+    def wanted(self) -> list[Outgoing]:
+        """Return the jobs that are to be written."""
+        return [each for each in self.jobs if not self._ends_as_revoked(each.message)]
+
+    def _ends_as_revoked(self, message: Message) -> bool:
+        """End a task that was revoked before it had a job, and return whether it is one."""
+        context = self._context
+        if message.id == self._request.id:  # a requeue has undone the revoke of an earlier attempt
+            marks = store.marks_of(context.job_id, using=context.database)
+            revoked = marks.get(store.REVOKED) == context.attempt
+        else:
+            revoked = project.state_of(self._request.task.backend, message.id) == states.REVOKED
+        if revoked and message.name in project.app().tasks:
+            private.announce_revoked(message.request(), "revoked")
+        return revoked
