@@ -384,6 +384,11 @@ WORDINGS = {
         _("Its cause says which. Deploy code that accepts it before %(until)s, or it is quarantined."),
         act=True,
     ),
+    "no-route/runner": Wording(
+        _("Workers have handed it back for %(time)s, because it got no runner."),
+        _("Read its cause, and look for action=runner_not_started in the workers' logs."),
+        act=True,
+    ),
     "link-away": Wording(
         _("No worker has reached RabbitMQ for %(time)s. Messages wait until it is back."),
         _("Look for action=link_away in the workers' logs, and see to RabbitMQ or BACKWAVE['RABBITMQ']."),
@@ -522,7 +527,7 @@ SUMMARIES = {
         _("Workers of the queue %(queue)s have handed back the job %(job)s of %(name)s for %(time)s."),
         _(
             "Its cause says why. Deploy code that accepts its name, schema and arguments, or let its runner "
-            "start. Otherwise cancel it, or it is quarantined."
+            "start. Otherwise cancel it. It is quarantined in the end, unless its runner does not start."
         ),
     ),
     "lapsed": Wording(

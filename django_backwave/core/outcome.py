@@ -17,6 +17,9 @@ EXPIRED_CAUSE = "expired"
 #: What a discard writes before the cause for which the job was given up.
 DISCARD_CAUSE = "discarded: "
 
+#: How the cause of a job begins that was handed back because its worker could start no runner.
+NO_RUNNER_CAUSE = "its runner did not start: "
+
 #: The error class that is stored for a time-out.
 TIMED_OUT_CLASS = "django_backwave.exceptions.TimedOut"
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from django_backwave import operations, why
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.latches import Parent
-from django_backwave.core.outcome import Snoozed, Unroutable
+from django_backwave.core.outcome import NO_RUNNER_CAUSE, Snoozed, Unroutable
 from django_backwave.core.states import JobState
 from django_backwave.ids import made_at
 from django_backwave.models import Job
@@ -182,6 +182,14 @@ def test_a_job_that_workers_hand_back_is_not_just_due_later():
     serve()
     operations.reschedule([job.pk], after(86400))
     assert codes(job) == ["later", "no-route"]
+
+
+def test_a_job_whose_runner_did_not_start_is_not_told_of_a_quarantine():
+    serve()
+    [found] = reasons(tried(Unroutable(f"{NO_RUNNER_CAUSE}it exited with code 1", workers_fault=True)))
+
+    assert (found.code, found.until, found.act) == ("no-route", None, True)
+    assert "quarantined" not in found.remedy
 
 
 def test_errors_are_named_by_class():

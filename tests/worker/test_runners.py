@@ -219,6 +219,7 @@ def test_under_call_command_the_job_is_handed_back_with_the_reason(caplog):
     assert (row.job_state, row.failures) == (JobState.READY, 0)
     assert "runs under call_command" in row.cause
     assert "no runner" in str(why(result.id))
+    assert "quarantined" not in str(why(result.id))
 
 
 @once

@@ -17,7 +17,7 @@ from django.db import OperationalError
 from django_backwave import conf
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.bridge import MESSAGES
-from django_backwave.core.outcome import EXPIRED_CAUSE
+from django_backwave.core.outcome import EXPIRED_CAUSE, NO_RUNNER_CAUSE
 from django_backwave.core.policy import UNROUTABLE_CAP
 from django_backwave.core.states import FAILURES, PENDING, AttemptOutcome, JobState
 from django_backwave.durations import seconds_between
@@ -190,6 +190,10 @@ class _Inquiry:
         rows = Attempt.objects.using(self.using).filter(job_id=self.job.pk, number=self.job.attempt)
         return next(iter(rows.only("outcome", "error_class").readable()), Attempt())
 
+    def _cause_begins(self, text: str) -> bool:
+        """Let the database compare the job's cause, which may be secret."""
+        return Job.objects.using(self.using).filter(pk=self.job.pk, cause__startswith=text).exists()
+
     # Ended without a success.
 
     def _ended(self) -> Iterator[Reason]:
@@ -322,7 +326,11 @@ class _Inquiry:
         overdue = seconds_between(self.job.due_at, self.at)
         if self.job.lane is not None and overdue >= verdicts.UNROUTABLE_IN_LANE:
             return
-        if (seconds := self._since(self.job.unroutable_since)) is not None:
+        if (seconds := self._since(self.job.unroutable_since)) is None:
+            return
+        if self._cause_begins(NO_RUNNER_CAUSE):
+            yield reason("no-route/runner", seconds=seconds)
+        else:
             until = clock.after(self.at, conf.seconds("UNROUTABLE_GRACE") - seconds)
             yield reason("no-route", until=until, seconds=seconds)
 

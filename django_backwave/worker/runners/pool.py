@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
+from django_backwave.core.outcome import NO_RUNNER_CAUSE
 from django_backwave.core.policy import Backoff
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
@@ -28,6 +29,9 @@ RESTART = Backoff(base=1.0, cap=30.0, jitter=0.0)
 
 class NoRunner(Exception):
     """The runner for a job did not start. The text says why, and becomes the job's cause."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__(NO_RUNNER_CAUSE + why)
 
 
 class Lifetime(NamedTuple):
@@ -185,7 +189,7 @@ class RunnerPool:
             line = "action=runner_not_started failures=%s restart_in=%.1f: %s"
             values = self._failures, self._start_at - now, why
         logger.error(line, *values)
-        return NoRunner(f"its runner did not start: {why}")
+        return NoRunner(why)
 
 
 def _becomes_ready(runner: Runner, wanted: Callable[[], bool]) -> bool:
