@@ -20,6 +20,9 @@ DISCARD_CAUSE = "discarded: "
 #: How the cause of a job begins that was handed back because its worker could start no runner.
 NO_RUNNER_CAUSE = "its runner did not start: "
 
+#: The cause that a heartbeat writes on a claimed job while it waits for its runner's start.
+SLOW_RUNNER_CAUSE = "its runner is slow to start"
+
 #: The error class that is stored for a time-out.
 TIMED_OUT_CLASS = "django_backwave.exceptions.TimedOut"
 

@@ -52,6 +52,7 @@ class Engine(Protocol):
         self,
         held: Mapping[AttemptKey, datetime | None],
         progress: Mapping[AttemptKey, str],
+        causes: Mapping[AttemptKey, str],
         *,
         worker: str,
         lease: float,

@@ -20,16 +20,20 @@ def renew(
     lease: float,
     using: str,
     progress: Mapping[AttemptKey, str] | None = None,
+    causes: Mapping[AttemptKey, str] | None = None,
     now: datetime | None = None,
 ) -> dict[AttemptKey, Renewal]:
     """Extend the live leases among these attempts, and return what was learnt of each.
 
     ``held`` maps each attempt to its handler's start, or None. A lease is extended by the job's own lease
-    from now, or else by ``lease`` seconds. ``progress`` has JSON text to write for some of them.
+    from now, or else by ``lease`` seconds. ``progress`` has JSON text to write for some of them, and
+    ``causes`` a new cause.
     """
     if not held:
         return {}
-    renewed = engine(using).renew(held, progress or {}, worker=worker, lease=lease, using=using, now=now)
+    renewed = engine(using).renew(
+        held, progress or {}, causes or {}, worker=worker, lease=lease, using=using, now=now
+    )
     renewals = {key: Renewal.CANCEL_REQUESTED if asked else Renewal.RENEWED for key, asked in renewed.items()}
     rest = held.keys() - renewals.keys()
     if rest:

@@ -132,6 +132,10 @@ class Attempts:
         """Return the attempts whose leases are to be renewed, each with its handler's start."""
         return {execution.job.key: _started_at(execution) for execution in self._leased()}
 
+    def new_causes(self) -> dict[AttemptKey, str]:
+        """Return the attempts whose jobs' causes are out of date, each with what to write instead."""
+        return {each.job.key: cause for each in self._leased() if (cause := each.new_cause) is not None}
+
     def unwritten_progress(self) -> Progresses:
         """Return the progress that handlers have reported and no heartbeat has written."""
         return {

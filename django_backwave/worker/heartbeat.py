@@ -99,6 +99,7 @@ class Heartbeat(Watched):
                     worker=runtime.name,
                     lease=runtime.options.lease,
                     progress={key: text for key, (_, text) in progress.items()},
+                    causes=attempts.new_causes(),
                     using=runtime.using,
                 )
             self._timer.met_lock = Renewal.UNKNOWN in renewals.values()

@@ -9,7 +9,7 @@ from django_backwave.core.protocol import Renewal
 from django_backwave.core.states import JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.ids import new_id
-from django_backwave.models import Worker
+from django_backwave.models import Job, Worker
 from django_backwave.store import heartbeat
 from django_backwave.store.expire import expire
 from django_backwave.store.heartbeat import announce, withdraw
@@ -64,6 +64,16 @@ def test_renewal_writes_nothing_but_the_lease():
     changed = {name for name in before if before[name] != after_it[name]}
     assert changed == {"_state", "lease_expires_at", "started_at"}
     assert attempts(job) == []
+
+
+def test_renewal_replaces_only_the_causes_that_it_is_given():
+    jobs = told, cleared, _ = claimed(), claimed(), claimed()
+    Job.objects.update(cause="old")
+
+    held, causes = {job.key: None for job in jobs}, {told.key: "new", cleared.key: ""}
+    heartbeat.renew(held, causes=causes, worker=WORKER, lease=LEASE, using="default", now=NOW)
+
+    assert [row(job).cause for job in jobs] == ["new", "", "old"]
 
 
 @pytest.mark.parametrize(("own", "ends"), [(None, 30), (5, 5), (300, 300)])

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from django_backwave import operations, why
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.latches import Parent
-from django_backwave.core.outcome import NO_RUNNER_CAUSE, Snoozed, Unroutable
+from django_backwave.core.outcome import NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE, Snoozed, Unroutable
 from django_backwave.core.states import JobState
 from django_backwave.ids import made_at
 from django_backwave.models import Job
@@ -229,6 +229,18 @@ def test_a_newer_generation_blocks_the_requeue():
 
     new.cancel()
     assert [each.code for each in why(old).reasons] == ["cancelled"]
+
+
+def test_a_job_that_waits_for_its_runner():
+    serve()
+    job = claimed()
+    Job.objects.update(cause=SLOW_RUNNER_CAUSE)
+    assert codes(job) == ["runner-starting"]
+    Job.objects.update(unroutable_since=NOW)
+    assert [(each.code, each.until) for each in reasons(job)] == [
+        ("no-route", None),
+        ("runner-starting", None),
+    ]
 
 
 def test_a_running_job():

@@ -8,7 +8,7 @@ import pytest
 
 from django_backwave import job
 from django_backwave.client.context import StopSwitch
-from django_backwave.core.outcome import NOTHING, Unroutable, decide
+from django_backwave.core.outcome import NOTHING, SLOW_RUNNER_CAUSE, Unroutable, decide
 from django_backwave.core.states import JobState
 from django_backwave.worker import clock
 from django_backwave.worker.runners import messages, pool
@@ -33,6 +33,7 @@ class Machine:
         self.start = "works"  # or "fails", or "hangs"
         self.kills_at_job = False
         self.started = []
+        self.during_start = lambda: None
 
 
 class StandIn:
@@ -52,6 +53,7 @@ class StandIn:
             return None
         if isinstance(self._messages[0], messages.Ready):
             self._machine.now += self._machine.start_takes
+            self._machine.during_start()
         return self._messages.pop(0)
 
     def send(self, _order):
@@ -89,13 +91,15 @@ def new_pool(**lifetime):
     return RunnerPool(Launch([], {}, None), Lifetime(**lifetime))
 
 
-def run(runners, *, paused=False, **changes):
-    """Run an attempt that has just been claimed, and return its report."""
+def new_execution(runners, *, paused=False, **changes):
     switch = StopSwitch(lease_ends=math.inf, clock=clock.monotonic)
     arguments = claimed(name=apart.job_name, **changes), "worker", switch, clock.monotonic()
-    return WatchingExecution(
-        apart, runners, lambda _: paused, *arguments, using="default", completed=print
-    ).run()
+    return WatchingExecution(apart, runners, lambda _: paused, *arguments, using="default", completed=print)
+
+
+def run(runners, **changes):
+    """Run an attempt that has just been claimed, and return its report."""
+    return new_execution(runners, **changes).run()
 
 
 def test_a_death_before_the_handler_is_told_in_order(machine):
@@ -123,6 +127,19 @@ def test_a_job_that_the_start_has_made_too_late_goes_back_and_its_runner_stays(m
 @pytest.mark.usefixtures("machine")
 def test_any_other_job_runs_after_the_start(changes):
     assert run(new_pool(), **changes).outcome == NOTHING
+
+
+@pytest.mark.parametrize(
+    ("start_takes", "unroutable_for", "causes"),
+    [(2.0, None, [None, None]), (2.0, 9.0, [None, ""]), (3.0, None, [SLOW_RUNNER_CAUSE, ""])],
+)
+def test_the_cause_follows_the_start(machine, start_takes, unroutable_for, causes):
+    execution, seen = new_execution(new_pool(), unroutable_for=unroutable_for), []
+    machine.start_takes, machine.during_start = start_takes, lambda: seen.append(execution.new_cause)
+
+    execution.run()
+
+    assert [*seen, execution.new_cause] == causes
 
 
 def test_a_failed_start_quarantines_no_job(machine):

@@ -145,7 +145,9 @@ def test_a_hang_after_the_atomic_block_is_killed_with_all_programs_and_the_succe
 def test_a_start_that_hangs_shows_where(tmp_path):
     (tmp_path / "hang").touch()
     with worker(tmp_path, BACKWAVE_TEST_START_WITHIN="15") as process:
-        assert attempt(enqueue("where")).outcome == "unroutable"
+        waiting = enqueue("where")
+        wait_until(lambda: why(waiting.pk).reasons[0].code == "runner-starting")
+        assert attempt(waiting).outcome == "unroutable"
         process.wait_for("in wait_in_recv")
         process.wait_for("action=runner_not_started", "was not ready after 15 s")
 

@@ -20,6 +20,7 @@ from django_backwave.store.database.locking import skip_locked, writing
 def renew(
     held: Mapping[AttemptKey, datetime | None],
     progress: Mapping[AttemptKey, str],
+    causes: Mapping[AttemptKey, str],
     *,
     worker: str,
     lease: float,
@@ -34,15 +35,16 @@ def renew(
             "pk", "attempt", "lease_seconds", "cancel_requested_at"
         )
         found = {AttemptKey(job_id, attempt): (own, cancel) for job_id, attempt, own, cancel in list(rows)}
-        groups: defaultdict[tuple[int, float, str | None], list[AttemptKey]] = defaultdict(list)
+        groups = defaultdict[tuple[int, float, str | None, str | None], list[AttemptKey]](list)
         for key in filter(held.__contains__, found):
             own_lease = found[key][0]
-            groups[key.attempt, lease if own_lease is None else own_lease, progress.get(key)].append(key)
+            seconds = lease if own_lease is None else own_lease
+            groups[key.attempt, seconds, progress.get(key), causes.get(key)].append(key)
         at = clock.read(using, now)
-        for (_, seconds, text), keys in groups.items():
+        for (_, seconds, text, cause), keys in groups.items():
             ends = clock.after(at, seconds)
             renewing = partial(
-                _renew_rows, held, ends=ends, progress=text, worker=worker, using=using, now=now
+                _renew_rows, held, ends=ends, progress=text, cause=cause, worker=worker, using=using, now=now
             )
             count = renewing(keys)
             if 0 < count < len(keys):  # the count does not say which, so repeat it for each: that is harmless
@@ -58,16 +60,19 @@ def _renew_rows(
     *,
     ends: datetime,
     progress: str | None,
+    cause: str | None,
     worker: str,
     using: str,
     now: datetime | None,
 ) -> int:
-    """Renew attempts that have the same number, lease and progress; return how many the fence let through."""
+    """Renew attempts that have the same number and new values; return how many the fence let through."""
     values: dict[str, Any] = {"lease_expires_at": ends}
     starts = {key.job_id: at for key in keys if (at := held[key]) is not None}
     if starts:
         values["started_at"] = Coalesce("started_at", ValueByKey("started_at", starts))
     if progress is not None:
         values["progress"] = EncodedJSON(progress)
+    if cause is not None:
+        values["cause"] = cause
     job_ids = [key.job_id for key in keys]
     return fence.held(job_ids, keys[0].attempt, worker, using=using, now=now).update(**values)

@@ -17,6 +17,7 @@ from django_backwave.store.postgres import arrays, plans
 def renew(
     held: Mapping[AttemptKey, datetime | None],
     progress: Mapping[AttemptKey, str],
+    causes: Mapping[AttemptKey, str],
     *,
     worker: str,
     lease: float,
@@ -33,6 +34,7 @@ def renew(
         "numbers": arrays.numbers(key.attempt for key in keys),
         "starts": arrays.instants(held[key] for key in keys),
         "progresses": arrays.texts(progress.get(key) for key in keys),
+        "causes": arrays.texts(causes.get(key) for key in keys),
         "worker": worker,
         "lease": lease,
         "now": now,
@@ -50,8 +52,8 @@ def _renew_sql(jobs: str, instant: str, *, with_progress: bool) -> str:
         WITH mine AS MATERIALIZED (
             SELECT v.*
               FROM unnest(%(ids)s::uuid[], %(numbers)s::int[], %(starts)s::timestamptz[],
-                   %(progresses)s::text[])
-                AS v(id, attempt, started_at, progress)
+                   %(progresses)s::text[], %(causes)s::text[])
+                AS v(id, attempt, started_at, progress, cause)
              CROSS JOIN LATERAL (
                 SELECT 1 FROM {jobs} j
                  WHERE {fence.GUARD.format(instant=instant)}
@@ -60,6 +62,7 @@ def _renew_sql(jobs: str, instant: str, *, with_progress: bool) -> str:
         UPDATE {jobs} j
            SET lease_expires_at =
                    {instant} + make_interval(secs => {clock.LEASE}),
+               cause = COALESCE(m.cause, j.cause),
                started_at = COALESCE(j.started_at, m.started_at){progress}
           FROM mine m WHERE j.id = m.id
         RETURNING j.id, j.attempt, j.cancel_requested_at IS NOT NULL

@@ -13,11 +13,12 @@ from itertools import chain
 from uuid import UUID
 
 from django.db import OperationalError
+from django.db.models import Case, Value, When
 
 from django_backwave import conf
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.bridge import MESSAGES
-from django_backwave.core.outcome import EXPIRED_CAUSE, NO_RUNNER_CAUSE
+from django_backwave.core.outcome import EXPIRED_CAUSE, NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE
 from django_backwave.core.policy import UNROUTABLE_CAP
 from django_backwave.core.states import FAILURES, PENDING, AttemptOutcome, JobState
 from django_backwave.durations import seconds_between
@@ -190,9 +191,12 @@ class _Inquiry:
         rows = Attempt.objects.using(self.using).filter(job_id=self.job.pk, number=self.job.attempt)
         return next(iter(rows.only("outcome", "error_class").readable()), Attempt())
 
-    def _cause_begins(self, text: str) -> bool:
-        """Let the database compare the job's cause, which may be secret."""
-        return Job.objects.using(self.using).filter(pk=self.job.pk, cause__startswith=text).exists()
+    @cached_property
+    def _runner_cause(self) -> str | None:
+        """How the job's cause begins, if it is about a runner's start. The rest may be secret."""
+        texts = (NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE)
+        beginning = Case(*(When(cause__startswith=text, then=Value(text)) for text in texts))
+        return Job.objects.using(self.using).filter(pk=self.job.pk).values_list(beginning, flat=True).first()
 
     # Ended without a success.
 
@@ -271,7 +275,8 @@ class _Inquiry:
 
     def _leased(self) -> Iterator[Reason]:
         said = self._running()
-        if said.code == "claimed":  # an unroutable job is claimed again before each hand-back
+        # An unroutable job is claimed again before each hand-back.
+        if said.code in ("claimed", "runner-starting"):
             yield from self._handed_back()
         yield said
 
@@ -283,7 +288,8 @@ class _Inquiry:
         if job.cancel_requested_at is not None:
             return reason("stopping", worker=job.worker, seconds=self._since(job.cancel_requested_at))
         if job.started_at is None:
-            return reason("claimed", worker=job.worker)
+            code = "runner-starting" if self._runner_cause == SLOW_RUNNER_CAUSE else "claimed"
+            return reason(code, worker=job.worker)
         return reason("running", worker=job.worker, seconds=self._since(job.started_at))
 
     # Ready.
@@ -328,7 +334,7 @@ class _Inquiry:
             return
         if (seconds := self._since(self.job.unroutable_since)) is None:
             return
-        if self._cause_begins(NO_RUNNER_CAUSE):
+        if self._runner_cause is not None:
             yield reason("no-route/runner", seconds=seconds)
         else:
             until = clock.after(self.at, conf.seconds("UNROUTABLE_GRACE") - seconds)

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.notes import Notes, Progress
 from django_backwave.core.outcome import (
+    SLOW_RUNNER_CAUSE,
     ErrorInfo,
     Failed,
     InDoubt,
@@ -41,6 +42,9 @@ PACE_SHARE, PACE_SECONDS = 0.1, 0.1
 #: other jobs always use up the runner that it has left behind.
 PACE_ATTEMPTS = 5
 
+#: After so many seconds of a runner's start, the job's cause tells of it. A usual start leaves no trace.
+SLOW_START = 3.0
+
 
 class _Death(NamedTuple):
     """Why a runner has ended during an attempt, or is to be killed."""
@@ -71,12 +75,21 @@ class WatchingExecution(Execution):
         self._earlier_start = 0.0  # what the page has from the runner's last job
         self._stopped_at: float | None = None  # since when the handler has had a reason to stop
         self._end: messages.Ended | None = None
+        self._waits_since: float | None = None  # for a runner
+        self._waited = 0.0  # seconds, once that wait is over
+
+    @property
+    def new_cause(self) -> str | None:
+        """Tell of a slow start of the runner for as long as it lasts."""
+        if (since := self._waits_since) is not None and clock.monotonic() - since >= SLOW_START:
+            return SLOW_RUNNER_CAUSE
+        return "" if self._waited >= SLOW_START else super().new_cause
 
     def run(self) -> Report:
         """Run the attempt in a runner, unless it is to stop before it starts. Raises nothing."""
-        taken_at = self.taken_at = clock.monotonic()
+        self.taken_at = clock.monotonic()
         try:
-            runner = self._pool.take(limit=self._limit, wanted=self._is_wanted) if self._is_wanted() else None
+            runner = self._take_runner() if self._is_wanted() else None
         except NoRunner as error:
             return self._ended(Unroutable(storable(str(error)), workers_fault=True))
         if runner is None:
@@ -87,7 +100,7 @@ class WatchingExecution(Execution):
                 f"max_memory={self._task.max_memory} is too little: a runner has "
                 f"{runner.fresh_size // MEGABYTE} MB before its first job. Give it twice as much, or more"
             )
-        elif not runner.jobs and self._is_too_late(waited=clock.monotonic() - taken_at):
+        elif not runner.jobs and self._is_too_late():
             self._pool.give_back(runner)
             return self._withdrawn()
         else:
@@ -101,15 +114,22 @@ class WatchingExecution(Execution):
         self._pool.give_back(runner)
         return self._ended(outcome)
 
+    def _take_runner(self) -> Runner | None:
+        since = self._waits_since = clock.monotonic()
+        try:
+            return self._pool.take(limit=self._limit, wanted=self._is_wanted)
+        finally:
+            self._waited, self._waits_since = clock.monotonic() - since, None
+
     def _is_wanted(self) -> bool:
         return self.switch.reason is None
 
-    def _is_too_late(self, *, waited: float) -> bool:
+    def _is_too_late(self) -> bool:
         """Whether the claim's decision is out of date after the runner's start."""
         job = self.job
         if job.expires_in is not None and clock.monotonic() - self.claimed_at >= job.expires_in:
             return True
-        out_of_pace = job.spacing is not None and waited > max(PACE_SECONDS, PACE_SHARE * job.spacing)
+        out_of_pace = job.spacing is not None and self._waited > max(PACE_SECONDS, PACE_SHARE * job.spacing)
         return (out_of_pace and job.attempt - job.failures <= PACE_ATTEMPTS) or self._is_paused(job)
 
     def _withdrawn(self) -> Report:
