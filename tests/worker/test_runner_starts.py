@@ -11,6 +11,7 @@ from django_backwave.client.context import StopSwitch
 from django_backwave.core.outcome import NOTHING, SLOW_RUNNER_CAUSE, Unroutable, decide
 from django_backwave.core.states import JobState
 from django_backwave.worker import clock
+from django_backwave.worker.database import sessions
 from django_backwave.worker.runners import messages, pool
 from django_backwave.worker.runners.pool import Lifetime, RunnerPool
 from django_backwave.worker.runners.runner import Launch
@@ -84,6 +85,7 @@ def machine(monkeypatch):
     machine = Machine()
     monkeypatch.setattr(clock, "monotonic", lambda: machine.now)
     monkeypatch.setattr(pool, "Runner", lambda _launch: StandIn(machine))
+    monkeypatch.setattr(sessions, "route_of", lambda _using: None)  # it would ask PostgreSQL
     return machine
 
 
