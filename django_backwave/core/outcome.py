@@ -178,6 +178,11 @@ class Decision(NamedTuple):
     recorded: bool = False
     hands_back: bool = False
 
+    @property
+    def keeps_cause(self) -> bool:
+        """Whether the job stays unroutable, for the cause that an earlier hand-back has written."""
+        return self.unroutable and not self.cause
+
 
 #: The outcome of a handler that returns None, as most do.
 NOTHING = Succeeded("null")

@@ -59,7 +59,7 @@ def settlement_of(report: Report, *, unroutable_grace: float) -> Settlement:
     job, outcome = report.job, report.outcome
     decision = decide(outcome, job, jitter=report.jitter, unroutable_grace=unroutable_grace)
     if job.unroutable_for is not None and report.withdrawn:
-        # The job was released before the worker looked for its handler, so keep ``unroutable_since``.
+        # The job was released before the worker looked for its handler, so it stays unroutable.
         decision = decision._replace(unroutable=True)
     recorded = decision.recorded or report.started_after is not None
     return Settlement(job.key, report, decision, recorded, report.tags, report.progress)
@@ -114,6 +114,8 @@ def row_values(group: list[Settlement], at: datetime, using: str) -> dict[str, A
         if decision.unroutable
         else None,
     }
+    if decision.keeps_cause:
+        del values["cause"]
     starts = {each.job_id: started for each in group if (started := each.started_at) is not None}
     if starts:
         values["started_at"] = ValueByKey("started_at", starts)

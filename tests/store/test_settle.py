@@ -151,10 +151,11 @@ CASES = {
     "handed back unbegun after it was unroutable": Case(
         outcome=Released(),
         started_after=None,
-        row={"failures": 1, "unroutable_since": after(-30)},
+        row={"failures": 1, "unroutable_since": after(-30), "cause": "no handler"},
         state=S.READY,
         attempt=None,
         due_in=KEPT,
+        cause="no handler",
         unroutable_for=30,
     ),
     "snoozed after it was unroutable": Case(

@@ -101,7 +101,8 @@ def _settle_sql(
                    worker = '', lease_expires_at = NULL,
                    started_at = COALESCE(m.started_at, j.started_at),
                    finished_at = CASE WHEN {_HAS_ENDED} THEN {moment} END,
-                   cause = CASE WHEN m.cancelled THEN %(cancel_cause)s ELSE {_reported("causes", "text")} END,
+                   cause = CASE WHEN m.cancelled THEN %(cancel_cause)s
+                           ELSE COALESCE({_reported("causes", "text")}, j.cause) END,
                    output = {_reported("outputs", "text")},
                    progress = COALESCE({_reported("progresses", "text")}, j.progress),
                    unroutable_since = CASE WHEN {_reported("unroutables", "bool")}
@@ -156,7 +157,7 @@ def _arrays(settlements: Sequence[Settlement]) -> dict[str, str]:
         "outcomes": arrays.texts([decision.outcome.value for decision in decisions]),
         "failures": arrays.numbers([decision.failures for decision in decisions]),
         "due_ins": arrays.numbers([decision.due_in for decision in decisions]),
-        "causes": arrays.texts([decision.cause for decision in decisions]),
+        "causes": arrays.texts([None if each.keeps_cause else each.cause for each in decisions]),
         "outputs": arrays.texts([decision.output for decision in decisions]),
         "unroutables": arrays.flags([decision.unroutable for decision in decisions]),
         "recordeds": arrays.flags(recordeds),
