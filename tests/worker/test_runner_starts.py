@@ -123,9 +123,18 @@ def test_a_job_that_the_start_has_made_too_late_goes_back_and_its_runner_stays(m
     assert len(machine.started) == 1
 
 
-@pytest.mark.parametrize(
-    "changes", [{}, {"expires_in": 2.1}, {"spacing": 21.0}, {"spacing": 1.0, "attempt": 6}], ids=str
-)
+@pytest.mark.usefixtures("machine")
+def test_only_hand_backs_for_its_pace_let_a_job_run_out_of_it(caplog):
+    runners, went_back = new_pool(), []
+    for attempt in range(10, 17):  # it has been snoozed before
+        went_back.append(run(runners, spacing=1.0, attempt=attempt).withdrawn)
+        runners.tidy(all_idle=True)
+
+    assert went_back == [True, True, True, True, True, False, True]
+    assert caplog.text.count("action=out_of_pace") == 1
+
+
+@pytest.mark.parametrize("changes", [{}, {"expires_in": 2.1}, {"spacing": 21.0}], ids=str)
 @pytest.mark.usefixtures("machine")
 def test_any_other_job_runs_after_the_start(changes):
     assert run(new_pool(), **changes).outcome == NOTHING

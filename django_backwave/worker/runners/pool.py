@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
+from uuid import UUID
 
 from django_backwave.core.outcome import NO_RUNNER_CAUSE
 from django_backwave.core.policy import Backoff
@@ -26,6 +27,9 @@ IDLE_FOR = 300.0
 #: The wait for the trial after a runner has failed to start, by the failures in a row.
 RESTART = Backoff(base=1.0, cap=30.0, jitter=0.0)
 
+#: The most jobs that ``OutOfPace`` remembers. It never learns of those that go on to run on another worker.
+MOST_OUT_OF_PACE = 1_000
+
 
 class NoRunner(Exception):
     """The runner for a job did not start. The text says why, and becomes the job's cause."""
@@ -40,6 +44,30 @@ class Lifetime(NamedTuple):
     jobs: float = math.inf
     size: float = math.inf
     idle: float | None = None  # None: ``IDLE_FOR``
+
+
+class OutOfPace:
+    """Counts how often in a row a runner's start has put a job out of its pace. Safe from any thread.
+
+    The job's row can't tell: snoozes and other hand-backs raise its attempt number too.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._counts: dict[UUID, int] = {}  # the latest comes last
+
+    def count(self, job_id: UUID) -> int:
+        """Count one more time, and return how many there are now."""
+        with self._lock:
+            count = self._counts[job_id] = self._counts.pop(job_id, 0) + 1
+            if len(self._counts) > MOST_OUT_OF_PACE:
+                del self._counts[next(iter(self._counts))]
+            return count
+
+    def forget(self, job_id: UUID) -> None:
+        """End the series of a job that runs."""
+        with self._lock:
+            self._counts.pop(job_id, None)
 
 
 class RunnerPool:
@@ -62,6 +90,7 @@ class RunnerPool:
         self._start_at = -math.inf  # when the next trial is due
         self._trial: threading.Thread | None = None
         self._closing = False
+        self.out_of_pace = OutOfPace()
 
     @property
     def has_none(self) -> bool:

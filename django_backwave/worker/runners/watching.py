@@ -38,9 +38,9 @@ logger = get_logger("worker")
 #: many seconds. A slow pace doesn't notice a start, and could lose much by a hand-back that gets no refund.
 PACE_SHARE, PACE_SECONDS = 0.1, 0.1
 
-#: After so many attempts without a failure, a job runs even out of its pace. Otherwise it could starve, if
-#: other jobs always use up the runner that it has left behind.
-PACE_ATTEMPTS = 5
+#: After so many hand-backs for its pace, a job runs even out of it. Otherwise it could starve, if other jobs
+#: always use up the runner that it has left behind.
+PACE_HAND_BACKS = 5
 
 #: After so many seconds of a runner's start, the job's cause tells of it. A usual start leaves no trace.
 SLOW_START = 3.0
@@ -104,6 +104,8 @@ class WatchingExecution(Execution):
             self._pool.give_back(runner)
             return self._withdrawn()
         else:
+            if self.job.spacing is not None:
+                self._pool.out_of_pace.forget(self.job.job_id)
             try:
                 with self._turn():
                     return self._run_in(runner)
@@ -129,8 +131,18 @@ class WatchingExecution(Execution):
         job = self.job
         if job.expires_in is not None and clock.monotonic() - self.claimed_at >= job.expires_in:
             return True
-        out_of_pace = job.spacing is not None and self._waited > max(PACE_SECONDS, PACE_SHARE * job.spacing)
-        return (out_of_pace and job.attempt - job.failures <= PACE_ATTEMPTS) or self._is_paused(job)
+        return self._is_paused(job) or self._needs_new_turn()
+
+    def _needs_new_turn(self) -> bool:
+        """Whether the job goes back because the runner's start has put it out of its pace."""
+        job = self.job
+        if job.spacing is None or self._waited <= max(PACE_SECONDS, PACE_SHARE * job.spacing):
+            return False
+        if self._pool.out_of_pace.count(job.job_id) <= PACE_HAND_BACKS:
+            return True
+        line = "action=out_of_pace job=%s name=%s seconds=%.3f: it keeps getting new runners"
+        logger.warning(line, job.job_id, job.name, self._waited)
+        return False
 
     def _withdrawn(self) -> Report:
         """Hand the job back as if it had only been prefetched."""
