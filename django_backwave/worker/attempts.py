@@ -100,6 +100,9 @@ class Attempts:
     def feed_at_once(self, event: StopRequested | Finished) -> None:
         """Feed an event that starts or stops a deadline, without waiting for the poller's statement."""
         self.feed(event)
+        if isinstance(event, StopRequested) and not event.patient:
+            for execution in self._leased():
+                execution.worker_stops()
         self._runtime.poller_queue.put(Tick(event.now))  # so that the poller plans its wait again
 
     def ask[Answer](self, question: Callable[[Driver], Answer]) -> Answer:

@@ -8,7 +8,7 @@ import pytest
 
 from django_backwave import job
 from django_backwave.client.context import StopSwitch
-from django_backwave.core.outcome import NOTHING, SLOW_RUNNER_CAUSE, Unroutable, decide
+from django_backwave.core.outcome import NOTHING, SLOW_RUNNER_CAUSE, Released, Unroutable, decide
 from django_backwave.core.states import JobState
 from django_backwave.worker import clock
 from django_backwave.worker.database import sessions
@@ -50,6 +50,8 @@ class StandIn:
         self.page = self.channel = self
 
     def receive(self, _timeout=None):
+        if self._hangs:
+            self._machine.during_start()
         if self.is_gone or self._hangs or not self._messages:
             return None
         if isinstance(self._messages[0], messages.Ready):
@@ -151,6 +153,16 @@ def test_the_cause_follows_the_start(machine, start_takes, unroutable_for, cause
     execution.run()
 
     assert [*seen, execution.new_cause] == causes
+
+
+def test_a_shutdown_hands_back_a_job_that_waits_for_a_start(machine):
+    execution = new_execution(new_pool())
+    machine.start, machine.during_start = "hangs", execution.worker_stops
+
+    report = execution.run()
+
+    assert (report.outcome, report.started_after) == (Released(), None)
+    assert machine.started[0].has_ended
 
 
 def test_a_failed_start_quarantines_no_job(machine):

@@ -153,6 +153,19 @@ def test_a_start_that_hangs_shows_where(tmp_path):
 
 
 @once
+@pytest.mark.extra
+def test_a_shutdown_does_not_wait_for_a_start(tmp_path):
+    (tmp_path / "hang").touch()
+    with worker(tmp_path, "--shutdown-timeout", "600") as process:
+        waiting = enqueue("where")
+        wait_until(lambda: why(waiting.pk).reasons[0].code == "runner-starting")
+        process.send(signal.SIGTERM)
+        wait_for_state(waiting, JobState.READY)
+
+    assert (read(waiting).failures, read(waiting).cause) == (0, "")
+
+
+@once
 @on_linux
 def test_a_crash_or_too_much_memory_fails_only_its_job(tmp_path):
     with worker(tmp_path) as process:

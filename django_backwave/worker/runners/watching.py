@@ -85,6 +85,11 @@ class WatchingExecution(Execution):
             return SLOW_RUNNER_CAUSE
         return "" if self._waited >= SLOW_START else super().new_cause
 
+    def worker_stops(self) -> None:
+        """Give up the wait for a runner: its start may hang, and the handler would have little time left."""
+        if self._waits_since is not None:
+            self.request_stop(StopReason.SHUTDOWN)
+
     def run(self) -> Report:
         """Run the attempt in a runner, unless it is to stop before it starts. Raises nothing."""
         self.taken_at = clock.monotonic()
