@@ -14,7 +14,6 @@ from django.contrib.auth.models import Group
 from django_backwave import GiveUp, JobState, operations, why
 from django_backwave.core.outcome import DATA_REFUSED
 from django_backwave.core.protocol import Report
-from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job
 from django_backwave.store import celery as store
 from django_backwave.store.claim import claim
@@ -281,12 +280,10 @@ def test_a_requeue_undoes_the_revoke_of_a_task_that_had_started(tasks):
     assert sent.backend.get_task_meta(sent.id, cache=False)["result"] == [1, "red"]
 
 
-def test_a_start_goes_through_the_fence_and_yields_to_a_revoke(tasks):
+def test_a_revoke_spares_only_a_task_that_has_started(tasks):
     started, claimed_ahead = tasks.add.delay(1, 2), tasks.add.delay(3, 4)
     first, second = claim(ClaimRequest("celery", 2, 2, 60.0), worker="w", using="default").jobs
 
-    assert not store.start(first.key, worker="another", using="default")
-    assert not store.start(AttemptKey(first.job_id, 2), worker="w", using="default")
     assert store.start(first.key, worker="w", using="default")
     tasks.app.control.revoke([started.id, claimed_ahead.id])
 

@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary
 from django.db import DatabaseError, connections, transaction
 
 from django_backwave.store.database.errors import sqlstate
-from django_backwave.store.database.transactions import is_pooled
+from django_backwave.store.database.transactions import is_pending, is_pooled
 
 #: In a connection's settings: whether plans may be kept on it.
 KEPT = "BACKWAVE_KEEPS_PLANS"
@@ -81,7 +81,7 @@ def write(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> int:
     """
     connection = connections[using]
     with connection.cursor() as cursor:
-        names = None if connection.in_atomic_block else _names_of(connection, _may_prepare)
+        names = None if is_pending(connection) else _names_of(connection, _may_prepare)
         if names is None:
             cursor.execute(sql, values)
         else:
@@ -94,7 +94,7 @@ def write(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> int:
 def _may_prepare(connection: Any) -> bool:
     options = connection.settings_dict["OPTIONS"]
     refused = options.get("server_side_binding") or options.get("prepare_threshold", 0) is None
-    return connection.get_autocommit() and not (refused or is_pooled(connection))
+    return not (refused or is_pooled(connection))
 
 
 def _is_first(connection: Any) -> bool:
