@@ -265,6 +265,12 @@ def test_quick_jobs_are_claimed_ahead_of_the_slots():
     assert bench.driver.beating() == [job.key for job in jobs], "the heartbeat covers what waits as well"
 
 
+def test_events_pile_up_only_while_prefetched_jobs_outlast_that():
+    rests = [ahead_of_the_slots(count)[0].driver.gather_for() for count in (2, 3, 10)]
+
+    assert rests == [0, pytest.approx(WITHIN / 8 / 4, rel=0.01), LINGER / 2]
+
+
 def test_completed_jobs_whose_ends_nobody_has_heard_of_are_more_than_there_are_slots():
     """Those ahead begin as handlers end, while the poller waits for the database and hears of no end."""
     bench, [*completed, last] = ahead_of_the_slots()

@@ -150,7 +150,7 @@ def lifetime(ours: Lifetime, *, autoscale: bool) -> Lifetime:
     jobs, size = (
         float(project.setting(f"worker_max_{each}_per_child") or math.inf) for each in ("tasks", "memory")
     )
-    return Lifetime(jobs, min(ours.size, size * 1024), None if autoscale else math.inf)
+    return Lifetime(jobs, min(ours.size, size * 1024), ours.idle if autoscale else math.inf)
 
 
 def _runner_started(**_: Any) -> None:

@@ -2,11 +2,12 @@
 
 import signal
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from celery.exceptions import SoftTimeLimitExceeded
+
+from django_backwave.worker import clock
 
 #: Seconds of processor time between two checks of the limit.
 CHECK_EVERY = 0.25
@@ -22,11 +23,11 @@ def soft_limit(seconds: float | None, exceeded: Callable[[], object]) -> Iterato
         yield
         return
 
-    is_over, end = False, time.monotonic() + float(seconds)
+    is_over, end = False, clock.monotonic() + float(seconds)
 
     def interrupt(*_: object) -> None:
         nonlocal is_over
-        if not is_over and time.monotonic() >= end:
+        if not is_over and clock.monotonic() >= end:
             is_over = True
             exceeded()
             raise SoftTimeLimitExceeded

@@ -43,7 +43,7 @@ class Lifetime(NamedTuple):
 
     jobs: float = math.inf
     size: float = math.inf
-    idle: float | None = None  # None: ``IDLE_FOR``
+    idle: float = math.inf
 
 
 class OutOfPace:
@@ -136,7 +136,7 @@ class RunnerPool:
             old = [
                 runner
                 for runner, since in self._idle.items()
-                if all_idle or now - since >= (self._lifetime.idle or IDLE_FOR) or runner.has_ended
+                if all_idle or now - since >= self._lifetime.idle or runner.has_ended
             ]
             over = [runner for runner, end in self._ending.items() if now >= end or runner.has_ended]
             trial_is_due = self._failures > 0 and now >= self._start_at
