@@ -80,6 +80,10 @@ def wait_in_recv():
     near.recv(1)
 
 
+def sleep_in_c():
+    ctypes.CDLL(None).sleep(600)  # returns at any signal that has a handler
+
+
 def keep_the_lock():
     return sum(range(10**13))
 

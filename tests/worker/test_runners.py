@@ -73,6 +73,9 @@ def test_a_handler_can_do_in_a_runner_what_it_can_in_a_thread(tmp_path):
         assert f"retrying {raised['own'].pk} FailedInProcess" in journal(tmp_path / "signals")
         assert journal(tmp_path / "runners") == [f"started {first['pid']}"]
 
+        in_c = attempt(enqueue("stuck", "in c", "sleep_in_c", timeout_seconds=0.2))
+        assert (in_c.outcome, "sleep_in_c" in in_c.traceback) == ("timed_out", True)
+
 
 def test_the_context_works_in_a_runner(tmp_path):
     code = (

@@ -37,7 +37,7 @@ START_WITHIN = 120.0
 #: Seconds in which a runner must have read a job.
 SEND_WITHIN = 10.0
 
-#: At this signal a runner writes its stack. It has so many seconds for that, and so many bytes are read.
+#: At this signal a runner writes its stack and dies. It has so many seconds, and so many bytes are read.
 STACK_SIGNAL, STACK_WITHIN, STACK_LENGTH = signal.SIGUSR2, 0.25, 15_000
 
 
@@ -166,7 +166,7 @@ class Runner:
             self.channel.finish()
 
     def ask_for_stack(self) -> None:
-        """Make it write where it is, and wait for that. This needs no interpreter lock."""
+        """Before a kill, make it write where it is, and wait for that. This needs no interpreter lock."""
         before = last = self._stack_size()
         self._process.send_signal(STACK_SIGNAL)
         end = clock.monotonic() + STACK_WITHIN

@@ -1,6 +1,5 @@
 """A runner's own loop: runs the attempts that its worker sends, one at a time, in the main thread."""
 
-import faulthandler
 import io
 import os
 import socket
@@ -23,7 +22,7 @@ from django_backwave.worker.processes import memory, signals
 from django_backwave.worker.runners import messages
 from django_backwave.worker.runners.guard import Guard
 from django_backwave.worker.runners.inside import InsideExecution
-from django_backwave.worker.runners.runner import STACK_SIGNAL, Inheritance
+from django_backwave.worker.runners.runner import Inheritance
 from django_backwave.worker.runners.shared import SharedPage
 from django_backwave.worker.runners.signal_state import SignalState
 from django_backwave.worker.running import forks, leftovers
@@ -45,11 +44,6 @@ def serve(inheritance: Inheritance, loggers: Loggers) -> None:
         runner_stopping.send_robust(BackWaveBackend)
         connections.close_all()
         end.close()
-
-
-def show_stack_on_request(inheritance: Inheritance) -> None:
-    """Call it before the handlers are imported, so that the worker can ask where a start hangs."""
-    faulthandler.register(STACK_SIGNAL, inheritance.stack, all_threads=False)
 
 
 def _prepare() -> None:

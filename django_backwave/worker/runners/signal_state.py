@@ -8,6 +8,16 @@ from django_backwave.worker.runners.runner import STACK_SIGNAL
 _TIMERS = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
 
 
+def die_with_stack(stack: int) -> None:
+    """Make ``STACK_SIGNAL`` write the stack to a descriptor, and end the process.
+
+    The signal interrupts system calls. If the handler went on, its C code could take that for their end.
+    """
+    faulthandler.unregister(STACK_SIGNAL)  # or it would not notice that its handler was replaced
+    signal.signal(STACK_SIGNAL, signal.SIG_DFL)
+    faulthandler.register(STACK_SIGNAL, stack, all_threads=False, chain=True)
+
+
 class SignalState:
     """The runner's timers, signal handlers and mask before its first job. For the main thread."""
 
@@ -15,7 +25,7 @@ class SignalState:
         """``stack``: the descriptor to which the stack is written at a crash, or when the worker asks."""
         self._stack = stack
         self._timers = [timer for timer in _TIMERS if not signal.getitimer(timer)[0]]  # a profiler's stay
-        handlers = {number: signal.getsignal(number) for number in signal.valid_signals()}
+        handlers = {number: signal.getsignal(number) for number in signal.valid_signals() - {STACK_SIGNAL}}
         # None is a handler that was not set from Python, and can't be set again.
         self._handlers = {number: handler for number, handler in handlers.items() if handler is not None}
         self._mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
@@ -31,10 +41,9 @@ class SignalState:
         self.stop_timers()
         for number in signal.sigpending() - self._mask:
             signal.signal(number, signal.SIG_IGN)  # drops a signal that the handler has kept blocked
-        faulthandler.unregister(STACK_SIGNAL)  # or it would not notice that its handler was replaced
         for number, handler in self._handlers.items():
             if signal.getsignal(number) is not handler:
                 signal.signal(number, handler)
-        faulthandler.register(STACK_SIGNAL, self._stack, all_threads=False)
+        die_with_stack(self._stack)
         faulthandler.enable(self._stack, all_threads=False)
         signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
