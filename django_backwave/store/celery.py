@@ -46,14 +46,16 @@ def _start_sql() -> str:
 
 def mark(attempts: Mapping[UUID, int], name: str, *, using: str) -> None:
     """Write a mark for each of these jobs, whose rows the caller has locked."""
-    if attempts:
-        rows, at = Mark.objects.using(using), clock.instant(using)
-        # A DELETE that finds nothing would lock a gap of the index on MySQL.
-        if old := list(rows.filter(job_id__in=attempts, name=name).values_list("pk", flat=True)):
-            rows.filter(pk__in=old).delete()
-        rows.bulk_create(
-            Mark(job_id=id, name=name, attempt=each, begun_at=at) for id, each in attempts.items()
-        )
+    if not attempts:
+        return
+    rows, at = Mark.objects.using(using), clock.instant(using)
+    # By primary key: on MySQL an UPDATE that finds nothing locks a gap, and so does an INSERT after a DELETE.
+    old = dict(rows.filter(job_id__in=attempts, name=name).values_list("job_id", "pk"))
+    new = [
+        Mark(old.get(id), job_id=id, name=name, attempt=each, begun_at=at) for id, each in attempts.items()
+    ]
+    rows.bulk_update([each for each in new if each.job_id in old], ["attempt", "begun_at"])
+    rows.bulk_create([each for each in new if each.job_id not in old])
 
 
 def mark_requeued(job_ids: Collection[UUID], *, using: str) -> None:
