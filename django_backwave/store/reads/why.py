@@ -192,9 +192,9 @@ class _Inquiry:
         return next(iter(rows.only("outcome", "error_class").readable()), Attempt())
 
     @cached_property
-    def _runner_cause(self) -> str | None:
-        """How the job's cause begins, if it is about a runner's start. The rest may be secret."""
-        texts = (NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE)
+    def _own_cause(self) -> str | None:
+        """How the job's cause begins, if it is one of these texts of ours. The rest may be secret."""
+        texts = (EXPIRED_CAUSE, NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE)
         beginning = Case(*(When(cause__startswith=text, then=Value(text)) for text in texts))
         return Job.objects.using(self.using).filter(pk=self.job.pk).values_list(beginning, flat=True).first()
 
@@ -225,7 +225,8 @@ class _Inquiry:
     def _cancelled(self) -> Reason:
         job, asked = self.job, self.job.cancel_requested_at
         expired = job.expires_at and to_utc(job.expires_at) <= to_utc(job.finished_at or self.at)
-        if asked is None and job.expires_at is None and job.cause == EXPIRED_CAUSE:  # by a task's message
+        # A Celery task has its expiry in its message.
+        if asked is None and job.expires_at is None and self._own_cause == EXPIRED_CAUSE:
             return reason("expired", seconds=self._since(job.finished_at))
         if asked is None and not expired and (found := latches.why_cancelled(job, using=self.using)):
             return found
@@ -288,7 +289,7 @@ class _Inquiry:
         if job.cancel_requested_at is not None:
             return reason("stopping", worker=job.worker, seconds=self._since(job.cancel_requested_at))
         if job.started_at is None:
-            code = "runner-starting" if self._runner_cause == SLOW_RUNNER_CAUSE else "claimed"
+            code = "runner-starting" if self._own_cause == SLOW_RUNNER_CAUSE else "claimed"
             return reason(code, worker=job.worker)
         return reason("running", worker=job.worker, seconds=self._since(job.started_at))
 
@@ -334,7 +335,7 @@ class _Inquiry:
             return
         if (seconds := self._since(self.job.unroutable_since)) is None:
             return
-        if self._runner_cause is not None:
+        if self._own_cause in (NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE):
             yield reason("no-route/runner", seconds=seconds)
         else:
             until = clock.after(self.at, conf.seconds("UNROUTABLE_GRACE") - seconds)
