@@ -220,7 +220,8 @@ def _locked_twins(jobs: Sequence[NewJob], rows: Sequence[Key], at: datetime, usi
 
     Twins come after all keys, because whoever starts from a job's row locks only its key, and may enqueue it.
     """
-    firsts = {Key.former_id_of(job.queue, _intent(job).key): job for job in jobs}
+    with_members = (job for job in jobs if type(job.queue) is not str or type(job.key) is not str)
+    firsts = {Key.former_id_of(job.queue, _intent(job).key): job for job in with_members}
     ids = firsts.keys() - {row.pk for row in rows}
     if not ids:
         return []

@@ -94,9 +94,8 @@ class Reporter:
             if report is None:
                 continue  # only ended attempts are settled; the type cannot say so
             usual = verdict is Verdict.APPLIED and isinstance(report.outcome, Succeeded)
-            if usual and not (
-                heard and execution.is_signalled
-            ):  # the common case, which needs a log line at most
+            # The common case, which needs a log line at most.
+            if usual and not (heard and execution.is_signalled):
                 execution.error = None
                 if logged:
                     self._put(partial(_report_success, execution), execution.context, usual=True)

@@ -13,7 +13,7 @@ from django_backwave.contrib.celery import private, project
 from django_backwave.contrib.celery.messages import Message
 from django_backwave.core import celery
 from django_backwave.core.outcome import EXPIRED_CAUSE
-from django_backwave.core.states import GIVEN_UP, JobState
+from django_backwave.core.states import REQUEUEABLE, JobState
 from django_backwave.exceptions import GiveUp
 from django_backwave.logs import get_logger
 from django_backwave.models import Job
@@ -42,7 +42,7 @@ def store_failure(request: Any, error: BaseException) -> None:
 
 def end_results(job_ids: Sequence[UUID], *, using: str, killed: bool) -> None:
     """Make the results of cancelled jobs REVOKED, and of those that were given up FAILURE."""
-    ended = [each.value for each in (JobState.CANCELLED, *GIVEN_UP)]
+    ended = [each.value for each in REQUEUEABLE]
     jobs = Job.objects.using(using).filter(pk__in=job_ids, schema=celery.SCHEMA, state__in=ended)
     if found := list(jobs.readable()):
         discovery.discover_if_possible()
