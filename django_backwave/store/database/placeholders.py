@@ -23,7 +23,7 @@ _PLAIN = frozenset({str, int, float, bool})
 class _Microseconds(models.BigIntegerField):
     """Converts a timedelta. As PostgreSQL's interval, a day of it might have 23 hours."""
 
-    def get_prep_value(self, value: timedelta) -> int:
+    def get_prep_value(self, value: Any) -> Any:
         return value // timedelta(microseconds=1)
 
 

@@ -203,7 +203,9 @@ class Survey:
 
     def _last_job(self, status: Status) -> Iterator[Reason]:
         row = status.row
-        jobs = Job.objects.using(self._using).filter(pk__in=[row.job_id], state__in=STATE_LABELS)
+        jobs = Job.objects.using(self._using).filter(
+            pk__in=[row.job_id] if row.job_id else [], state__in=STATE_LABELS
+        )
         for job in jobs.defer("cause", *JSON_COLUMNS).readable():
             if status.blocked_for > LATE.total_seconds():
                 yield status.blockage()
