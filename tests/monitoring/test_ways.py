@@ -20,7 +20,7 @@ from django_backwave.amqp import publish, receivers
 from django_backwave.client import declarations, registry
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.bridge import DELIVER
-from django_backwave.core.outcome import Snoozed, Unroutable
+from django_backwave.core.outcome import SLOW_RUNNER_CAUSE, Snoozed, Unroutable
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.models import Job, Latch, Schedule
 from django_backwave.monitoring.rules import RULES
@@ -136,6 +136,11 @@ def handed_back(then=None):
 def started(scene, job):
     scene.running(job)
     Job.objects.update(started_at=time.read("default"))
+
+
+def waits_for_runner(scene, job):
+    scene.running(job)
+    Job.objects.update(cause=SLOW_RUNNER_CAUSE)
 
 
 def handed_back_and_paused(scene):
@@ -364,6 +369,9 @@ WAYS = {
     "handed back again and again": Way(handed_back(), "unroutable", "no-route", clear=cancel),
     "handed back until a deploy": Way(handed_back(), "unroutable", "no-route", clear=accept),
     "handed back, and claimed again": Way(handed_back(Scene.running), "unroutable", "no-route claimed"),
+    "handed back, and its runner hangs again": Way(
+        handed_back(waits_for_runner), "unroutable", "no-route runner-starting"
+    ),
     "handed back, and started at last": Way(handed_back(started), "", "running", QUIET),
     "handed back, and paused": Way(handed_back_and_paused, "paused", "name-paused no-route", PAUSED),
     "spent": Way(edited(attempt=LAST_ATTEMPT), "late", "spent", clear=cancel),
