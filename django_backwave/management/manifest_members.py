@@ -35,6 +35,9 @@ def _enums(task: BackWaveTask) -> list[type[Enum]]:
             names, types = key.names("key"), [kind for kind in task.types if issubclass(kind, Enum)]
         case _:
             return []
+    parameters = registry.signature(task).parameters
+    defaults = [parameters[name].default for name in names if name in parameters]
+    types += [type(default) for default in defaults if isinstance(default, Enum)]
     found, hints = Declared(), hints_of(unwrap(task.func))
     # Exactly, because choices count by their value too.
     found.add([*map(Hint, types), *(hints[name] for name in names if name in hints)], exact=True)
@@ -59,11 +62,24 @@ def _text(value: Any) -> str:
 
 
 def breaches_of_members(before: Members, after: Members) -> Iterator[str]:
-    """Yield a line for each member that has another value."""
+    """Yield a line for each member that has another value, or that is gone together with its value."""
     for name, old in sorted(before.items()):
-        if after.get(name, old) != old:
+        if name not in after and old not in _values_like(name, after):
+            yield (
+                f"{name} is gone, and no member has its value {old}. If another member takes its place, "
+                "enqueues will not find the existing generations, so their work may be done twice. Rename a "
+                "member without changing its value."
+            )
+        elif after.get(name, old) != old:
             yield (
                 f"the value of {name} changes from {old} to {after[name]}, and so do the keys made of it. "
                 "Enqueues will not find the existing generations, so their work may be done twice. Keep the "
                 "old value; with auto(), add new members at the end."
             )
+
+
+def _values_like(name: str, members: Members) -> set[str]:
+    """Return the values of a member's class; or all values, because the class may have been renamed."""
+    kind = name.rpartition(".")[0]
+    own = {value for other, value in members.items() if other.rpartition(".")[0] == kind}
+    return own or set(members.values())

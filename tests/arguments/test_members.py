@@ -4,7 +4,7 @@ import json
 from dataclasses import make_dataclass
 from datetime import date, timedelta
 from decimal import Decimal
-from enum import Enum, Flag, IntEnum
+from enum import Enum, Flag, IntEnum, StrEnum
 
 import pytest
 
@@ -20,8 +20,8 @@ def key_of(tier, other):
     return str(tier)
 
 
-def text_of(key, *, types=(), **annotations):
-    def send(tier, other): ...
+def text_of(key, *, types=(), default=None, **annotations):
+    def send(tier, other=default): ...
 
     send.__annotations__ = annotations
     task = BackWaveTask.unchecked(
@@ -56,8 +56,10 @@ def test_the_line_names_the_member_both_values_the_effect_and_the_remedy():
         (lambda kind: text_of("{tier}", types=(kind,)), True),
         (lambda kind: text_of(key_of, other=holding(kind)), True),
         (lambda kind: text_of(key_of, types=(holding(kind), bytes)), True),
+        (lambda kind: text_of("{other}", default=kind.FREE), True),
+        (lambda kind: text_of("{tier}", default=kind.FREE), False),
     ],
-    ids=["no key", "not named", "field", "named", "types", "function", "function with types"],
+    ids=["no key", "not named", "field", "named", "types", "function", "with types", "default", "other's"],
 )
 def test_only_members_that_can_reach_the_key_count(write, is_found):
     assert len(breaches(write(BEFORE), write(AFTER))) == is_found
@@ -70,6 +72,10 @@ def test_only_members_that_can_reach_the_key_count(write, is_found):
         (IntEnum("Tier", ["FREE"]), IntEnum("Tier", ["TRIAL", "FREE"]), "Tier.FREE changes from 1 to 2"),
         (Flag("May", ["READ"]), Flag("May", ["LIST", "READ"]), "May.READ changes from 1 to 2"),
         (Flag("May", {"A": 1, "ALL": 1}), Flag("May", {"A": 1, "B": 2, "ALL": 3}), "ALL changes from 1 to 3"),
+        (StrEnum("Tier", ["FREE"]), StrEnum("Tier", ["BASIC"]), "Tier.FREE is gone, and no member has"),
+        (StrEnum("Tier", ["FREE"]), StrEnum("Plan", ["BASIC"]), "Tier.FREE is gone, and no member has"),
+        (StrEnum("Plan", ["FREE"]), StrEnum("Plan", {"BASIC": "free"}), None),
+        (StrEnum("Tier", ["FREE"]), StrEnum("Plan", ["FREE"]), None),
     ],
 )
 def test_kinds_of_enums(before, after, told):
@@ -93,6 +99,16 @@ def test_a_value_is_written_alike_in_every_process(value, text):
     written = json.loads(text_of(key_of, tier=Enum("Tier", {"FREE": value})))
 
     assert written["jobs"]["send"]["members"] == {"Tier.FREE": text}
+
+
+def test_another_enum_with_the_value_does_not_hide_its_loss():
+    size = IntEnum("Size", ["SMALL"])
+    before, after = (
+        text_of("{tier}:{other}", tier=IntEnum("Tier", members), other=size)
+        for members in ({"FREE": 1}, {"BASIC": 2})
+    )
+
+    assert ["Tier.FREE is gone" in line for line in breaches(before, after)] == [True]
 
 
 def test_a_file_without_members_is_still_compared():
