@@ -211,7 +211,7 @@ WORDINGS = {
     "claimed": Wording(_("The worker %(worker)s has claimed it, and has not reported its start yet.")),
     "runner-starting": Wording(
         _("The worker %(worker)s has claimed it, and waits for its runner to start."),
-        _("If the start hangs, the worker gives it up, and logs its stack above action=runner_not_started."),
+        _("If the runner hangs, the worker kills it within two minutes, and logs its stack."),
     ),
     "running": Wording(_("It has been running for %(time)s on %(worker)s.")),
     # After other jobs.

@@ -81,6 +81,7 @@ def wait_in_recv():
 
 
 def sleep_in_c():
+    signal.signal(signal.SIGUSR2, lambda *_: None)  # as some libraries do
     ctypes.CDLL(None).sleep(600)  # returns at any signal that has a handler
 
 

@@ -155,6 +155,25 @@ def test_the_cause_follows_the_start(machine, start_takes, unroutable_for, cause
     assert [*seen, execution.new_cause] == causes
 
 
+def test_a_used_runner_that_hangs_is_named_and_soon_killed(machine):
+    runners, seen = new_pool(), []
+    run(runners)
+    [runner], execution, began = machine.started, new_execution(runners), machine.now
+    runner._hangs, runner.send, runner.ask_for_stack = True, print, lambda: None
+
+    def a_second_passes():
+        seen.append(execution.new_cause)
+        machine.now += 1
+
+    machine.during_start = a_second_passes
+
+    report = execution.run()
+
+    assert seen[:4] == [None, None, None, SLOW_RUNNER_CAUSE]
+    assert report.outcome == Unroutable("the handler had not begun when its runner hung, and was killed")
+    assert (runner.has_ended, machine.now - began) == (True, 31)  # one more look after the kill
+
+
 def test_a_shutdown_hands_back_a_job_that_waits_for_a_start(machine):
     execution = new_execution(new_pool())
     machine.start, machine.during_start = "hangs", execution.worker_stops

@@ -31,14 +31,21 @@ KILL_AFTER = 2.0
 #: Seconds between two looks at a runner that has a job.
 LOOK_EVERY = 0.1
 
-#: Seconds in which a runner must be ready, and in which it must then call a job's handler.
+#: Seconds in which a runner must be ready, and in which it must then call its first handler.
 START_WITHIN = 120.0
+
+#: Seconds in which it must call a later handler. A thread that an earlier one left may keep it from that.
+BEGIN_WITHIN = 30.0
 
 #: Seconds in which a runner must have read a job.
 SEND_WITHIN = 10.0
 
-#: At this signal a runner writes its stack and dies. It has so many seconds, and so many bytes are read.
-STACK_SIGNAL, STACK_WITHIN, STACK_LENGTH = signal.SIGUSR2, 0.25, 15_000
+#: At this signal a runner writes its stack and dies. A handler that caught it would go on, so it is one that
+#: programs hardly use, where the system has those.
+STACK_SIGNAL: int = signal.SIGRTMIN + 9 if sys.platform == "linux" else signal.SIGUSR2
+
+#: The runner has so many seconds for that, and so many bytes are read.
+STACK_WITHIN, STACK_LENGTH = 0.25, 15_000
 
 
 class Launch(NamedTuple):

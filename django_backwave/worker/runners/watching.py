@@ -29,7 +29,7 @@ from django_backwave.worker.database import connections, sessions
 from django_backwave.worker.processes.memory import MEGABYTE
 from django_backwave.worker.runners import messages
 from django_backwave.worker.runners.pool import NoRunner, RunnerPool
-from django_backwave.worker.runners.runner import KILL_AFTER, START_WITHIN, Runner
+from django_backwave.worker.runners.runner import BEGIN_WITHIN, KILL_AFTER, START_WITHIN, Runner
 from django_backwave.worker.running.execution import Execution, NotItsTurn, describe, storable
 
 logger = get_logger("worker")
@@ -77,12 +77,16 @@ class WatchingExecution(Execution):
         self._end: messages.Ended | None = None
         self._waits_since: float | None = None  # for a runner
         self._waited = 0.0  # seconds, once that wait is over
+        self._sent_at: float | None = None
 
     @property
     def new_cause(self) -> str | None:
-        """Tell of a slow start of the runner for as long as it lasts."""
-        if (since := self._waits_since) is not None and clock.monotonic() - since >= SLOW_START:
+        """Tell of a runner that is slow to start, or to call the handler, for as long as that lasts."""
+        now, sent_at, started_at = clock.monotonic(), self._sent_at, self.started_at
+        if (since := self._waits_since) is not None and now - since >= SLOW_START:
             return SLOW_RUNNER_CAUSE
+        if sent_at is not None and (started_at or now) - sent_at >= SLOW_START:
+            return SLOW_RUNNER_CAUSE if started_at is None else ""
         return "" if self._waited >= SLOW_START else super().new_cause
 
     def worker_stops(self) -> None:
@@ -182,6 +186,7 @@ class WatchingExecution(Execution):
         runner.page.write_stop(self.switch)
         self._earlier_start = runner.page.started_at
         runner.jobs += 1
+        self._sent_at = clock.monotonic()
         runner.channel.send(
             messages.Run(
                 job=self.job,
@@ -255,7 +260,8 @@ class WatchingExecution(Execution):
         if reason is not None and now - (self._stopped_at or now) >= KILL_AFTER:
             return f"did not stop within {KILL_AFTER:g} s ({reason.value})"
         if self.started_at is None:
-            return "hung" if now - (self.taken_at or now) >= START_WITHIN else None
+            patience = START_WITHIN if runner.jobs == 1 else BEGIN_WITHIN
+            return "hung" if now - (self._sent_at or now) >= patience else None
         if self._limit is not None and (size := runner.size) > self._limit:
             return f"had {math.ceil(size / MEGABYTE)} MB, more than max_memory={self._task.max_memory}"
         return None
