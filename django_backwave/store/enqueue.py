@@ -1,6 +1,6 @@
 """Enqueue: plain inserts on the jobs' connection, in whatever transaction the caller has open (G1)."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext, suppress
 from datetime import datetime
 from typing import Any, NamedTuple
@@ -47,12 +47,21 @@ def insert_one(job: NewJob, *, using: str, now: datetime | None = None) -> datet
     InvalidJob if the job would expire before it is due. Commits nothing of the caller's: the job exists if
     and only if the caller's transaction commits.
     """
+    return _alone(_write_one, job, now, using)
+
+
+def add_one(job: NewJob, *, using: str) -> None:
+    """Do what ``insert_one`` does, but don't ask when that was: reading the answer takes time."""
+    _alone(_send_one, job, None, using)
+
+
+def _alone[Result](writer: Callable[..., Result], job: NewJob, now: datetime | None, using: str) -> Result:
     refuse_foreign_transaction(using)
     at = _time_for([job], using, now)
     # Except on PostgreSQL, tags need a second statement. No claim may see the job without them.
     with committing(using, savepoint=False) if job.tags and not is_postgres(using) else nullcontext():
         try:
-            return _write_one(job, at, wakes=now is None, using=using)
+            return writer(job, at, wakes=now is None, using=using)
         except BaseException as error:
             dispose_statement(error, using)
             raise
@@ -116,14 +125,19 @@ def write(
 
 
 def _write_one(job: NewJob, at: clock.When, *, wakes: bool, using: str) -> datetime:
-    """Insert a job, and return when that was. Its tags and its notification go along."""
+    """Insert a job, and return when that was."""
+    # No RETURNING if the instant is known: an error in fetching it would make a committed job look failed.
+    returned = _send_one(job, at, wakes=wakes, returns=not isinstance(at, datetime), using=using)
+    return at if isinstance(at, datetime) else to_utc(returned[0][0])
+
+
+def _send_one(job: NewJob, at: clock.When, *, wakes: bool, returns: bool = False, using: str) -> Any:
+    """Insert a job with its tags and its notification. ``returns``: a row with its ``enqueued_at``."""
     tags = [{"job_id": job.id, "key": key, "value": value} for key, value in job.tags]
     notifies = wakes and _is_due(job) and notify.permitted(job.queue, using=using)
-    # No RETURNING if the instant is known: an error in fetching it would make a committed job look failed.
-    returns = not isinstance(at, datetime)
     returned = _insert(Job.values_of(job, at), tags, notifies=notifies, returns=returns, using=using)
     failpoint("enqueue: row written")
-    return at if isinstance(at, datetime) else to_utc(returned[0][0])
+    return returned
 
 
 @compiled.once

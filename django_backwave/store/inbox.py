@@ -21,7 +21,7 @@ from django_backwave.store.database.errors import in_doubt, is_outage, lock_time
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import has_row_locks, patience, writing
 from django_backwave.store.database.upsert import insert_new
-from django_backwave.store.enqueue import insert_one
+from django_backwave.store.enqueue import add_one
 from django_backwave.store.retention import LONGEST_KEEP, PATIENCE
 
 #: The rows that one prune deletes.
@@ -114,7 +114,7 @@ def hand_over(job: NewJob, *, delay: float | None, using: str) -> bool:
             if delay is not None:
                 job = job._replace(run_after=clock.after(clock.read(using), delay))
             if job.intent is None:
-                insert_one(job, using=using)
+                add_one(job, using=using)
             else:
                 keys.enqueue([job], skip_refused=True, using=using)
             return written.exists()

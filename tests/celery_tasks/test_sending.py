@@ -103,7 +103,7 @@ def test_a_coroutine_can_send(tasks):
 
 @pytest.mark.parametrize("is_written", [True, False])
 def test_a_lost_reply_makes_one_job(tasks, is_written):
-    insert = builtin.enqueue.insert_one
+    insert = builtin.enqueue.add_one
 
     def lose(*args, **options):
         if is_written:
@@ -112,7 +112,7 @@ def test_a_lost_reply_makes_one_job(tasks, is_written):
         error.disposition = Disposition.UNKNOWN
         raise error
 
-    with mock.patch.object(builtin, "enqueue", insert_one=lose):
+    with mock.patch.object(builtin, "enqueue", add_one=lose):
         tasks.add.delay(1, 2)
 
     assert Job.objects.count() == 1

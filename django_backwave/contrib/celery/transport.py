@@ -1,6 +1,6 @@
 """The kombu transport ``backwave://``. kombu may import it before Django is set up."""
 
-from functools import partial
+from functools import cache, partial
 from importlib import import_module
 from types import SimpleNamespace
 from typing import Any
@@ -14,6 +14,7 @@ from kombu.transport import memory
 _REMOTE = ".pidbox"
 
 
+@cache
 def _ours(module: str) -> Any:
     """Return a module that needs Django's models."""
     return import_module(f"django_backwave.contrib.celery.{module}")
