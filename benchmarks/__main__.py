@@ -17,6 +17,7 @@ from benchmarks import environment, options, report, server
 from benchmarks.contestants import ALL, BACKWAVE, Contestant
 from benchmarks.measures import (
     arrival,
+    celery,
     drain,
     enqueue,
     flat,
@@ -70,6 +71,11 @@ def of_features(site: Site, _: Sequence[Contestant], given: argparse.Namespace) 
 def of_runners(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
     """Measure django_backwave."""
     return runners.measure(site, empty=given.empty_jobs, jobs=given.runner_jobs, rounds=given.rounds)
+
+
+def of_celery(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+    """Measure django_backwave, and Celery's worker on the brokers that were chosen."""
+    return celery.measure(site, chosen, tasks=given.tasks, rounds=given.rounds)
 
 
 def of_arrival(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
@@ -127,6 +133,7 @@ MEASURES: Mapping[str, Measure] = {
     "work": of_work,
     "features": of_features,
     "runners": of_runners,
+    "celery": of_celery,
     "arrival": of_arrival,
     "mariadb": of_mariadb,
     "flat": of_flat,
@@ -140,6 +147,7 @@ FIELDS: Mapping[str, Sequence[Contestant]] = {
     "enqueue": ALL,
     "pickup": ALL,
     "request": (BACKWAVE, request.RIVAL),
+    "celery": (BACKWAVE, *celery.RIVALS),
     "arrival": arrival.CONTESTANTS,
 }
 

@@ -16,6 +16,7 @@ from benchmarks.contestants import BY_NAME
 from benchmarks.figures import table
 from benchmarks.measures import (
     arrival,
+    celery,
     drain,
     enqueue,
     flat,
@@ -40,6 +41,7 @@ MODULES: dict[str, ModuleType] = {
     "work": floors,
     "features": floors,
     "runners": runners,
+    "celery": celery,
     "arrival": arrival,
     "mariadb": floors,
     "flat": flat,
@@ -56,6 +58,7 @@ BEGIN, END = "<!-- begin of what `make bench` measured -->", "<!-- end of what `
 
 TITLES = {name: name.capitalize() for name in MEASURES} | {
     "pickup": "Pick-up",
+    "celery": "Celery tasks",
     "sqlite": "SQLite",
     "mariadb": "MariaDB",
 }

@@ -9,7 +9,18 @@ from typing import Any
 from benchmarks import calls, costs
 from benchmarks.contestants import ALL
 from benchmarks.figures import number, rate, ratio, table, times
-from benchmarks.measures import arrival, drain, enqueue, flat, floors, pickup, recovery, runners, sqlite
+from benchmarks.measures import (
+    arrival,
+    celery,
+    drain,
+    enqueue,
+    flat,
+    floors,
+    pickup,
+    recovery,
+    runners,
+    sqlite,
+)
 
 type Results = Sequence[Mapping[str, Any]]
 
@@ -47,6 +58,8 @@ ATOMIC, LIMITED, LOGGED, MARIADB = 0.5, 0.3, 0.75, 0.4
 ATOMIC_STATEMENTS, LINK_STATEMENTS = 6, 10
 #: Milliseconds of processor time that a job may take more in a runner than in a thread.
 RUNNER = 3.0
+#: The caller's processor time for a `delay()` on backwave://, as a multiple of that on Redis.
+DELAY = 1.5
 #: The median wait of jobs that come steadily, as a multiple of pgqueuer's.
 ARRIVAL = 1.2
 SQLITE = 1500.0
@@ -146,6 +159,9 @@ def of_request(results: Results) -> Iterator[Target]:
         yield Target.at_most(f"request, enqueue {case}: in ORM inserts", wanted, cost, times)
     cost = costs.beside(results, calls.PLAIN, calls.CELERY)
     yield Target.at_most(f"request, enqueue {calls.PLAIN}: beside {calls.CELERY}", 1.0, cost, times)
+    cost = costs.beside(results, calls.DELAY, calls.CELERY, lambda result: result.get("client"))
+    yield Target.at_most(f"request, {calls.DELAY}: the caller's time, beside Redis", DELAY, cost, times)
+    yield of_statements(f"request, {calls.DELAY}", 1, results, calls.DELAY)
     for case, wanted in REQUEST_STATEMENTS.items():
         yield of_statements(f"request, enqueue {case}", wanted, results, case)
 
@@ -170,6 +186,13 @@ def of_runners(results: Results) -> Iterator[Target]:
     """A job in a runner beside one in a thread."""
     figure = "runners, processor time for a job: more than in a thread"
     yield Target.at_most(figure, RUNNER, runners.more(results), milliseconds)
+
+
+def of_celery(results: Results) -> Iterator[Target]:
+    """The drain of tasks beside that of Celery's own worker."""
+    for rival in celery.RIVALS:
+        share = celery.beside(results, rival.name)
+        yield Target.at_least(f"Celery's tasks, drain: beside {rival.name}", 1.0, share, times)
 
 
 def of_arrival(results: Results) -> Iterator[Target]:
@@ -284,6 +307,7 @@ BEGINNINGS = {
     "work": ("work, ",),
     "features": ("features, ",),
     "runners": ("runners, ",),
+    "celery": ("Celery's tasks, ",),
     "arrival": ("arrival, ",),
     "mariadb": ("MariaDB, ",),
     "flat": ("drain with ",),
@@ -299,6 +323,7 @@ FIGURES = {
     "work": of_work,
     "features": of_features,
     "runners": of_runners,
+    "celery": of_celery,
     "arrival": of_arrival,
     "mariadb": of_mariadb,
     "flat": of_flat,

@@ -21,7 +21,7 @@ if broker_url().startswith("redis"):
     app.conf.broker_transport_options = {"global_keyprefix": f"{namespace()}:"}
 
 
-@app.task(name="noop")
+@app.task(name="noop", shared=False)
 def noop(number: int) -> None:
     """Run."""
     record(number)

@@ -14,8 +14,8 @@ from typing import Any
 from django.db import connection, transaction
 
 from benchmarks import cpu
-from benchmarks.apps import database_url, orm
-from benchmarks.calls import AFTER, CELERY, EXPIRES, NEW_KEY, OLD_KEY, ORM, PLAIN, TAGS
+from benchmarks.apps import celery_jobs, database_url, orm
+from benchmarks.calls import AFTER, CELERY, DELAY, EXPIRES, NEW_KEY, OLD_KEY, ORM, PLAIN, TAGS
 from benchmarks.project.workloads import empty, keyed
 from benchmarks.proxy import HOST, Proxy
 
@@ -48,6 +48,7 @@ CASES: dict[str, Callable[[int], Call]] = {
     NEW_KEY: lambda number: partial(keyed.enqueue, number),
     OLD_KEY: with_old_key,
     AFTER: with_parent,
+    DELAY: lambda number: partial(celery_jobs.enqueue, number),
 }
 
 

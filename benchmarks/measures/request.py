@@ -3,7 +3,7 @@
 One client process makes fifty calls of one kind in a transaction, then fifty of the next kind, and so round
 after round. The floor is Django's ORM with an insert of the same row. The time is the processor's, of client
 and server; it includes `using(…)`, and a fiftieth of the commit, so that what is put off until then counts.
-Celery's `delay()` takes its turn in the same process, and the time of its broker is not counted.
+Celery's `delay()` takes its turn in the same process, on backwave:// and on Redis, whose time isn't counted.
 Statements are counted afterwards, through a proxy, without BEGIN and COMMIT.
 """
 
@@ -18,6 +18,7 @@ from benchmarks import costs, cpu, processes
 from benchmarks.calls import ORM
 from benchmarks.contestants import BY_NAME, WORKLOADS, Contestant
 from benchmarks.figures import rate, table, times
+from benchmarks.measures import celery
 from benchmarks.site import FILL, Site
 
 RIVAL = BY_NAME["celery-redis"]
@@ -28,7 +29,7 @@ def measure(site: Site, contestants: Sequence[Contestant], *, rounds: int) -> li
     try:
         with ExitStack() as stack:
             brokered = stack.enter_context(site.place(RIVAL)).environment if RIVAL in contestants else {}
-            place = stack.enter_context(site.place(WORKLOADS))
+            place = stack.enter_context(site.place(WORKLOADS, **celery.ENVIRONMENT))
             environment = place.environment | {
                 name: brokered[name] for name in ("BENCH_BROKER_URL", "BENCH_NAMESPACE") if brokered
             }

@@ -66,6 +66,8 @@ if APP == "steady_queue":
 
 if "BENCH_BACKWAVE_NOTIFY" in os.environ:
     BACKWAVE = {"NOTIFY": os.environ["BENCH_BACKWAVE_NOTIFY"] == "1"}
+if "BENCH_CELERY_APP" in os.environ:
+    BACKWAVE = {"CELERY_APP": os.environ["BENCH_CELERY_APP"]}
 
 LOGGING = {
     "version": 1,

@@ -1,1 +1,0 @@
-"""Celery's empty tasks on backwave:// and on other brokers."""
