@@ -1,6 +1,7 @@
 """The values of the enum members that a job's key may be made of, and what a change of them breaks."""
 
-from collections.abc import Iterator, Mapping, Set
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import fields, is_dataclass
 from datetime import time, timedelta
 from decimal import Decimal
@@ -37,11 +38,22 @@ def _enums(task: BackWaveTask) -> list[type[Enum]]:
             return []
     parameters = registry.signature(task).parameters
     defaults = [parameters[name].default for name in names if name in parameters]
-    types += [type(default) for default in defaults if isinstance(default, Enum)]
+    types += _classes_in(defaults)
     found, hints = Declared(), hints_of(unwrap(task.func))
     # Exactly, because choices count by their value too.
     found.add([*map(Hint, types), *(hints[name] for name in names if name in hints)], exact=True)
     return [kind for kinds in found.classes.values() for kind in kinds if issubclass(kind, Enum)]
+
+
+def _classes_in(values: Iterable[Any]) -> Iterator[type]:
+    """Yield the enums of the members among default values, at any depth."""
+    for value in values:
+        if isinstance(value, Enum):
+            yield type(value)
+        elif isinstance(value, tuple | list | Set | Mapping):
+            yield from _classes_in(value.items() if isinstance(value, Mapping) else value)
+        elif is_dataclass(value) and not isinstance(value, type):
+            yield from _classes_in(getattr(value, field.name, None) for field in fields(value))
 
 
 def _text(value: Any) -> str:
@@ -62,24 +74,28 @@ def _text(value: Any) -> str:
 
 
 def breaches_of_members(before: Members, after: Members) -> Iterator[str]:
-    """Yield a line for each member that has another value, or that is gone together with its value."""
+    """Yield a line for each member that has another value, or that is gone and not plainly renamed."""
+    known, kept = Counter(map(_class_of, before)), set(map(_class_of, after))
     for name, old in sorted(before.items()):
-        if name not in after and old not in _values_like(name, after):
+        # A class that is gone may have been renamed, so then each new class counts as it.
+        kinds = {_class_of(name)} & kept or kept - known.keys()
+        members = {other: value for other, value in after.items() if _class_of(other) in kinds}
+        own = name.rpartition(".")[2]
+        values = [value for other, value in members.items() if other.rpartition(".")[2] == own]
+        if values and old not in values:
             yield (
-                f"{name} is gone, and no member has its value {old}. If another member takes its place, "
-                "enqueues will not find the existing generations, so their work may be done twice. Rename a "
-                "member without changing its value."
-            )
-        elif after.get(name, old) != old:
-            yield (
-                f"the value of {name} changes from {old} to {after[name]}, and so do the keys made of it. "
+                f"the value of {name} changes from {old} to {values[0]}, and so do the keys made of it. "
                 "Enqueues will not find the existing generations, so their work may be done twice. Keep the "
                 "old value; with auto(), add new members at the end."
             )
+        # Beside a new member, a renamed one can't be told from one that has lost its value to that.
+        elif not values and (old not in members.values() or len(members) > known[_class_of(name)]):
+            yield (
+                f"{name} is gone, and its value {old} may be gone too, or mean something else. Then enqueues "
+                "will not find the existing generations, so their work may be done twice. Rename a member "
+                "without changing its value, and add new ones in another step."
+            )
 
 
-def _values_like(name: str, members: Members) -> set[str]:
-    """Return the values of a member's class; or all values, because the class may have been renamed."""
-    kind = name.rpartition(".")[0]
-    own = {value for other, value in members.items() if other.rpartition(".")[0] == kind}
-    return own or set(members.values())
+def _class_of(member: str) -> str:
+    return member.rpartition(".")[0]

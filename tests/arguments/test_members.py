@@ -58,8 +58,9 @@ def test_the_line_names_the_member_both_values_the_effect_and_the_remedy():
         (lambda kind: text_of(key_of, types=(holding(kind), bytes)), True),
         (lambda kind: text_of("{other}", default=kind.FREE), True),
         (lambda kind: text_of("{tier}", default=kind.FREE), False),
+        (lambda kind: text_of(key_of, default=({"plan": holding(kind)([kind.FREE])},)), True),
     ],
-    ids=["no key", "not named", "field", "named", "types", "function", "with types", "default", "other's"],
+    ids=range(10),
 )
 def test_only_members_that_can_reach_the_key_count(write, is_found):
     assert len(breaches(write(BEFORE), write(AFTER))) == is_found
@@ -72,10 +73,12 @@ def test_only_members_that_can_reach_the_key_count(write, is_found):
         (IntEnum("Tier", ["FREE"]), IntEnum("Tier", ["TRIAL", "FREE"]), "Tier.FREE changes from 1 to 2"),
         (Flag("May", ["READ"]), Flag("May", ["LIST", "READ"]), "May.READ changes from 1 to 2"),
         (Flag("May", {"A": 1, "ALL": 1}), Flag("May", {"A": 1, "B": 2, "ALL": 3}), "ALL changes from 1 to 3"),
-        (StrEnum("Tier", ["FREE"]), StrEnum("Tier", ["BASIC"]), "Tier.FREE is gone, and no member has"),
-        (StrEnum("Tier", ["FREE"]), StrEnum("Plan", ["BASIC"]), "Tier.FREE is gone, and no member has"),
+        (StrEnum("Tier", ["FREE"]), StrEnum("Tier", ["BASIC"]), "Tier.FREE is gone"),
+        (StrEnum("Tier", ["FREE"]), StrEnum("Plan", ["BASIC"]), "Tier.FREE is gone"),
         (StrEnum("Plan", ["FREE"]), StrEnum("Plan", {"BASIC": "free"}), None),
         (StrEnum("Tier", ["FREE"]), StrEnum("Plan", ["FREE"]), None),
+        (IntEnum("Tier", ["FREE"]), IntEnum("Tier", ["TRIAL", "BASIC"]), "its value 1 may be gone"),
+        (IntEnum("Tier", ["FREE"]), IntEnum("Plan", ["TRIAL", "FREE"]), "Tier.FREE changes from 1 to 2"),
     ],
 )
 def test_kinds_of_enums(before, after, told):
