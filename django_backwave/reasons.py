@@ -211,7 +211,7 @@ WORDINGS = {
     "claimed": Wording(_("The worker %(worker)s has claimed it, and has not reported its start yet.")),
     "runner-starting": Wording(
         _("The worker %(worker)s has claimed it, and waits for its runner to start."),
-        _("If the runner hangs, the worker kills it within two minutes, and logs its stack."),
+        _("If the runner hangs, the worker kills it within two minutes, and hands the job back."),
     ),
     "running": Wording(_("It has been running for %(time)s on %(worker)s.")),
     # After other jobs.
@@ -438,8 +438,9 @@ WORDINGS = {
     "not-known": Wording(
         _("The rows show nothing that holds it, and it has been due for %(time)s."),
         _(
-            "Ask again shortly. If nothing changes, look for action=database_trouble in the logs of "
-            "%(workers)s."
+            "Ask again shortly. If nothing changes, look for action=database_trouble or runner_not_started "
+            "in the logs of %(workers)s. Code that hangs after its job's commit also keeps a slot unseen: "
+            "restart the worker, and give such jobs a timeout."
         ),
         act=True,
     ),

@@ -85,6 +85,19 @@ def sleep_in_c():
     ctypes.CDLL(None).sleep(600)  # returns at any signal that has a handler
 
 
+def sleep_deaf_in_c():
+    for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
+        signal.signal(number, lambda *_: None)
+    ctypes.CDLL(None).sleep(600)
+
+
+def feed_programs():
+    """Each leaves a file when its input ends, as a loader would commit."""
+    command = ["sh", "-c", f"read line; : > '{FOLDER}/loaded'"]
+    _loaders = [subprocess.Popen(command, stdin=subprocess.PIPE, process_group=each) for each in (None, 0)]
+    wait_in_recv()
+
+
 def keep_the_lock():
     return sum(range(10**13))
 

@@ -124,6 +124,20 @@ def test_a_death_around_the_commit_leaves_the_row_exactly_with_the_success(tmp_p
 
 
 @once
+@on_linux
+def test_a_kill_lets_neither_the_handler_nor_its_programs_take_half_the_work_for_all(tmp_path):
+    with worker(tmp_path, "--concurrency", "2"):
+        jobs = [
+            enqueue("stuck_atomically", "atomic", "sleep_deaf_in_c", timeout_seconds=0.5),
+            enqueue("stuck", "feeds", "feed_programs", timeout_seconds=0.5),
+            enqueue("stuck", "plain", "sleep_deaf_in_c", timeout_seconds=0.5),
+        ]
+        assert [attempt(each).outcome for each in jobs] == ["timed_out"] * 3
+
+    assert (entries(), (tmp_path / "loaded").exists()) == ([], False)
+
+
+@once
 def test_on_commit_functions_are_not_killed_for_the_lease_that_their_commit_has_ended(tmp_path):
     with worker(tmp_path, BACKWAVE_TEST_BEAT_EVERY="0.1") as process:
         enqueue("slow_after_commit", 1.5)

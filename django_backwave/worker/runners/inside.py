@@ -1,6 +1,7 @@
 """An attempt inside a runner: an ordinary ``Execution`` that keeps the worker informed."""
 
 import os
+import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -87,10 +88,17 @@ class InsideExecution(Execution):
         finally:
             forks.exit_if_forked(self._pid)
             self._stop_timers()
+            self._end_if_doomed()
+
+    def _end_if_doomed(self) -> None:
+        """A handler that has caught the signal for its stack may take a call that was cut short for done."""
+        if self._page.is_doomed:
+            os.kill(self._pid, signal.SIGKILL)
 
     @contextmanager
     def _completing(self, outcome: Callable[[], Succeeded], *, waits: Callable[[], None]) -> Iterator[None]:
         def announced() -> Succeeded:
+            self._end_if_doomed()
             success = outcome()
             self._send(messages.Committing(success))
             return success

@@ -174,6 +174,8 @@ class Runner:
 
     def ask_for_stack(self) -> None:
         """Before a kill, make it write where it is, and wait for that. This needs no interpreter lock."""
+        self.page.doom()
+        self._freeze_programs()
         before = last = self._stack_size()
         self._process.send_signal(STACK_SIGNAL)
         end = clock.monotonic() + STACK_WITHIN
@@ -190,9 +192,11 @@ class Runner:
 
     def kill(self) -> None:
         """Kill it and its programs, and wait for its end. Its messages stay readable."""
+        programs = self._freeze_programs()
         with suppress(ProcessLookupError, PermissionError):  # macOS says the latter of zombies
             os.killpg(self.pid, signal.SIGKILL)
-        self.kill_programs()
+        _send(signal.SIGKILL, programs)
+        self.kill_programs()  # what it has started meanwhile
         self._process.wait()
         end = clock.monotonic() + 1.0
         with suppress(ChildProcessError):  # there are none, unless the worker is PID 1 and inherits orphans
@@ -202,14 +206,17 @@ class Runner:
 
     def kill_programs(self) -> None:
         """On Linux, kill the other processes of its session. Some leave its group, as timeout(1) does."""
-        killed = {self.pid}
+        _send(signal.SIGKILL, self._freeze_programs())
+
+    def _freeze_programs(self) -> set[int]:
+        """Stop them, and return their ids. One that saw a pipe close would take half its input for all."""
+        frozen: set[int] = set()
         for _ in range(10):  # they may have forked meanwhile
-            if not (found := _session(self.pid) - killed):
+            if not (found := _session(self.pid) - frozen - {self.pid}):
                 break
-            for pid in found:
-                with suppress(ProcessLookupError, PermissionError):
-                    os.kill(pid, signal.SIGKILL)
-            killed |= found
+            _send(signal.SIGSTOP, found)
+            frozen |= found
+        return frozen
 
     def close(self) -> None:
         """Close the worker's files for a runner that was killed."""
@@ -217,6 +224,12 @@ class Runner:
 
     def _stack_size(self) -> int:
         return os.fstat(self._stack.fileno()).st_size
+
+
+def _send(number: signal.Signals, pids: set[int]) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, number)
 
 
 def _session(leader: int) -> set[int]:

@@ -19,9 +19,10 @@ from django_backwave.worker import clock
 #: Bytes. The longest progress, with every character escaped, takes about 2,500.
 SIZE = 4096
 
-# The worker writes the lease's end, and a byte for each reason to stop. The runner writes the rest.
+# The worker writes the lease's end, a byte for each reason to stop, and one for the kill. The runner writes
+# the rest.
 _LEASE_ENDS, _REASONS = slice(0, 8), slice(8, 8 + len(StopReason))
-_SAFE, _STARTED_AT, _PROGRESS = 24, slice(32, 40), 40
+_DOOMED, _SAFE, _STARTED_AT, _PROGRESS = 23, 24, slice(32, 40), 40
 _INSTANT = struct.Struct("d")
 _HEAD = struct.Struct("II")  # the length of a progress, and its checksum
 _ALL_REASONS = tuple(StopReason)
@@ -49,6 +50,15 @@ class SharedPage:
         for reason, requested in zip(_ALL_REASONS, self._memory[_REASONS], strict=True):
             if requested:
                 switch.request_stop(reason)
+
+    def doom(self) -> None:
+        """Say that the runner is about to be killed."""
+        self._memory[_DOOMED] = True
+
+    @property
+    def is_doomed(self) -> bool:
+        """Whether the worker has decided to kill the runner."""
+        return bool(self._memory[_DOOMED])
 
     @property
     def safe(self) -> bool:
