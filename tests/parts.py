@@ -41,6 +41,7 @@ WHERE = {
     ("sqlite",): (
         "browser",
         "celery_tasks/test_checks.py",
+        "celery_tasks/test_tracking.py",
         "chaos/test_checker.py",
         "commands/test_manifest.py",
         "core",
@@ -79,6 +80,7 @@ NOT_FIRST = (
     "bridge/test_content.py",
     "celery_tasks/test_checks.py",
     "celery_tasks/test_sending.py",
+    "celery_tasks/test_tracking.py",
     "bridge/test_operating.py",
     "bridge/test_outbox_order.py",
     "core/test_driver_properties.py",

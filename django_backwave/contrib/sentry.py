@@ -27,7 +27,7 @@ _PARENT = re.compile(r"([0-9a-f]{32})-([0-9a-f]{16})(-[01])?")
 _OPERATION = "queue.process"
 
 #: The loggers that write an ERROR about the end of an attempt.
-_TELLERS = ("django_backwave.worker", tasks_logger.name)
+_TELLERS = ("django_backwave.worker", tasks_logger.name, "celery.worker.request")
 
 #: The SDK, for the calls that not every version has.
 _sdk: Any = sentry_sdk

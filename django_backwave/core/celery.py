@@ -9,13 +9,13 @@ SCHEMA = "backwave.celery/1"
 #: The key of the tag that holds the task's id.
 TAG = "celery"
 
-_OUTSIDE = ("billiard.exceptions.WorkerLostError", "billiard.exceptions.TimeLimitExceeded")
-
 
 def has_traced(report: Report) -> bool:
-    """Whether error trackers have seen this failure in the task. A lost or killed task raised nothing."""
-    outcome = report.outcome
-    return has_logged(report) and isinstance(outcome, Failed) and outcome.error.class_path not in _OUTSIDE
+    """Whether Celery's tracer has said all about this failure, because the task expects it.
+
+    Error trackers get every other one: their Celery integration sees only what the task's body raises.
+    """
+    return isinstance(report.outcome, Failed) and report.outcome.expected
 
 
 def has_logged(report: Report) -> bool:

@@ -49,12 +49,14 @@ class Failed:
 
     ``delay``: the seconds until the next try, if the handler named them; None for the job's backoff.
     ``reported``: the handler is a Celery task, and Celery has logged and stored the failure.
+    ``expected``: that task has the exception in its ``throws``.
     """
 
     error: ErrorInfo
     final: bool = False
     delay: float | None = None
     reported: bool = False
+    expected: bool = False
 
 
 #: Replaces an outcome that the database refuses to store.

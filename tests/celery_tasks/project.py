@@ -1,5 +1,6 @@
 """A Celery app as projects write it. Results and the journal are files in BACKWAVE_TEST_CELERY_FOLDER."""
 
+import json
 import os
 import re
 import signal
@@ -8,11 +9,11 @@ import time
 from pathlib import Path
 
 from celery import Celery, Task, signals
-from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
+from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded
 from celery.schedules import crontab
 from django.apps import apps
 from django.db import transaction
-from kombu import Exchange, Queue
+from kombu import Exchange, Queue, serialization
 
 from django_backwave import Limit, Snooze
 from tests.processes import append, journal
@@ -22,6 +23,7 @@ JOURNAL = FOLDER / "journal"
 
 app = Celery("project", broker="backwave://", backend=f"file://{FOLDER}")
 app.conf.accept_content = ["json", "pickle"]
+serialization.register("other", json.dumps, json.loads, "application/x-other")  # which is not accepted
 app.conf.task_queues = [
     Queue("celery"),
     Queue("news", Exchange("feeds", type="topic"), "news.#"),
@@ -57,6 +59,25 @@ def spell(value):
 @app.task(name="fail")
 def fail(*_):
     raise KeyError("no such order")
+
+
+@app.task(name="expected", throws=(KeyError,))
+def expected():
+    raise KeyError("no such order")
+
+
+class Unprepared(Task):
+    def before_start(self, *_):
+        raise LookupError("no such tenant")
+
+
+@app.task(name="unprepared", base=Unprepared)
+def unprepared(): ...
+
+
+@app.task(name="unstorable")
+def unstorable():
+    return object()
 
 
 @app.task(name="errback")
@@ -96,7 +117,8 @@ class Exit(SystemExit): ...
 @app.task(name="raises")
 def raises(what):
     note("start")
-    errors = {"ignore": Ignore(), "reject": Reject("no"), "snooze": Snooze(5)}
+    errors = {"ignore": Ignore(), "reject": Reject("no"), "snooze": Snooze(5), "memory": MemoryError()}
+    errors |= {"requeue": Reject("no", requeue=True), "bare retry": Retry()}
     raise (errors | {"exit": SystemExit(1), "own exit": Exit(1)})[what]
 
 

@@ -250,13 +250,15 @@ def test_a_revoked_chord_body_does_not_run(tasks, counts):
     assert Job.objects.filter(name="celery.chord_unlock").exists() is not counts
 
 
-def test_error_trackers_hear_of_a_lost_task_but_not_again_of_a_failure(tasks):
+def test_error_trackers_hear_of_each_failure_that_is_not_expected(tasks):
     tasks.fail.delay()
+    tasks.expected.delay()
     tasks.raises.delay("exit")
 
     with mock.patch("django_backwave.worker.reporter.given_up") as given_up:
         run()
-    assert [each.kwargs["job"].name for each in given_up.send_robust.call_args_list] == ["raises"]
+    assert [each.kwargs["job"].name for each in given_up.send_robust.call_args_list] == ["fail", "raises"]
+    assert Job.objects.get(name="expected").state == JobState.DEAD_LETTERED
 
 
 def test_an_outcome_that_the_database_refuses_is_no_reason_to_start_again(tasks):

@@ -7,8 +7,8 @@ attempt, which finds the mark of the start and tells Celery that the task was lo
 import os
 import threading
 import time
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import cache, partial, wraps
 from typing import Any, NoReturn
@@ -18,6 +18,7 @@ from celery.app import trace
 from celery.exceptions import Ignore, Reject, TimeLimitExceeded, WorkerLostError
 from django.db import connections
 
+from django_backwave.audience import reporting_attempt
 from django_backwave.client.context import Completion, JobContext
 from django_backwave.contrib.celery import connection, definitions, ends, history, project, sending
 from django_backwave.contrib.celery.held import UNLOCK, Held
@@ -55,6 +56,16 @@ def run(context: JobContext, name: str, text: str) -> str | None:
     except _Through as carried:
         error = carried.error
     raise error
+
+
+@contextmanager
+def _reporting() -> Iterator[None]:
+    """Surround Celery's log line about an earlier attempt's end. Error trackers get the dead letter."""
+    token = reporting_attempt.set(True)
+    try:
+        yield
+    finally:
+        reporting_attempt.reset(token)
 
 
 @cache
@@ -143,7 +154,8 @@ class _Attempt:
         """Whether the task must not start again. Tells Celery of a time-out, and of too many losses."""
         if past.timed_out:
             seconds = self._context._claimed.timeout_seconds
-            self.request.on_timeout(False, seconds)
+            with _reporting():
+                self.request.on_timeout(False, seconds)
             if not self._deliver_again:
                 self._give_up(TimeLimitExceeded(seconds))
             self._receive(Past(cut_off=True))  # Celery has used that request up
@@ -158,7 +170,8 @@ class _Attempt:
             if self._held.has_next_steps:  # they were held back, and are lost
                 self._fail(error)
             return str(states.SUCCESS)
-        self.request.on_failure(ends.info_of(error))
+        with _reporting():
+            self.request.on_failure(ends.info_of(error))
         if not any(each.message.id == self.request.id for each in self._held.jobs):  # by retry_on_worker_lost
             self._give_up(error)
         return self._complete(states.RETRY)
@@ -230,6 +243,7 @@ class _Attempt:
         if self._deliver_again:
             raise TaskRejected(1, reason=f"rejected: {one_line(error)}")
         if state in (states.FAILURE, states.REJECTED):
+            self._context._notes.expected = isinstance(error, tuple(self._task.throws))
             self._give_up(error)
         if state == states.RETRY and not held:
             self._fail(GiveUp(f"The task raised {error!r} and sent no retry. Write raise self.retry()."))
