@@ -8,7 +8,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache, partial, wraps
 from typing import Any, NoReturn
@@ -190,14 +190,15 @@ class _Attempt:
             with soft_limit(soft, partial(request.on_timeout, True, soft)):
                 call = task, request.id, request.args, request.kwargs, request.request_dict
                 result, info, seconds, text = trace.trace_task(*call, app=task.app, hostname=request.hostname)
-        except (MemoryError, Reject) as error:  # the tracer lets these pass
+        except Reject as error:  # the tracer lets that of a hook pass
             self._roll_back(error)
             self._fail(error)
         # The body has returned, and then something else has failed, such as storing the result.
         if info and info.state != states.IGNORED and self._done is not None:
             self._roll_back(info.retval)
             self._fail(info.retval)
-        request.on_success((1, result, seconds) if info else (0, text, seconds))
+        with suppress(MemoryError):  # raised anew to end Celery's worker, though the failure is stored
+            request.on_success((1, result, seconds) if info else (0, text, seconds))
         if info is None:
             return self._complete(None if result is None else storable(text)[:1024])
         return self._ended(info.state, info.retval)
