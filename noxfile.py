@@ -23,6 +23,7 @@ PARTS = [
     "api",
     "arguments",
     "bridge",
+    "celery_tasks",
     "commands",
     "contract",
     "core",
@@ -34,7 +35,7 @@ PARTS = [
 ]
 
 #: On PostgreSQL only what has statements of its own: the rest takes the same way through the ORM.
-ON_POSTGRES = ["api", "kept", "monitoring", "store", "why", "worker"]
+ON_POSTGRES = ["api", "celery_tasks/test_sending.py", "kept", "monitoring", "store", "why", "worker"]
 
 QUICK = ["-n", "auto", "--dist", "loadfile", "-m", "not slow"]
 

@@ -1,6 +1,5 @@
 """A Celery app as projects write it. Results and the journal are files in BACKWAVE_TEST_CELERY_FOLDER."""
 
-import json
 import os
 import re
 import signal
@@ -13,7 +12,7 @@ from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded
 from celery.schedules import crontab
 from django.apps import apps
 from django.db import transaction
-from kombu import Exchange, Queue, serialization
+from kombu import Exchange, Queue
 
 from django_backwave import Limit, Snooze
 from tests.processes import append, journal
@@ -22,8 +21,7 @@ FOLDER = Path(os.environ["BACKWAVE_TEST_CELERY_FOLDER"])
 JOURNAL = FOLDER / "journal"
 
 app = Celery("project", broker="backwave://", backend=f"file://{FOLDER}")
-app.conf.accept_content = ["json", "pickle"]
-serialization.register("other", json.dumps, json.loads, "application/x-other")  # which is not accepted
+app.conf.task_annotations = {"fair": {"backwave": {"turns": "t{tenant}"}}}
 app.conf.task_queues = [
     Queue("celery"),
     Queue("news", Exchange("feeds", type="topic"), "news.#"),
@@ -89,8 +87,16 @@ def errback(request, error, traceback):
 def flaky(self, times, **options):
     if self.request.retries < times:
         with transaction.atomic():
-            raise self.retry(countdown=1, **options)
+            raise self.retry(**{"countdown": 1} | options)
     return [self.request.retries, self.request.get("colour")]
+
+
+@app.task(name="moves", bind=True)
+def moves(self, *retries):
+    """Send each of some retries, and tell how the task was delivered."""
+    for options in () if self.request.retries else retries:
+        self.retry(throw=False, **options)
+    note(self.request.retries, *map(self.request.delivery_info.get, ("exchange", "routing_key")))
 
 
 class Wrapped(Task):
@@ -129,6 +135,11 @@ def rejects(self):
     return self.request.retries
 
 
+@app.task(name="raises_late", acks_late=True)
+def raises_late(what):
+    return raises(what) if what else note("start")
+
+
 @app.task(name="books", backwave={"atomic": True})
 def books(name, then=None):
     apps.get_model("auth.Group").objects.create(name=name)
@@ -147,6 +158,23 @@ def limited(tenant):
     return tenant
 
 
+@app.task(name="keyed_flaky", bind=True, backwave={"key": "flaky"})
+def keyed_flaky(self):
+    if not self.request.retries:
+        raise self.retry(countdown=1, queue="mail")
+    return "retried"
+
+
+@app.task(name="digest", backwave={"key": "digest", "unique_for": "pending"})
+def digest(): ...
+
+
+# Its options come from task_annotations.
+@app.task(name="fair")
+def fair(tenant):
+    note(tenant)
+
+
 @app.task(name="alarm", backwave={"detached": True})
 def alarm(): ...
 
@@ -160,6 +188,36 @@ def _die_once(name):
 
 dies = app.task(name="dies")(_die_once)
 dies_late = app.task(name="dies_late", acks_late=True)(_die_once)
+dies_retried = app.task(name="dies_retried", retry_on_worker_lost=True, default_retry_delay=0)(_die_once)
+
+
+@app.task(name="dies_atomic", backwave={"atomic": True})
+def dies_atomic(name):
+    return _die_once(books(name))
+
+
+class DiesAfterSending(Task):
+    def on_success(self, name, *_):  # the tracer has sent the next step by now
+        _die_once(name)
+
+
+@app.task(name="sends", base=DiesAfterSending)
+def sends(name):
+    return name
+
+
+@app.task(name="sends_late", base=DiesAfterSending, acks_late=True)
+def sends_late(name):
+    return name
+
+
+_kept = []
+
+
+@app.task(name="grows")
+def grows(megabytes):
+    _kept.append(b"x" * megabytes * 2**20)
+    return os.getpid()
 
 
 @app.task(name="sleeps")

@@ -1,8 +1,13 @@
 """Settings of the workers that run `project.py`."""
 
 import os
+import sys
+
+from django.db.backends.signals import connection_created
 
 from tests.worker.settings import *  # noqa: F403
 
 BACKWAVE = {"CELERY_APP": "tests.celery_tasks.project", "CELERY_BEAT": "BACKWAVE_TEST_BEAT" in os.environ}
 SILENCED_SYSTEM_CHECKS = [f"django_backwave.W0{number}" for number in range(22, 32)]
+
+connection_created.connect(lambda **_: sys.stderr.write("connection_created\n"), weak=False)

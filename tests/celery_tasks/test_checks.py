@@ -1,17 +1,19 @@
 """The list of differences that `manage.py check` gives, the beat entries, and the worker's flags."""
 
+import os
 import sys
 from unittest import mock
 
 import pytest
-from celery import Celery, signals
-from celery.schedules import crontab
-from django.core.management import CommandError, call_command
+from celery import Celery, bootsteps, signals
+from celery.schedules import crontab, schedule
+from django.core.management import CommandError, call_command, load_command_class
 from kombu import Queue
 from kombu.common import Broadcast
 
+from django_backwave import Limit
 from django_backwave.checks import check_celery, check_handlers
-from django_backwave.client import declarations
+from django_backwave.client import declarations, limits, registry
 
 BEAT = "django_backwave.contrib.celery.beat"
 
@@ -78,6 +80,29 @@ def test_a_task_is_named(app, options, id):
     assert "shop.send" in found()[id]
 
 
+def test_the_environment_s_broker_beats_the_setting(app, monkeypatch):
+    monkeypatch.setenv("CELERY_BROKER_URL", "amqp://rabbit")
+
+    assert "to amqp://, so" in found()["E012"]
+
+
+def test_a_boot_step_is_named(app):
+    class Probe(bootsteps.Step): ...
+
+    app.steps["worker"].add(Probe)
+
+    assert "Probe (a boot step)" in found()["W024"]
+
+
+def test_an_annotation_gives_all_tasks_an_option(app):
+    app.conf.task_annotations = {"*": {"backwave": {"limit": Limit("all", at_once=2)}}}
+    del app.annotations  # which Celery has read by now
+    app.task(name="shop.send", shared=False)(send)
+
+    assert not any(each.is_serious() for each in check_handlers())
+    assert [each.at_once for each in limits.of(registry.resolve("shop.send"))] == [2]
+
+
 def test_a_receiver_and_atomic_requests_are_named(app):
     from django.db import connection
 
@@ -94,7 +119,12 @@ def test_a_receiver_and_atomic_requests_are_named(app):
 
 @pytest.mark.parametrize(
     ("options", "words"),
-    [({"retries": 3}, "must be a dict with some of the keys"), ({"key": "{id}"}, "not a parameter")],
+    [
+        ({"retries": 3}, "must be a dict with some of the keys"),
+        ({"key": "{id}"}, "not a parameter"),
+        ({"unique_for": 60}, "without a key"),
+        ({"atomic": "yes"}, "True or False"),
+    ],
 )
 def test_a_wrong_option_stops_the_worker(app, options, words):
     app.task(name="shop.send", shared=False, backwave=options)(send)
@@ -116,9 +146,58 @@ def test_beat_entries_become_schedules_or_errors(app, settings):
     assert [each for each in check_handlers() if each.id.endswith("W009")] == []
     schedules = {each.name: each for each in declarations.declared().values()}
     assert schedules["nightly"].task.queue_name == "slow"
+    assert schedules["nightly"].rule.when == "0 3 * * 1,2,3,4,5"
     assert "celery.backend_cleanup" in schedules
     with pytest.raises(SystemExit, match="twice"):
         signals.beat_init.send(None)
+
+
+def test_a_schedule_or_scheduler_of_the_project_s_own_is_an_error(app, settings):
+    class Sunset(schedule): ...
+
+    settings.BACKWAVE |= {"CELERY_BEAT": True}
+    app.conf.beat_schedule = {"dusk": {"task": "report", "schedule": Sunset(60)}}
+    app.conf.beat_scheduler = "redbeat.RedBeatScheduler"
+
+    entry, scheduler = (each.msg for each in check_celery() if each.id.endswith("E014"))
+    assert ("'dusk'" in entry, "redbeat" in scheduler) == (True, True)
+
+
+@pytest.mark.parametrize(
+    ("given", "flags", "slots", "in_runners"),
+    [
+        ({}, [], os.cpu_count(), True),
+        ({"worker_concurrency": 7}, [], 7, True),
+        ({"worker_concurrency": 7}, ["--autoscale", "9,2"], 9, True),
+        ({"worker_concurrency": 7}, ["-P", "solo"], 1, True),
+        ({"worker_pool": "threads"}, ["-c", "60"], 60, False),
+        ({"worker_pool": "gevent", "worker_concurrency": 500}, [], 50, False),
+    ],
+)
+def test_the_worker_has_celery_s_defaults(app, given, flags, slots, in_runners):
+    from django_backwave.contrib.celery import command, definitions, project
+
+    app.conf.update(given)
+    parser = load_command_class("django_backwave", "backwave_worker").create_parser("", "")
+    options = vars(parser.parse_args(flags))
+    with (
+        mock.patch.object(project, "flags", {}),
+        mock.patch.multiple(command, runner_started=mock.DEFAULT, runner_stopping=mock.DEFAULT),
+    ):
+        command.configure(options)
+        job = definitions.of_task(app.task(name="shop.send", shared=False)(send)).job
+
+    assert (options["concurrency"], job.process) == (slots, in_runners)
+
+
+def test_discovery_does_not_run_the_checks_that_run_it(tasks):
+    from django_backwave.contrib.celery import discovery
+
+    with mock.patch("django.core.checks.run_checks") as run_checks:
+        discovery.register()
+        assert not run_checks.called
+        tasks.app.loader.import_default_modules()
+        assert run_checks.called
 
 
 def test_the_broker_without_the_app_is_an_error(settings):

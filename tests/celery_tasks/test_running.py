@@ -1,18 +1,19 @@
 """What becomes of a task's job, under `run_jobs()`."""
 
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from unittest import mock
 from uuid import UUID
 
 import pytest
-from celery import chord
+from celery import Celery, chord, current_app, signals
 from celery.exceptions import NotRegistered, WorkerLostError
 from django.contrib.auth.models import Group
+from django.test import TestCase
 
 from django_backwave import GiveUp, JobState, operations, why
-from django_backwave.core.outcome import DATA_REFUSED
+from django_backwave.core.outcome import DATA_REFUSED, timed_out
 from django_backwave.core.protocol import Report
 from django_backwave.models import Job
 from django_backwave.store import celery as store
@@ -20,6 +21,7 @@ from django_backwave.store.claim import claim
 from django_backwave.store.claim_types import ClaimRequest
 from django_backwave.store.settle import settle
 from django_backwave.testing import run_jobs
+from tests.factories import NOW
 from tests.processes import journal
 
 pytestmark = pytest.mark.django_db
@@ -35,7 +37,8 @@ def test_arguments_arrive(tasks):
     pickled = tasks.spell.apply_async([{1}], serializer="pickle", compression="zlib")
     large = tasks.spell.delay("x" * 5_000_000)
 
-    assert set(run()) == {"succeeded"}
+    with mock.patch.dict(tasks.app.conf.changes, accept_content=["json", "pickle"]):
+        assert set(run()) == {"succeeded"}
     assert [each.result for each in sent] == list(map(repr, values))
     assert (pickled.result, large.result[:3]) == ("{1}", "'xx")
 
@@ -83,6 +86,71 @@ def test_only_max_retries_ends_the_retries(tasks):
     assert (many.result, changed.result, too_many.state) == ([11, None], [1, "red"], "FAILURE")
 
 
+def test_a_retry_waits_at_least_a_second(tasks, clock):
+    tasks.flaky.delay(1, countdown=0)
+
+    run_jobs(raise_errors=False)
+    assert Job.objects.get().due_at - NOW == timedelta(seconds=1)
+
+
+def test_each_retry_that_differs_is_a_job_of_its_own(tasks):
+    tasks.moves.delay({"countdown": 1, "queue": "mail"}, {"countdown": 2, "args": []})
+
+    assert run() == ["succeeded"] * 3
+    assert journal(tasks.JOURNAL) == ["0  celery", "1  mail", "1  celery"]
+
+
+def test_a_retry_is_no_duplicate_of_its_own_task(tasks):
+    sent = tasks.keyed_flaky.delay()
+
+    assert (run(), sent.result) == (["succeeded"] * 2, "retried")
+
+
+def test_a_requeue_counts_the_retries_anew(tasks):
+    tasks.flaky.delay(5, max_retries=2)
+    assert len(run()) == 3
+
+    operations.requeue([Job.objects.get().pk])
+    assert len(run()) == 3
+
+
+def test_a_chord_that_limits_its_polls_fails(tasks):
+    never = tasks.add.s(1, 2).set(countdown=86400)
+    body = chord([never, tasks.add.s(3, 4)], tasks.total.s()).apply_async(max_retries=2)
+
+    assert "snoozed" not in run()
+    assert Job.objects.get(name="celery.chord_unlock").state == JobState.DEAD_LETTERED
+    assert not body.successful()
+
+
+class TestInsideATestCase(TestCase):
+    @pytest.fixture(autouse=True)
+    def _tasks(self, tasks):
+        self.tasks = tasks
+
+    def test_a_chain_with_a_retry_and_an_atomic_step_runs(self):
+        sent = (self.tasks.flaky.si(1) | self.tasks.books.si("kept") | self.tasks.note.s()).delay()
+
+        assert run() == ["failed", "succeeded", "succeeded", "succeeded"]
+        assert sent.result == Group.objects.get().name == "kept"
+
+
+def test_a_task_has_its_signals(tasks):
+    names = "task_received", "task_prerun", "task_success", "task_postrun"
+    heard = []
+
+    def hear(signal, **_):
+        heard.append(signal.name)
+
+    tasks.add.delay(1, 2)
+    with ExitStack() as stack:
+        for signal in (getattr(signals, name) for name in names):
+            signal.connect(hear)
+            stack.callback(signal.disconnect, hear)
+        run()
+    assert tuple(heard) == names
+
+
 def test_a_base_class_with_its_own_call_keeps_the_request(tasks):
     sent = tasks.wrapped.delay()
 
@@ -95,6 +163,9 @@ def test_a_base_class_with_its_own_call_keeps_the_request(tasks):
     [
         ("ignore", JobState.SUCCEEDED, type(None)),
         ("reject", JobState.DEAD_LETTERED, object),
+        ("requeue", JobState.DEAD_LETTERED, object),  # only acks_late brings it back
+        ("bare retry", JobState.DEAD_LETTERED, GiveUp),
+        ("memory", JobState.DEAD_LETTERED, MemoryError),
         ("snooze", JobState.DEAD_LETTERED, Exception),
         ("exit", JobState.DEAD_LETTERED, WorkerLostError),
         ("own exit", JobState.DEAD_LETTERED, WorkerLostError),
@@ -112,6 +183,25 @@ def test_a_rejected_task_is_delivered_again_and_that_is_no_retry(tasks):
     sent = tasks.rejects.delay()
 
     assert (run(), sent.result) == (["failed", "succeeded"], 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("what", ["requeue", "exit"])
+def test_acks_late_gives_up_after_nine_starts(tasks, what):
+    sent = tasks.raises_late.delay(what)
+
+    run()
+    assert (journal(tasks.JOURNAL), Job.objects.get().state) == (["start"] * 9, JobState.DEAD_LETTERED)
+    assert isinstance(sent.result, WorkerLostError)
+
+
+def test_a_requeue_starts_a_lost_task_again(tasks):
+    tasks.raises.delay("exit")
+    run()
+
+    operations.requeue([Job.objects.get().pk])
+    run()
+    assert journal(tasks.JOURNAL) == ["start"] * 2
 
 
 def test_an_expired_task_is_cancelled_until_it_is_requeued(tasks):
@@ -185,8 +275,7 @@ def test_a_task_that_the_sweep_ends_has_a_result(tasks, cancels, state):
 def test_a_body_that_is_not_accepted_is_never_decoded(tasks):
     sent = tasks.note.apply_async(["ran"], serializer="pickle")
 
-    with mock.patch.dict(tasks.app.conf.changes, accept_content=["json"]):
-        assert run() == ["failed"]
+    assert run() == ["failed"]
     assert (sent.state, journal(tasks.JOURNAL)) == ("FAILURE", [])
 
 
@@ -214,6 +303,46 @@ def test_an_atomic_task_whose_result_is_not_stored_leaves_nothing(tasks):
     with mock.patch.object(type(tasks.app.backend), "mark_as_done", side_effect=OSError("away")):
         assert run() == ["failed"]
     assert (Group.objects.count(), Job.objects.count(), sent.state) == (0, 1, "FAILURE")
+
+
+def test_tenants_take_turns(tasks):
+    for tenant in "aaab":
+        tasks.fair.delay(tenant)
+
+    run()
+    assert sorted(journal(tasks.JOURNAL)[:2]) == ["a", "b"]
+
+
+def test_unique_for_says_how_long_a_key_counts(tasks):
+    tasks.digest.delay()
+    tasks.keyed.delay(7)
+    run()
+
+    assert (tasks.digest.delay().state, tasks.keyed.delay(7).state) == ("PENDING", "REVOKED")
+
+
+def test_a_higher_priority_goes_first(tasks):
+    for priority in (1, 9, 5):
+        tasks.note.apply_async([priority], priority=priority)
+
+    run()
+    assert journal(tasks.JOURNAL) == ["9", "5", "1"]
+
+
+def test_a_topic_s_task_is_delivered_by_its_plain_queue(tasks):
+    tasks.moves.apply_async(exchange="feeds", routing_key="news.today", exchange_type="topic")
+
+    run()
+    assert sorted(journal(tasks.JOURNAL)) == ["0  archive", "0  news"]
+
+
+def test_a_task_runs_in_its_own_app_whichever_was_current(tasks):
+    sent = (tasks.add.s(1, 2) | tasks.replaced.si()).delay()
+    other = Celery("other", broker="memory://")
+
+    run()
+    assert (sent.result, current_app.main) == (7, "project")
+    other.close()
 
 
 def test_a_rate_limit_spreads_the_starts(tasks):
@@ -268,6 +397,18 @@ def test_an_outcome_that_the_database_refuses_is_no_reason_to_start_again(tasks)
     settle([Report(job, DATA_REFUSED, 0.0, 0.0)], worker="w", unroutable_grace=60.0, using="default")
 
     assert (run(), journal(tasks.JOURNAL)) == (["failed"], [])
+
+
+@pytest.mark.parametrize(("acks", "state", "noted"), [(True, "FAILURE", []), (False, "SUCCESS", ["start"])])
+def test_acks_on_timeout_decides_whether_a_late_task_runs_again(tasks, acks, state, noted):
+    sent = tasks.raises_late.apply_async([None], time_limit=5)
+    [job] = claim(ClaimRequest("celery", 1, 1, 60.0), worker="w", using="default").jobs
+    store.start(job.key, worker="w", using="default")
+    settle([Report(job, timed_out(5), 0.0, 0.0)], worker="w", unroutable_grace=60.0, using="default")
+
+    with mock.patch.object(tasks.raises_late, "acks_on_timeout", acks):
+        run()
+    assert (sent.state, journal(tasks.JOURNAL)) == (state, noted)
 
 
 def test_a_requeue_undoes_the_revoke_of_a_task_that_had_started(tasks):

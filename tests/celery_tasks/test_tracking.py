@@ -29,7 +29,7 @@ def test_sentry_has_one_event_for_each_task_that_fails_unexpectedly(tasks, pool)
         tasks.unstorable.delay(): "EncodeError",
         tasks.raises.delay("reject"): "Reject",
         tasks.raises.delay("bare retry"): "GiveUp",
-        tasks.note.apply_async(["refused"], serializer="other"): "ContentDisallowed",
+        tasks.note.apply_async(["refused"], serializer="pickle"): "ContentDisallowed",
     }
     if pool == "prefork":
         failing[tasks.dies.delay("lost")] = "WorkerLostError"

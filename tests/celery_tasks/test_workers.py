@@ -1,13 +1,17 @@
 """Celery's tasks under a real worker."""
 
 import os
+import signal
 import subprocess
 import sys
+from collections import Counter
 
 import pytest
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
+from django.contrib.auth.models import Group
 
 from django_backwave import JobState
+from django_backwave.core.states import UNFINISHED
 from django_backwave.models import Job
 from tests import processes
 from tests.databases import child_environment
@@ -52,12 +56,41 @@ def test_limits_losses_and_revokes(tasks):
         assert "revoked" in str(result(spared))
         assert journal(tasks.JOURNAL).count("gated") == 1
 
+        later = tasks.add.apply_async((1, 2), countdown=600)
+        inspect = tasks.app.control.inspect(limit=1)
+        asked = "scheduled", "reserved", "active_queues", "registered", "stats"
+        [scheduled], reserved, queues, names, stats = (
+            getattr(inspect, each)().popitem()[1] for each in asked
+        )
+        assert (scheduled["request"]["id"], reserved, queues) == (later.id, [], [{"name": "celery"}])
+        assert ("add" in names, stats["pool"]) == (True, {"max-concurrency": 2})
+
         ping = ["-m", "celery", "-A", "tests.celery_tasks.project", "inspect", "ping", "-d"]
         name = f"celery@{os.uname().nodename}"
         assert b"pong" in subprocess.check_output(
             [sys.executable, *ping, name], env=child_environment(**SETTINGS)
         )
         assert process.running
+
+
+def test_kills_at_bad_moments_a_limit_of_memory_and_few_connections(tasks):
+    with worker("-c", "1", "--max-memory-per-child", str(250 * 1024)) as process:
+        for sent in [tasks.add.delay(number, 1) for number in range(200)]:
+            assert result(sent) > 0
+        assert 0 < len(process.said("connection_created")) < 30
+
+        small, large, after = (result(tasks.grows.delay(megabytes)) for megabytes in (1, 250, 1))
+        assert small == large != after
+
+        retried, atomic = tasks.dies_retried.delay("retried"), tasks.dies_atomic.delay("atomic")
+        early = (tasks.sends.s("early") | tasks.note.s("follows")).delay()
+        late = (tasks.sends_late.s("late") | tasks.note.s("follows")).delay()
+        wait_until(lambda: not Job.objects.filter(state__in=UNFINISHED).exists())
+
+    noted = Counter(each for each in journal(tasks.JOURNAL) if not each.startswith("init"))
+    assert noted == {"retried": 2, "atomic": 2, "early": 1, "late": 2, "late follows": 1}
+    assert (retried.result, atomic.result, late.result) == ("retried", Group.objects.get().name, "follows")
+    assert isinstance(early.result, WorkerLostError)
 
 
 def test_children_have_their_signals_and_beat_runs(tasks):
@@ -84,6 +117,22 @@ def test_a_killed_worker_loses_nothing_silently(tasks):
         assert isinstance(result(sent), WorkerLostError)
         wait_until(lambda: "errback WorkerLostError" in journal(tasks.JOURNAL))
     assert (journal(tasks.JOURNAL).count("once"), Job.objects.count()) == (1, 1)
+
+
+@pytest.mark.extra
+def test_a_shutdown_waits_for_a_task_and_one_that_it_cuts_off_is_lost(tasks):
+    with worker("-c", "2", "--shutdown-timeout", "5") as process:
+        stuck, gated = tasks.sleeps.delay("stuck"), tasks.gated.delay()
+        wait_until(lambda: {"stuck", "gated"} <= set(journal(tasks.JOURNAL)))
+        process.send(signal.SIGTERM)
+        process.wait_for("action=worker_stopping")
+        (tasks.FOLDER / gated.id).touch()
+        process.wait()
+    assert gated.state == "RETRY"
+
+    with worker("-c", "1"):
+        assert isinstance(result(stuck), WorkerLostError)
+    assert journal(tasks.JOURNAL).count("stuck") == 1
 
 
 FORKS = """
