@@ -3,8 +3,6 @@
 A page of rows costs a fixed number of queries.
 """
 
-import json
-import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -19,6 +17,7 @@ from django_backwave.admin import display
 from django_backwave.admin.links import address, linked
 from django_backwave.client.arguments.showing import value_text
 from django_backwave.client.arguments.tags import TYPED, read_call
+from django_backwave.core import celery
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.states import CANCELLED, GIVEN_UP, PENDING, REQUEUEABLE, WAITING, JobState
 from django_backwave.models import Job
@@ -61,7 +60,7 @@ def details(
     paused = pauses(using=using) if any(job.state in PENDING for job in jobs) else None
     return {
         job.pk: Details(
-            arguments=arguments_line(payloads.get(job.pk, "")),
+            arguments=arguments_line(payloads.get(job.pk, ""), is_celery=job.schema == celery.SCHEMA),
             error=errors.get(job.pk, ""),
             message=_line(messages.get(job.pk, "")),
             waits_for=[*_waits(job, parents, site), *_paused(job, paused)],
@@ -69,14 +68,6 @@ def details(
         )
         for job in jobs
     }
-
-
-#: The beginning of a Celery task's payload, with its arguments as Celery spells them.
-_CELERY = re.compile(
-    r'\{"args":\[\],"kwargs":\{"args":(STRING),"kwargs":(STRING),"message":"\{'.replace(
-        "STRING", r'"(?:[^"\\\x00-\x1f]|\\["\\bfnrt]|\\u[0-9a-f]{4})*"'
-    )
-)
 
 
 def name_cell(job: Job, its: Details) -> SafeString:
@@ -96,12 +87,12 @@ def state_cell(job: Job, its: Details, *, error_url: str = "") -> SafeString:
     return format_html("{}{}", state, below)
 
 
-def arguments_line(payload: str) -> str:
+def arguments_line(payload: str, *, is_celery: bool = False) -> str:
     """Return arguments as a call has them, ``7, to="a@b.example"``, from their JSON or its beginning."""
-    if found := _CELERY.match(payload):
-        args, kwargs = (json.loads(each) for each in found.groups())
-        return _line(args if kwargs == "{}" else f"{args} {kwargs}")
     try:
+        if is_celery:  # Celery's spelling comes before the message, which may be cut off
+            spelled = decode_json(payload.partition(',"message":')[0] + "}}")["kwargs"]
+            return _line(f"{spelled['args']} {spelled['kwargs']}".removesuffix(" {}"))
         call = read_call(decode_json(payload))
         named = (f"{name}={_value(value)}" for name, value in call["kwargs"].items())
         return _line(", ".join([*map(_value, call["args"]), *named]))

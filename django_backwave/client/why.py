@@ -44,12 +44,12 @@ def why(job: UUID | str | HasId, *, using: str | None = None) -> Answer:
 
 def celery_jobs(pasted: str, *, using: str) -> set[UUID]:
     """Return the jobs of the Celery tasks whose ids are in a text. Other projects make no query."""
-    from django_backwave.store.tags import tagged
+    from django_backwave.store.tags import tagged_by_value
 
     if not has_celery():
         return set()
     ids = {*map(str, ids_in(pasted)[0]), cleaned(pasted)[:TAG_VALUE_LENGTH]}
-    return {job for id in ids if id.isprintable() for job in tagged(celery.TAG, id, limit=20, using=using)}
+    return set(tagged_by_value(celery.TAG, [id for id in ids if id.isprintable()], each=20, using=using))
 
 
 async def awhy(job: UUID | str | HasId, *, using: str | None = None) -> Answer:

@@ -1,9 +1,10 @@
 """Writes, trims and finds tags."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from uuid import UUID
 
-from django.db.models import OuterRef, Subquery
+from django.db.models import OuterRef, Subquery, Window
+from django.db.models.functions import RowNumber
 
 from django_backwave.core.bounds import KEPT_TAGS
 from django_backwave.models import Tag
@@ -36,6 +37,13 @@ def tagged(key: str, value: str, *, limit: int, using: str) -> list[UUID]:
     """Return the jobs with a tag, newest first, at most ``limit``: one range of one index."""
     tags = Tag.objects.using(using).filter(key=key, value=value).order_by("-job_id")
     return list(tags.values_list("job_id", flat=True)[:limit])
+
+
+def tagged_by_value(key: str, values: Collection[str], *, each: int, using: str) -> list[UUID]:
+    """Return the newest jobs with a key and one of some values, at most ``each`` for a value."""
+    place = Window(RowNumber(), partition_by="value", order_by="-job_id")
+    tags = Tag.objects.using(using).filter(key=key, value__in=values).annotate(place=place)
+    return list(tags.filter(place__lte=each).values_list("job_id", flat=True))
 
 
 def any_tag() -> Subquery:

@@ -5,14 +5,17 @@ from datetime import UTC, datetime
 from unittest import mock
 
 import pytest
+from celery import Celery, current_app
 from django.contrib.auth.models import Group
-from django.db import IntegrityError, OperationalError, connection, transaction
+from django.db import DatabaseError, IntegrityError, OperationalError, connection, transaction
+from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 from kombu import Exchange
 from kombu import exceptions as kombu_errors
 
 from django_backwave import JobState, why
-from django_backwave.client import builtin
+from django_backwave.client import builtin, registry
+from django_backwave.client.why import celery_jobs
 from django_backwave.core.operation import Disposition
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job
@@ -49,6 +52,33 @@ def test_a_task_is_a_job_with_its_options(tasks, settings):
     assert why(sent.id).id == why(sent).id == job.pk
 
 
+def test_an_unknown_name_is_enqueued_but_not_registered(tasks):
+    sent = tasks.app.send_task("billing.charge", ["a\0b"], task_id="x" * 150)
+
+    job = Job.objects.get()
+    assert (job.name, job.tags.get().value, why(sent).id) == ("billing.charge", "x" * 100, job.pk)
+    assert registry.resolve("billing.charge") is None
+
+
+def test_eager_mode_and_events_write_no_job(tasks):
+    with mock.patch.dict(tasks.app.conf.changes, task_always_eager=True):
+        assert tasks.add.delay(1, 2).result == 3
+    with tasks.app.events.default_dispatcher() as dispatcher:
+        dispatcher.send("task-sent", uuid="x")
+
+    assert not Job.objects.exists()
+
+
+def test_the_import_of_the_project_s_app_keeps_the_current_one(tasks, settings, tmp_path, monkeypatch):
+    from django_backwave.contrib.celery import project
+
+    (tmp_path / "imported_late.py").write_text("from celery import Celery\napp = Celery('late')")
+    monkeypatch.syspath_prepend(tmp_path)
+    settings.BACKWAVE = {"CELERY_APP": "imported_late"}
+
+    assert (project.app().main, current_app.main) == ("late", "project")
+
+
 def test_a_rollback_removes_the_task(tasks):
     with pytest.raises(ValueError, match="no"), transaction.atomic():
         tasks.add.delay(1, 2)
@@ -81,6 +111,28 @@ def test_a_detached_task_and_one_in_a_broken_transaction_outlive_it(tasks):
         tasks.add.delay(1, 2)
 
     assert sorted(Job.objects.values_list("name", flat=True)) == ["add", "alarm"]
+
+
+@pytest.mark.only_on("postgres")
+def test_it_outlives_a_failed_statement_of_which_django_does_not_know(tasks):
+    with transaction.atomic(), connection.cursor() as cursor:
+        with pytest.raises(DatabaseError):
+            cursor.execute("SELECT 1 / 0")
+        assert not connection.needs_rollback
+        tasks.add.delay(1, 2)
+
+    assert Job.objects.count() == 1
+
+
+@pytest.mark.only_on("postgres")
+def test_a_read_only_transaction_can_send_only_a_detached_task(tasks):
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("SET TRANSACTION READ ONLY")
+        tasks.alarm.delay()
+        with pytest.raises(DatabaseError, match="read-only"):
+            tasks.add.delay(1, 2)
+
+    assert Job.objects.get().name == "alarm"
 
 
 @servers
@@ -165,6 +217,35 @@ def test_what_cannot_be_sent_is_refused(tasks):
     assert not Job.objects.exists()
 
 
+def test_protocol_1_and_other_readers_are_refused(tasks):
+    from django_backwave.contrib.celery.control import NotSupported
+
+    with Celery(broker="backwave://", set_as_current=False) as old:
+        old.conf.task_protocol = 1
+        with pytest.raises(NotSupported, match="protocol 2"):
+            old.send_task("add")
+    with tasks.app.connection() as broker:
+        with pytest.raises(NotSupported, match="celery worker and Flower"):
+            tasks.app.amqp.TaskConsumer(broker).consume()
+        with pytest.raises(NotSupported, match="celery worker and Flower"):
+            tasks.app.events.Receiver(broker).capture(limit=1, timeout=1, wakeup=False)
+        with pytest.raises(NotSupported, match="can take tasks"):
+            broker.default_channel.basic_get("celery")
+    assert not Job.objects.exists()
+
+
+def test_kombu_does_not_miss_a_host(tasks, caplog):
+    with tasks.app.connection() as broker:
+        broker.info()
+
+    assert not caplog.records
+
+
+def test_a_queue_is_empty_before_the_first_migrate(tasks):
+    with mock.patch.object(Job._meta, "db_table", "not_yet"), tasks.app.connection() as broker:
+        assert broker.default_channel.client.llen("celery") == 0
+
+
 def test_a_worker_that_drains_the_old_broker_may_look_for_neighbours(tasks):
     assert tasks.app.control.inspect(timeout=0.05).hello("celery@old") is None
 
@@ -182,7 +263,7 @@ def test_the_length_of_a_queue_and_a_purge(tasks):
 
 
 def test_the_admin_finds_a_task_by_its_id_and_shows_its_arguments(tasks, admin_client):
-    sent = tasks.spell.delay("<b>")
+    sent = tasks.spell.apply_async(("<b>",), headers={"longer": "than what the list reads" * 200})
 
     found = admin_client.get(reverse("admin:django_backwave_job_changelist"), {"q": sent.id}).text
     page = admin_client.get(reverse("admin:django_backwave_job_change", args=[Job.objects.get().pk])).text
@@ -190,3 +271,18 @@ def test_the_admin_finds_a_task_by_its_id_and_shows_its_arguments(tasks, admin_c
     assert 'bw-arguments">(&#x27;&lt;b&gt;&#x27;,)</code>' in found
     assert "<details><summary>Message</summary>" in page
     assert "<b>" not in page
+
+
+def test_many_ids_are_looked_up_together(tasks, django_assert_num_queries):
+    spared, *sent = (tasks.add.delay(1, 2) for _ in range(6))
+    ids = [each.id for each in sent]
+
+    with django_assert_num_queries(1):
+        found = celery_jobs(" ".join(ids), using="default")
+    with CaptureQueriesContext(connection) as queries:
+        tasks.app.control.revoke([*ids, "without a job"])
+
+    assert any(ids[0] in each["sql"] and ids[-1] in each["sql"] for each in queries)
+    assert found == set(Job.objects.filter(state=JobState.CANCELLED).values_list("pk", flat=True))
+    assert {each.state for each in (*sent, tasks.app.AsyncResult("without a job"))} == {"REVOKED"}
+    assert (len(found), spared.state) == (5, "PENDING")

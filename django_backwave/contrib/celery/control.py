@@ -22,11 +22,10 @@ from django_backwave.store.database import clock
 from django_backwave.store.operate import actions
 from django_backwave.store.operate import revoke as revoking
 from django_backwave.store.reads.monitor import live_workers
-from django_backwave.store.tags import ids_with
 
 logger = get_logger("celery")
 
-#: The jobs that one transaction of a purge cancels.
+#: The jobs that one transaction of a purge cancels, and the tasks of a revoke.
 BATCH = 500
 
 
@@ -60,17 +59,24 @@ def revoke(task_id: Any, *, terminate: bool = False, signal: object = None, **_:
         raise NotSupported(
             f"backwave:// terminates a task by a kill, and can't send it {signal}. Leave it out."
         )
-    using, backend = jobs_database(), project.app().backend
-    for each in maybe_list(task_id) or ():
-        if ids := list(
-            _jobs().filter(pk__in=ids_with(celery.TAG, tag_of(each))).values_list("pk", flat=True)
-        ):
-            (actions.cancel if terminate else revoking.revoke)(ids, actor="celery revoke", using=using)
-        elif (state := project.state_of(backend, each)) == states.PENDING:  # as a later step of a chain is
-            backend.mark_as_revoked(each, "revoked")
-        elif state is None:
-            line = "action=revoke_unknown task=%s: it has no job, and no result backend can keep the revoke"
-            logger.warning(line, each)
+    cancel = actions.cancel if terminate else revoking.revoke
+    for task_ids in batched(maybe_list(task_id) or (), BATCH):
+        jobs = _jobs().filter(tags__key=celery.TAG, tags__value__in=[tag_of(each) for each in task_ids])
+        tags = dict(jobs.values_list("pk", "tags__value"))
+        if tags:
+            cancel(list(tags), actor="celery revoke", using=jobs.db)
+        for each in task_ids:
+            if tag_of(each) not in tags.values():
+                _revoke_without_job(each)
+
+
+def _revoke_without_job(task_id: str) -> None:
+    backend = project.app().backend
+    if (state := project.state_of(backend, task_id)) == states.PENDING:  # as a later step of a chain is
+        backend.mark_as_revoked(task_id, "revoked")
+    elif state is None:
+        line = "action=revoke_unknown task=%s: it has no job, and no result backend can keep the revoke"
+        logger.warning(line, task_id)
 
 
 def _described(jobs: QuerySet[Job], safe: bool) -> Iterator[tuple[Job, dict[str, Any]]]:
