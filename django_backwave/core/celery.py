@@ -10,8 +10,8 @@ SCHEMA = "backwave.celery/1"
 TAG = "celery"
 
 
-def has_traced(report: Report) -> bool:
-    """Whether Celery's tracer has said all about this failure, because the task expects it.
+def is_expected(report: Report) -> bool:
+    """Whether the task has this failure's exception in its ``throws``.
 
     Error trackers get every other one: their Celery integration sees only what the task's body raises.
     """

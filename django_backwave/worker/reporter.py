@@ -217,7 +217,7 @@ def _report_end(
     if execution.error is not None:
         forget_variables(execution.error)
     written = verdict in (Verdict.APPLIED, Verdict.REFUSED)
-    if decision.state in GIVEN_UP and written and not (execution.error_tracked or celery.has_traced(report)):
+    if decision.state in GIVEN_UP and written and not (execution.error_tracked or celery.is_expected(report)):
         # Before the log line: Sentry takes an exception only the first time that it sees it.
         given_up.send_robust(None, job=as_given_up(execution, decision))
     _log_end(execution, report, verdict, decision)

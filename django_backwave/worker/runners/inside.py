@@ -64,7 +64,7 @@ class InsideExecution(Execution):
         if (
             self.error is None
             or not isinstance(report.outcome, Failed | TimedOut)
-            or celery.has_traced(report)
+            or celery.is_expected(report)
         ):
             return False
         decision = decide(report.outcome, self.job, jitter=0.0, unroutable_grace=0.0)
