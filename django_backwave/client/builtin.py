@@ -1,6 +1,7 @@
 """The package's own jobs. They need no queue in TASKS, and can be written to any database."""
 
 from collections.abc import Callable, Sequence
+from datetime import datetime
 from typing import Any
 
 from django_backwave.client import hooks, registry
@@ -40,10 +41,9 @@ def announce(jobs: Sequence[NewJob], enqueuing: Enqueuing, *, using: str) -> Non
     enqueuing.sends(using, lambda: [of_plain(job, OURS, database=using) for job in jobs])
 
 
-def insert(jobs: Sequence[NewJob], enqueuing: Enqueuing, *, using: str) -> None:
-    """Insert jobs in the caller's transaction on a database."""
+def insert(jobs: Sequence[NewJob], enqueuing: Enqueuing, *, using: str) -> datetime:
+    """Insert jobs in the caller's transaction on a database, and return when that was."""
     announce(jobs, enqueuing, using=using)
     if len(jobs) == 1:
-        enqueue.add_one(jobs[0], using=using)
-    else:
-        enqueue.insert_many(jobs, using=using)
+        return enqueue.insert_one(jobs[0], using=using)
+    return enqueue.insert_many(jobs, using=using)

@@ -14,11 +14,12 @@ from kombu import Exchange
 from kombu import exceptions as kombu_errors
 
 from django_backwave import JobState, why
-from django_backwave.client import builtin, registry
+from django_backwave.client import registry
 from django_backwave.client.why import celery_jobs
 from django_backwave.core.operation import Disposition
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job
+from django_backwave.store import enqueue
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -155,7 +156,7 @@ def test_a_coroutine_can_send(tasks):
 
 @pytest.mark.parametrize("is_written", [True, False])
 def test_a_lost_reply_makes_one_job(tasks, is_written):
-    insert = builtin.enqueue.add_one
+    insert = enqueue.add_one
 
     def lose(*args, **options):
         if is_written:
@@ -164,14 +165,14 @@ def test_a_lost_reply_makes_one_job(tasks, is_written):
         error.disposition = Disposition.UNKNOWN
         raise error
 
-    with mock.patch.object(builtin, "enqueue", add_one=lose):
+    with mock.patch.object(enqueue, "add_one", lose):
         tasks.add.delay(1, 2)
 
     assert Job.objects.count() == 1
 
 
 def test_an_outage_is_kombu_s_error_only_outside_a_transaction(tasks):
-    with mock.patch.object(builtin, "insert", side_effect=OperationalError("away")) as insert:
+    with mock.patch.object(enqueue, "add_one", side_effect=OperationalError("away")) as insert:
         with pytest.raises(kombu_errors.OperationalError):
             tasks.add.delay(1, 2)
         assert insert.call_count == 4

@@ -22,6 +22,7 @@ from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob
 from django_backwave.ids import new_id
 from django_backwave.logs import get_logger, warn_once
+from django_backwave.store import enqueue
 from django_backwave.worker.running.execution import storable
 
 logger = get_logger("celery")
@@ -50,10 +51,10 @@ class Outgoing(NamedTuple):
 
     def _insert(self, using: str) -> JobResult | None:
         with Enqueuing() as enqueuing:
-            if self.job.intent is None:
-                builtin.insert([self.job], enqueuing, using=using)
-                return None
             builtin.announce([self.job], enqueuing, using=using)
+            if self.job.intent is None:
+                enqueue.add_one(self.job, using=using)
+                return None
             return first_of_ours().enqueue_by_key(self.definition.job, [self.job], enqueuing, using)[0]
 
 
