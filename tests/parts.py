@@ -79,6 +79,7 @@ NOT_FIRST = (
     "api/test_schema.py",
     "bridge/test_content.py",
     "celery_tasks/test_checks.py",
+    "celery_tasks/test_ends.py",
     "celery_tasks/test_sending.py",
     "celery_tasks/test_tracking.py",
     "bridge/test_operating.py",

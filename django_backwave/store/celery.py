@@ -71,5 +71,10 @@ def marks_of(job_id: UUID, *, using: str) -> dict[str, int]:
 
 def started(job_ids: Collection[UUID], *, using: str) -> dict[UUID, int]:
     """Return the last attempt that has started, for each of these jobs that has one."""
-    found = Mark.objects.using(using).filter(job_id__in=job_ids, name=STARTED)
+    return marked(STARTED, job_ids, using=using)
+
+
+def marked(name: str, job_ids: Collection[UUID], *, using: str) -> dict[UUID, int]:
+    """Return the attempt in a mark, for each of these jobs that has it."""
+    found = Mark.objects.using(using).filter(job_id__in=job_ids, name=name)
     return dict(found.values_list("job_id", "attempt"))

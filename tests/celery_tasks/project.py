@@ -11,7 +11,7 @@ from celery import Celery, Task, signals
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded
 from celery.schedules import crontab
 from django.apps import apps
-from django.db import transaction
+from django.db import connection, transaction
 from kombu import Exchange, Queue
 
 from django_backwave import Limit, Snooze
@@ -227,6 +227,12 @@ def sleeps(name):
         time.sleep(300)
     except SoftTimeLimitExceeded:
         return "interrupted"
+
+
+@app.task(name="asks")
+def asks(sql):
+    with connection.cursor() as cursor:
+        cursor.execute(f"SELECT {sql}")
 
 
 @app.task(name="matches")

@@ -7,6 +7,7 @@ from uuid import UUID
 from billiard.einfo import ExceptionInfo
 from celery import signals, states
 from celery.exceptions import NotRegistered
+from kombu.exceptions import ContentDisallowed, DecodeError
 
 from django_backwave.client import discovery
 from django_backwave.contrib.celery import private, project
@@ -17,6 +18,7 @@ from django_backwave.core.states import REQUEUEABLE, JobState
 from django_backwave.exceptions import GiveUp
 from django_backwave.logs import get_logger
 from django_backwave.models import Job
+from django_backwave.store import celery as store
 
 logger = get_logger("celery")
 
@@ -46,21 +48,27 @@ def end_results(job_ids: Sequence[UUID], *, using: str, killed: bool) -> None:
     jobs = Job.objects.using(using).filter(pk__in=job_ids, schema=celery.SCHEMA, state__in=ended)
     if found := list(jobs.readable()):
         discovery.discover_if_possible()
+    requeued = store.marked(store.REQUEUED, [job.pk for job in found], using=using)
     for job in found:
         try:
-            _end_result(job, killed=killed)
+            _end_result(job, killed=killed, requeued=job.pk in requeued)
         except Exception:  # a result backend that is away must not keep an operator from cancelling
             logger.exception("action=result_not_stored job=%s: its result stays as it was", job.pk)
 
 
-def _end_result(job: Job, *, killed: bool) -> None:
-    app, message = project.app(), Message.of_row(job)
-    if job.name not in app.tasks and job.state == JobState.CANCELLED:
-        app.backend.mark_as_revoked(message.id, "revoked")
-    elif job.name not in app.tasks:
-        app.backend.mark_as_failure(message.id, NotRegistered(job.name))
-    elif job.state == JobState.CANCELLED:
+def _end_result(job: Job, *, killed: bool, requeued: bool) -> None:
+    app, message, cancelled = project.app(), Message.of_row(job), job.state == JobState.CANCELLED
+    error = GiveUp(job.cause) if job.name in app.tasks else NotRegistered(job.name)
+    try:
+        request = message.request(requeued=requeued)
+    except (ContentDisallowed, DecodeError):  # so nothing is known of its links
+        if cancelled:
+            app.backend.mark_as_revoked(message.id, "revoked")
+        else:
+            app.backend.mark_as_failure(message.id, error)
+        return
+    if cancelled:
         reason = "terminated" if killed else "expired" if job.cause == EXPIRED_CAUSE else "revoked"
-        private.announce_revoked(message.request(), reason)
-    elif project.state_of(app.tasks[job.name].backend, message.id) != states.SUCCESS:
-        store_failure(message.request(), GiveUp(job.cause))
+        private.announce_revoked(request, reason)
+    elif project.state_of(request.task.backend, message.id) != states.SUCCESS:
+        store_failure(request, error)

@@ -2,9 +2,11 @@
 
 from base64 import b64decode, b64encode
 from datetime import UTC, datetime
+from functools import cache
 from typing import Any, NamedTuple, Self
 
 import kombu
+from celery import Task, states
 from celery.utils.imports import symbol_by_name
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.serialization import prepare_accept_content
@@ -95,14 +97,39 @@ class Message(NamedTuple):
             accept=prepare_accept_content(accept),
         )
 
-    def request(self, *, redelivered: bool = False, **callbacks: Any) -> Any:
+    def request(self, *, redelivered: bool = False, requeued: bool = False, **callbacks: Any) -> Any:
         """Return the task's ``Request``. Raises if ``accept_content`` refuses the body."""
         app = project.app()
-        task, received = app.tasks[self.name], self.received(app.conf.accept_content, redelivered=redelivered)
+        task = app.tasks[self.name] if self.name in app.tasks else _unknown(app)
+        received = self.received(app.conf.accept_content, redelivered=redelivered)
+        links = received.payload[2] or {}
+        if requeued:
+            _leave_chord(self.id, links, task.backend)
         kind = symbol_by_name(task.Request)
         request = kind(received, app=app, task=task, hostname=project.hostname(), **callbacks)
-        request.request_dict.update(received.payload[2] or {}, is_eager=False)
+        request.request_dict.update(links, is_eager=False)
         return request
+
+
+@cache
+def _unknown(app: Any) -> Any:
+    """Return a stand-in for tasks that this process doesn't have, so that their results can end too."""
+    kind = type("Unknown", (Task,), {"name": "backwave.unknown"})
+    kind.bind(app)  # type: ignore[attr-defined]
+    return kind()
+
+
+def _leave_chord(task_id: str, links: dict[str, Any], backend: Any) -> None:
+    """Keep a chord from counting a task again that has ended before: it would stop waiting too early.
+
+    A step that fails also ends the rest of its chain, whose last step may be the chord's member.
+    """
+    if links.get("chord") and project.state_of(backend, task_id) != states.PENDING:
+        links["chord"] = None
+    for options in (step["options"] for step in links.get("chain") or ()):
+        member = options.get("chord") and options.get("task_id")
+        if member and project.state_of(backend, member) == states.FAILURE:
+            del options["chord"]
 
 
 def tag_of(task_id: object) -> str:

@@ -6,6 +6,7 @@ from typing import Any
 from weakref import ReferenceType
 
 from celery import _state
+from celery.app.trace import build_tracer
 
 
 @contextmanager
@@ -35,6 +36,13 @@ def without_django_setup(app: Any) -> Iterator[None]:
 def forbid_waiting_for_results() -> None:
     """Make ``result.get()`` raise in this process, as in a child of Celery's pool."""
     _state._set_task_join_will_block(True)
+
+
+def tracer_of(task: Any, *, hostname: str) -> Any:
+    """Return a task's tracer. Unlike ``trace_task`` it raises if it can't store a failure."""
+    if task.__trace__ is None:
+        task.__trace__ = build_tracer(task.name, task, app=task.app, hostname=hostname)
+    return task.__trace__
 
 
 def context_of(request: Any) -> Any:

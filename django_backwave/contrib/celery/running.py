@@ -15,12 +15,12 @@ from typing import Any, NoReturn
 
 from celery import signals, states
 from celery.app import trace
-from celery.exceptions import Ignore, Reject, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import Ignore, TimeLimitExceeded, WorkerLostError
 from django.db import connections
 
 from django_backwave.audience import reporting_attempt
 from django_backwave.client.context import Completion, JobContext
-from django_backwave.contrib.celery import connection, definitions, ends, history, project, sending
+from django_backwave.contrib.celery import connection, definitions, ends, history, private, project, sending
 from django_backwave.contrib.celery.held import UNLOCK, Held
 from django_backwave.contrib.celery.history import Past, TaskRejected, TaskRetry
 from django_backwave.contrib.celery.messages import Message
@@ -33,7 +33,7 @@ from django_backwave.store import celery as store
 from django_backwave.store.atomic import DatabaseBusy
 from django_backwave.store.database.errors import in_doubt, is_of_database, one_line
 from django_backwave.worker import clock
-from django_backwave.worker.database.connections import drop_connection
+from django_backwave.worker.database.connections import drop_broken, drop_connection
 from django_backwave.worker.running.execution import EndAsCancelled, storable
 
 logger = get_logger("celery")
@@ -112,8 +112,8 @@ class _Attempt:
             _prepare_process(self._app)
             _watch(self._task)
         self._app.set_current()
-        # A job may have been requeued before its first attempt, which matters only for its expiry.
-        has_past = self._context.attempt > 1 or self._message.headers.get("expires")
+        # A requeue before the first attempt matters only for the expiry and for a chord.
+        has_past = self._context.attempt > 1 or any(map(self._message.headers.get, ("expires", "group")))
         past = history.read(self._context) if has_past else Past()
         if past.revoked:
             raise EndAsCancelled("revoked")
@@ -138,7 +138,9 @@ class _Attempt:
         message = self._message = message._replace(headers=message.headers | changed)
         try:
             redelivered = past.cut_off or past.failures > past.retries
-            self.request = message.request(redelivered=redelivered, on_reject=self._rejected)
+            self.request = message.request(
+                redelivered=redelivered, requeued=past.requeued, on_reject=self._rejected
+            )
         except Exception as error:  # for example a body that accept_content refuses
             logger.exception("action=message_refused name=%s task=%s", message.name, message.id)
             self._task.backend.mark_as_failure(message.id, error)
@@ -158,7 +160,7 @@ class _Attempt:
                 self.request.on_timeout(False, seconds)
             if not self._deliver_again:
                 self._give_up(TimeLimitExceeded(seconds))
-            self._receive(Past(cut_off=True))  # Celery has used that request up
+            self._receive(Past(cut_off=True, requeued=past.requeued))  # Celery has used that request up
         if past.failures and self._context.failures + 1 >= self._context._claimed.max_attempts:
             self._fail(WorkerLostError(f"The task was lost or rejected {past.failures} times."))
         may_repeat = self._task.acks_late or self._definition.atomic or self._task.name == UNLOCK
@@ -180,18 +182,23 @@ class _Attempt:
 
     def _traced(self) -> str | None:
         request, task = self.request, self._task
-        if request.expires and request.expires < self._app.now():
+        # In a test, the clock of the jobs may have reached the eta while Celery's has not.
+        if request.expires and request.expires < max(filter(None, [self._app.now(), request.eta])):
             raise EndAsCancelled(EXPIRED_CAUSE)
         signals.task_received.send(sender=None, request=request)
         self._mark_start()
         request.on_accepted(os.getpid(), clock.monotonic())
         soft = request.time_limits[1] or self._definition.soft_limit
+        tracer = private.tracer_of(task, hostname=request.hostname)
         try:
             with soft_limit(soft, partial(request.on_timeout, True, soft)):
-                call = task, request.id, request.args, request.kwargs, request.request_dict
-                result, info, seconds, text = trace.trace_task(*call, app=task.app, hostname=request.hostname)
-        except Reject as error:  # the tracer lets that of a hook pass
+                call = request.id, request.args, request.kwargs, request.request_dict
+                result, info, seconds, text = tracer(*call)
+        except Exception as error:  # the tracer could not store the end, or a hook has raised Reject
             self._roll_back(error)
+            drop_broken()
+            if any(sending.continues(each.message, request) for each in self._held.jobs):
+                return self._complete(states.RETRY)
             self._fail(error)
         # The body has returned, and then something else has failed, such as storing the result.
         if info and info.state != states.IGNORED and self._done is not None:
@@ -216,6 +223,7 @@ class _Attempt:
         """Run the task's body. An atomic task's transaction stays open if that returns."""
         self.entered = True
         with ExitStack() as block:
+            block.callback(drop_broken)  # the tracer's results and errbacks may need the database
             try:
                 done = block.enter_context(self._context.atomic()) if self._definition.atomic else None
             except DatabaseBusy as error:
@@ -229,7 +237,8 @@ class _Attempt:
         return value
 
     def _keep(self, block: ExitStack, done: Completion | None) -> None:
-        self._block.push(block.pop_all())
+        if done is not None:
+            self._block.push(block.pop_all())
         self._done, self._held.body_has_returned = done, True
 
     def _roll_back(self, error: BaseException) -> None:

@@ -1,0 +1,129 @@
+"""Each end of a task reaches its result, its errbacks and its chord, and the chord only once."""
+
+from datetime import timedelta
+from unittest import mock
+
+import pytest
+from celery import chord
+from celery.backends.cache import CacheBackend
+from celery.exceptions import NotRegistered, SoftTimeLimitExceeded
+from django.db import OperationalError, connection
+
+from django_backwave import JobState, operations
+from django_backwave.models import Job
+from django_backwave.testing import run_jobs
+from tests.processes import journal
+
+pytestmark = pytest.mark.django_db
+
+
+def run(**span):
+    return [each.outcome for each in run_jobs(until=timedelta(**span or {"minutes": 5}), raise_errors=False)]
+
+
+def ids(name):
+    return list(Job.objects.filter(name=name).values_list("pk", flat=True))
+
+
+@pytest.fixture
+def counted(tasks):
+    """The state of each member that a chord has counted, with a backend that counts."""
+    backend, states = CacheBackend(tasks.app, backend="memory"), []
+    backend.on_chord_part_return = lambda _request, state, _result: states.append(state)
+    with mock.patch.object(type(tasks.app), "backend", backend):
+        yield states
+
+
+def test_a_requeued_member_is_not_counted_again(tasks, counted):
+    chord([tasks.fail.si(), tasks.note.si("late").set(countdown=3600)])(tasks.total.s())
+    run()
+    for _ in range(2):
+        operations.cancel(ids("note"))
+        operations.requeue(ids("note") + ids("fail"))
+
+    assert sorted(run()) == ["failed", "succeeded"]
+    assert counted == ["FAILURE", "REVOKED"]
+
+
+@pytest.mark.parametrize(("is_cancelled", "count"), [(False, "FAILURE"), (True, "SUCCESS")])
+def test_a_chain_in_a_chord_is_counted_once_after_a_requeue(tasks, counted, is_cancelled, count):
+    chord([tasks.books.si("shop") | tasks.add.si(1, 1) | tasks.note.si("last"), tasks.spell.si(1)])(
+        tasks.total.s()
+    )
+    if is_cancelled:
+        operations.cancel(ids("books"))
+    with mock.patch.object(tasks.apps, "get_model", side_effect=OSError):
+        run()
+    operations.requeue(ids("books"))
+    run()
+
+    assert (journal(tasks.JOURNAL), sorted(counted)) == (["last"], [count, "SUCCESS"])
+
+
+def test_an_unknown_task_ends_its_chain_its_errbacks_and_its_chord(tasks, counted):
+    unknown = tasks.app.signature("nobody.has.it")
+    last = (unknown.clone().on_error(tasks.errback.s()) | tasks.note.s()).delay()
+    chord([unknown.clone(), tasks.add.si(1, 2)])(tasks.total.s())
+
+    run(days=1)
+    assert isinstance(last.result, NotRegistered)
+    assert (journal(tasks.JOURNAL), counted) == (["errback NotRegistered"], ["SUCCESS", "FAILURE"])
+
+
+def test_a_task_that_is_due_after_its_expiry_never_runs(tasks):
+    sent = tasks.note.apply_async(["ran"], countdown=200, expires=100)
+
+    assert (run(), sent.state) == (["cancelled"], "REVOKED")
+
+
+def failing_store(tasks, fails):
+    """Make the backend raise for the states for which `fails` is true."""
+    store = tasks.app.backend._store_result
+
+    def perhaps(task_id, result, state, *args, **kwargs):
+        if fails(state):
+            raise OSError("the backend is away")
+        return store(task_id, result, state, *args, **kwargs)
+
+    return mock.patch.object(tasks.app.backend, "_store_result", perhaps)
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+@pytest.mark.parametrize(("failures", "outcomes"), [(2, ["failed"]), (3, ["failed", "failed"])])
+def test_a_failure_that_the_tracer_cannot_store_is_stored_later(tasks, failures, outcomes):
+    sent, answers = tasks.fail.apply_async(link_error=tasks.errback.s()), iter([True] * failures)
+
+    with failing_store(tasks, lambda _: next(answers, False)):
+        assert run() == outcomes
+    assert (sent.state, len(journal(tasks.JOURNAL))) == ("FAILURE", 1)
+    assert Job.objects.get().state == JobState.DEAD_LETTERED
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+def test_a_retry_is_kept_when_the_tracer_cannot_store_it(tasks):
+    sent = tasks.flaky.delay(1)
+
+    with failing_store(tasks, lambda state: state != "SUCCESS"):
+        run()
+    assert sent.result == [1, None]
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize(
+    ("sql", "error"),
+    [("pg_sleep(300)", SoftTimeLimitExceeded), ("pg_terminate_backend(pg_backend_pid())", OperationalError)],
+)
+def test_results_in_the_database_are_stored_after_a_task_has_broken_its_connection(tasks, sql, error):
+    sent = tasks.asks.apply_async([sql], soft_time_limit=1)
+
+    with failing_store(tasks, lambda _: not Job.objects.exists()):  # a query, as django-db makes one
+        assert run() == ["failed"]
+    assert isinstance(sent.result, error)
+    assert Job.objects.get().cause.startswith(error.__name__)
+    with connection.cursor() as cursor:  # the server doesn't notice that the client is gone
+        cursor.execute(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
+            "WHERE datname = current_database() AND query = %s",
+            [f"SELECT {sql}"],
+        )
