@@ -80,6 +80,7 @@ NOT_FIRST = (
     "bridge/test_content.py",
     "celery_tasks/test_checks.py",
     "celery_tasks/test_ends.py",
+    "celery_tasks/test_crossings.py",
     "celery_tasks/test_sending.py",
     "celery_tasks/test_tracking.py",
     "bridge/test_operating.py",

@@ -49,23 +49,14 @@ def _when(given: Any) -> str | timedelta:
     return " ".join(texts)
 
 
-def _queue(entry: Any) -> str:
-    """Return the queue of an entry's task, because some worker must serve that one."""
-    app = project.app()
-    if (task := app.tasks.get(entry.task)) is not None:
-        options = {"queue": getattr(task, "queue", None)} | entry.options
-        route = app.amqp.router.route(options, entry.task, entry.args, entry.kwargs, task)
-        if queue := route.get("queue"):
-            return str(queue.name)
-    return str(app.conf.task_default_queue)
-
-
 def _declare() -> None:
     for name, entry in _scheduler().schedule.items():
         try:
             when = _when(entry.schedule)
             zone = str(project.app().timezone) if isinstance(when, str) else None
-            job = send.with_checked(queue_name=_queue(entry))
+            # In the task's queue, because some worker must serve that one.
+            queue = project.queue_of(entry.task, entry.args, entry.kwargs, entry.options)
+            job = send.with_checked(queue_name=queue)
             schedule(job, when, tz=zone, args=[name], name=str(name)[:SCHEDULE_NAME_LENGTH].strip())
         except InvalidJob as error:
             refused[name] = str(error)

@@ -1,6 +1,7 @@
 """The project's Celery app, and its settings as a worker's flags have changed them."""
 
 import socket
+from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Any
 
@@ -43,6 +44,15 @@ def _imported(path: object) -> Any:
 def setting(name: str) -> Any:
     """Return one of Celery's settings, or the flag for it."""
     return flags[name] if name in flags else app().conf.get(name)
+
+
+def queue_of(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> str:
+    """Return the queue to which the app routes a call. Raises what a router raises."""
+    if (task := app().tasks.get(name)) is not None:
+        given = {"queue": getattr(task, "queue", None), **options}
+        if queue := app().amqp.router.route(given, name, args, kwargs, task).get("queue"):
+            return str(queue.name)
+    return str(app().conf.task_default_queue)
 
 
 def uses_threads() -> bool:

@@ -1,0 +1,91 @@
+"""Where tasks meet the package's other features."""
+
+import json
+from functools import wraps
+from io import StringIO
+from unittest import mock
+
+import pytest
+from celery.app.routes import prepare
+from django.core.management import CommandError, call_command
+
+pytestmark = pytest.mark.django_db
+
+
+@pytest.fixture
+def define(tasks):
+    """Gives the app a task named "extra", in place of the one before."""
+
+    def define(function, **options):
+        tasks.app.tasks.pop("extra", None)
+        return tasks.app.task(name="extra", shared=False, **options)(function)
+
+    yield define
+    tasks.app.tasks.pop("extra", None)
+
+
+def manifest():
+    call_command("backwave_manifest", stdout=(out := StringIO()))
+    return json.loads(out.getvalue())
+
+
+def breaches(before, tmp_path):
+    (file := tmp_path / "manifest.json").write_text(json.dumps(before))
+    with pytest.raises(CommandError, match="lists jobs that this code breaks"):
+        call_command("backwave_manifest", check=file, stderr=(out := StringIO()))
+    return out.getvalue()
+
+
+@pytest.mark.filterwarnings("ignore::celery.exceptions.CDeprecationWarning")  # of queue=
+def test_the_manifest_has_a_tasks_own_signature_key_and_queue(define):
+    def export(self, order_id, copies=1): ...
+
+    decorated = wraps(export)(lambda *args, **kwargs: export(*args, **kwargs))
+    define(decorated, bind=True, autoretry_for=(OSError,), queue="news", backwave={"key": "o{order_id}"})
+
+    jobs = manifest()["jobs"]
+
+    assert jobs["extra"] == {
+        "accepts": [],
+        "aliases": [],
+        "key": "o{order_id}",
+        "queue": "news",
+        "schema": "backwave.celery/1",
+        "signature": "(order_id, copies=...)",
+    }
+    assert [jobs["flaky"][each] for each in ("key", "queue", "signature")] == [
+        None,
+        "celery",
+        "(times, **options)",
+    ]
+
+
+def test_the_manifest_asks_the_routers_without_arguments(tasks):
+    def by_tenant(name, args, *_, **__):
+        return f"tenant-{args[0]}" if name == "fair" else None
+
+    with mock.patch.object(tasks.app.amqp.router, "routes", prepare([by_tenant, {"add": "archive"}])):
+        jobs = manifest()["jobs"]
+
+    assert (jobs["add"]["queue"], jobs["fair"]["queue"]) == ("archive", "(chosen for each call)")
+
+
+def test_the_manifest_advises_only_what_a_task_can_do(tasks, tmp_path):
+    before = manifest()
+    jobs = before["jobs"]
+    job = next(name for name, entry in jobs.items() if name not in tasks.app.tasks)
+    jobs["renamed"] = jobs[job] = jobs["add"]
+
+    said = breaches(before, tmp_path)
+
+    assert "Keep a task with name='renamed' until none waits." in said
+    assert f"Keep a task with name={job!r} until none waits." in said
+    assert "aliases" not in said
+    assert "accepts" not in said
+
+
+def test_the_manifest_reports_a_job_whose_name_a_task_has_taken(tasks, tmp_path):
+    before = manifest()
+    before["jobs"]["add"]["schema"] = None
+
+    assert breaches(before, tmp_path).startswith("add: no job has this name or alias any more")
