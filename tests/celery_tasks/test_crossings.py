@@ -1,13 +1,17 @@
 """Where tasks meet the package's other features."""
 
 import json
+from datetime import date
 from functools import wraps
 from io import StringIO
 from unittest import mock
 
 import pytest
 from celery.app.routes import prepare
+from celery.local import Proxy
 from django.core.management import CommandError, call_command
+
+from django_backwave.testing import assert_enqueued, assert_not_enqueued, enqueued_jobs, run_jobs
 
 pytestmark = pytest.mark.django_db
 
@@ -89,3 +93,37 @@ def test_the_manifest_reports_a_job_whose_name_a_task_has_taken(tasks, tmp_path)
     before["jobs"]["add"]["schema"] = None
 
     assert breaches(before, tmp_path).startswith("add: no job has this name or alias any more")
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+def test_assertions_compare_a_tasks_own_arguments(tasks, by_name):
+    task, day = "flaky" if by_name else tasks.flaky, date(2026, 3, 1)
+    assert_not_enqueued(task)
+    tasks.flaky.delay(0, days=(day, "x" * 2000))  # longer than Celery's spelling of the arguments
+    tasks.add.delay(1, 2)
+
+    found = assert_enqueued(task, times=0, days=(day, "x" * 2000))
+
+    assert (found.args, found.kwargs) == ([0], {"days": [day, "x" * 2000]})
+    assert [each.id for each in enqueued_jobs(task)] == [assert_enqueued(task, 0, days=mock.ANY).id]
+    assert_not_enqueued(task, 0, days=(day, "x" * 1999))
+    with pytest.raises(AssertionError, match=r"No job flaky\(1\) waits to run.*\n  flaky\(0, days="):
+        assert_enqueued(task, 1)
+    with pytest.raises(AssertionError, match="A job flaky waits to run, and none should"):
+        assert_not_enqueued(task)
+    with pytest.raises(AssertionError, match="The arguments do not fit flaky"):
+        assert_not_enqueued(task, 0, 1)
+    run_jobs()
+    with pytest.raises(AssertionError, match=": succeeded, queue='celery'"):
+        assert_enqueued(task)
+
+
+def test_assertions_know_a_shared_task_and_that_of_another_service(tasks):
+    tasks.app.send_task("billing.charge", [7], {"cents": 990}, serializer="pickle")
+    tasks.keyed.delay(7)
+
+    assert_enqueued("billing.charge", 7, cents=990)
+    assert_not_enqueued("billing.charge", 8, cents=990)
+    assert_enqueued(Proxy(lambda: tasks.keyed), order_id=7)  # what @shared_task returns
+    with pytest.raises(TypeError, match="Pass a task"):
+        assert_not_enqueued(tasks.keyed.s(7))

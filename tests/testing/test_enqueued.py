@@ -58,8 +58,18 @@ class TestEnqueuedJobs:
         assert [job.task.func for job in enqueued_jobs()] == [handlers.fail.func]
 
     def test_what_is_no_task(self) -> None:
-        with pytest.raises(TypeError, match=r"Pass a task from @job or @task, or a job name; got"):
+        with pytest.raises(
+            TypeError, match=r"Pass a task from @job, @task or CELERY_APP, or a job name; got"
+        ):
             enqueued_jobs(add.func)  # type: ignore[arg-type]
+
+    def test_assertions_take_a_name_too(self) -> None:
+        result = add.enqueue(1, 2)
+
+        assert assert_enqueued(add.job_name, 1, 2).id == result.id
+        assert_not_enqueued(add.job_name, 1, 3)
+        with pytest.raises(AssertionError, match=r"No job gone\(7\) waits to run\. There are only:"):
+            assert_enqueued("gone", 7)
 
 
 class TestAssertEnqueued:
