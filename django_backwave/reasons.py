@@ -343,6 +343,11 @@ WORDINGS = {
         _RUN_NOW,
         operation="run_now",
     ),
+    "retry/celery": Wording(
+        _("Its last try ended with %(error)s, and the next is due in %(time)s."),
+        _RUN_NOW,
+        operation="run_now",
+    ),
     "snoozed": Wording(
         _("Its handler snoozed it, and it is due again in %(time)s."), _RUN_NOW, operation="run_now"
     ),

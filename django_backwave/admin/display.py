@@ -15,6 +15,7 @@ from django.utils.translation import ngettext
 from django_backwave.client.arguments.showing import call_text
 from django_backwave.client.arguments.tags import is_typed, read_call
 from django_backwave.client.notes import Progress, Word
+from django_backwave.core import celery
 from django_backwave.core.states import JobState
 from django_backwave.core.typed import SHORT_ID, Name
 from django_backwave.durations import NOTHING, duration, seconds_between
@@ -159,7 +160,9 @@ def when(value: datetime, now: datetime) -> SafeString:
 
 
 def failures(job: Job) -> str:
-    """Return how many of a job's tries are used up."""
+    """Return how many of a job's tries are used up. Of a Celery task we don't know the most."""
+    if job.schema == celery.SCHEMA:
+        return str(job.failures)
     return _("%(failures)d of %(most)d") % {"failures": job.failures, "most": job.max_attempts}
 
 

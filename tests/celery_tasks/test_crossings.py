@@ -11,7 +11,10 @@ from celery.app.routes import prepare
 from celery.local import Proxy
 from django.core.management import CommandError, call_command
 
+from django_backwave import why
+from django_backwave.models import Job
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, enqueued_jobs, run_jobs
+from tests.admin.conftest import staff, url
 
 pytestmark = pytest.mark.django_db
 
@@ -127,3 +130,26 @@ def test_assertions_know_a_shared_task_and_that_of_another_service(tasks):
     assert_enqueued(Proxy(lambda: tasks.keyed), order_id=7)  # what @shared_task returns
     with pytest.raises(TypeError, match="Pass a task"):
         assert_not_enqueued(tasks.keyed.s(7))
+
+
+def test_the_admin_and_why_leave_out_the_numbers_that_celery_decides(tasks):
+    sent, client = tasks.flaky.delay(1, countdown=3000), staff("ana", superuser=True)
+    run_jobs()
+    retried = Job.objects.get()
+    tasks.keyed.apply_async([7], time_limit=60)
+
+    page, keyed, listed = (
+        client.get(each).text
+        for each in (
+            url("job", "change", retried.pk),
+            url("job", "change", Job.objects.get(name="keyed").pk),
+            url("job", "changelist"),
+        )
+    )
+
+    assert "Its last try ended with TaskRetry, and the next is due in" in page
+    assert why(sent.id).reasons[0].values["most"] is None
+    assert [each for each in (" of 10", "Backoff", "Time-out") if each in page] == []
+    assert [each for each in (" of 10", "Backoff", "Time-out") if each in keyed] == ["Time-out"]
+    assert "1 failed" in listed
+    assert "/10 failed" not in listed

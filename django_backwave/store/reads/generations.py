@@ -20,6 +20,7 @@ _SHOWN = (
     "attempt",
     "failures",
     "max_attempts",
+    "schema",
     "cancel_requested_at",
 )
 

@@ -16,6 +16,7 @@ from django.db import OperationalError
 from django.db.models import Case, Value, When
 
 from django_backwave import conf
+from django_backwave.core import celery
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.outcome import EXPIRED_CAUSE, NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE
@@ -131,6 +132,7 @@ class _Inquiry:
 
     def __init__(self, job: Job, at: datetime, using: str) -> None:
         self.job, self.at, self.using = job, at, using
+        self._is_celery = job.schema == celery.SCHEMA
 
     def reasons(self) -> Iterable[Reason]:
         job = self.job
@@ -311,7 +313,8 @@ class _Inquiry:
         if job.expires_at and to_utc(job.expires_at) <= to_utc(job.due_at):
             yield due("due-too-late", until=job.expires_at)
         elif last.outcome in FAILURES and 0 < job.failures < job.max_attempts:
-            yield due("retry", failures=job.failures, most=job.max_attempts, error=error_of(last))
+            wording, most = ("retry/celery", None) if self._is_celery else ("retry", job.max_attempts)
+            yield due(wording, failures=job.failures, most=most, error=error_of(last))
         else:
             yield due("snoozed" if last.outcome == AttemptOutcome.SNOOZED else "later")
 
