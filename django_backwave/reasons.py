@@ -1,6 +1,6 @@
 """The sentences that say why a job does not run. The admin, the commands and the log share them."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -77,6 +77,11 @@ def reason(wording: str, /, *, until: datetime | None = None, **values: Any) -> 
     )
 
 
+def for_celery(said: Reason) -> Reason:
+    """Return a reason with the remedy that holds for a Celery task."""
+    return replace(said, remedy=str(_CELERY_REMEDIES.get(said.code, said.remedy)))
+
+
 def visible(text: str) -> str:
     """Quote a name whose spaces would not be seen, or whose control characters a terminal would obey."""
     return text if text == text.strip() and text.isprintable() else repr(text)
@@ -111,6 +116,18 @@ _DEPLOY = _(
     "Deploy the code that defines it, or keep the former name in aliases=. If it has process=True, look for "
     "action=runner_not_started in the workers' logs."
 )
+
+_CELERY_REMEDIES = {
+    "no-row": _(
+        "A Celery task has no job if it is a duplicate by its key. A later step of a chain, a link or a "
+        "chord's body gets one only when the tasks before it have succeeded. Otherwise it was pruned, its "
+        "transaction was rolled back or is still open, or it is in another database or broker."
+    ),
+    "name-unknown": _(
+        "Deploy the code that defines it, or keep a task with the former name=. Also look for "
+        "action=runner_not_started in the workers' logs."
+    ),
+}
 
 #: By code. A suffix after "/" marks another wording of the same code.
 WORDINGS = {

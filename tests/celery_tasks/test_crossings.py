@@ -15,6 +15,7 @@ from django_backwave import why
 from django_backwave.models import Job
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, enqueued_jobs, run_jobs
 from tests.admin.conftest import staff, url
+from tests.why.support import serve
 
 pytestmark = pytest.mark.django_db
 
@@ -153,3 +154,22 @@ def test_the_admin_and_why_leave_out_the_numbers_that_celery_decides(tasks):
     assert [each for each in (" of 10", "Backoff", "Time-out") if each in keyed] == ["Time-out"]
     assert "1 failed" in listed
     assert "/10 failed" not in listed
+
+
+def test_why_knows_which_tasks_have_no_job(tasks, settings):
+    tasks.keyed.delay(7)
+    duplicate, later = tasks.keyed.delay(7), (tasks.add.s(1, 2) | tasks.add.s(3)).delay()
+
+    assert "a duplicate by its key" in why(duplicate.id).reasons[0].remedy
+    assert "A later step of a chain" in why(later.id).reasons[0].remedy
+    settings.BACKWAVE = {}
+    assert "Celery" not in why(later.id).reasons[0].remedy
+
+
+def test_why_advises_no_aliases_for_a_task(tasks):
+    sent = tasks.app.send_task("renamed")
+    serve(names=["add"], now=None)
+
+    [said] = why(sent.id).reasons
+
+    assert (said.code, "keep a task with the former name=" in said.remedy) == ("name-unknown", True)

@@ -28,7 +28,7 @@ from django_backwave.instants import to_utc
 from django_backwave.models import Attempt, Job, Lease, Pause, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
-from django_backwave.reasons import Answer, Reason, reason
+from django_backwave.reasons import Answer, Reason, for_celery, reason
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
 from django_backwave.store.database.timeouts import time_limit
@@ -121,7 +121,8 @@ def _missing(job_id: UUID, at: datetime, using: str) -> Iterator[Reason]:
     with suppress(OverflowError):
         if job_id.version == 7 and made_at(job_id) <= at:
             seconds = _age(made_at(job_id), at)
-    yield reason("no-row" if seconds is None else "no-row/dated", database=using, seconds=seconds)
+    said = reason("no-row" if seconds is None else "no-row/dated", database=using, seconds=seconds)
+    yield for_celery(said) if conf.has_celery() else said
     for each in monitor.actions_on(job_id, limit=MOST_NAMED, using=using):
         wording, actor = ("operated", each.actor) if each.actor else ("operated/anonymous", None)
         yield reason(wording, actor=actor, verb=each.verb, result=each.result, seconds=_age(each.at, at))
@@ -327,7 +328,7 @@ class _Inquiry:
         if not workers:
             yield reason("no-worker")
         elif said := verdicts.unserved(workers, job.queue, job.name):
-            yield said
+            yield for_celery(said) if self._is_celery else said
         if job.queue == MESSAGES:
             yield from messages.why_unsent(job, self._able, self.at, using=self.using)
         yield from self._handed_back()
