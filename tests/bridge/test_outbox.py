@@ -62,6 +62,13 @@ def test_the_result_follows_its_job():
     assert result.wait(0) == 7
 
 
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_result_says_when_it_was_written(count):
+    results = enqueue_many(via, [((7,), {})] * count)
+
+    assert [each.enqueued_at for each in results] == [row.enqueued_at for row in Job.objects.using("default")]
+
+
 def test_a_wait_lasts_through_the_delivery():
     def work():
         deliver(), run_jobs(), connections.close_all()
