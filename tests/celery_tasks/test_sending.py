@@ -18,8 +18,10 @@ from django_backwave.client import registry
 from django_backwave.client.why import celery_jobs
 from django_backwave.core.operation import Disposition
 from django_backwave.exceptions import InvalidJob
-from django_backwave.models import Job
+from django_backwave.models import Job, Worker
 from django_backwave.store import enqueue
+from django_backwave.store.claim import claim
+from django_backwave.store.claim_types import ClaimRequest
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -261,6 +263,29 @@ def test_the_length_of_a_queue_and_a_purge(tasks):
         )
     assert tasks.app.control.purge() == 2
     assert [each.state for each in sent] == ["REVOKED", "REVOKED"]
+
+
+@pytest.mark.parametrize(("prefix", "length"), [("", 36), ("…", 8), ("", 8)])
+def test_a_revoke_takes_the_id_of_the_job(tasks, prefix, length):
+    sent, other = tasks.add.delay(1, 2), tasks.note.delay(1)
+    job_id = Job.objects.get(name="add").pk
+
+    tasks.app.control.revoke(shown := prefix + str(job_id)[-length:])
+
+    assert Job.objects.get(state=JobState.CANCELLED).pk == job_id
+    assert [sent.state, other.state] == ["REVOKED", "PENDING"]
+    assert tasks.app.AsyncResult(shown).state == "PENDING"
+
+
+def test_a_claimed_task_is_reserved_until_it_starts(tasks):
+    sent, waiting = tasks.add.delay(1, 2), tasks.add.delay(3, 4)
+    claim(ClaimRequest("celery", 1, 1, 60.0), worker="w", using="default")
+    inspect = tasks.app.control.inspect(limit=1)
+
+    with mock.patch("django_backwave.contrib.celery.control.live_workers", return_value=[Worker(name="w")]):
+        [info] = inspect.reserved()["w"]
+        assert inspect.query_task(sent.id, waiting.id) == {"w": {sent.id: ["reserved", info]}}
+        assert inspect.active() == {"w": []}
 
 
 def test_the_admin_finds_a_task_by_its_id_and_shows_its_arguments(tasks, admin_client):

@@ -48,6 +48,10 @@ def test_limits_losses_and_revokes(tasks):
         wait_until(lambda: {"stuck", "gated"} <= set(journal(tasks.JOURNAL)))
         [active] = tasks.app.control.inspect(limit=1).active().values()
         assert {each["id"] for each in active} == {stuck.id, spared.id}
+        [known] = tasks.app.control.inspect(limit=1).query_task(stuck.id, soft.id, "unknown").values()
+        assert {id: (state, info["name"]) for id, (state, info) in known.items()} == {
+            stuck.id: ("active", "sleeps")
+        }
         spared.revoke()
         stuck.revoke(terminate=True)
         assert "terminated" in str(result(stuck))
@@ -63,7 +67,10 @@ def test_limits_losses_and_revokes(tasks):
             getattr(inspect, each)().popitem()[1] for each in asked
         )
         assert (scheduled["request"]["id"], reserved, queues) == (later.id, [], [{"name": "celery"}])
-        assert ("add" in names, stats["pool"]) == (True, {"max-concurrency": 2})
+        assert ("add" in names, stats["pool"]["max-concurrency"], stats["pid"]) == (True, 2, process.pid)
+        assert (stats["broker"]["transport"], stats["pool"]["processes"]) == ("backwave", [])
+        assert 0 < wait_until(lambda: inspect.stats().popitem()[1]["uptime"]) < 600
+        assert inspect.query_task([later.id]).popitem()[1][later.id][0] == "scheduled"
 
         ping = ["-m", "celery", "-A", "tests.celery_tasks.project", "inspect", "ping", "-d"]
         name = f"celery@{os.uname().nodename}"

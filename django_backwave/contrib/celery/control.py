@@ -1,8 +1,10 @@
 """Answers Celery's remote commands from the tables."""
 
+import re
 from collections.abc import Callable, Iterator
 from itertools import batched
-from typing import Any
+from typing import Any, NamedTuple
+from uuid import UUID
 
 from celery import states
 from celery.utils.functional import maybe_list
@@ -14,7 +16,8 @@ from django_backwave.conf import jobs_database
 from django_backwave.contrib.celery import project
 from django_backwave.contrib.celery.messages import Message, tag_of
 from django_backwave.core import celery
-from django_backwave.core.states import PENDING, JobState
+from django_backwave.core.states import PENDING, UNFINISHED, JobState
+from django_backwave.core.typed import SHORT_ID
 from django_backwave.logs import get_logger
 from django_backwave.models import Job, Worker
 from django_backwave.store import celery as store
@@ -61,13 +64,29 @@ def revoke(task_id: Any, *, terminate: bool = False, signal: object = None, **_:
         )
     cancel = actions.cancel if terminate else revoking.revoke
     for task_ids in batched(maybe_list(task_id) or (), BATCH):
-        jobs = _jobs().filter(tags__key=celery.TAG, tags__value__in=[tag_of(each) for each in task_ids])
-        tags = dict(jobs.values_list("pk", "tags__value"))
-        if tags:
-            cancel(list(tags), actor="celery revoke", using=jobs.db)
-        for each in task_ids:
-            if tag_of(each) not in tags.values():
+        tags = dict(_of_tasks(task_ids).values_list("pk", "tags__value"))
+        others = [each for each in task_ids if tag_of(each) not in tags.values()]
+        own = _by_own_id(others)
+        if ids := [*tags, *own.values()]:
+            cancel(ids, actor="celery revoke", using=jobs_database())
+        for each in others:
+            if each not in own:
                 _revoke_without_job(each)
+
+
+def _of_tasks(task_ids: Any) -> QuerySet[Job]:
+    return _jobs().filter(tags__key=celery.TAG, tags__value__in=[tag_of(each) for each in task_ids])
+
+
+def _by_own_id(given: list[Any]) -> dict[Any, UUID]:
+    """Find jobs by the ids that the admin shows: whole on a job's page, and only the end in lists."""
+    ids = _jobs().values_list("pk", flat=True)
+    whole = [each for each in given if re.fullmatch(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", str(each))]
+    known = {str(id): id for id in ids.filter(pk__in=whole)}
+    for text in map(str, given):
+        if re.fullmatch(f"…?[0-9a-f]{{{SHORT_ID}}}", text):
+            known |= {text: id for id in ids.filter(state__in=UNFINISHED, pk__endswith=text[-SHORT_ID:])}
+    return {each: known[str(each)] for each in given if str(each) in known}
 
 
 def _revoke_without_job(task_id: str) -> None:
@@ -79,20 +98,34 @@ def _revoke_without_job(task_id: str) -> None:
         logger.warning(line, task_id)
 
 
+class _Asked(NamedTuple):
+    """A question to one of the live workers, about some jobs."""
+
+    worker: Worker
+    workers: list[Worker]
+    jobs: QuerySet[Job]
+    safe: bool
+
+
 def _described(jobs: QuerySet[Job], safe: bool) -> Iterator[tuple[Job, dict[str, Any]]]:
     for job in jobs.filter(name__in=list(project.app().tasks)).iterator():
         yield job, Message.of_row(job).request().info(safe=safe) | {"hostname": job.worker}
 
 
-def _active(worker: Worker, _: list[Worker], safe: bool) -> list[dict[str, Any]]:
-    jobs = _jobs().filter(state=JobState.RUNNING.value, worker=worker.name)
+def _claimed(asked: _Asked) -> list[tuple[str, dict[str, Any]]]:
+    """Return the tasks that a worker holds, each with Celery's word for whether it has started."""
+    jobs = asked.jobs.filter(state=JobState.RUNNING.value, worker=asked.worker.name)
     started = store.started(list(jobs.values_list("pk", flat=True)), using=jobs.db)
-    return [info for job, info in _described(jobs, safe) if started.get(job.pk) == job.attempt]
+    return [
+        ("active" if started.get(job.pk) == job.attempt else "reserved", info)
+        for job, info in _described(jobs, asked.safe)
+    ]
 
 
-def _scheduled(worker: Worker, workers: list[Worker], safe: bool) -> list[dict[str, Any]]:
+def _scheduled(asked: _Asked) -> list[dict[str, Any]]:
     """No worker holds a task that is due later, so the first one that serves its queue answers for it."""
-    jobs = _jobs().filter(state=JobState.READY.value, due_at__gt=clock.statement(jobs_database()))
+    worker, workers, jobs, safe = asked
+    jobs = jobs.filter(state=JobState.READY.value, due_at__gt=clock.statement(jobs.db))
     queues = jobs.order_by().values_list("queue", flat=True).distinct()
     own = [
         queue for queue in queues if next((each for each in workers if each.serves(queue)), None) is worker
@@ -103,23 +136,42 @@ def _scheduled(worker: Worker, workers: list[Worker], safe: bool) -> list[dict[s
     ]
 
 
-def _queues(worker: Worker, *_: object) -> list[dict[str, str]]:
+def _query_task(asked: _Asked) -> dict[str, Any]:
+    found = [*_claimed(asked), *(("scheduled", each["request"]) for each in _scheduled(asked))]
+    return {info["id"]: [state, info] for state, info in found}
+
+
+def _queues(asked: _Asked) -> list[dict[str, str]]:
+    worker = asked.worker
     return [{"name": name} for name in worker.queues or project.app().amqp.queues if worker.serves(name)]
 
 
-_REPLIES: dict[str, Callable[[Worker, list[Worker], bool], Any]] = {
-    "active": _active,
-    "active_queues": _queues,
-    "ping": lambda *_: {"ok": "pong"},
-    "registered": lambda worker, *_: [name for name in worker.names if not name.startswith("celery.")],
-    "reserved": lambda *_: [],
-    "revoke": lambda *_: {"ok": "revoked"},
-    "scheduled": _scheduled,
-    "stats": lambda worker, *_: {
+def _stats(asked: _Asked) -> dict[str, Any]:
+    """Monitoring pages index these without a test, so what the tables don't know is empty, not missing."""
+    worker = asked.worker
+    unknown = dict.fromkeys(("max-tasks-per-child", "writes"), "N/A")
+    return {
         "pid": worker.pid,
-        "pool": {"max-concurrency": worker.concurrency},
+        "uptime": round((worker.seen_at - worker.started_at).total_seconds()),
+        "pool": {"max-concurrency": worker.concurrency, "processes": [], "timeouts": [0, 0], **unknown},
+        "broker": {"transport": "backwave", "hostname": "", "port": None, "userid": "", "virtual_host": ""},
+        "prefetch_count": 0,
+        "clock": "0",
         "total": {},
-    },
+        "rusage": {},
+    }
+
+
+_REPLIES: dict[str, Callable[[_Asked], Any]] = {
+    "active": lambda asked: [info for state, info in _claimed(asked) if state == "active"],
+    "active_queues": _queues,
+    "ping": lambda _: {"ok": "pong"},
+    "query_task": _query_task,
+    "registered": lambda asked: [name for name in asked.worker.names if not name.startswith("celery.")],
+    "reserved": lambda asked: [info for state, info in _claimed(asked) if state == "reserved"],
+    "revoke": lambda _: {"ok": "revoked"},
+    "scheduled": _scheduled,
+    "stats": _stats,
 }
 
 
@@ -137,7 +189,7 @@ def answer(command: dict[str, Any]) -> list[dict[str, Any]]:
         revoke(**arguments)
     if not command.get("reply_to"):
         return []
-    if method in ("active", "scheduled"):
+    if method in ("active", "query_task", "reserved", "scheduled"):
         discovery.discover_if_possible()
     workers = live_workers(using=jobs_database())
     named = {each.name: each for each in workers}
@@ -147,4 +199,5 @@ def answer(command: dict[str, Any]) -> list[dict[str, Any]]:
         found = {name: named.get(name) or hosts.get(name.rpartition("@")[2]) for name in destination}
         named = {name: worker for name, worker in found.items() if worker is not None}
     safe = bool(arguments.get("safe"))
-    return [{name: _REPLIES[method](worker, workers, safe)} for name, worker in named.items()]
+    jobs = _of_tasks(maybe_list(arguments["ids"])) if method == "query_task" else _jobs()
+    return [{name: _REPLIES[method](_Asked(worker, workers, jobs, safe))} for name, worker in named.items()]
