@@ -19,6 +19,10 @@ given_up = Signal()
 #: failure that their handlers have not reported; in the transaction if there is one. Not public.
 cut_short = Signal()
 
+#: Sent in a worker's main thread with ``event``: "ready" before its first claim, "alive" each second while it
+#: is healthy, "stopping" with the signal's name as ``reason``, and "stopped". Not public.
+worker_event = Signal()
+
 #: True while the log lines and signals about an attempt's end are sent.
 reporting_attempt = ContextVar("reporting_attempt", default=False)
 

@@ -16,8 +16,7 @@ from django_backwave.contrib.celery import definitions, private, project
 
 #: The signals that only Celery's own worker sends.
 _UNSENT = (
-    *("celeryd_init", "celeryd_after_setup", "worker_init", "worker_before_create_process", "worker_ready"),
-    *("worker_shutting_down", "worker_shutdown", "heartbeat_sent", "task_rejected", "task_unknown"),
+    *("worker_before_create_process", "task_rejected", "task_unknown"),
     *(
         "eventlet_pool_started",
         "eventlet_pool_preshutdown",
@@ -114,7 +113,7 @@ def _differences(app: Any) -> Iterator[tuple[str, Iterable[str], str, str]]:
         "django_backwave.W024",
         _extensions(app, tasks),
         "Only celery worker calls these, so they don't run",
-        "Move their work to worker_process_init or AppConfig.ready(); for probes use --heartbeat-file.",
+        "Move their work to worker_ready or worker_process_init; for probes use --heartbeat-file.",
     )
     yield (
         "django_backwave.W025",
@@ -168,17 +167,35 @@ def _differences(app: Any) -> Iterator[tuple[str, Iterable[str], str, str]]:
         "On SQLite a detached task joins the caller's transaction all the same",
         "Use PostgreSQL, MariaDB or MySQL in production, and silence this in development.",
     )
+    yield (
+        "django_backwave.W032",
+        [name for name, command in Panel.data.items() if _is_foreign(command)],
+        "These remote commands never run, and control.broadcast() raises NotSupported in the code that "
+        "sends one, so that view or task fails",
+        "Find the callers. Let them call the function themselves, or send a task to a queue for each "
+        "worker. If you can't edit them, do without their feature or stay with Celery's worker.",
+    )
+    yield (
+        "django_backwave.W033",
+        [] if project.uses_threads() else _receivers("celeryd_init", "worker_init", "celeryd_after_setup"),
+        "These run in the worker and again in each runner that starts, also while other tasks run",
+        "Move what must happen only once, such as a purge or opening a port, to worker_ready. "
+        "Then silence this.",
+    )
+
+
+def _receivers(*names: str) -> Iterator[str]:
+    for name in names:
+        for receiver in private.receivers_of(getattr(signals, name)) if hasattr(signals, name) else ():
+            if _is_foreign(receiver):
+                yield f"{_name(receiver)} (receives {name})"
 
 
 def _extensions(app: Any, tasks: Callable[[Callable[[Any], object]], list[str]]) -> Iterator[str]:
     beat = ("beat_init", "beat_embedded_init") if conf.value("CELERY_BEAT") else ()
-    for signal in (*_UNSENT, *beat):
-        for receiver in private.receivers_of(getattr(signals, signal, signals.worker_init)):
-            if hasattr(signals, signal) and _is_foreign(receiver):
-                yield f"{_name(receiver)} (receives {signal})"
+    yield from _receivers(*_UNSENT, *beat)
     for kind in ("worker", "consumer"):
         yield from (f"{_name(step)} (a boot step)" for step in app.steps[kind])
-    yield from (f"{_name(each)} (a remote command)" for each in Panel.data.values() if _is_foreign(each))
     yield from (f"the Strategy of {name}" for name in tasks(lambda task: task.Strategy != app.Task.Strategy))
 
 

@@ -42,10 +42,10 @@ class Watchdog:
         *,
         vital: Sequence[Watched],
         others: Sequence[Watched],
-        touch: Callable[[], None] | None,
+        touch: Callable[[], None],
         max_memory: int | None,
     ) -> None:
-        """``touch`` touches the heartbeat file, which stops while one of the ``vital`` threads hangs."""
+        """``touch`` gives the signs of life, which stop while one of the ``vital`` threads hangs."""
         self._runtime = runtime
         self._attempts = attempts
         self._vital = vital
@@ -87,8 +87,6 @@ class Watchdog:
         return False
 
     def _touch_heartbeat_file(self) -> None:
-        if self._touch is None:
-            return
         now = clock.monotonic()
         allowed = MISSED_ROUNDS * max(1.0, self._runtime.heartbeat_timer.interval)
         oldest = min(thread.round_at for thread in self._vital)

@@ -1,5 +1,6 @@
 """A Celery app as projects write it. Results and the journal are files in BACKWAVE_TEST_CELERY_FOLDER."""
 
+import logging
 import os
 import re
 import signal
@@ -257,6 +258,28 @@ def pid():
     return os.getpid()
 
 
+def _tell(signal, sender, **details):
+    # Celery's Django fixup would connect to task_prerun, to close the connections.
+    words = signal.name, os.getpid(), sender, details.get("sig", ""), len(signals.task_prerun.receivers)
+    os.write(2, f"signal {' '.join(map(str, words))}.\n".encode())
+
+
+def _after_setup(instance, **_):
+    instance.app.amqp.queues.select_add("direct")
+    logging.getLogger("celery.redirected").addHandler(logging.FileHandler(FOLDER / "printed"))
+
+
+def _ready(sender, **_):
+    note("ready", sender.concurrency, *(each.name for each in sender.task_consumer.queues))
+
+
+if "BACKWAVE_TEST_SIGNALS" in os.environ:
+    for _name in os.environ["BACKWAVE_TEST_SIGNALS"].split():
+        getattr(signals, _name).connect(_tell)
+    signals.celeryd_after_setup.connect(_after_setup)
+    signals.worker_ready.connect(_ready)
+
+
 @signals.worker_process_init.connect
 def _started(**_):
     note("init", os.getpid())
@@ -264,4 +287,4 @@ def _started(**_):
 
 @signals.worker_process_shutdown.connect
 def _ended(pid, **_):
-    print("process_shutdown", pid, file=sys.stderr)  # noqa: T201
+    print(f"process_shutdown {pid}", file=sys.stderr)  # noqa: T201

@@ -7,11 +7,12 @@ from unittest import mock
 import pytest
 from celery import Celery, bootsteps, signals
 from celery.schedules import crontab, schedule
+from celery.worker.control import Panel, control_command
 from django.core.management import CommandError, call_command, load_command_class
 from kombu import Queue
 from kombu.common import Broadcast
 
-from django_backwave import Limit
+from django_backwave import Limit, audience
 from django_backwave.checks import check_celery, check_handlers
 from django_backwave.client import declarations, limits, registry
 
@@ -94,6 +95,53 @@ def test_a_boot_step_is_named(app):
     assert "Probe (a boot step)" in found()["W024"]
 
 
+def test_a_remote_command_is_named_with_the_fate_of_its_caller(app):
+    with mock.patch.dict(Panel.data), mock.patch.dict(Panel.meta):
+        control_command(name="reload_prices")(send)
+        [(id, text)] = found().items()
+
+    assert (id, "raises NotSupported" in text, text.endswith(": reload_prices.")) == ("W032", True, True)
+
+
+@pytest.mark.parametrize(
+    ("name", "pool", "ids"),
+    [
+        ("celeryd_after_setup", "prefork", ["W033"]),
+        ("worker_init", "prefork", ["W033"]),
+        ("celeryd_init", "threads", []),
+        ("worker_ready", "prefork", []),
+    ],
+)
+def test_a_receiver_that_runs_is_named_only_if_it_runs_more_often(app, name, pool, ids):
+    def warm_up(**_): ...
+
+    app.conf.worker_pool = pool
+    with mock.patch.object(getattr(signals, name), "receivers", []):
+        getattr(signals, name).connect(warm_up)
+
+        assert list(found()) == ids
+
+
+def test_a_set_up_receiver_can_deselect_queues(app):
+    from django_backwave.contrib.celery.lifecycle import set_up
+
+    def choose(instance, **_):
+        instance.app.amqp.queues.deselect("celery")
+
+    options = {"concurrency": 1, "logfile": None, "queues": None, "excluded": ["a,b"]}
+    with (
+        mock.patch.object(signals.celeryd_after_setup, "receivers", []),
+        mock.patch.object(audience.worker_event, "receivers", []),
+    ):
+        signals.celeryd_after_setup.connect(choose)
+        app.amqp.queues.add("mail")
+        set_up(options, with_logging=False)
+        with pytest.raises(CommandError, match="deselected all queues"):
+            set_up(options | {"queues": ["celery"], "excluded": None}, with_logging=False)
+
+    assert options["excluded"] == ["a", "b", "celery"]
+
+
 def test_an_annotation_gives_all_tasks_an_option(app):
     app.conf.task_annotations = {"*": {"backwave": {"limit": Limit("all", at_once=2)}}}
     del app.annotations  # which Celery has read by now
@@ -108,12 +156,12 @@ def test_a_receiver_and_atomic_requests_are_named(app):
 
     def warm_up(**_): ...
 
-    signals.worker_ready.connect(warm_up)
+    signals.task_unknown.connect(warm_up)
     with mock.patch.dict(connection.settings_dict, ATOMIC_REQUESTS=True):
         messages = found()
-    signals.worker_ready.disconnect(warm_up)
+    signals.task_unknown.disconnect(warm_up)
 
-    assert "warm_up (receives worker_ready)" in messages["W024"]
+    assert "warm_up (receives task_unknown)" in messages["W024"]
     assert "ATOMIC_REQUESTS" in messages["W022"]
 
 

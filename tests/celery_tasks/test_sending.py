@@ -1,6 +1,8 @@
 """What `delay()` writes, and on which connection."""
 
 import asyncio
+import json
+from base64 import b64decode
 from datetime import UTC, datetime
 from unittest import mock
 
@@ -261,6 +263,8 @@ def test_the_length_of_a_queue_and_a_purge(tasks):
         assert (
             channel.client.llen("celery") == channel.queue_declare("celery", passive=True).message_count == 1
         )
+        [listed] = map(json.loads, channel.client.lrange("celery", 0, -1))
+        assert (listed["headers"]["id"], json.loads(b64decode(listed["body"]))[0]) == (sent[0].id, [1, 2])
     assert tasks.app.control.purge() == 2
     assert [each.state for each in sent] == ["REVOKED", "REVOKED"]
 

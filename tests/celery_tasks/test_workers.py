@@ -102,14 +102,27 @@ def test_kills_at_bad_moments_a_limit_of_memory_and_few_connections(tasks):
 
 def test_children_have_their_signals_and_beat_runs(tasks):
     arguments = "-c", "1", "--max-tasks-per-child", "4", "-B", "--without-gossip", "-l", "info"
-    with worker(*arguments, BACKWAVE_TEST_BEAT="yes") as process:
-        pids = [result(each) for each in [tasks.pid.delay() for _ in range(5)]]
+    set_up = "celeryd_init", "worker_init", "celeryd_after_setup"
+    once = "worker_ready", "worker_shutting_down", "worker_shutdown"
+    heard = " ".join([*set_up, *once, "heartbeat_sent"])
+    with worker(*arguments, "-Q", "celery", BACKWAVE_TEST_BEAT="yes", BACKWAVE_TEST_SIGNALS=heard) as process:
+        pids = [result(each) for each in [tasks.pid.apply_async(queue="direct") for _ in range(5)]]
         assert len({*pids} - {process.pid}) > 1
         assert {f"init {pid}" for pid in pids} <= set(journal(tasks.JOURNAL))
         process.wait_for(f"process_shutdown {pids[0]}")
         process.wait_for("action=flag_ignored", "--without-gossip")
         process.wait_for("Task pid[", "succeeded")
         wait_until(lambda: "beat" in journal(tasks.JOURNAL))
+        process.wait_for(f"signal heartbeat_sent {process.pid} ")
+        process.send(signal.SIGTERM)
+        process.wait()
+
+    for pid, expected in ((process.pid, (*set_up, *once)), (pids[0], set_up), (pids[-1], set_up)):
+        lines = process.said("signal ", f" {pid} celery@{os.uname().nodename} ", " 0.")
+        assert [line.split()[1] for line in lines if "heartbeat" not in line] == list(expected)
+    assert process.said("signal worker_shutting_down", "SIGTERM")
+    assert "ready 1 celery direct" in journal(tasks.JOURNAL)
+    assert f"process_shutdown {pids[0]}" in (tasks.FOLDER / "printed").read_text()
 
 
 @pytest.mark.extra
@@ -166,7 +179,8 @@ def test_forks_send_on_connections_of_their_own(tasks):
 
 @pytest.mark.extra
 def test_a_pool_of_threads_needs_no_runner(tasks):
-    with worker("-P", "threads", "-c", "3") as process:
+    with worker("-P", "threads", "-c", "3", BACKWAVE_TEST_SIGNALS="celeryd_after_setup") as process:
+        process.wait_for(f"signal celeryd_after_setup {process.pid} ")
         assert result((tasks.flaky.si(1) | tasks.add.si(1, 2)).delay()) == 3
         assert not process.said("action=runner_started")
 

@@ -6,7 +6,6 @@ import os
 from typing import Any
 
 from celery import signals
-from celery.utils.nodenames import node_format
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, CommandParser
 
@@ -131,12 +130,6 @@ def _concurrency() -> int:
     return int(given)
 
 
-def set_up_logging(options: dict[str, Any]) -> None:
-    """Do that as Celery's worker does. Call it after discovery, which may connect ``setup_logging``."""
-    logfile = options["logfile"] and node_format(options["logfile"], project.hostname())
-    project.app().log.setup(options["loglevel"], logfile, hostname=project.hostname())
-
-
 def log_idle_flags(options: dict[str, Any]) -> None:
     """Say which of the given flags do nothing."""
     for names in filter(options.get, _IDLE):
@@ -155,7 +148,6 @@ def lifetime(ours: Lifetime, *, autoscale: bool) -> Lifetime:
 
 def _runner_started(**_: Any) -> None:
     app = project.app()
-    app.set_current()
     app.set_default()
     private.forbid_waiting_for_results()
     app.loader.init_worker_process()

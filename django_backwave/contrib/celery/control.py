@@ -1,6 +1,7 @@
 """Answers Celery's remote commands from the tables."""
 
 import re
+from base64 import b64encode
 from collections.abc import Callable, Iterator
 from itertools import batched
 from typing import Any, NamedTuple
@@ -10,6 +11,8 @@ from celery import states
 from celery.utils.functional import maybe_list
 from django.db import connections
 from django.db.models import QuerySet
+from kombu.utils import json
+from kombu.utils.encoding import ensure_bytes
 
 from django_backwave.client import discovery
 from django_backwave.conf import jobs_database
@@ -46,6 +49,21 @@ def size(queue: str) -> int:
     if Job._meta.db_table not in connections[using].introspection.table_names():
         return 0  # a project's own system check may ask before the first migrate
     return _jobs().filter(queue=queue, state__in=PENDING, due_at__lte=clock.statement(using)).count()
+
+
+def listed(queue: str) -> list[bytes]:
+    """Return the due tasks of a queue as a list in Redis has them, the newest first."""
+    jobs = _jobs().filter(queue=queue, state__in=PENDING, due_at__lte=clock.statement(jobs_database()))
+    stored = (
+        {
+            "body": b64encode(ensure_bytes(each.body)).decode(),
+            "content-type": each.content_type,
+            "headers": each.headers,
+            "properties": each.properties | {"body_encoding": "base64"},
+        }
+        for each in map(Message.of_row, jobs.order_by("-pk").iterator())
+    )
+    return [json.dumps(each).encode() for each in stored]
 
 
 def purge(queue: str) -> int:
@@ -85,7 +103,8 @@ def _by_own_id(given: list[Any]) -> dict[Any, UUID]:
     known = {str(id): id for id in ids.filter(pk__in=whole)}
     for text in map(str, given):
         if re.fullmatch(f"…?[0-9a-f]{{{SHORT_ID}}}", text):
-            known |= {text: id for id in ids.filter(state__in=UNFINISHED, pk__endswith=text[-SHORT_ID:])}
+            for id in ids.filter(state__in=UNFINISHED, pk__endswith=text[-SHORT_ID:]):
+                known[text] = id
     return {each: known[str(each)] for each in given if str(each) in known}
 
 

@@ -5,8 +5,9 @@ from contextlib import contextmanager
 from typing import Any
 from weakref import ReferenceType
 
-from celery import _state
-from celery.app.trace import build_tracer
+from celery import _state, signals
+from celery.app import trace
+from celery.utils.dispatch import Signal
 
 
 @contextmanager
@@ -40,9 +41,18 @@ def forbid_waiting_for_results() -> None:
 
 def tracer_of(task: Any, *, hostname: str) -> Any:
     """Return a task's tracer. Unlike ``trace_task`` it raises if it can't store a failure."""
-    if task.__trace__ is None:
-        task.__trace__ = build_tracer(task.name, task, app=task.app, hostname=hostname)
+    if task.__trace__ is None:  # through the module, because error trackers replace the function there
+        task.__trace__ = trace.build_tracer(task.name, task, app=task.app, hostname=hostname)
     return task.__trace__
+
+
+def send_worker_init(worker: Any) -> None:
+    """Send ``worker_init``, but not to Celery's Django fixup: it would close connections around each task."""
+    others = Signal(name="worker_init")
+    for receiver in signals.worker_init._live_receivers(worker):
+        if getattr(receiver, "__module__", None) != "celery.fixups.django":
+            others.connect(receiver, weak=False, dispatch_uid=id(receiver))
+    others.send(worker)
 
 
 def context_of(request: Any) -> Any:

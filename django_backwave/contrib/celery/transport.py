@@ -95,8 +95,11 @@ class Channel(memory.Channel):  # type: ignore[misc]
 
     @property
     def client(self) -> SimpleNamespace:
-        """Projects read a queue's length from the Redis client of Celery's channel."""
-        return SimpleNamespace(llen=partial(_control, "size"))
+        """Projects read a queue's length and its messages from the Redis client of Celery's channel."""
+        return SimpleNamespace(
+            llen=partial(_control, "size"),
+            lrange=lambda queue, first, last: _control("listed", queue)[first : last + 1 or None],
+        )
 
 
 class Transport(memory.Transport):  # type: ignore[misc]

@@ -1,0 +1,81 @@
+"""Sends the signals of Celery's worker. Celery logs a receiver that raises, and goes on."""
+
+import logging
+from types import SimpleNamespace
+from typing import Any
+
+from celery import signals
+from celery.utils.nodenames import node_format
+from django.core.management.base import CommandError
+from django.db import close_old_connections
+
+from django_backwave import audience
+from django_backwave.contrib.celery import private, project
+from django_backwave.core.typed import queues_in
+
+
+class StandIn:
+    """What receivers read of Celery's worker, of its consumer and of its heart."""
+
+    def __init__(self, concurrency: int) -> None:
+        self.app, self.hostname, self.concurrency = project.app(), project.hostname(), concurrency
+        self.pool_cls = project.setting("worker_pool")
+        self.controller = self.eventer = self
+
+    def __str__(self) -> str:
+        """Return the worker's name, as Celery's does."""
+        return self.hostname
+
+    @property
+    def task_consumer(self) -> SimpleNamespace:
+        """It has the queues that are served, as far as the app knows them."""
+        return SimpleNamespace(queues=list(self.app.amqp.queues.consume_from.values()))
+
+    def tell(self, event: str, reason: str = "", **_: Any) -> None:
+        """Pass on an event of our worker."""
+        if event == "stopping":
+            heard = signals.worker_shutting_down.send(self.hostname, sig=reason, how="Warm", exitcode=0)
+        else:
+            name = {"ready": "worker_ready", "alive": "heartbeat_sent", "stopped": "worker_shutdown"}[event]
+            heard = getattr(signals, name).send(self)
+        if heard:
+            close_old_connections()  # nothing else replaces a broken connection of the main thread
+
+
+def set_up(options: dict[str, Any], *, with_logging: bool) -> None:
+    """Do what Celery's worker does before it forks. A runner inherits nothing, so it does this too.
+
+    Call it after discovery, which connects the receivers. If they choose queues, ``options`` is changed.
+    """
+    worker = StandIn(options["concurrency"])
+    app, name, queues = worker.app, worker.hostname, worker.app.amqp.queues
+    app.set_current()
+    served, excluded = (
+        [queue for text in options[each] or () for queue in queues_in(text)]
+        for each in ("queues", "excluded")
+    )
+    for queue in served:
+        if queue not in queues:
+            queues.add(queues.new_missing(queue))
+    queues.select(served)
+    queues.deselect(excluded)
+    before = list(queues.consume_from)
+
+    signals.celeryd_init.send(name, instance=worker, conf=app.conf, options=options | {"queues": served})
+    private.send_worker_init(worker)
+    logfile = options["logfile"] and node_format(options["logfile"], name)
+    is_standard = with_logging and not app.log.setup(options["loglevel"], logfile, hostname=name)
+    signals.celeryd_after_setup.send(name, instance=worker, conf=app.conf)
+    # A handler on this logger means that the project collects what its tasks print.
+    if is_standard and app.conf.worker_redirect_stdouts and logging.getLogger("celery.redirected").handlers:
+        app.log.redirect_stdouts(app.conf.worker_redirect_stdouts_level)
+    audience.worker_event.disconnect(dispatch_uid=__name__)
+    audience.worker_event.connect(worker.tell, weak=False, dispatch_uid=__name__)
+
+    if (after := list(queues.consume_from)) != before:
+        if served and not after:  # for our worker, no queue would mean all
+            raise CommandError("A receiver of Celery's signals has deselected all queues of -Q.")
+        if served:
+            options["queues"] = after
+        else:
+            options["excluded"] = sorted({*excluded, *before} - {*after})
