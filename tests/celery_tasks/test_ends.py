@@ -4,12 +4,13 @@ from datetime import timedelta
 from unittest import mock
 
 import pytest
-from celery import chord
+from celery import chord, group
 from celery.backends.cache import CacheBackend
 from celery.exceptions import NotRegistered, SoftTimeLimitExceeded
 from django.db import OperationalError, connection
 
 from django_backwave import JobState, operations
+from django_backwave.contrib.celery.messages import Message
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.processes import journal
@@ -60,6 +61,30 @@ def test_a_chain_in_a_chord_is_counted_once_after_a_requeue(tasks, counted, is_c
     assert (journal(tasks.JOURNAL), sorted(counted)) == (["last"], [count, "SUCCESS"])
 
 
+def test_a_member_that_ends_in_a_chord_of_its_own_is_counted_once_after_a_requeue(tasks, counted):
+    inner = tasks.books.si("shop") | group(tasks.add.si(1, 1), tasks.add.si(2, 2)) | tasks.total.s()
+    chord([inner, tasks.spell.si(1)])(tasks.note.s())
+    with mock.patch.object(tasks.apps, "get_model", side_effect=OSError):
+        run()
+    assert sorted(counted) == ["FAILURE", "SUCCESS"]
+    operations.requeue(ids("books"))
+    run()
+
+    bodies = [Message.of_row(job).request().chord for job in Job.objects.filter(name="add")]
+    assert [(each["task"], each["options"].get("chord")) for each in bodies] == [("total", None)] * 2
+
+
+@pytest.mark.parametrize("spelled", [str, lambda id: id.hex.upper()])
+def test_a_revoke_by_an_earlier_job_s_id_reaches_the_retry(tasks, spelled):
+    sent = tasks.flaky.delay(1, queue="mail", countdown=3600)
+    [first] = ids("flaky")
+    run()
+
+    tasks.app.control.revoke(spelled(first))
+
+    assert (sent.state, Job.objects.get(queue="mail").state) == ("REVOKED", JobState.CANCELLED)
+
+
 def test_an_unknown_task_ends_its_chain_its_errbacks_and_its_chord(tasks, counted):
     unknown = tasks.app.signature("nobody.has.it")
     last = (unknown.clone().on_error(tasks.errback.s()) | tasks.note.s()).delay()
@@ -89,14 +114,23 @@ def failing_store(tasks, fails):
 
 
 @pytest.mark.filterwarnings("ignore:Exception raised outside body")
-@pytest.mark.parametrize(("failures", "outcomes"), [(2, ["failed"]), (3, ["failed", "failed"])])
-def test_a_failure_that_the_tracer_cannot_store_is_stored_later(tasks, failures, outcomes):
-    sent, answers = tasks.fail.apply_async(link_error=tasks.errback.s()), iter([True] * failures)
+def test_a_failure_that_the_tracer_cannot_store_gets_one_more_try(tasks):
+    sent, answers = tasks.fail.apply_async(link_error=tasks.errback.s()), iter([True] * 2)
 
     with failing_store(tasks, lambda _: next(answers, False)):
-        assert run() == outcomes
+        assert run() == ["failed"]
     assert (sent.state, len(journal(tasks.JOURNAL))) == ("FAILURE", 1)
-    assert Job.objects.get().state == JobState.DEAD_LETTERED
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+def test_a_task_does_not_run_again_because_the_backend_is_away(tasks, caplog):
+    tasks.raises_late.delay(None)
+
+    with failing_store(tasks, lambda _: True):
+        assert (run(), journal(tasks.JOURNAL)) == (["failed"], ["start"])
+    job = Job.objects.get()
+    assert (job.state, job.cause) == (JobState.DEAD_LETTERED, "OSError: the backend is away")
+    assert f"action=result_not_stored job={job.pk}" in caplog.text
 
 
 @pytest.mark.filterwarnings("ignore:Exception raised outside body")

@@ -3,6 +3,7 @@
 import re
 from base64 import b64encode
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from itertools import batched
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -82,13 +83,13 @@ def revoke(task_id: Any, *, terminate: bool = False, signal: object = None, **_:
         )
     cancel = actions.cancel if terminate else revoking.revoke
     for task_ids in batched(maybe_list(task_id) or (), BATCH):
-        tags = dict(_of_tasks(task_ids).values_list("pk", "tags__value"))
-        others = [each for each in task_ids if tag_of(each) not in tags.values()]
-        own = _by_own_id(others)
-        if ids := [*tags, *own.values()]:
+        known = set(_of_tasks(task_ids).values_list("tags__value", flat=True))
+        others = [each for each in task_ids if tag_of(each) not in known]
+        by_job = _tasks_of_jobs(others)  # a retry may have gone on in another job
+        if ids := list(_of_tasks([*known, *by_job.values()]).values_list("pk", flat=True)):
             cancel(ids, actor="celery revoke", using=jobs_database())
         for each in others:
-            if each not in own:
+            if each not in by_job:
                 _revoke_without_job(each)
 
 
@@ -96,16 +97,19 @@ def _of_tasks(task_ids: Any) -> QuerySet[Job]:
     return _jobs().filter(tags__key=celery.TAG, tags__value__in=[tag_of(each) for each in task_ids])
 
 
-def _by_own_id(given: list[Any]) -> dict[Any, UUID]:
-    """Find jobs by the ids that the admin shows: whole on a job's page, and only the end in lists."""
-    ids = _jobs().values_list("pk", flat=True)
-    whole = [each for each in given if re.fullmatch(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", str(each))]
-    known = {str(id): id for id in ids.filter(pk__in=whole)}
-    for text in map(str, given):
-        if re.fullmatch(f"…?[0-9a-f]{{{SHORT_ID}}}", text):
-            for id in ids.filter(state__in=UNFINISHED, pk__endswith=text[-SHORT_ID:]):
-                known[text] = id
-    return {each: known[str(each)] for each in given if str(each) in known}
+def _tasks_of_jobs(given: list[Any]) -> dict[Any, str]:
+    """Return the task's id for each that is a job's: whole, or only its end as the admin's lists show it."""
+    jobs, whole, found = _jobs().filter(tags__key=celery.TAG), {}, {}
+    for each in given:
+        if re.fullmatch(f"…?[0-9a-fA-F]{{{SHORT_ID}}}", text := str(each)):
+            ending = jobs.filter(state__in=UNFINISHED, pk__endswith=text[-SHORT_ID:].lower())
+            if task := ending.values_list("tags__value", flat=True).first():
+                found[each] = task
+        with suppress(ValueError):
+            whole[UUID(text)] = each
+    return found | {
+        whole[id]: task for id, task in jobs.filter(pk__in=whole).values_list("pk", "tags__value")
+    }
 
 
 def _revoke_without_job(task_id: str) -> None:

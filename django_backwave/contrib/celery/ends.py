@@ -22,6 +22,8 @@ from django_backwave.store import celery as store
 
 logger = get_logger("celery")
 
+NOT_STORED = "action=result_not_stored job=%s: its result stays as it was"
+
 
 def info_of(error: BaseException) -> Any:
     """Return an exception as Celery's pool hands it to a request."""
@@ -53,7 +55,7 @@ def end_results(job_ids: Sequence[UUID], *, using: str, killed: bool) -> None:
         try:
             _end_result(job, killed=killed, requeued=job.pk in requeued)
         except Exception:  # a result backend that is away must not keep an operator from cancelling
-            logger.exception("action=result_not_stored job=%s: its result stays as it was", job.pk)
+            logger.exception(NOT_STORED, job.pk)
 
 
 def _end_result(job: Job, *, killed: bool, requeued: bool) -> None:

@@ -126,7 +126,11 @@ def _leave_chord(task_id: str, links: dict[str, Any], backend: Any) -> None:
     """
     if links.get("chord") and project.state_of(backend, task_id) != states.PENDING:
         links["chord"] = None
-    for options in (step["options"] for step in links.get("chain") or ()):
+    steps = list(links.get("chain") or ())
+    for step in steps:
+        if step.get("subtask_type") == "chord" and (body := step["kwargs"].get("body")):
+            steps.append(body)  # such a step ends with its body
+        options = step["options"]
         member = options.get("chord") and options.get("task_id")
         if member and project.state_of(backend, member) == states.FAILURE:
             del options["chord"]

@@ -199,7 +199,11 @@ class _Attempt:
             drop_broken()
             if any(sending.continues(each.message, request) for each in self._held.jobs):
                 return self._complete(states.RETRY)
-            self._fail(error)
+            try:
+                self._fail(error)
+            except Exception:  # another attempt would repeat a task that has ended, or call it lost
+                logger.exception(ends.NOT_STORED, self._context.job_id)
+                self._give_up(error)
         # The body has returned, and then something else has failed, such as storing the result.
         if info and info.state != states.IGNORED and self._done is not None:
             self._roll_back(info.retval)
