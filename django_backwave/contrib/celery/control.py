@@ -44,17 +44,19 @@ def _jobs() -> QuerySet[Job]:
     return Job.objects.using(jobs_database()).filter(schema=celery.SCHEMA)
 
 
+def _due(queue: str) -> QuerySet[Job]:
+    return _jobs().filter(queue=queue, state__in=PENDING, due_at__lte=clock.statement(jobs_database()))
+
+
 def size(queue: str) -> int:
     """Return how many tasks of a queue are due."""
-    using = jobs_database()
-    if Job._meta.db_table not in connections[using].introspection.table_names():
+    if Job._meta.db_table not in connections[jobs_database()].introspection.table_names():
         return 0  # a project's own system check may ask before the first migrate
-    return _jobs().filter(queue=queue, state__in=PENDING, due_at__lte=clock.statement(using)).count()
+    return _due(queue).count()
 
 
 def listed(queue: str) -> list[bytes]:
     """Return the due tasks of a queue as a list in Redis has them, the newest first."""
-    jobs = _jobs().filter(queue=queue, state__in=PENDING, due_at__lte=clock.statement(jobs_database()))
     stored = (
         {
             "body": b64encode(ensure_bytes(each.body)).decode(),
@@ -62,7 +64,7 @@ def listed(queue: str) -> list[bytes]:
             "headers": each.headers,
             "properties": each.properties | {"body_encoding": "base64"},
         }
-        for each in map(Message.of_row, jobs.order_by("-pk").iterator())
+        for each in map(Message.of_row, _due(queue).order_by("-pk").iterator())
     )
     return [json.dumps(each).encode() for each in stored]
 
