@@ -1,7 +1,7 @@
 """The classes that a job declares, as a manifest lists them, and what a change of them breaks."""
 
 from collections.abc import Iterator
-from enum import Enum
+from enum import Enum, Flag
 
 from django_backwave.client.arguments.declared import declared_by
 from django_backwave.client.arguments.objects import fields_of
@@ -16,6 +16,9 @@ _OPTIONAL = "=..."
 #: Precedes the name of a member of an enum.
 _MEMBER = "."
 
+#: Stands among the members of flags, because stored calls may have several of them, or none.
+_FLAGS = ".|"
+
 
 def types_of(task: BackWaveTask) -> Types:
     """Return what stored calls of a job may depend on in its classes."""
@@ -27,7 +30,8 @@ def types_of(task: BackWaveTask) -> Types:
 
 def _parts(kind: type) -> list[str]:
     if issubclass(kind, Enum):
-        return [f"{_MEMBER}{name}" for name in kind.__members__]
+        members = [f"{_MEMBER}{name}" for name in kind.__members__]
+        return [*members, _FLAGS] if issubclass(kind, Flag) else members
     return [name if default is None else f"{name}{_OPTIONAL}" for name, default in fields_of(kind).items()]
 
 
@@ -45,7 +49,12 @@ def breaches_of_types(before: Types, after: Types) -> Iterator[str]:
 
 def _of_class(name: str, olds: list[str], news: list[str]) -> Iterator[str]:
     kept = {part.removesuffix(_OPTIONAL) for part in news}
-    for gone in sorted({part.removesuffix(_OPTIONAL) for part in olds} - kept):
+    if _FLAGS in olds and _FLAGS not in news:
+        yield (
+            f"{name} is no longer a Flag, and stored jobs that have several of its members, or none, would "
+            "be quarantined. Keep it a Flag until none is left."
+        )
+    for gone in sorted({part.removesuffix(_OPTIONAL) for part in olds} - kept - {_FLAGS}):
         yield (
             f"{name}.{gone.removeprefix(_MEMBER)} is gone, and stored jobs that have it would be "
             "quarantined. Keep it until none is left."

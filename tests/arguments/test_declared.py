@@ -163,6 +163,7 @@ def test_a_manifest_has_types_only_for_jobs_with_classes():
         (Colour, enum.Enum("Colour", ["RED"]), "Colour.BLUE is gone"),
         (Access, enum.Flag("Access", ["READ", "LIST", "WRITE"]), None),
         (Access, enum.Flag("Access", ["READ", "LIST"]), "Access.WRITE is gone"),
+        (Access, enum.Enum("Access", ["READ", "WRITE"]), "Access is no longer a Flag"),
     ],
 )
 def test_a_manifest_finds_changes_that_strand_jobs(before, after, told):
