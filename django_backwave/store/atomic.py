@@ -21,7 +21,7 @@ from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, lost_deadlock, notify_queue_full, one_line
 from django_backwave.store.database.locking import is_postgres
-from django_backwave.store.database.transactions import committing
+from django_backwave.store.database.transactions import committing, when_committed
 from django_backwave.store.settle import complete
 
 #: Seconds between two calls of ``waits`` while an atomic job waits for its turn on SQLite.
@@ -128,8 +128,12 @@ def completing(
 @contextmanager
 def handlers_transaction(using: str, waits: Callable[[], object] = lambda: None) -> Iterator[None]:
     """Open the outermost transaction, in READ COMMITTED. Raises DatabaseBusy if it cannot begin."""
-    with _own_turn(using, waits), _begun(using):
-        yield
+    with ExitStack() as own_turn:
+        own_turn.enter_context(_own_turn(using, waits))
+        with _begun(using):
+            # An ``on_commit`` function that takes long must not hold up the other atomic jobs.
+            when_committed(connections[using], own_turn.close)
+            yield
 
 
 @contextmanager

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -78,6 +78,7 @@ class WatchingExecution(Execution):
         self._waits_since: float | None = None  # for a runner
         self._waited = 0.0  # seconds, once that wait is over
         self._sent_at: float | None = None
+        self._turn = ExitStack()
 
     @property
     def new_cause(self) -> str | None:
@@ -116,7 +117,8 @@ class WatchingExecution(Execution):
             if self.job.spacing is not None:
                 self._pool.out_of_pace.forget(self.job.job_id)
             try:
-                with self._turn():
+                with self._turn:
+                    self._take_turn()
                     return self._run_in(runner)
             except NotItsTurn:
                 outcome = Released()
@@ -158,10 +160,11 @@ class WatchingExecution(Execution):
         self.taken_at = None
         return self.never_ran()
 
-    def _turn(self) -> AbstractContextManager[None]:
+    def _take_turn(self) -> None:
         """On SQLite, take turns with the worker's other atomic jobs, which leaves room for the heartbeat."""
         self.taken_at = clock.monotonic()  # the runner's start is no part of the wait, nor of the job's pace
-        return turn(self.using, self._waits_to_begin) if self._task.atomic else nullcontext()
+        if self._task.atomic:
+            self._turn.enter_context(turn(self.using, self._waits_to_begin))
 
     def _run_in(self, runner: Runner) -> Report:
         try:
@@ -224,6 +227,7 @@ class WatchingExecution(Execution):
                 self.recorded = None
             case messages.Committed():
                 self.landed = True
+                self._turn.close()
             case messages.Completed():
                 self.completed(self.job.key)
             case messages.Ended():
