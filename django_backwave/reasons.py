@@ -440,6 +440,17 @@ WORDINGS = {
         _("Every slot of the workers that could take it is busy (%(slots)s in all)."),
         _("To start it sooner, add workers."),
     ),
+    "slot-kept": Wording(
+        _(
+            "The code of the job %(job)s (%(name)s) has kept a slot of the worker %(worker)s for %(time)s "
+            "since its attempt ended."
+        ),
+        _(
+            "If it hangs, restart that worker. Move slow work after a commit into a job of its own, or set "
+            "process=True and a timeout."
+        ),
+        act=True,
+    ),
     "behind": Wording(
         ngettext_lazy(
             "%(count)s due job of its queue comes first.",
@@ -461,8 +472,7 @@ WORDINGS = {
         _("The rows show nothing that holds it, and it has been due for %(time)s."),
         _(
             "Ask again shortly. If nothing changes, look for action=database_trouble or runner_not_started "
-            "in the logs of %(workers)s. Code that hangs after its job's commit also keeps a slot unseen: "
-            "restart the worker, and give such jobs a timeout."
+            "in the logs of %(workers)s."
         ),
         act=True,
     ),

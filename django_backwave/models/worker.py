@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.core.bounds import WORKER_LENGTH
+from django_backwave.core.bounds import LONGEST, WORKER_LENGTH
 from django_backwave.models.fields import ExactCharField, InstantField, JSONTextField
 from django_backwave.models.readable import Readable
 
 
 def _are_names(value: Any) -> bool:
     return isinstance(value, list) and all(isinstance(name, str) for name in value)
+
+
+class Unleased(NamedTuple):
+    """A handler that keeps a slot although its attempt has ended, and for how many seconds it has."""
+
+    job: str
+    name: str
+    seconds: float
 
 
 class Worker(models.Model):
@@ -34,6 +42,8 @@ class Worker(models.Model):
     # The names of the limits that its code declares; null for a release without limits.
     limits = JSONTextField(_("limits"), null=True)
     link_away_since = InstantField(_("without RabbitMQ since"), null=True)
+    # A list of ``Unleased``; null if there are none.
+    unleased = JSONTextField(_("handlers without a lease"), null=True)
     concurrency = models.PositiveIntegerField(_("concurrency"))
     version = ExactCharField(_("version"), max_length=50)
 
@@ -63,6 +73,20 @@ class Worker(models.Model):
         """Return the time that its code gives a schedule, if it tells."""
         rule = self.rules.get(schedule_id) if isinstance(self.rules, dict) else None
         return rule if isinstance(rule, str) else None
+
+    @property
+    def unleased_handlers(self) -> list[Unleased]:
+        """The handlers that keep a slot without a lease, as far as the row can be read."""
+        found = []
+        for each in self.unleased if isinstance(self.unleased, list) else ():
+            match each:
+                case [str(job), str(name), int(seconds) | float(seconds)] if 0 <= seconds < LONGEST:
+                    found.append(Unleased(job, name, seconds))
+        return found
+
+    def free_slots(self, leases: int) -> int:
+        """Return how many slots are free while it holds so many leases. It may have claimed ahead."""
+        return max(0, self.concurrency - leases - len(self.unleased_handlers))
 
     def serves(self, queue: str) -> bool:
         """Whether the worker takes jobs of this queue."""

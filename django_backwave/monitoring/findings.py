@@ -250,6 +250,11 @@ def silent(figures: Figures) -> Iterator[Concern]:
         yield _of(said, seconds, "lease", query={"worker": worker.name}, example=leases.first)
 
 
+def kept_slots(figures: Figures) -> Iterator[Concern]:
+    """The handlers that still run long after their attempts have ended."""
+    return (_of(said, said.values["seconds"], "worker") for said in verdicts.unleased(figures.workers))
+
+
 # Limits and pauses.
 
 

@@ -54,6 +54,7 @@ RULES = {
     "no-consumer": Rule("unserved", "require_served", "consumers", findings.no_consumer),
     "consumer-stuck": Rule("blocked", "max_due_age", "consumers", findings.stuck_consumers),
     "silent": Rule("silent", "notice", None, findings.silent),
+    "slot-kept": Rule("blocked", "notice", "kept-slots", findings.kept_slots),
     "paused": Rule("paused", "max_paused", "pauses", findings.paused),
     "limit-stopped": Rule("paused", "max_paused", "stopped-lanes", findings.stopped_limits),
     "schedule-failing": Rule("failing", "max_due_age", "schedules", findings.failing_schedules),

@@ -7,6 +7,7 @@ from typing import Any
 from django_backwave.core.protocol import Renewal
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Consumer, Worker
+from django_backwave.models.worker import Unleased
 from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.database.upsert import upsert
@@ -55,6 +56,7 @@ def announce(
     rules: dict[str, str] | None = None,
     limits: Sequence[str] = (),
     link_away_for: float | None = None,
+    unleased: Sequence[Unleased] = (),
     concurrency: int,
     version: str,
     using: str,
@@ -71,6 +73,7 @@ def announce(
         "schedules": schedules,
         "rules": rules,
         "limits": list(limits),
+        "unleased": [list(each) for each in unleased] or None,
         "concurrency": concurrency,
     }
     row = Worker(name=name, host=host, pid=pid, started_at=started_at, version=version, **values)

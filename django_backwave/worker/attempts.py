@@ -135,6 +135,12 @@ class Attempts:
         """Return the attempts whose leases are to be renewed, each with its handler's start."""
         return {execution.job.key: _started_at(execution) for execution in self._leased()}
 
+    def unleased(self) -> list[Claimed]:
+        """Return the jobs whose handlers keep a slot without a lease."""
+        with self._lock:
+            executions = filter(None, map(self._find, self._driver.unleased()))
+            return [each.job for each in executions if each.started_at is not None and each.ended_at is None]
+
     def new_causes(self) -> dict[AttemptKey, str]:
         """Return the attempts whose jobs' causes are out of date, each with what to write instead."""
         return {each.job.key: cause for each in self._leased() if (cause := each.new_cause) is not None}

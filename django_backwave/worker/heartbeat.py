@@ -18,11 +18,14 @@ from django_backwave.amqp.links import Link
 from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.driver.driver import Driver
 from django_backwave.core.protocol import Paused, Renewal, Renewed
+from django_backwave.core.work import AttemptKey
 from django_backwave.logs import get_logger
+from django_backwave.models.worker import Unleased
 from django_backwave.store.database import clock as database_clock
 from django_backwave.store.database.errors import one_line
 from django_backwave.store.heartbeat import announce, renew, withdraw
 from django_backwave.store.operate.pause import Pauses, pauses
+from django_backwave.store.reads.verdicts import LATE
 from django_backwave.store.reads.why import MOST_NAMED, all_paused
 from django_backwave.worker import clock
 from django_backwave.worker.attempts import Attempts
@@ -66,6 +69,8 @@ class Heartbeat(Watched):
         self._announced_at = -ANNOUNCE_EVERY
         self._announced_away: float | None = None
         self._pauses = Pauses(frozenset(), frozenset())
+        self._unleased: dict[AttemptKey, Unleased] = {}
+        self._followed_at = clock.monotonic()
 
     def run(self) -> None:
         """Beat until the worker has exited, then delete its row."""
@@ -141,6 +146,7 @@ class Heartbeat(Watched):
         away_since = self._link.away_since
         if now - self._announced_at >= ANNOUNCE_EVERY or away_since != self._announced_away:
             self._started_at = self._started_at or database_clock.read(runtime.using)
+            self._follow_unleased()
             with self._write_lock():
                 announce(
                     name=runtime.name,
@@ -154,8 +160,25 @@ class Heartbeat(Watched):
                     rules=self._schedules,
                     limits=sorted(self._limits),
                     link_away_for=now - away_since if away_since else None,
+                    unleased=list(self._unleased.values()),
                     concurrency=runtime.options.concurrency,
                     version=__version__,
                     using=runtime.using,
                 )
             self._announced_at, self._announced_away = now, away_since
+
+    def _follow_unleased(self) -> None:
+        """Time the handlers that run without a lease, and log each once when that has lasted too long."""
+        now, before = clock.monotonic(), self._unleased
+        passed, self._followed_at, self._unleased = now - self._followed_at, now, {}
+        for job in self._attempts.unleased():
+            earlier = before.get(job.key)
+            seconds = earlier.seconds + passed if earlier else 0.0
+            self._unleased[job.key] = Unleased(str(job.job_id), job.name, seconds)
+            if earlier and earlier.seconds <= LATE < seconds:
+                self._runtime.reporter.log(
+                    logging.WARNING,
+                    "action=handler_unleased job=%s name=%s attempt=%s seconds=%.0f: the attempt has ended, "
+                    "but its code still runs and keeps a slot",
+                    *(job.job_id, job.name, job.attempt, seconds),
+                )

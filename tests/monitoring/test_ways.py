@@ -23,6 +23,7 @@ from django_backwave.core.bridge import DELIVER
 from django_backwave.core.outcome import SLOW_RUNNER_CAUSE, Snoozed, Unroutable
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.models import Job, Latch, Schedule
+from django_backwave.models.worker import Unleased
 from django_backwave.monitoring.rules import RULES
 from django_backwave.reasons import WORDINGS
 from django_backwave.store import heartbeat
@@ -95,6 +96,8 @@ class Way(NamedTuple):
 
 QUIET = "A job is due later, follows a pace, runs, or comes after one that does"
 PAUSED, STOPPED = "A queue or a name is paused", "A schedule is paused, or a limit stopped"
+SLOT_KEPT = "A handler keeps a slot after its attempt, and no job is late"
+KEPT = [Unleased("019b0000-0000-7000-8000-000000000001", "shop.ship", 6 * 3600)]
 
 
 def ended(outcome, **options):
@@ -359,6 +362,15 @@ WAYS = {
         "A job is due later, and nobody serves its queue",
     ),
     "no free slot": Way(slots_busy, "late", "slots-busy behind late"),
+    "a slot is kept": Way(lambda scene: scene.wait(unleased=KEPT), "slot-kept", meant=SLOT_KEPT),
+    "a slot is kept for a moment": Way(
+        lambda scene: scene.wait(unleased=[KEPT[0]._replace(seconds=20)]), "", meant=QUIET
+    ),
+    "the only slot is kept": Way(
+        lambda scene: scene.wait(one(), unleased=KEPT, concurrency=1),
+        "late slot-kept",
+        "slots-busy slot-kept",
+    ),
     "not taken": Way(lambda scene: scene.wait(one()), "late", "not-known", clear=cancel),
     "no worker for a job": Way(
         lambda scene: scene.wait(one(), none=True), "late no-worker unserved", "no-worker"

@@ -30,7 +30,7 @@ from django_backwave.signals import job_retrying, job_stale, runner_started, run
 from django_backwave.worker import heartbeat
 from django_backwave.worker.runners import guard, pool, watching
 from tests.app.models import Entry
-from tests.processes import append
+from tests.processes import append, wait_until
 
 FOLDER = Path(os.environ["BACKWAVE_TEST_FOLDER_OF"])
 
@@ -41,6 +41,7 @@ guard.MARGIN = float(os.environ.get("BACKWAVE_TEST_MARGIN", "60"))
 pool.IDLE_FOR = float(os.environ.get("BACKWAVE_TEST_IDLE_FOR", "300"))
 pool.START_WITHIN = float(os.environ.get("BACKWAVE_TEST_START_WITHIN", "120"))
 heartbeat.ANNOUNCE_EVERY = float(os.environ.get("BACKWAVE_TEST_ANNOUNCE_EVERY", "10"))
+heartbeat.LATE = float(os.environ.get("BACKWAVE_TEST_LATE", "60"))
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
 
@@ -182,6 +183,27 @@ def dies_at_commit(name, when):
 @job(process=True, atomic=True)
 def slow_after_commit(seconds):
     transaction.on_commit(lambda: (time.sleep(seconds), append(FOLDER / "after", "done")))
+
+
+def _until_go():
+    wait_until((FOLDER / "go").exists)
+
+
+@job(process=True, atomic=True)
+def waits_after_commit():
+    transaction.on_commit(_until_go)
+
+
+@job(atomic=True)
+def waits_after_commit_in_thread():
+    transaction.on_commit(_until_go)
+
+
+@job(takes_context=True)
+def waits_after_its_block_in_thread(context):
+    with context.atomic():
+        pass
+    _until_go()
 
 
 @job(process=True, takes_context=True)

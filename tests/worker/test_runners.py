@@ -15,7 +15,7 @@ from django.db import connection
 
 from django_backwave import job, operations, why
 from django_backwave.core.states import JobState
-from django_backwave.models import Job, Tag
+from django_backwave.models import Job, Tag, Worker
 from tests.app.models import Entry
 from tests.databases import child_environment
 from tests.processes import Process, alive, journal, run_command, wait_until
@@ -144,6 +144,25 @@ def test_on_commit_functions_are_not_killed_for_the_lease_that_their_commit_has_
         process.wait_for("action=attempt_ended", "outcome=succeeded")
 
     assert journal(tmp_path / "after") == ["done"]
+
+
+def test_code_that_keeps_its_slot_after_the_commit_is_seen_until_it_ends(tmp_path):
+    def kept():
+        return {each.job for each in Worker.objects.get().unleased_handlers}
+
+    quick = {"BACKWAVE_TEST_ANNOUNCE_EVERY": "0.1", "BACKWAVE_TEST_LATE": "0.3"}
+    with worker(tmp_path, "--concurrency", "3", BACKWAVE_TEST_BEAT_EVERY="0.1", **quick) as process:
+        names = "waits_after_commit", "waits_after_commit_in_thread", "waits_after_its_block_in_thread"
+        hung = {str(enqueue(name).pk) for name in names}
+        for job_id in hung:
+            process.wait_for("action=handler_unleased", job_id)
+        waiting = enqueue("where")
+
+        wait_until(lambda: kept() == hung)
+        assert why(waiting.pk).reasons[0].code == "slots-busy"
+        (tmp_path / "go").touch()
+        output(waiting)
+        wait_until(lambda: not kept())
 
 
 @once

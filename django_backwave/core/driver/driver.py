@@ -149,6 +149,10 @@ class Driver:
         """Return the attempts whose leases the next heartbeat renews."""
         return [held.key for held in self._held if not held.lost]
 
+    def unleased(self) -> list[AttemptKey]:
+        """Return the attempts whose code may still run, although no job's row shows it."""
+        return [*self._held.trailing, *(key for key, held in self._held.running.items() if held.lost)]
+
     @property
     def begun(self) -> bool:
         """Whether a job has been started."""

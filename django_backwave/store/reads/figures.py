@@ -148,7 +148,7 @@ class Figures:
 
     def busy(self, worker: Worker) -> int:
         """Return a worker's slots in use. It may have claimed more jobs than that."""
-        return min(self.held[worker.name], worker.concurrency)
+        return worker.concurrency - worker.free_slots(self.held[worker.name])
 
     @property
     def slots(self) -> tuple[int, int]:

@@ -176,7 +176,7 @@ def _free_slots(queues: set[str], at: datetime, using: str) -> dict[str, int]:
     workers = monitor.live_workers(using=using, now=at)
     held = dict(Lease.objects.using(using).order_by().values_list("worker").annotate(Count("pk")))
     return {
-        queue: sum(max(0, each.concurrency - held.get(each.name, 0)) for each in serving)
+        queue: sum(each.free_slots(held.get(each.name, 0)) for each in serving)
         for queue in queues
         if (serving := [each for each in workers if each.serves(queue)])
     }

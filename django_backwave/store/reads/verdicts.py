@@ -26,3 +26,14 @@ def unserved(workers: Sequence[Worker], queue: str, name: str) -> Reason | None:
         return None
     elsewhere = any(name in each.names for each in workers)
     return reason("name-unknown/here" if elsewhere else "name-unknown", queue=queue, name=name)
+
+
+def unleased(workers: Sequence[Worker]) -> list[Reason]:
+    """Name the handlers that have kept a slot for long after their attempts ended, the longest first."""
+    found = [
+        reason("slot-kept", worker=worker.name, job=each.job, name=each.name, seconds=each.seconds)
+        for worker in workers
+        for each in worker.unleased_handlers
+        if each.seconds > LATE
+    ]
+    return sorted(found, key=lambda each: -each.values["seconds"])

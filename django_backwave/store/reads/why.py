@@ -356,8 +356,9 @@ class _Inquiry:
     def _turn(self) -> Iterator[Reason]:
         leases = Lease.objects.using(self.using).live(self.at).order_by(by_instant("lease_expires_at"))
         held = Counter(leases.only("worker").readable().values_list("worker", flat=True)[:MOST_COUNTED])
-        if busy := all(held[each.name] >= each.concurrency for each in self._able):
+        if busy := not any(each.free_slots(held[each.name]) for each in self._able):
             yield reason("slots-busy", slots=sum(each.concurrency for each in self._able))
+            yield from verdicts.unleased(self._able)[:MOST_NAMED]
         ahead = queues.ahead_of(self.job, most=MOST_COUNTED, at=self.at, using=self.using)
         seconds = seconds_between(self.job.due_at, self.at)
         if ahead.value:
