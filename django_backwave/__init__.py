@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from django_backwave.client.backend import BackWaveBackend
     from django_backwave.client.context import JobContext
     from django_backwave.client.declarations import schedule
+    from django_backwave.client.events import asend_event, send_event
     from django_backwave.client.handles import JobHandle
     from django_backwave.client.inbox import first_time
     from django_backwave.client.jobs import aenqueue_many, enqueue_many, job
@@ -27,9 +28,18 @@ if TYPE_CHECKING:
     from django_backwave.core.operation import Disposition, Resolution
     from django_backwave.core.policy import Backoff
     from django_backwave.core.states import JobState
-    from django_backwave.exceptions import EnqueueOutcomeUnknown, GiveUp, Retry, SlowDown, Snooze, Stopped
+    from django_backwave.exceptions import (
+        EnqueueOutcomeUnknown,
+        GiveUp,
+        Retry,
+        SlowDown,
+        Snooze,
+        StepFailed,
+        StepTimeout,
+        Stopped,
+    )
 
-__version__ = "0.3.0.dev9"
+__version__ = "0.3.0.dev10"
 
 # Earlier pickles name modules by paths that have changed since; those are found in `former/`.
 __path__.append(f"{__path__[0]}/former")
@@ -52,8 +62,11 @@ _HOMES = {
     "Retry": "django_backwave.exceptions",
     "SlowDown": "django_backwave.exceptions",
     "Snooze": "django_backwave.exceptions",
+    "StepFailed": "django_backwave.exceptions",
+    "StepTimeout": "django_backwave.exceptions",
     "Stopped": "django_backwave.exceptions",
     "aenqueue_many": "django_backwave.client.jobs",
+    "asend_event": "django_backwave.client.events",
     "atomic": "django_backwave.client.receipts",
     "awhy": "django_backwave.client.why",
     "enqueue_many": "django_backwave.client.jobs",
@@ -61,6 +74,7 @@ _HOMES = {
     "job": "django_backwave.client.jobs",
     "rabbitmq_from_url": "django_backwave.core.broker_url",
     "schedule": "django_backwave.client.declarations",
+    "send_event": "django_backwave.client.events",
     "why": "django_backwave.client.why",
 }
 
@@ -82,8 +96,11 @@ __all__ = [
     "Retry",
     "SlowDown",
     "Snooze",
+    "StepFailed",
+    "StepTimeout",
     "Stopped",
     "aenqueue_many",
+    "asend_event",
     "atomic",
     "awhy",
     "enqueue_many",
@@ -91,6 +108,7 @@ __all__ = [
     "job",
     "rabbitmq_from_url",
     "schedule",
+    "send_event",
     "why",
 ]
 

@@ -199,6 +199,12 @@ WORDINGS = {
         act=True,
         operation="requeue",
     ),
+    "set-aside/step": Wording(
+        _("It was quarantined %(time)s ago, because it has recorded a step that the workers' code lacks."),
+        _("Its cause names the step. Put that back into steps=, then requeue it."),
+        act=True,
+        operation="requeue",
+    ),
     "set-aside/unreadable": Wording(
         _("It was quarantined %(time)s ago, because its row could not be read."),
         _("Check the replaced values that its cause lists, then requeue it."),
@@ -368,6 +374,15 @@ WORDINGS = {
     "snoozed": Wording(
         _("Its handler snoozed it, and it is due again in %(time)s."), _RUN_NOW, operation="run_now"
     ),
+    "sleeping": Wording(
+        _("It sleeps in the step %(step)s for another %(time)s."),
+        _("To end the sleep, use Run now."),
+        operation="run_now",
+    ),
+    "receiving": Wording(
+        _("It waits for the event %(event)s, for another %(time)s at most."),
+        _("It goes on when that event is sent, or when the time is up."),
+    ),
     "queue-paused": Wording(
         _("The queue %(queue)s has been paused for %(time)s."),
         _("Resume the queue."),
@@ -413,6 +428,11 @@ WORDINGS = {
     "no-route/runner": Wording(
         _("Workers have handed it back for %(time)s, because it got no runner."),
         _("Read its cause, and look for action=runner_not_started in the workers' logs."),
+        act=True,
+    ),
+    "no-route/step": Wording(
+        _("Workers have held it back for %(time)s, because it has recorded a step that their code lacks."),
+        _("Its cause names the step. Put that back into steps= before %(until)s, or it is quarantined."),
         act=True,
     ),
     "link-away": Wording(
@@ -563,8 +583,9 @@ SUMMARIES = {
     "unroutable": Wording(
         _("Workers of the queue %(queue)s have handed back the job %(job)s of %(name)s for %(time)s."),
         _(
-            "Its cause says why. Deploy code that accepts its name, schema and arguments, or let its runner "
-            "start. Otherwise cancel it. It is quarantined in the end, unless its runner does not start."
+            "Its cause says why. Deploy code that accepts its name, schema, arguments and steps, or let its "
+            "runner start. Otherwise cancel it. It is quarantined in the end, unless its runner does not "
+            "start."
         ),
     ),
     "lapsed": Wording(

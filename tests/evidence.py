@@ -43,6 +43,7 @@ NAMES = {
     "G16": "Messages out",
     "G17": "Messages in",
     "G18": "Another database",
+    "G19": "Steps",
     "retries": "Retries and backoff",
     "expiry": "Expiry",
     "capabilities": "What the database can do",

@@ -54,7 +54,10 @@ def page(
     else:
         title = ngettext("Run %(count)d job again?", "Run %(count)d jobs again?", count)
         effect = _("The work of a finished job with a key is enqueued as a new generation, due now.")
-        warning = _("Everything that it did is done again: a customer who was charged is charged once more.")
+        warning = _(
+            "Everything that it did is done again, also its finished steps: a customer who was charged is "
+            "charged once more."
+        )
         button = _("Run again")
     return model_admin.render(
         request,

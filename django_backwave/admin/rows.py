@@ -19,11 +19,12 @@ from django_backwave.client.arguments.showing import value_text
 from django_backwave.client.arguments.tags import TYPED, read_call
 from django_backwave.core import celery
 from django_backwave.core.jsontext import decode_json
-from django_backwave.core.states import CANCELLED, GIVEN_UP, PENDING, REQUEUEABLE, WAITING, JobState
+from django_backwave.core.states import CANCELLED, GIVEN_UP, PENDING, READY, REQUEUEABLE, WAITING, JobState
+from django_backwave.core.steps import Kind
 from django_backwave.models import Job
 from django_backwave.models.job import STATE_LABELS
 from django_backwave.store.operate.pause import Pauses, pauses
-from django_backwave.store.reads import discarded, excerpts, latches
+from django_backwave.store.reads import discarded, excerpts, latches, steps
 from django_backwave.store.reads.failures import last_errors
 
 #: The characters that are shown of one value, and of a whole line.
@@ -58,12 +59,13 @@ def details(
     messages = excerpts.messages([job for job in failed if job in readable], using=using)
     parents = _parents([job.pk for job in jobs if job.state == WAITING and job.lane is None], visible, site)
     paused = pauses(using=using) if any(job.state in PENDING for job in jobs) else None
+    in_steps = steps.waits([job.pk for job in jobs if job.state == READY and job.attempt], using=using)
     return {
         job.pk: Details(
             arguments=arguments_line(payloads.get(job.pk, ""), is_celery=job.schema == celery.SCHEMA),
             error=errors.get(job.pk, ""),
             message=_line(messages.get(job.pk, "")),
-            waits_for=[*_waits(job, parents, site), *_paused(job, paused)],
+            waits_for=[*_waits(job, parents, site), *_in_step(in_steps.get(job.pk)), *_paused(job, paused)],
             is_discarded=job.pk in closed,
         )
         for job in jobs
@@ -120,6 +122,14 @@ def _waits(job: Job, parents: dict[UUID, SafeString], site: str) -> Iterator[Saf
     elif job.state == WAITING and job.lane:
         url = address("job_changelist", site=site, query={"waits": "limited", "lane": job.lane})
         yield format_html(_("in the lane {lane}"), lane=linked(url, job.lane.removesuffix("/")))
+
+
+def _in_step(wait: steps.Wait | None) -> Iterator[str]:
+    if wait is not None:
+        text = (
+            _("sleeps in the step %(step)s") if wait.kind == Kind.SLEEP else _("waits in the step %(step)s")
+        )
+        yield text % {"step": wait.name}
 
 
 def _paused(job: Job, paused: Pauses | None) -> Iterator[str]:

@@ -63,6 +63,13 @@ class ChangeResult(Enum):
     KEYED = "keyed"  # it has a key, which names work of its queue: its queue stays, and nothing was changed
 
 
+class SendResult(Enum):
+    """The result of sending an event in the admin."""
+
+    SENT = "sent"
+    NOT_AWAITED = "not awaited"  # the job doesn't wait for it, or has one already: nothing was changed
+
+
 class PauseResult(Enum):
     """The result of a pause."""
 

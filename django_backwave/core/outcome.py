@@ -23,6 +23,9 @@ NO_RUNNER_CAUSE = "its runner did not start: "
 #: The cause that a heartbeat writes on a claimed job while it waits for its runner's start.
 SLOW_RUNNER_CAUSE = "its runner is slow to start"
 
+#: How the cause of a job begins that was handed back because one of its steps no longer fits its handler.
+HELD_BACK_CAUSE = "it has recorded the step "
+
 #: The error class that is stored for a time-out.
 TIMED_OUT_CLASS = "django_backwave.exceptions.TimedOut"
 
@@ -110,6 +113,7 @@ class Snoozed:
 
     seconds: float
     closes: bool = False  # its limit starts nothing meanwhile
+    receives: bool = False  # it waits for an event, which may have come since it looked
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,6 +289,12 @@ def short_class(path: str) -> str:
     return name
 
 
+def cause_of(error: ErrorInfo) -> str:
+    """Return an error in one line."""
+    line = error.message.strip().split("\n", 1)[0][:200]
+    return short_class(error.class_path) + (f": {line}" if line else "")
+
+
 def _failure(
     numbers: HasNumbers,
     error: ErrorInfo,
@@ -296,14 +306,12 @@ def _failure(
 ) -> Decision:
     failures = _one_more(numbers)
     dead = final or failures >= numbers.max_attempts
-    cause = error.message.strip().split("\n", 1)[0][:200]
-    cause = short_class(error.class_path) + (f": {cause}" if cause else "")
     return Decision(
         state=JobState.DEAD_LETTERED if dead else JobState.READY,
         outcome=outcome,
         failures=failures,
         due_in=None if dead else _delay(numbers, failures, delay, jitter=jitter),
-        cause=cause,
+        cause=cause_of(error),
         error=error,
         recorded=True,
     )

@@ -171,6 +171,15 @@ class Renewed:
 
 
 @dataclass(frozen=True, slots=True)
+class Recounted:
+    """A handler with steps has changed the number of its job's failures before this attempt."""
+
+    now: float
+    key: AttemptKey
+    failures: int
+
+
+@dataclass(frozen=True, slots=True)
 class ChoreDone:
     """A sweep, a prune or a release of unknown rows is done; ``more``: its bound was reached."""
 
@@ -231,6 +240,7 @@ Event = (
     | Finished
     | Withdrawn
     | Completed
+    | Recounted
     | Settled
     | Renewed
     | ChoreDone

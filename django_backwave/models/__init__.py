@@ -3,6 +3,7 @@
 from django_backwave.models.action import Action
 from django_backwave.models.attempt import Attempt
 from django_backwave.models.consumer import Consumer
+from django_backwave.models.event import Event
 from django_backwave.models.job import Job
 from django_backwave.models.key import Key
 from django_backwave.models.latch import Latch
@@ -24,6 +25,7 @@ __all__ = [
     "Action",
     "Attempt",
     "Consumer",
+    "Event",
     "Job",
     "Key",
     "Latch",

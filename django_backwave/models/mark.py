@@ -4,12 +4,13 @@ from django.db import models
 from django.utils.translation import gettext_lazy as _
 
 from django_backwave.core.bounds import MARK_LENGTH
-from django_backwave.models.fields import ExactCharField, InstantField, JSONTextField
+from django_backwave.models.fields import ExactCharField, ExactTextField, InstantField, JSONTextField
 from django_backwave.models.job import Job
+from django_backwave.models.readable import Readable
 
 
 class Mark(models.Model):
-    """One named effect of a job, as ``context.once(name)`` keeps it. ``done_at`` None: begun, maybe done."""
+    """One effect of ``context.once(name)``, or one step. ``done_at`` None: begun, maybe done."""
 
     # Without a constraint in the database: an insert would lock the job's row.
     job = models.ForeignKey(
@@ -25,6 +26,12 @@ class Mark(models.Model):
     begun_at = InstantField(_("begun at"))
     done_at = InstantField(_("done at"), null=True)
     result = JSONTextField(_("result"), null=True)
+    # Only steps have these: see ``core/steps.py``.
+    kind = ExactCharField(_("kind"), max_length=10, null=True)
+    error = ExactTextField(_("error"), null=True)
+    until = InstantField(_("until"), null=True)
+
+    objects = Readable.as_manager()
 
     class Meta:
         verbose_name = _("mark")

@@ -4,10 +4,12 @@ from collections.abc import Collection, Iterator, Sequence
 from datetime import datetime
 from functools import partial
 
+from django_backwave.client import registry
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import Concern
-from django_backwave.store.doctor import Limits, Result, Severity
+from django_backwave.store.doctor import Limits, Result, Severity, steps
 from django_backwave.store.doctor.examine import Group, answers, groups
+from django_backwave.store.doctor.results import Unavailable
 from django_backwave.store.reads.figures import Bounds, Figures
 from django_backwave.store.reads.queues import MOST
 from django_backwave.store.reads.verdicts import LATE
@@ -39,8 +41,16 @@ def examine(
         [Figures(each, bounds) for each in others],
     )
     judged = [Group((check,), partial(_check, check, figures, elsewhere, limits)) for check in CHECKS]
+    judged.append(Group(("undeclared-steps",), partial(_check_steps, known, limits, using)))
     all_groups = groups(known, judged, limits, using, now)
     return [result for group in all_groups for result in answers(group, limits, using)]
+
+
+def _check_steps(known: Collection[str] | None, limits: Limits, using: str) -> Iterator[Result]:
+    if known is None:
+        raise Unavailable("the modules that define handlers cannot be imported; run manage.py check")
+    declared = {name: task.steps for name in known if (task := registry.resolve(name)) is not None}
+    return steps.check_words(declared, limits, using=using)
 
 
 def _thresholds(limits: Limits) -> rules.Thresholds:

@@ -31,6 +31,12 @@ ASK_EVERY = 0.1
 #: tries for its write lock.
 GAP = 0.12
 
+#: Bounds the wait of a step's mark for the job's row, and for how long a worker that freezes keeps that row.
+LAST_BOUNDS = (
+    "SELECT set_config('lock_timeout', '10s', true), "
+    "set_config('idle_in_transaction_session_timeout', '10s', true)"
+)
+
 
 class _Turn:
     """SQLite has one writer at a time, and atomic jobs of a process take turns here.
@@ -83,14 +89,9 @@ class DatabaseBusy(Exception):
 
 
 class CompletionState:
-    """How far an atomic completion has come.
-
-    ``open``: its transaction has begun and not ended. ``written``: the fenced UPDATE matched, so COMMIT may
-    land.
-    """
+    """How far an atomic completion has come. ``written``: the fenced UPDATE matched, so COMMIT may land."""
 
     def __init__(self) -> None:
-        self.open = False
         self.written = False
 
 
@@ -115,7 +116,7 @@ def completing(
     block raises rolls back, too. After any exception with ``completion.written`` set, only the job's history
     says whether COMMIT has landed.
     """
-    with _busy_at_commit(completion), handlers_transaction(using, waits), _opened(completion):
+    with _busy_at_commit(completion), handlers_transaction(using, waits):
         if not _may_begin(job, worker, using, now):
             raise LeaseGone
         with kept_open(using):
@@ -123,6 +124,36 @@ def completing(
         if not _complete(report(), worker=worker, using=using, now=now):
             raise LeaseGone
         completion.written = True
+
+
+@contextmanager
+def stepping(
+    job: Claimed,
+    write: Callable[[datetime | None], bool],
+    *,
+    worker: str,
+    using: str,
+    waits: Callable[[], object],
+) -> Iterator[None]:
+    """Run a block and ``write``, the fenced write of its step's mark, in one transaction (G19).
+
+    It raises as ``completing`` does. ``write`` gets the instant by which to judge the lease, or None for now.
+    """
+    with handlers_transaction(using, waits):
+        # On SQLite the transaction blocks the heartbeat, but nobody can take the job over either.
+        began = clock.read(using) if connections[using].vendor == "sqlite" else None
+        if not _may_begin(job, worker, using, began):
+            raise LeaseGone
+        with kept_open(using):
+            yield
+        if is_postgres(using):
+            with connections[using].cursor() as cursor:
+                # A constraint that fails here is the step's failure.
+                cursor.execute("SET CONSTRAINTS ALL IMMEDIATE")
+                cursor.execute(LAST_BOUNDS)
+        with _busy_if_locked():
+            if not write(began):
+                raise LeaseGone
 
 
 @contextmanager
@@ -147,15 +178,6 @@ def _busy_at_commit(completion: CompletionState) -> Iterator[None]:
             raise
         completion.written = False
         raise DatabaseBusy(f"the commit was refused: {one_line(error)}") from error
-
-
-@contextmanager
-def _opened(completion: CompletionState) -> Iterator[None]:
-    completion.open = True
-    try:
-        yield
-    finally:
-        completion.open = False
 
 
 @contextmanager
@@ -254,8 +276,14 @@ def kept_open(using: str) -> Iterator[None]:
 
 
 def _complete(report: Report, *, worker: str, using: str, now: datetime | None) -> bool:
-    try:
+    with _busy_if_locked():
         return complete(report, worker=worker, using=using, now=now)
+
+
+@contextmanager
+def _busy_if_locked() -> Iterator[None]:
+    try:
+        yield
     except OperationalError as error:
         if lock_timed_out(error) or lost_deadlock(error):
             raise DatabaseBusy(

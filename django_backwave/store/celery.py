@@ -5,16 +5,13 @@ each start writes a mark through the fence.
 """
 
 from collections.abc import Collection, Mapping
-from functools import cache
 from uuid import UUID
 
 from django_backwave.core.celery import SCHEMA
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job, Mark
-from django_backwave.store import fence, marks
+from django_backwave.store import marks
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import is_postgres, writing
-from django_backwave.store.postgres import plans
 
 #: The names of the marks. Each holds the number of the job's last attempt at that time.
 STARTED, REVOKED, REQUEUED = "celery-started", "celery-revoked", "celery-requeued"
@@ -22,26 +19,7 @@ STARTED, REVOKED, REQUEUED = "celery-started", "celery-revoked", "celery-requeue
 
 def start(key: AttemptKey, *, worker: str, using: str) -> bool:
     """Mark an attempt as started. Returns False if its lease is lost, or its cancel was requested."""
-    if is_postgres(using) and not clock.is_virtual():
-        values = {"id": key.job_id, "attempt": key.attempt, "worker": worker}
-        return bool(plans.write("begin", _start_sql(), values, using=using))
-    with writing(using):
-        if not marks.locked_lease(key, worker, using=using).filter(cancel_requested_at=None).exists():
-            return False
-        mark({key.job_id: key.attempt}, STARTED, using=using)
-    return True
-
-
-@cache
-def _start_sql() -> str:
-    return f"""
-        INSERT INTO {Mark._meta.db_table} (job_id, name, attempt, begun_at)
-        SELECT j.id, '{STARTED}', j.attempt, clock_timestamp()
-          FROM (SELECT %(id)s::uuid AS id, %(attempt)s::int AS attempt) v, {Job._meta.db_table} j
-         WHERE {fence.GUARD.format(instant="clock_timestamp()")} AND j.cancel_requested_at IS NULL
-           FOR NO KEY UPDATE OF j
-            ON CONFLICT (job_id, name) DO UPDATE SET attempt = EXCLUDED.attempt, begun_at = EXCLUDED.begun_at
-    """
+    return marks.put(key, STARTED, unless_cancelled=True, worker=worker, using=using)
 
 
 def mark(attempts: Mapping[UUID, int], name: str, *, using: str) -> None:

@@ -38,6 +38,11 @@ GUARD = f"""
 """
 
 
+def guard_of_one(instant: str) -> str:
+    """Return ``GUARD`` for one job, with the parameters ``id`` and ``attempt``. Every database takes it."""
+    return GUARD.format(instant=instant).replace("v.id", "%(id)s").replace("v.attempt", "%(attempt)s")
+
+
 def still_held(
     keys: Collection[AttemptKey], worker: str, *, using: str, now: datetime | None = None
 ) -> set[AttemptKey]:

@@ -1,21 +1,24 @@
-"""Marks: whether an effect outside the database was begun, or done, by an earlier attempt of a job.
+"""Marks: what earlier attempts of a job have begun or done, by ``once()`` or as a step.
 
-Both writes go through the fence, in a transaction that holds the job's row: so the lease is live when they
-commit. They are durable at once, on a connection that is not the handler's.
+Each is written by one statement, which locks the job's row and asks the fence. So it needs no transaction, in
+which a frozen worker would keep that row locked.
 """
 
 from dataclasses import dataclass
 from datetime import datetime
+from functools import cache
 from typing import Any
 
+from django.db import connections
+
 from django_backwave.core.work import AttemptKey
-from django_backwave.models import Lease, Mark
-from django_backwave.models.fields import EncodedJSON
-from django_backwave.models.lease import LeaseQuerySet
+from django_backwave.models import Job, Mark
+from django_backwave.models.fields import InstantField
 from django_backwave.store import fence
 from django_backwave.store.database import clock
-from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import waiting, writing
+from django_backwave.store.postgres import plans
+
+_INSTANT = InstantField()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,40 +34,75 @@ def begin(
     key: AttemptKey, name: str, *, worker: str, using: str, now: datetime | None = None
 ) -> Marked | None:
     """Mark an effect as begun, and return the mark's earlier state; None if the fence refused."""
-    with writing(using):
-        if not locked_lease(key, worker, using=using, now=now).exists():
-            return None
-        failpoint("once: row locked")
-        # In no order: ``first()`` asks for one, and a connection that sorts nothing would read all marks.
-        mark = next(iter(Mark.objects.using(using).filter(job_id=key.job_id, name=name)), None)
-        if mark is not None:
-            return Marked(first=False, done=mark.done_at is not None, result=mark.result)
-        begun_at = clock.read(using, now)
-        mark = Mark(job_id=key.job_id, name=name, attempt=key.attempt, begun_at=begun_at)
-        mark.save(force_insert=True, using=using)
-        failpoint("once: mark written")
-    return Marked(first=True)
+    if put(key, name, overwrite=False, worker=worker, using=using, now=now):
+        return Marked(first=True)
+    # In no order: ``first()`` asks for one, and a connection that sorts nothing would read all marks.
+    mark = next(iter(Mark.objects.using(using).filter(job_id=key.job_id, name=name)), None)
+    if mark is None or not fence.still_held([key], worker, using=using, now=now):
+        return None
+    return Marked(first=False, done=mark.done_at is not None, result=mark.result)
 
 
-def finish(
-    key: AttemptKey, name: str, result: str, *, worker: str, using: str, now: datetime | None = None
+def put(
+    key: AttemptKey,
+    name: str,
+    *,
+    done: bool = False,
+    result: str | None = None,
+    kind: str | None = None,
+    error: str | None = None,
+    begun_at: datetime | None = None,
+    until: datetime | None = None,
+    overwrite: bool = True,
+    unless_cancelled: bool = False,
+    worker: str,
+    using: str,
+    now: datetime | None = None,
 ) -> bool:
-    """Mark an effect as done, with its result as JSON text; return whether the fence let it through.
+    """Write a mark, and return whether the fence let it through. ``result`` is JSON text.
 
-    A mark that is done already keeps the result that it has.
+    A mark that is done stays as it is. Without ``overwrite`` so does any other, and then this returns False.
     """
-    with writing(using):
-        if not locked_lease(key, worker, using=using, now=now).exists():
-            return False
-        failpoint("once: row locked")
-        open_marks = Mark.objects.using(using).filter(job_id=key.job_id, name=name, done_at=None)
-        open_marks.update(attempt=key.attempt, done_at=clock.read(using, now), result=EncodedJSON(result))
-        failpoint("once: mark written")
-    return True
+    connection = connections[using]
+    if clock.is_virtual() or connection.vendor == "sqlite":
+        now = clock.read(using, now)
+    instants = {"begun_at": begun_at, "until": until, "now": now}
+    values = {name: at and _INSTANT.get_db_prep_value(at, connection) for name, at in instants.items()}
+    values |= {"id": Job._meta.pk.get_db_prep_value(key.job_id, connection), "attempt": key.attempt}
+    values |= {"worker": worker, "name": name, "done": done, "result": result, "kind": kind, "error": error}
+    sql = _put_sql(connection.vendor, now is None, overwrite, unless_cancelled)
+    if connection.vendor == "postgresql":
+        return bool(plans.write("mark", sql, values, using=using))
+    with connection.cursor() as cursor:
+        cursor.execute(sql, values)
+        return bool(cursor.rowcount)
 
 
-def locked_lease(key: AttemptKey, worker: str, *, using: str, now: datetime | None = None) -> LeaseQuerySet:
-    """Lock the job's row until the end of the transaction, and return the fence's query for its lease."""
-    leases: LeaseQuerySet = Lease.objects.using(using)
-    list(waiting(leases.of([key.job_id]), using=using).values_list("pk"))
-    return fence.held([key.job_id], key.attempt, worker, using=using, now=now)
+@cache
+def _put_sql(vendor: str, is_real: bool, overwrite: bool, unless_cancelled: bool) -> str:
+    marks, is_mysql = Mark._meta.db_table, vendor == "mysql"
+    cast = "::timestamptz" if vendor == "postgresql" else ""
+    instant = f"%(now)s{cast}" if not is_real else "UTC_TIMESTAMP(6)" if is_mysql else "clock_timestamp()"
+    # ``done_at`` comes last, because MySQL assigns from left to right.
+    changing = {name: f"%({name})s" for name in ("kind", "result", "error")} | {
+        "until": f"%(until)s{cast}",
+        "attempt": "j.attempt",
+        "done_at": f"CASE WHEN %(done)s THEN {instant} END",
+    }
+    again = ", ".join(
+        f"{f'{marks}.' * is_mysql}{column} = CASE WHEN {marks}.done_at IS NULL "
+        f"THEN {value if is_mysql else f'EXCLUDED.{column}'} ELSE {marks}.{column} END"
+        for column, value in changing.items()
+    )
+    if is_mysql:
+        conflict = f"ON DUPLICATE KEY UPDATE {again}" if overwrite else ""
+    else:
+        conflict = f"ON CONFLICT (job_id, name) DO {f'UPDATE SET {again}' if overwrite else 'NOTHING'}"
+    lock = {"postgresql": "FOR NO KEY UPDATE", "mysql": "FOR UPDATE", "sqlite": ""}[vendor]
+    return f"""
+        INSERT {"IGNORE" * (is_mysql and not overwrite)} INTO {marks}
+               (job_id, name, begun_at, {", ".join(changing)})
+        SELECT j.id, %(name)s, COALESCE(%(begun_at)s{cast}, {instant}), {", ".join(changing.values())}
+          FROM {Job._meta.db_table} j
+         WHERE {fence.guard_of_one(instant)} {"AND j.cancel_requested_at IS NULL" * unless_cancelled}
+        {lock} {conflict}"""

@@ -17,7 +17,7 @@ from django_backwave.core.protocol import Report, Verdict
 from django_backwave.core.states import GIVEN_UP, AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt, Job
-from django_backwave.store import fence
+from django_backwave.store import events, fence
 from django_backwave.store.claim import claim, sorted_result, with_windows
 from django_backwave.store.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.database import notify
@@ -158,11 +158,19 @@ def _may_need_follow_up(settlements: Sequence[Settlement]) -> bool:
     A job's end unblocks its children, the jobs enqueued with ``after=`` it. ``latching`` is set if it had any
     at the claim. ``passed_over`` is set if an earlier write skipped its row, perhaps because it has got one
     since. And a job that is given up (dead-lettered or quarantined) may have a reaction: a job to enqueue.
+    One that begins to wait for an event may have to be woken at once.
     """
     return any(
-        each.report.job.latching or each.report.passed_over or each.decision.state in GIVEN_UP
+        each.report.job.latching
+        or each.report.passed_over
+        or each.decision.state in GIVEN_UP
+        or _receives(each)
         for each in settlements
     )
+
+
+def _receives(settlement: Settlement) -> bool:
+    return isinstance(outcome := settlement.report.outcome, Snoozed) and outcome.receives
 
 
 def _write(
@@ -185,7 +193,8 @@ def _write(
             using=using,
             now=now,
         )
-        applied = (each for each in settlements if verdicts.get(each.key) is Verdict.APPLIED)
+        applied = [each for each in settlements if verdicts.get(each.key) is Verdict.APPLIED]
+        events.wake([each.job_id for each in applied if _receives(each)], using=using, now=now)
         react([each.job_id for each in applied if each.decision.state in GIVEN_UP], using=using, now=now)
     return verdicts
 

@@ -9,8 +9,6 @@ from django.db import connections
 from django_backwave import conf
 from django_backwave.client import hooks
 from django_backwave.client.context import StopSwitch
-from django_backwave.client.jobs import BackWaveTask
-from django_backwave.client.notes import Progress
 from django_backwave.core.driver.holding import TIMEOUT_GRACE
 from django_backwave.core.outcome import Outcome, timed_out
 from django_backwave.core.protocol import Renewal, Report, StopReason
@@ -20,17 +18,9 @@ from django_backwave.store.heartbeat import renew
 from django_backwave.testing import clock
 from django_backwave.worker import clock as worker_clock
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.marks import OnceBlock
 
 #: The share of a lease after which it is renewed while the clock is moved.
 BEAT_AFTER = 0.5
-
-
-class _Once(OnceBlock):
-    """Writes its marks over the test's own connection: no other one sees the test's rows."""
-
-    def _connection(self) -> AbstractContextManager[str]:
-        return nullcontext(self._using)
 
 
 class Attempt(Execution):
@@ -40,7 +30,7 @@ class Attempt(Execution):
     """
 
     def __init__(
-        self, job: Claimed, worker: str, *, using: str, began: Callable[[Execution], object]
+        self, job: Claimed, worker: str, *, using: str, began: Callable[[Execution], object], replays: bool
     ) -> None:
         # Heartbeats keep the lease; the driver's clock is not asked about it.
         switch = StopSwitch(lease_ends=1.0, clock=lambda: 0.0)
@@ -53,6 +43,7 @@ class Attempt(Execution):
             using=using,
             completed=lambda _: None,
             began=began,
+            replays=replays,
             around=hooks.around(),
         )
         self._began_at: datetime | None = None
@@ -81,11 +72,9 @@ class Attempt(Execution):
             return super().started_after
         return 0.0
 
-    def encoded_progress(self, progress: Progress) -> str:
-        """Return a progress as JSON text, with the time of now."""
-        if clock.current() is None:  # then a coroutine asks no database
-            return super().encoded_progress(progress)
-        return progress.encoded(store_clock.read(self.using))
+    def now(self) -> datetime:
+        """Return the virtual time, if there is one. Otherwise a coroutine could not ask the database."""
+        return super().now() if clock.current() is None else store_clock.read(self.using)
 
     def _report(self, outcome: Outcome, *, settled: bool = False) -> Report:
         # Always the longest backoff, so that a test knows how far to move the clock.
@@ -96,20 +85,10 @@ class Attempt(Execution):
         self._began_at = None if moving is None else moving.utc_now(self.using)
         super()._begin()
 
-    def _in_transaction(self) -> bool:
-        # The database driver would report the test's own transaction.
+    def in_transaction(self, *, ask_server: bool = True) -> bool:
+        """Ask Django alone, because the database driver would report the test's own transaction."""
         connection = connections[self.using]
         return connection.in_atomic_block or not connection.autocommit
-
-    def _once(self, task: BackWaveTask, name: str) -> OnceBlock:
-        return _Once(
-            name,
-            job=self.job,
-            worker=self.worker,
-            using=self.using,
-            switch=self.switch,
-            refuse=lambda: self._refuse_mark(task, name),
-        )
 
     # Virtual time.
 

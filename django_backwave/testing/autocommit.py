@@ -13,6 +13,7 @@ from typing import Any
 from django.db import connections
 
 from django_backwave.logs import get_logger
+from django_backwave.store.atomic import LAST_BOUNDS
 
 logger = get_logger("testing")
 
@@ -131,6 +132,8 @@ class _Disguise:
     ) -> Any:
         if isinstance(sql, str) and sql.startswith("SET TRANSACTION "):
             return None  # atomic jobs send it, and a transaction under way keeps the level that it has
+        if sql == LAST_BOUNDS:
+            return None  # they would last until the end of the test
         if not self._connection.autocommit:
             self._begin()  # after transaction.set_autocommit(False) each commit begins the next one
         elif self._errors_abort:

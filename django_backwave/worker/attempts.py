@@ -22,6 +22,7 @@ from django_backwave.core.protocol import (
     Extend,
     Finished,
     Overdue,
+    Recounted,
     Renewal,
     Report,
     Settled,
@@ -242,6 +243,7 @@ class Attempts:
             using=self._handlers_using,
             marks_using=runtime.using,
             completed=self._completed,
+            recounted=self._recounted,
             began=self._began if start_matters else None,
             on_progress=runtime.heartbeat_timer.beat_soon,
             around=self._around,
@@ -300,6 +302,9 @@ class Attempts:
     def _completed(self, key: AttemptKey) -> None:
         """Stop the heartbeat and the time-out of a handler whose atomic block has committed the success."""
         self.feed(Completed(clock.monotonic(), key))
+
+    def _recounted(self, key: AttemptKey, failures: int) -> None:
+        self.feed(Recounted(clock.monotonic(), key, failures))
 
     def _finished(self, report: Report) -> None:
         self.restore_loggers()

@@ -8,7 +8,7 @@ from django_backwave.amqp import sequences
 from django_backwave.core.driver.chores import PRUNE, SWEEP
 from django_backwave.core.protocol import Chore, Event, Woken
 from django_backwave.core.states import JobState
-from django_backwave.store import expire, inbox, retention
+from django_backwave.store import events, expire, inbox, retention
 from django_backwave.store.latches.sweep import Sweeper
 from django_backwave.store.limits import gates
 from django_backwave.worker import clock
@@ -22,7 +22,7 @@ class Chores:
     def __init__(self, runtime: Runtime, *, feed: Callable[[Event], None], poller: Watched) -> None:
         """``feed`` gives the driver an event at once."""
         self._runtime, self._feed, self._poller = runtime, feed, poller
-        self._latches = Sweeper()
+        self._latches, self._events = Sweeper(), events.Sweeper()
         self._pruned: dict[JobState, datetime] = {}  # how far earlier prunes have come
         self._sequence = ""  # how far the search for sequences without a flush has come
 
@@ -36,7 +36,7 @@ class Chores:
             self._feed(Woken(clock.monotonic(), None))
 
     def _sweep(self) -> bool:
-        """End expired leases, cancel expired jobs, and unblock the children of ended jobs."""
+        """End expired leases, cancel expired jobs, unblock children, and wake the jobs that have events."""
         runtime = self._runtime
         leases = expire.expire(jitter=clock.random, using=runtime.using)
         runtime.reporter.leases_expired(leases)
@@ -46,9 +46,10 @@ class Chores:
         expired = expire.expire_waiting(using=runtime.using)
         runtime.reporter.jobs_expired(expired)
         swept = self._latches.sweep(using=runtime.using)
-        if swept.unblocked:
+        woke, more = self._events.sweep(using=runtime.using)
+        if swept.unblocked or woke:
             self._feed(Woken(clock.monotonic(), None))  # not queued, or a drain could exit first
-        return swept.more or expire.SLICE in (len(leases), len(expired))
+        return swept.more or more or expire.SLICE in (len(leases), len(expired))
 
     def _prune(self) -> bool:
         """Delete old rows. Operations go first, because a job is kept while its operation is."""

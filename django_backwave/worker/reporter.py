@@ -285,6 +285,8 @@ def _log_attempt(
     execution: Execution, level: int, outcome_name: str, note: str = "", error: BaseException | None = None
 ) -> None:
     job = execution.job
+    if execution.step is not None:
+        note = f" step={quoted(execution.step)}{note}"
     logger.log(
         level,
         "action=attempt_ended job=%s name=%s queue=%s attempt=%s outcome=%s seconds=%.3f%s",

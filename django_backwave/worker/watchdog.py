@@ -75,7 +75,7 @@ class Watchdog:
         """Whether an overdue handler holds SQLite's write lock, which only the end of the process frees."""
         for execution in self._attempts.overdue() if self._one_writer else ():
             over = execution.seconds - (execution.job.timeout_seconds or 0.0)
-            if execution.completion is not None and execution.completion.open and over >= HELD_FOR:
+            if execution.switch.safe and over >= HELD_FOR:
                 logger.critical(
                     "action=database_held worker=%s job=%s name=%s: this atomic handler ignored its "
                     "time-out and blocks all writers; the worker is exiting to free the database",

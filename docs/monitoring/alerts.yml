@@ -19,12 +19,12 @@ groups:
           summary: "The queue {{ $labels.queue }} is {{ $value | humanizeDuration }} behind its limit {{ $labels.limit }}."
 
       - alert: JobsFailing
-        # A tenth of a job's tries fail, or more jobs are given up than 30 minutes ago.
+        # A tenth of a job's tries fail, or more jobs are given up than 30 minutes ago. Waits are no tries.
         expr: >
           sum by (job, database, queue, job_name) (max by (job, database, queue, job_name, outcome) (
             rate(backwave_attempts_total{outcome=~"failed|timed_out|abandoned"}[15m])))
           / sum by (job, database, queue, job_name) (max by (job, database, queue, job_name, outcome) (
-            rate(backwave_attempts_total[15m]))) > 0.1
+            rate(backwave_attempts_total{outcome!="snoozed"}[15m]))) > 0.1
           or max by (job, database, queue) (
             delta(backwave_queue_jobs{state=~"dead_lettered|quarantined"}[30m])) > 0
         for: 5m

@@ -15,18 +15,20 @@ from django.conf import settings
 from django.db import OperationalError, connections
 from django.test import Client
 
-from django_backwave import enqueue_many, operations, schedules, why
+from django_backwave import enqueue_many, operations, schedules, send_event, why
 from django_backwave.amqp import publish, receivers
 from django_backwave.client import declarations, registry
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.bridge import DELIVER
-from django_backwave.core.outcome import SLOW_RUNNER_CAUSE, Snoozed, Unroutable
+from django_backwave.core.outcome import HELD_BACK_CAUSE, SLOW_RUNNER_CAUSE, Snoozed, Unroutable
+from django_backwave.core.steps import Step
+from django_backwave.core.tally import Kind, minute_of
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.models import Job, Latch, Schedule
 from django_backwave.models.worker import Unleased
 from django_backwave.monitoring.rules import RULES
 from django_backwave.reasons import WORDINGS
-from django_backwave.store import heartbeat
+from django_backwave.store import events, heartbeat, steps, tally
 from django_backwave.store.database import clock as time
 from django_backwave.testing import run_jobs
 from tests.bridge.support import answers, echo  # noqa: F401
@@ -38,6 +40,7 @@ from tests.limits import support as lanes
 from tests.monitoring.support import BEARER, PAGE, counted, forget, scrape
 from tests.schedules.handlers import tick, unkeyable
 from tests.schedules.support import HOUR, declare, keeper, look, ticking
+from tests.steps.support import flow as waiter
 from tests.why.support import serve
 from tests.why.test_schedules import run
 
@@ -94,7 +97,7 @@ class Way(NamedTuple):
     clear: Callable | None = None
 
 
-QUIET = "A job is due later, follows a pace, runs, or comes after one that does"
+QUIET = "A job is due later, sleeps, awaits an event, follows a pace, runs, or comes after one that does"
 PAUSED, STOPPED = "A queue or a name is paused", "A schedule is paused, or a limit stopped"
 SLOT_KEPT = "A handler keeps a slot after its attempt, and no job is late"
 KEPT = [Unleased("019b0000-0000-7000-8000-000000000001", "shop.ship", 6 * 3600)]
@@ -103,6 +106,19 @@ KEPT = [Unleased("019b0000-0000-7000-8000-000000000001", "shop.ship", 6 * 3600)]
 def ended(outcome, **options):
     def make(scene):
         finish(job := one(**options), outcome)
+        return scene.wait(job)
+
+    return make
+
+
+def in_a_step(kind, *, event=False):
+    def make(scene):
+        running, now = scene.running(job := waiter.enqueue()), time.read("default")
+        steps.put(Step("pause", kind, now, until=now + LATER), running.key, worker=WORKER, using="default")
+        end(running, Snoozed(LATER.total_seconds()))
+        if event:
+            send_event(job, "pause")
+            events.Sweeper().sweep(using="default")
         return scene.wait(job)
 
     return make
@@ -199,6 +215,12 @@ def silent(scene):
 def failing(scene):
     finish(job := scene.wait() or one(), FAILED)
     counted(10, "ValueError", name="step", now=time.read("default"))
+    return job
+
+
+def failing_between_waits(scene):
+    job, minute = failing(scene), minute_of(time.read("default"))
+    tally.add({Kind(minute, "step", "default", "snoozed"): [1000, 0, 0]}, using="default")
     return job
 
 
@@ -354,6 +376,13 @@ WAYS = {
         lambda scene: scene.wait(one(run_after=time.read("default") + LATER)), "", "later", QUIET
     ),
     "snoozed": Way(ended(Snoozed(10**6)), "", "snoozed", QUIET),
+    "sleeps": Way(in_a_step("sleep"), "", "sleeping", QUIET),
+    "awaits an event": Way(in_a_step("receive"), "", "receiving", QUIET),
+    "woken, and not taken": Way(in_a_step("receive", event=True), "late", "not-known", clear=cancel),
+    "held back for a step": Way(ended(Unroutable(f"{HELD_BACK_CAUSE}'x'")), "late unroutable", "no-route"),
+    "retried, between many waits": Way(
+        failing_between_waits, "failing", "retry", "Many tries fail, and will be repeated"
+    ),
     "retried": Way(failing, "failing", "retry", "Many tries fail, and will be repeated"),
     "due later, unserved": Way(
         lambda scene: scene.wait(one(run_after=time.read("default") + LATER), queues=["other"]),

@@ -136,11 +136,6 @@ def transactions() -> dict[str, Transaction]:
         ready(queue="both", lease_seconds=5.0)
         return "both"
 
-    def marked():
-        job = claimed()
-        marks.begin(job.key, "charge", worker=WORKER, using="default", now=NOW)
-        return job
-
     again = Transaction(one_to_run_again, lambda job: keys.enqueue([job], using="default", now=NOW))
     take = Transaction(
         two_alike, lambda queue: claim(queue, 9, worker=WORKER, lease=LEASE, using="default", now=NOW)
@@ -159,10 +154,6 @@ def transactions() -> dict[str, Transaction]:
         lambda _: release_unknown([], worker=WORKER, using="default", now=NOW),
     )
     by_operator = {"actor": "me", "using": "default", "now": NOW}
-    finish = Transaction(
-        marked,
-        lambda job: marks.finish(job.key, "charge", '"R-1"', worker=WORKER, using="default", now=NOW),
-    )
     return {
         "claim: group taken": take,
         "settle: rows written": settle,
@@ -227,10 +218,6 @@ def transactions() -> dict[str, Transaction]:
             lambda: prepared.carry_out(command(), using="default", now=NOW) and None,
             lambda _: retention.prune_operations(using="default", now=after(99_999)),
         ),
-        "once: row locked": Transaction(
-            claimed, lambda job: marks.begin(job.key, "charge", worker=WORKER, using="default", now=NOW)
-        ),
-        "once: mark written": finish,
         "enqueue: latches written": Transaction(lambda: ready().pk, child_of),
         "unblock: latches opened": Transaction(a_running_parent, send),
         "unblock: children freed": Transaction(a_running_parent, send),

@@ -34,7 +34,7 @@ def begin(job, name="charge", *, worker=WORKER, now=NOW):
 
 
 def finish(job, name="charge", result='"R-1"', *, worker=WORKER, now=NOW):
-    return marks.finish(job.key, name, result, worker=worker, using="default", now=now)
+    return marks.put(job.key, name, done=True, result=result, worker=worker, using="default", now=now)
 
 
 def stored():

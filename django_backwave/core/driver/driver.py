@@ -43,6 +43,7 @@ from django_backwave.core.protocol import (
     Extend,
     Finished,
     Paused,
+    Recounted,
     ReleaseUnknown,
     Renewal,
     Renewed,
@@ -225,6 +226,8 @@ class Driver:
                 self._held.began(key, timeout, now)
             case Completed(now, key):
                 self._completed(key, now)
+            case Recounted(_, key, failures):
+                self._held.recount(key, failures)
             case Settled(now, verdicts):
                 self._settled(now, verdicts)
             case Renewed():

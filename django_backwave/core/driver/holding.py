@@ -152,6 +152,11 @@ class Holding:
         held = self._timed[key] = self.running[key]
         held.timeout, held.began_at, held.alarm_at = timeout, now, now + timeout
 
+    def recount(self, key: AttemptKey, failures: int) -> None:
+        """Note from how many failures the report of an overdue handler has to count."""
+        if (held := self.running.get(key)) is not None:
+            held.job = held.job._replace(failures=failures)
+
     def time_outs(self, now: float, *, stopping: bool, random: Callable[[], float]) -> list[Command]:
         """Ask handlers to stop at their time-out; report those still running after ``TIMEOUT_GRACE``.
 

@@ -8,7 +8,7 @@ from django.core.management.base import BaseCommand, CommandParser
 from django_backwave import conf
 from django_backwave.management import arguments
 from django_backwave.management.database import usable_database
-from django_backwave.store import inbox, retention
+from django_backwave.store import events, inbox, retention
 from django_backwave.store.doctor.results import counted
 from django_backwave.store.retention import forget_idle, forgettable, prunable
 
@@ -72,6 +72,7 @@ class Command(BaseCommand):
         retention.prune_workers(using=using)
         if not queues:
             _in_slices(inbox.prune, keep=conf.seconds_or_none("KEEP_RECEIVED"), using=using)
+            events.prune(using=using)
         self._tell("Deleted", total, "Forgot", keys)
 
     def _tell(self, deleted: str, jobs: int, forgot: str, keys: int) -> None:

@@ -34,8 +34,6 @@ POINTS = (
     "operation: recorded",
     "resolve: tombstone written",
     "prune: operations deleted",
-    "once: row locked",
-    "once: mark written",
     "enqueue: latches written",
     "unblock: latches opened",
     "unblock: children freed",

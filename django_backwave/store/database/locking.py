@@ -13,7 +13,7 @@ from uuid import UUID
 from django.db import DatabaseError, InterfaceError, OperationalError, connections, transaction
 from django.db.models import Model, QuerySet
 
-from django_backwave.models import Job, Key, Latch, Limit, Place, Schedule, Tally
+from django_backwave.models import Event, Job, Key, Latch, Limit, Mark, Place, Schedule, Tally
 from django_backwave.store.database.transactions import committing
 
 #: Add it to the ids to lock: of a single row MySQL keeps the lock, even if the row does not match.
@@ -136,7 +136,7 @@ def _by_primary_key(
     execute: Callable[..., Any], sql: str, params: Any, many: bool, context: dict[str, Any]
 ) -> Any:
     quoted = context["connection"].ops.quote_name
-    for model in (Job, Key, Latch, Limit, Place, Schedule, Tally):
+    for model in (Event, Job, Key, Latch, Limit, Mark, Place, Schedule, Tally):
         sql = _hinted(sql, quoted(model._meta.db_table), quoted(model._meta.pk.column))
     return execute(sql, params, many, context)
 

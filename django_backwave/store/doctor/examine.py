@@ -11,7 +11,7 @@ from django.db import DatabaseError, connections
 from django_backwave.core.states import TERMINAL
 from django_backwave.models.readable import is_unreadable
 from django_backwave.store.database.timeouts import time_limit
-from django_backwave.store.doctor import rows, schema, server, workers
+from django_backwave.store.doctor import rows, schema, server, steps, workers
 from django_backwave.store.doctor.limits import check_lanes
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable
 
@@ -57,6 +57,7 @@ def groups(
     yield Group(rows.ROW_CHECKS, lambda: rows.check_rows(sample()))
     yield Group(rows.HISTORY_CHECKS, lambda: rows.check_history(sample(), using=using))
     yield from judged
+    yield Group(("orphaned-events",), partial(steps.check_events, limits, using=using))
     yield Group(("full-lanes",), partial(check_lanes, limits, using=using, now=now))
     yield Group(
         ("unknown-names",), lambda: workers.check_names(running() + ready(), known, using=using, now=now)

@@ -11,6 +11,7 @@ from django_backwave.models import (
     Action,
     Attempt,
     Consumer,
+    Event,
     Job,
     Key,
     Latch,
@@ -47,6 +48,7 @@ MODELS: tuple[type[Model], ...] = (
     Received,
     Outgoing,
     Consumer,
+    Event,
 )
 
 # Finds indexes from a failed CREATE INDEX CONCURRENTLY, and constraints that were never validated.

@@ -27,7 +27,7 @@ class Swept(NamedTuple):
     more: bool
 
 
-class _Pager:
+class Pager:
     """Walks rows by id, a slice at a time, so rows that stay can't hide those behind them."""
 
     def __init__(self, size: int) -> None:
@@ -35,6 +35,7 @@ class _Pager:
         self.last_id: Any = None
 
     def next(self, found: QuerySet[Any], column: str) -> dict[Any, Any]:
+        """Return a column of the next slice, by id."""
         rest = found if self.last_id is None else found.filter(pk__gt=self.last_id)
         page = dict(rest.order_by("pk").values_list("pk", column)[: self._size])
         self.last_id = list(page)[-1] if len(page) == self._size else None
@@ -46,9 +47,9 @@ class Sweeper:
 
     def __init__(self) -> None:
         self._fresh, self._blocking, self._to_unblock = (
-            _Pager(rows.BATCH),
-            _Pager(rows.BATCH),
-            _Pager(unblock.SLICE),
+            Pager(rows.BATCH),
+            Pager(rows.BATCH),
+            Pager(unblock.SLICE),
         )
         # This pass over the MUST_UNBLOCK jobs left latches shut, or cancelled children that may be parents.
         self._again = False

@@ -17,7 +17,7 @@ from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.bounds import ACTOR_LENGTH, LAST_ATTEMPT
 from django_backwave.core.states import PENDING, REQUEUEABLE, UNFINISHED, JobState
 from django_backwave.models import Action, Job
-from django_backwave.store import celery, keys
+from django_backwave.store import celery, keys, steps
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import waiting
@@ -111,6 +111,7 @@ def requeue(
         )
         requeued = [job_id for job_id in going if states[job_id] in _REQUEUEABLE]
         celery.mark_requeued(requeued, using=using)
+        steps.reopen_failed(requeued, using=using)
         shut.for_requeued(requeued, using=using)
         for children in _children_let_go(requeued, using):
             shut.call_back(requeued, children, using=using)

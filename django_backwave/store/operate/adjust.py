@@ -10,6 +10,7 @@ from django_backwave.core.actions import ChangeResult, RescheduleResult
 from django_backwave.core.states import PENDING, READY, WAITING, JobState
 from django_backwave.instants import to_utc
 from django_backwave.models import Job
+from django_backwave.store import steps
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.latches import shut
@@ -90,6 +91,8 @@ def _adjust(
     Job.objects.using(using).filter(pk__in=states, state__in=PENDING).update(**values)
     failpoint("adjust: rows written")
     done = {job_id: told for job_id, state in states.items() if state in PENDING}
+    if "due_at" in values:
+        steps.move_sleeps(list(done), values["due_at"], using=using)
     if done:
         notify.wake({notify.ANYWHERE}, using=using)
     record(verb, done, queue=queue, actor=actor, at=clock.instant(using, now), using=using)

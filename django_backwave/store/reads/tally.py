@@ -61,8 +61,13 @@ def by_queue(period: range, *, using: str) -> defaultdict[str, Work]:
 
 
 def failures(period: range, *, using: str) -> dict[Group, tuple[int, int]]:
-    """Return each group's failures, and all tries of its job."""
-    rows = _rows(period, using).values_list("name", "error").annotate(Sum("count"))
+    """Return each group's failures, and all tries of its job except snoozes, which would hide failures."""
+    rows = (
+        _rows(period, using)
+        .exclude(outcome=AttemptOutcome.SNOOZED.value)
+        .values_list("name", "error")
+        .annotate(Sum("count"))
+    )
     tries: Counter[str] = Counter()
     for name, _, count in rows:
         tries[name] += count

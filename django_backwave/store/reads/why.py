@@ -19,9 +19,10 @@ from django_backwave import conf
 from django_backwave.core import celery
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.bridge import MESSAGES
-from django_backwave.core.outcome import EXPIRED_CAUSE, NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE
+from django_backwave.core.outcome import EXPIRED_CAUSE, HELD_BACK_CAUSE, NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE
 from django_backwave.core.policy import UNROUTABLE_CAP
 from django_backwave.core.states import FAILURES, PENDING, AttemptOutcome, JobState
+from django_backwave.core.steps import Kind, word_of
 from django_backwave.durations import seconds_between
 from django_backwave.ids import made_at
 from django_backwave.instants import to_utc
@@ -42,6 +43,7 @@ from django_backwave.store.reads import (
     monitor,
     outbox,
     queues,
+    steps,
     verdicts,
 )
 from django_backwave.store.reads.failures import error_of
@@ -197,7 +199,7 @@ class _Inquiry:
     @cached_property
     def _own_cause(self) -> str | None:
         """How the job's cause begins, if it is one of these texts of ours. The rest may be secret."""
-        texts = (EXPIRED_CAUSE, NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE)
+        texts = (EXPIRED_CAUSE, HELD_BACK_CAUSE, NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE)
         beginning = Case(*(When(cause__startswith=text, then=Value(text)) for text in texts))
         return Job.objects.using(self.using).filter(pk=self.job.pk).values_list(beginning, flat=True).first()
 
@@ -250,9 +252,8 @@ class _Inquiry:
         job, seconds = self.job, self._since(self.job.finished_at)
         if job.state == JobState.QUARANTINED:
             unreadable = job.unroutable_since is None
-            return reason(
-                "set-aside/unreadable" if unreadable else "set-aside", unreadable=unreadable, seconds=seconds
-            )
+            kind = "/unreadable" if unreadable else "/step" if self._own_cause == HELD_BACK_CAUSE else ""
+            return reason(f"set-aside{kind}", unreadable=unreadable, seconds=seconds)
         keep = conf.seconds_or_none("KEEP_DEAD")
         until = None if keep is None or seconds is None else clock.after(self.at, keep - seconds)
         wording, error = "given-up/kept" if until else "given-up", error_of(self._last_attempt()) or None
@@ -316,6 +317,11 @@ class _Inquiry:
         elif last.outcome in FAILURES and 0 < job.failures < job.max_attempts:
             wording, most = ("retry/celery", None) if self._is_celery else ("retry", job.max_attempts)
             yield due(wording, failures=job.failures, most=most, error=error_of(last))
+        elif job.attempt and (wait := steps.waits([job.pk], using=self.using).get(job.pk)):
+            if wait.kind == Kind.SLEEP:
+                yield due("sleeping", step=wait.name)
+            else:
+                yield due("receiving", step=wait.name, event=word_of(wait.name))
         else:
             yield due("snoozed" if last.outcome == AttemptOutcome.SNOOZED else "later")
 
@@ -343,7 +349,8 @@ class _Inquiry:
             yield reason("no-route/runner", seconds=seconds)
         else:
             until = clock.after(self.at, conf.seconds("UNROUTABLE_GRACE") - seconds)
-            yield reason("no-route", until=until, seconds=seconds)
+            wording = "no-route/step" if self._own_cause == HELD_BACK_CAUSE else "no-route"
+            yield reason(wording, until=until, seconds=seconds)
 
     def _spent(self) -> Iterator[Reason]:
         if self.job.attempt >= LAST_ATTEMPT:

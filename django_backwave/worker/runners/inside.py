@@ -47,6 +47,7 @@ class InsideExecution(Execution):
             using=order.using,
             marks_using=order.marks_using,
             completed=lambda _: self._send(messages.Completed()),
+            recounted=lambda _, failures: self._send(messages.Recounted(failures)),
             began=self._share_start,
             on_progress=self._share_progress,
             around=hooks.around(),
@@ -72,6 +73,11 @@ class InsideExecution(Execution):
             return False
         forget_variables(self.error)
         return bool(given_up.send_robust(None, job=as_given_up(self, decision)))
+
+    def before_mark(self) -> None:
+        """Record no step of a handler that is about to be killed."""
+        forks.exit_if_forked(self._pid)
+        self._end_if_doomed()
 
     def _route(self, *, on_loop: bool) -> BoundCall | Outcome:
         if self.is_async:  # the runner's code may be newer than the worker's

@@ -56,6 +56,13 @@ class Completed:
     """The handler has left ``context.atomic()``, and goes on without a lease."""
 
 
+@dataclass(frozen=True, slots=True)
+class Recounted:
+    """A step has changed the number of the job's failures before this attempt."""
+
+    failures: int
+
+
 class Ended(NamedTuple):
     """The attempt is over. The first fields are those of ``Report``."""
 
@@ -64,9 +71,10 @@ class Ended(NamedTuple):
     tags: tuple[tuple[str, str], ...]
     error_tracked: bool  # the runner has sent ``given_up`` with the real exception
     spoiled: bool  # the runner must not get another job
+    step: str | None  # in which the attempt has ended
 
 
-type Message = Run | Ready | Committing | RolledBack | Committed | Completed | Ended
+type Message = Run | Ready | Committing | RolledBack | Committed | Completed | Recounted | Ended
 
 #: Each pickle is preceded by its length.
 _LENGTH = struct.Struct("!Q")

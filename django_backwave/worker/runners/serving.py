@@ -111,4 +111,5 @@ class _Loop:
             tags=report.tags,
             error_tracked=error_tracked,
             spoiled=leftovers.is_spoiled(),
+            step=execution.step,
         )

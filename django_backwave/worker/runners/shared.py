@@ -19,10 +19,10 @@ from django_backwave.worker import clock
 #: Bytes. The longest progress, with every character escaped, takes about 2,500.
 SIZE = 4096
 
-# The worker writes the lease's end, a byte for each reason to stop, and one for the kill. The runner writes
-# the rest.
+# The worker writes the lease's end, a byte for each reason to stop, and one each for the shutdown and the
+# kill. The runner writes the rest.
 _LEASE_ENDS, _REASONS = slice(0, 8), slice(8, 8 + len(StopReason))
-_DOOMED, _SAFE, _STARTED_AT, _PROGRESS = 23, 24, slice(32, 40), 40
+_LEAVING, _DOOMED, _SAFE, _STARTED_AT, _PROGRESS = 22, 23, 24, slice(32, 40), 40
 _INSTANT = struct.Struct("d")
 _HEAD = struct.Struct("II")  # the length of a progress, and its checksum
 _ALL_REASONS = tuple(StopReason)
@@ -43,10 +43,12 @@ class SharedPage:
         """Copy the state of the worker's switch."""
         self._memory[_LEASE_ENDS] = _INSTANT.pack(switch.lease_ends)
         self._memory[_REASONS] = bytes(map(switch.was_requested, _ALL_REASONS))
+        self._memory[_LEAVING] = switch.leaving
 
     def read_stop(self, switch: StopSwitch) -> None:
         """Bring the runner's switch up to date."""
         switch.extend(_INSTANT.unpack(self._memory[_LEASE_ENDS])[0])
+        switch.leaving = bool(self._memory[_LEAVING])
         for reason, requested in zip(_ALL_REASONS, self._memory[_REASONS], strict=True):
             if requested:
                 switch.request_stop(reason)

@@ -92,6 +92,7 @@ class WatchingExecution(Execution):
 
     def worker_stops(self) -> None:
         """Give up the wait for a runner: its start may hang, and the handler would have little time left."""
+        super().worker_stops()
         if self._waits_since is not None:
             self.request_stop(StopReason.SHUTDOWN)
 
@@ -230,6 +231,8 @@ class WatchingExecution(Execution):
                 self._turn.close()
             case messages.Completed():
                 self.completed(self.job.key)
+            case messages.Recounted(failures):
+                self.count_from(failures)
             case messages.Ended():
                 self._end = message
 
@@ -305,7 +308,7 @@ class WatchingExecution(Execution):
     def _report_of(self, end: messages.Ended) -> Report:
         """Return the runner's report. The exception stays there, so logs and signals get a stand-in."""
         self.ended_at = clock.monotonic()
-        self.error_tracked = end.error_tracked
+        self.error_tracked, self.step = end.error_tracked, end.step
         if isinstance(end.outcome, Failed | TimedOut | InDoubt):
             error = end.outcome.error
             self.error = _with_note(FailedInProcess(f"{error.class_path}: {error.message}"), error.traceback)

@@ -1,0 +1,70 @@
+"""The timeline on a job's page: its steps, and then the events that it has not received."""
+
+from datetime import datetime
+from typing import Any
+
+from django.utils.html import format_html
+from django.utils.translation import gettext as _
+
+from django_backwave.admin import display
+from django_backwave.admin.table import COUNT, TEXT, Table
+from django_backwave.core.states import UNFINISHED
+from django_backwave.core.steps import PREFIX, Kind
+from django_backwave.durations import NOTHING, duration, seconds_between
+from django_backwave.models import Job
+from django_backwave.store.reads import steps
+
+
+def timeline(job: Job, *, now: datetime, secrets: bool, using: str) -> Table | None:
+    """Return the table, or None if it has no rows. Results, errors and values need ``secrets``."""
+    marks, events = steps.timeline(job.pk, secrets=secrets, using=using)
+    if not marks and not events:
+        return None
+    kinds = {Kind.STEP: _("step"), Kind.SLEEP: _("sleep"), Kind.RECEIVE: _("receive")}
+    rows = [
+        (
+            each.name.removeprefix(PREFIX),
+            kinds.get(each.kind, each.kind),
+            _state(each, goes_on=job.state in UNFINISHED),
+            each.attempt,
+            display.when(each.begun_at, now),
+            _end(each, now),
+            _text(each.text),
+        )
+        for each in marks
+    ]
+    unreceived = display.badge(_("not received"), "warn")
+    rows += [
+        (
+            each.name,
+            _("event"),
+            unreceived,
+            NOTHING,
+            display.when(each.sent_at, now),
+            NOTHING,
+            _text(each.text),
+        )
+        for each in events
+    ]
+    columns = {_("Step"): TEXT, _("Kind"): TEXT, _("State"): TEXT, _("Attempt"): COUNT, _("Begun"): TEXT}
+    columns |= {_("Took, or until"): TEXT} | ({_("Result"): TEXT} if secrets else {})
+    return Table(_("Steps"), columns, [row[: len(columns)] for row in rows])
+
+
+def _state(mark: Any, *, goes_on: bool) -> str:
+    if mark.failed:
+        return display.badge(_("timed out") if mark.kind == Kind.RECEIVE else _("failed"), "bad")
+    if mark.done_at is not None:
+        return display.badge(_("done"), "good")
+    return display.badge(_("waiting") if goes_on and mark.until else _("unfinished"), "quiet")
+
+
+def _end(mark: Any, now: datetime) -> str:
+    if mark.done_at is not None:
+        return duration(max(0.0, seconds_between(mark.begun_at, mark.done_at)))
+    return NOTHING if mark.until is None else display.when(mark.until, now)
+
+
+def _text(text: str) -> str:
+    shown = text if len(text) <= steps.SHOWN else f"{text[: steps.SHOWN - 1]}…"
+    return format_html('<code dir="auto">{}</code>', shown) if text else NOTHING

@@ -1,0 +1,54 @@
+"""Checks for steps that the code no longer declares, and for events without a job."""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping
+from itertools import batched
+from uuid import UUID
+
+from django_backwave.core.states import UNFINISHED
+from django_backwave.core.steps import PREFIX, word_of
+from django_backwave.models import Job
+from django_backwave.store import events, steps
+from django_backwave.store.doctor.results import Limits, Result, Severity, counted, listed
+
+#: So many times ``Limits.rows`` are looked at, because few of the jobs that have begun may have steps.
+MORE = 100
+
+
+def check_words(declared: Mapping[str, Collection[str]], limits: Limits, *, using: str) -> Iterator[Result]:
+    """Report the unfinished jobs that have recorded a word which their handler here doesn't declare."""
+    found, most, is_cut = defaultdict[str, set[UUID]](set), limits.rows * MORE, False
+    for state in sorted(UNFINISHED):
+        begun = Job.objects.using(using).filter(state=state, attempt__gt=0).only("name").readable()
+        names = dict(begun.values_list("pk", "name")[:most])
+        is_cut |= len(names) == most
+        for some in batched((pk for pk, name in names.items() if name in declared), 500):
+            marks = steps.of(some, using).only("job_id", "name").readable()
+            for job_id, name in marks.values_list("job_id", "name"):
+                if (word := word_of(name.removeprefix(PREFIX))) not in declared[names[job_id]]:
+                    found[f"{word!r} of {names[job_id]}"].add(job_id)
+    if found:
+        words = [
+            f"{what} ({counted(len(ids), 'job')}, such as {min(ids)})" for what, ids in sorted(found.items())
+        ]
+        yield Result(
+            check="undeclared-steps",
+            severity=Severity.WARNING,
+            text=f"Unfinished jobs have recorded steps that this code does not declare: {listed(words)}.",
+            remedy="Leave each word in steps= until those jobs have ended. Otherwise they are held back when "
+            "they wake; without any steps= they start from the top.",
+        )
+    elif is_cut and any(declared.values()):
+        text = f"Only {most:,} unfinished jobs of a state were looked at."
+        yield Result(check="undeclared-steps", severity=Severity.NOTE, text=text, remedy="Raise --rows.")
+
+
+def check_events(limits: Limits, *, using: str) -> Iterator[Result]:
+    """Report the events whose jobs are gone."""
+    if count := events.without_job(using).filter(fresh=None)[: limits.rows + 1].count():
+        yield Result(
+            check="orphaned-events",
+            severity=Severity.WARNING,
+            text=f"{counted(count, 'event', most=limits.rows)} without a job.",
+            remedy="An older release has pruned the jobs. Run manage.py backwave_prune to delete the events.",
+        )

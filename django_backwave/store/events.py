@@ -1,0 +1,116 @@
+"""Events, and the waking of jobs that wait for one (G19).
+
+A sender only inserts a row, so its transaction holds up no worker. An event stays ``fresh`` until somebody
+has seen it while holding the row of its job, and that job was not running. Then the job was woken, or its
+next attempt will find the event. The sender tries this after its commit, and a worker when it settles a job
+that waits. Both only save time: the sweep alone is enough.
+"""
+
+from collections.abc import Collection
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+from uuid import UUID
+
+from django.db import DatabaseError, InterfaceError, transaction
+from django.db.models import Exists, ExpressionWrapper, F, OuterRef, TextField
+
+from django_backwave.core.states import READY, RUNNING
+from django_backwave.core.steps import PREFIX, Kind, word_of
+from django_backwave.models import Event, Job
+from django_backwave.models.fields import EncodedJSON
+from django_backwave.models.readable import Readable
+from django_backwave.store import steps
+from django_backwave.store.database import clock, notify
+from django_backwave.store.database.locking import writing
+from django_backwave.store.database.transactions import dropping_lost
+from django_backwave.store.latches import rows
+from django_backwave.store.latches.sweep import Pager
+
+
+def of(job_id: UUID, using: str) -> Readable[Event]:
+    """Return the events that a job has not received, the oldest first."""
+    return Event.objects.using(using).filter(job_id=job_id).order_by("pk")
+
+
+def send(job_id: UUID, name: str, value: str, *, using: str, now: datetime | None = None) -> None:
+    """Insert an event in the caller's transaction. ``value`` is JSON text."""
+    at = clock.instant(using, now)
+    Event.objects.using(using).bulk_create(
+        [Event(job_id=job_id, name=name, value=EncodedJSON(value), sent_at=at, fresh=True)]
+    )
+    with suppress(transaction.TransactionManagementError):  # without autocommit, Django has no callbacks
+        transaction.on_commit(partial(_try_to_wake, job_id, using, now), using=using)
+
+
+def _try_to_wake(job_id: UUID, using: str, now: datetime | None) -> None:
+    with suppress(DatabaseError, InterfaceError), dropping_lost(using):  # the event is committed
+        wake([job_id], using=using, now=now)
+
+
+def oldest(job_id: UUID, name: str, *, using: str) -> tuple[int, str] | None:
+    """Return the id of the event that a job receives next by this name, and its value as JSON text."""
+    text = ExpressionWrapper(F("value"), output_field=TextField())
+    return of(job_id, using).filter(name=name).values_list("pk", text).first()
+
+
+def remove(event_id: int, *, using: str) -> None:
+    """Delete an event, in the transaction that writes the mark of the step that receives it."""
+    Event.objects.using(using).filter(pk=event_id).delete()
+
+
+def awaited(job_ids: Collection[UUID], *, using: str) -> set[tuple[UUID, str]]:
+    """Return each of these jobs that waits for an event, with the event's name."""
+    waits = steps.of(job_ids, using).filter(kind=Kind.RECEIVE, done_at=None).only("job_id", "name").readable()
+    return {
+        (job_id, word_of(name.removeprefix(PREFIX))) for job_id, name in waits.values_list("job_id", "name")
+    }
+
+
+def wake(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) -> bool:
+    """Make jobs due that wait for one of their fresh events, and return whether there were any."""
+    if not job_ids:
+        return False
+    with writing(using):
+        idle = [pk for pk, state in rows.lock_free(job_ids, using).items() if state != RUNNING]
+        events = Event.objects.using(using).only("job_id", "name").readable()
+        fresh = {each.pk: (each.job_id, each.name) for each in events.filter(job_id__in=idle, fresh=True)}
+        if not fresh:
+            return False
+        Event.objects.using(using).filter(pk__in=fresh).update(fresh=None)
+        woken = {job_id for job_id, _ in awaited(idle, using=using) & set(fresh.values())}
+        at = clock.instant(using, now)
+        if count := rows.jobs(woken, using).filter(state=READY, due_at__gt=at).update(due_at=at):
+            notify.wake({notify.ANYWHERE}, using=using)
+        return bool(count)
+
+
+class Sweeper:
+    """One worker's sweeps. With nothing to do, a sweep is one read of an empty index."""
+
+    def __init__(self) -> None:
+        self._fresh = Pager(rows.BATCH)
+
+    def sweep(self, *, using: str, now: datetime | None = None) -> tuple[bool, bool]:
+        """Wake the jobs of a slice of fresh events. Return whether any woke, and whether there are more."""
+        fresh = Event.objects.using(using).filter(fresh__in=[True])  # a bare boolean finds no index
+        found = self._fresh.next(fresh.only("job_id").readable(), "job_id")
+        states = rows.states(set(found.values()), using)
+        for event_id, job_id in found.items():
+            if job_id not in states:  # it was pruned before the sender's commit
+                remove(event_id, using=using)
+        idle = [pk for pk, state in states.items() if state != RUNNING]
+        return wake(idle, using=using, now=now), self._fresh.last_id is not None
+
+
+def without_job(using: str) -> Readable[Event]:
+    """Return the events whose jobs a release without events has pruned."""
+    return Event.objects.using(using).filter(~Exists(Job.objects.filter(pk=OuterRef("job_id"))))
+
+
+def prune(*, using: str) -> int:
+    """Delete the events without a job, and return how many."""
+    ids = list(without_job(using).values_list("pk", flat=True))
+    for event_id in ids:  # one by one, or MySQL may walk the table and wait for a sender
+        remove(event_id, using=using)
+    return len(ids)

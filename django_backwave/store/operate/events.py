@@ -1,0 +1,28 @@
+"""Sends an operator's event to jobs that wait for it."""
+
+from collections.abc import Iterable
+from uuid import UUID
+
+from django_backwave.core.actions import SendResult
+from django_backwave.core.states import PENDING
+from django_backwave.store import events
+from django_backwave.store.database import clock
+from django_backwave.store.operate import locks
+from django_backwave.store.operate.actions import locked_states, record
+
+
+def send(
+    job_ids: Iterable[UUID], *, name: str, value: str, actor: str = "", using: str
+) -> dict[UUID, SendResult]:
+    """Send an event to each job that waits for it and has none yet, so that a double click sends one."""
+    ids = list(job_ids)
+    with locks.of_jobs(ids, using=using):
+        states = locked_states(ids, using)
+        waits = events.awaited([job_id for job_id in states if states[job_id] in PENDING], using=using)
+        sent = [
+            pk for pk in states if (pk, name) in waits and not events.of(pk, using).filter(name=name).exists()
+        ]
+        for job_id in sent:
+            events.send(job_id, name, value, using=using)
+        record("send_event", dict.fromkeys(sent, name), actor=actor, at=clock.instant(using), using=using)
+    return {job_id: SendResult.SENT if job_id in sent else SendResult.NOT_AWAITED for job_id in states}

@@ -1,0 +1,48 @@
+"""Reads steps for ``why()`` and the admin."""
+
+from collections.abc import Collection
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.db.models import ExpressionWrapper, F, Q, TextField, Value
+from django.db.models.functions import Coalesce, Left
+
+from django_backwave.core.steps import MOST_EVENTS, MOST_STEPS, PREFIX, Kind
+from django_backwave.store import events, steps
+
+#: The characters that are shown of a result, an error or an event's value.
+SHOWN = 200
+
+
+class Wait(NamedTuple):
+    """The sleep or the receive in which a job waits."""
+
+    name: str
+    kind: str
+
+
+def waits(job_ids: Collection[UUID], *, using: str) -> dict[UUID, Wait]:
+    """Return the wait of each job that has one open. After a deploy it may have several: the last counts."""
+    found = steps.of(job_ids, using).filter(done_at=None, kind__in=(Kind.SLEEP, Kind.RECEIVE))
+    rows = (
+        found.only("job_id", "name", "kind").readable().order_by("pk").values_list("job_id", "name", "kind")
+    )
+    return {job_id: Wait(name.removeprefix(PREFIX), kind) for job_id, name, kind in rows}
+
+
+def timeline(job_id: UUID, *, secrets: bool, using: str) -> tuple[list[Any], list[Any]]:
+    """Return a job's steps, and the events that it has not received. Each has a ``text`` with ``secrets``."""
+
+    def excerpt(*columns: str) -> Any:
+        texts = (ExpressionWrapper(F(column), output_field=TextField()) for column in columns)
+        return (
+            Left(Coalesce(*texts, Value(""), output_field=TextField()), SHOWN + 1) if secrets else Value("")
+        )
+
+    marks = steps.of([job_id], using).defer(*() if secrets else ("result", "error")).readable()
+    marks = steps.in_order(marks).defer("result", "error")
+    sent = events.of(job_id, using).defer(*() if secrets else ("value",)).readable().defer("value")
+    return (
+        list(marks.annotate(text=excerpt("error", "result"), failed=Q(error__isnull=False))[:MOST_STEPS]),
+        list(sent.annotate(text=excerpt("value"))[:MOST_EVENTS]),
+    )

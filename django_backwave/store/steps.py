@@ -1,0 +1,77 @@
+"""The marks of steps: how an attempt reads and writes them, and what operations change of them."""
+
+from collections.abc import Collection
+from datetime import datetime
+from typing import Any
+from uuid import UUID
+
+from django.db.models import ExpressionWrapper, F, TextField
+
+from django_backwave.core.steps import PREFIX, Kind, Step
+from django_backwave.core.work import AttemptKey
+from django_backwave.models import Mark
+from django_backwave.models.readable import Readable
+from django_backwave.store import fence, marks
+from django_backwave.store.database import compiled
+from django_backwave.store.database.compiled import Statement, selecting
+from django_backwave.store.database.locking import by_primary_key
+
+
+def of(job_ids: Collection[UUID], using: str) -> Readable[Mark]:
+    """Return the marks of these jobs that are steps."""
+    return Mark.objects.using(using).filter(job_id__in=job_ids, kind__isnull=False)
+
+
+def in_order(steps: Readable[Mark]) -> Readable[Mark]:
+    """Order steps by when they were last written. An attempt ends at one that stays open."""
+    return steps.order_by("attempt", F("done_at").asc(nulls_last=True), "pk")
+
+
+def load(job_id: UUID, *, using: str) -> list[Step]:
+    """Return a job's steps, by one query."""
+    return [
+        Step(name.removeprefix(PREFIX), kind, begun_at, done_at is not None, *others)
+        for name, kind, begun_at, done_at, *others in _load([job_id], using=using)
+    ]
+
+
+@compiled.once
+def _load(job_ids: Collection[UUID], *, using: str) -> Statement:
+    text = ExpressionWrapper(F("result"), output_field=TextField())
+    return selecting(
+        of(job_ids, using).values_list("name", "kind", "begun_at", "done_at", text, "error", "until")
+    )
+
+
+def put(step: Step, key: AttemptKey, *, worker: str, using: str, now: datetime | None = None) -> bool:
+    """Write a step's mark by one statement, and return whether the fence let it through (G19)."""
+    values = step._asdict()
+    return marks.put(key, PREFIX + values.pop("name"), **values, worker=worker, using=using, now=now)
+
+
+def start_afresh(key: AttemptKey, *, worker: str, using: str, now: datetime | None = None) -> None:
+    """Give a job that has advanced all its tries again.
+
+    It may have been enqueued with an expiry before its handler had steps. That must not cancel it in a wait.
+    """
+    with by_primary_key(using):
+        fence.held([key.job_id], key.attempt, worker, using=using, now=now).update(
+            failures=0, expires_at=None
+        )
+
+
+# For operators, who have locked the jobs.
+
+
+def reopen_failed(job_ids: Collection[UUID], *, using: str) -> None:
+    """Let each job try its last step again, if that has failed. A failure that a step has followed stays."""
+    failed = set(of(job_ids, using).filter(error__isnull=False).values_list("job_id", flat=True))
+    last = dict(in_order(of(failed, using)).values_list("job_id", "pk"))
+    again = Mark.objects.using(using).filter(pk__in=last.values(), error__isnull=False)
+    again.update(done_at=None, error=None, until=None)
+
+
+def move_sleeps(job_ids: Collection[UUID], until: Any, *, using: str) -> None:
+    """Let the sleeps of these jobs end when the jobs are due, or they would only fall asleep again."""
+    sleeps = list(of(job_ids, using).filter(kind=Kind.SLEEP, done_at=None).values_list("pk", flat=True))
+    Mark.objects.using(using).filter(pk__in=sleeps).update(until=until)

@@ -1,0 +1,168 @@
+"""Reads and writes the marks of one attempt's steps, on the handler's own connection.
+
+A write is never repeated after a lost connection, because the first may still land. The next attempt reads
+whether it has.
+"""
+
+from collections.abc import Callable
+from datetime import datetime
+from functools import partial
+from typing import Protocol
+
+from django.db import OperationalError, connections
+
+from django_backwave.client.context import StopSwitch
+from django_backwave.core.steps import Step
+from django_backwave.core.work import Claimed
+from django_backwave.logs import get_logger
+from django_backwave.store import steps as store
+from django_backwave.store.atomic import LeaseGone, stepping
+from django_backwave.store.database.errors import met_contention
+from django_backwave.store.database.locking import has_row_locks
+from django_backwave.store.database.transactions import is_pending, when_committed
+from django_backwave.worker import clock
+from django_backwave.worker.database.connections import drop_if_dead
+from django_backwave.worker.running import leftovers
+from django_backwave.worker.running.writes import writing_only_to
+
+logger = get_logger("worker")
+
+#: Seconds without a statement of ours after which the connection is tested: a slow step may have outlived it.
+IDLE = 1.0
+
+#: How often a write is sent that the database has refused because of somebody else's.
+TRIES = 20
+
+
+class Attempt(Protocol):
+    """What steps need of their ``Execution``."""
+
+    job: Claimed
+    worker: str
+    using: str
+    switch: StopSwitch
+    landed: bool
+    step: str | None
+
+    def in_transaction(self, *, ask_server: bool) -> bool:
+        """Whether the handler has a transaction open on the jobs' database."""
+
+    def count_from(self, failures: int) -> None:
+        """Take this number for the job's failures before this attempt."""
+
+    def before_mark(self) -> None:
+        """Called when a step's function has returned."""
+
+    def stop_if_requested(self) -> None:
+        """Raise Stopped if the handler is to stop."""
+
+    def now(self) -> datetime:
+        """Return about the database's time, without asking for it."""
+
+
+class StepMarks:
+    """``known`` has the job's steps by name. Each write raises LeaseGone if the fence refuses it."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+        self.known: dict[str, Step] = {}
+        self.bytes = 0  # of all results
+        self._used_at = clock.monotonic()
+        self._expires = attempt.job.expires_in is not None
+
+    def load(self) -> None:
+        """Read the steps of earlier attempts."""
+        for step in store.load(self._attempt.job.job_id, using=self._attempt.using):
+            self._note(step)
+
+    @property
+    def in_transaction(self) -> bool:
+        """Whether a mark would not commit by itself."""
+        return is_pending(connections[self._attempt.using]) or self._attempt.in_transaction(ask_server=False)
+
+    def connect(self) -> None:
+        """Call this before a statement, so that it is not sent over a connection that has died meanwhile."""
+        now, using = clock.monotonic(), self._attempt.using
+        if now - self._used_at > IDLE or connections[using].errors_occurred:
+            drop_if_dead(using)
+        self._used_at = now
+
+    def write(self, step: Step, *, advances: bool = True) -> Step:
+        """Write a step's mark by itself. ``advances``: the job gets all its tries again."""
+        self.connect()
+        if not self._repeated(partial(self._put, step)):
+            raise LeaseGone
+        self._note(step)
+        if advances and self._is_behind:
+            self._repeated(self._start_afresh)
+            self._advanced()
+        return step
+
+    def write_with(self, work: Callable[[], Step]) -> Step:
+        """Call a function, and write the step that it returns, in one transaction."""
+        attempt, made, landed = self._attempt, list[Step](), list[Step]()
+
+        def write(now: datetime | None) -> bool:
+            if written := self._put(made[0], now):
+                if self._is_behind:
+                    self._start_afresh(now)
+                when_committed(connections[attempt.using], committed)
+            return written
+
+        def committed() -> None:
+            attempt.switch.safe = False
+            self._note(made[0])
+            self._advanced()
+            landed.append(made[0])
+
+        self.connect()
+        try:
+            with stepping(
+                attempt.job,
+                write,
+                worker=attempt.worker,
+                using=attempt.using,
+                waits=attempt.stop_if_requested,
+            ):
+                attempt.switch.safe = not has_row_locks(attempt.using)
+                with writing_only_to(attempt.using), leftovers.same_loop(attempt.job.name):
+                    made.append(work())
+        except Exception:
+            if not landed:
+                raise
+            line = "action=step_ended job=%s name=%s step=%s note=error_after_commit"
+            logger.warning(line, attempt.job.job_id, attempt.job.name, made[0].name, exc_info=True)
+        finally:
+            attempt.switch.safe = False
+        return made[0]
+
+    @property
+    def _is_behind(self) -> bool:
+        return bool(self._attempt.job.failures or self._expires)
+
+    def _advanced(self) -> None:
+        self._expires = False
+        if self._attempt.job.failures:
+            self._attempt.count_from(0)
+
+    def _put(self, step: Step, now: datetime | None = None) -> bool:
+        attempt = self._attempt
+        return store.put(step, attempt.job.key, worker=attempt.worker, using=attempt.using, now=now)
+
+    def _start_afresh(self, now: datetime | None = None) -> None:
+        attempt = self._attempt
+        store.start_afresh(attempt.job.key, worker=attempt.worker, using=attempt.using, now=now)
+
+    def _repeated[T](self, write: Callable[[], T]) -> T:
+        """In a stricter isolation level, the job's own heartbeat is enough to make a write fail."""
+        for _ in range(TRIES - 1):
+            try:
+                return write()
+            except OperationalError as error:
+                if not met_contention(error) or self._attempt.switch.lease_lost:
+                    raise
+        return write()
+
+    def _note(self, step: Step) -> None:
+        self.known[step.name] = step
+        self.bytes += len((step.result or "").encode())

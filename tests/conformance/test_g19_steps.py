@@ -1,0 +1,178 @@
+"""G19: a finished step never runs again, an atomic one commits with its mark, and no event is lost."""
+
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+from django.db import connection, transaction
+from django.test.utils import CaptureQueriesContext
+
+from django_backwave import send_event
+from django_backwave.core.outcome import Snoozed
+from django_backwave.core.steps import Step
+from django_backwave.models import Event, Job, Mark
+from django_backwave.store import events, steps
+from django_backwave.store.heartbeat import renew
+from tests.factories import (
+    LEASE,
+    NOW,
+    STRANGER,
+    WORKER,
+    after,
+    claimed,
+    reclaimed,
+    report,
+    row,
+    second_connection,
+    send,
+)
+from tests.steps import workers
+from tests.steps.support import DAY, book, booked, plain  # noqa: F401
+
+pytestmark = [pytest.mark.guarantee("G19"), pytest.mark.django_db(transaction=True)]
+
+DONE = Step("charge", "step", NOW, done=True, result="1")
+WAITING = Step("approved:1", "receive", NOW, until=after(999))
+RECEIVES = Snoozed(999, receives=True)
+
+
+def put(job, step=DONE, *, worker=WORKER, now=NOW):
+    return steps.put(step, job.key, worker=worker, using="default", now=now)
+
+
+def test_only_the_attempt_with_the_live_lease_writes_a_mark():
+    job, other = claimed(), claimed()
+
+    assert not put(job, worker=STRANGER)
+    assert not put(job._replace(attempt=2))
+    assert not put(job, now=after(LEASE))
+    assert not Mark.objects.exists()
+    assert put(job)
+    send(report(other))
+    assert not put(other)
+
+    assert steps.load(job.job_id, using="default") == [DONE]
+
+
+def test_a_finished_step_keeps_its_result():
+    job = claimed()
+    put(job, DONE._replace(done=False, result=None))
+    put(job)
+
+    assert put(job, DONE._replace(result="2"))
+
+    assert steps.load(job.job_id, using="default") == [DONE]
+
+
+@pytest.mark.process
+def test_four_crashes_repeat_no_finished_step_and_no_atomic_write(tmp_path):
+    workers.crash_at_each_place(tmp_path, "ledger_in_thread")
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+def test_a_step_whose_lease_is_lost_is_not_recorded_and_none_follows(plain, atomic):  # noqa: F811
+    def loses():
+        if atomic:
+            book()
+        Job.objects.update(worker=STRANGER)
+
+    def code(context):
+        context.step("book", loses, atomic=atomic)
+        context.step("ship", plain.does("ship"))
+
+    plain.start(code, limit=1)
+
+    assert (plain.marks(), booked(), plain.calls) == ([], [], {})
+
+
+def waiting():
+    """Return a running job that has looked for its event, and found none."""
+    job = claimed()
+    put(job, WAITING)
+    return job
+
+
+def test_an_event_that_comes_before_the_settle_of_a_wait_wakes_the_job():
+    job = waiting()
+    events.send(job.job_id, "approved", "1", using="default", now=NOW)
+
+    send(report(job, RECEIVES))
+
+    assert row(job).due_at == NOW
+
+
+def test_the_sender_wakes_the_job_after_its_commit_and_not_after_a_rollback():
+    job = waiting()
+    send(report(job, RECEIVES))
+    with suppress(KeyError), transaction.atomic():
+        events.send(job.job_id, "approved", "1", using="default", now=NOW)
+        raise KeyError
+    assert (row(job).due_at, Event.objects.count()) == (after(999), 0)
+
+    with transaction.atomic():
+        events.send(job.job_id, "approved", "1", using="default", now=after(5))
+        assert row(job).due_at == after(999)
+
+    assert row(job).due_at == after(5)
+
+
+def test_the_sweep_wakes_the_job_of_a_sender_that_has_died_after_its_commit():
+    job, sweeper = waiting(), events.Sweeper()
+    with transaction.atomic():
+        events.send(job.job_id, "approved", "1", using="default", now=NOW)
+        connection.run_on_commit.clear()
+    assert sweeper.sweep(using="default", now=NOW) == (False, False), "it runs, so the event stays fresh"
+    send(report(job, Snoozed(999)))
+
+    assert sweeper.sweep(using="default", now=after(4)) == (True, False)
+
+    assert (row(job).due_at, Event.objects.get().fresh) == (after(4), None)
+
+
+@pytest.mark.needs("row_locks")
+def test_an_open_transaction_of_a_sender_delays_no_heartbeat_settle_wake_or_claim():
+    job = waiting()
+    with second_connection() as sender, transaction.atomic(using=sender):
+        events.send(job.job_id, "approved", "1", using=sender, now=NOW)
+
+        renewed = renew({job.key: None}, worker=WORKER, lease=LEASE, using="default", now=NOW)
+        assert renewed[job.key].name == "RENEWED"
+        events.send(job.job_id, "approved", "2", using="default", now=NOW)
+        assert send(report(job, RECEIVES))[0].name == "APPLIED"
+        again = reclaimed(job)
+        events.remove(events.oldest(job.job_id, "approved", using="default")[0], using="default")
+        assert put(again, WAITING._replace(done=True))
+
+    assert Event.objects.get().value == 1
+
+
+def test_an_event_stays_if_its_step_is_not_recorded(plain, monkeypatch):  # noqa: F811
+    plain.start(lambda context: context.receive("approved", timeout=DAY))
+    send_event(plain.result, "approved", "ana")
+    with monkeypatch.context() as patch:
+        patch.setattr(steps, "put", lambda *_, **__: False)
+        plain.run(limit=1)
+    assert Event.objects.count() == 1
+
+    plain.run()
+
+    assert (plain.end, Event.objects.count()) == (("succeeded", "ana"), 0)
+
+
+def test_a_plain_step_is_one_statement_and_so_is_the_waking(plain, monkeypatch):  # noqa: F811
+    monkeypatch.setattr("django_backwave.worker.running.step_marks.IDLE", 999)
+    counts = []
+
+    def code(context):
+        with CaptureQueriesContext(connection) as sent:
+            for number in range(20):
+                context.step(f"mail:{number}", int)
+        counts.append(sum(not each["sql"].startswith(("PREPARE", "SELECT pg_backend")) for each in sent))
+        context.sleep("pause", 1)
+
+    plain.start(code)
+    with CaptureQueriesContext(connection) as sent:
+        plain.run(timedelta(seconds=1))
+
+    assert (plain.end[0], counts) == ("succeeded", [20, 0])
+    assert sum(each["sql"].startswith("SELECT") and "backwave_mark" in each["sql"] for each in sent) == 1

@@ -1,0 +1,117 @@
+"""Handlers with steps for real workers. Each writes what it does to the file `journal` of its folder."""
+
+import asyncio
+import os
+import signal
+import time
+from pathlib import Path
+
+from django.db import connection, transaction
+
+from django_backwave import StepTimeout, job
+from tests.app.models import Entry
+from tests.processes import append, journal, wait_until
+
+LEDGER = ["charge", "book", "pack", "ship"]
+
+
+def _at(folder, place, stops):
+    """Pass a place. At the first visit to one of `stops`, wait there until the test lets it go on."""
+    path = Path(folder) / "journal"
+    is_first = not any(line.startswith(f"{place} ") for line in journal(path))
+    append(path, f"{place} {os.getpid()}")
+    if is_first and place in stops:
+        wait_until((Path(folder) / f"go {place}").exists)
+
+
+def _book(folder, name, stops):
+    Entry.objects.create(key=f"{name} {time.time_ns()}", value=folder)
+    if name == "book":
+        _at(folder, "in-atomic", stops)
+    else:
+        transaction.on_commit(lambda: _at(folder, "after-commit", stops))
+
+
+def _ledger(context, folder, stops):
+    context.step("charge", _at, folder, "charge", stops)
+    context.step("book", _book, folder, "book", stops, atomic=True)
+    context.step("pack", _book, folder, "pack", stops, atomic=True)
+    context.step("ship:1", _at, folder, "first-ship", stops)
+    _at(folder, "between", stops)
+    context.step("ship:2", _at, folder, "second-ship", stops)
+
+
+@job(takes_context=True, steps=LEDGER)
+def ledger_in_thread(context, folder, stops):
+    _ledger(context, folder, stops)
+
+
+@job(takes_context=True, steps=LEDGER, process=True)
+def ledger_in_process(context, folder, stops):
+    _ledger(context, folder, stops)
+
+
+@job(takes_context=True, steps=LEDGER)
+async def ledger_in_coroutine(context, folder, stops):
+    await context.astep("charge", asyncio.to_thread, _at, folder, "charge", stops)
+    await context.astep("book", _book, folder, "book", stops, atomic=True)
+    await context.astep("pack", _book, folder, "pack", stops, atomic=True)
+    await context.astep("ship:1", _at, folder, "first-ship", stops)
+    await asyncio.to_thread(_at, folder, "between", stops)
+    await context.astep("ship:2", _at, folder, "second-ship", stops)
+
+
+@job(takes_context=True, steps=["pause"])
+def sleeper(context, seconds):
+    context.sleep("pause", seconds)
+
+
+@job(takes_context=True, steps=["first", "approved"])
+def approval(context, timeout, folder=None):
+    """With a folder it stops before the wait, and once more between its look for events and its settle."""
+    if folder:
+        context.step("first", _at, folder, "before", ["before"])
+    try:
+        return context.receive("approved", timeout=timeout)
+    except StepTimeout:
+        return "timed out"
+    finally:
+        if folder:
+            _at(folder, "leaving", ["leaving"])
+
+
+@job(takes_context=True, steps=["first", "hang"])
+def advances_and_hangs(context, folder):
+    context.step("first", int)
+    context.step("hang", _at, folder, "hang", ["hang"])
+
+
+@job(takes_context=True, steps=["first", "die"], process=True)
+def advances_and_dies(context):
+    context.step("first", int)
+    context.step("die", os.kill, os.getpid(), signal.SIGKILL)
+
+
+@job(takes_context=True, steps=["long"])
+async def awaits_long(context, folder):
+    async def long():
+        append(Path(folder) / "journal", "long")
+        await asyncio.sleep(1000)
+
+    await context.astep("long", long)
+
+
+@job(takes_context=True, steps=["cut"])
+def outlives_its_connection(context, folder):
+    def cut():
+        append(Path(folder) / "journal", "cut")
+        own = "SELECT pg_backend_pid()" if connection.vendor == "postgresql" else "SELECT connection_id()"
+        end = "SELECT pg_terminate_backend(%s)" if connection.vendor == "postgresql" else "KILL %s"
+        other = connection.copy()
+        with connection.cursor() as cursor, other.cursor() as killer:
+            cursor.execute(own)
+            killer.execute(end, cursor.fetchone())
+        other.close()
+        time.sleep(1.2)  # longer than a connection may be idle untested
+
+    context.step("cut", cut)
