@@ -263,7 +263,10 @@ def sets_finished_at(node: ast.AST) -> bool:
 
 
 def test_nothing_waits_for_a_commit() -> None:
-    """A job is a row of the caller's transaction (G1), so there is nothing to do after it."""
+    """A job is a row of the caller's transaction (G1), so there is nothing to do after it.
+
+    An event's sender only saves time by its callback: the sweep would wake the job too.
+    """
     found = [
         Use(file=file, line=node.lineno, name="on_commit")
         for file, tree in modules().items()
@@ -272,7 +275,7 @@ def test_nothing_waits_for_a_commit() -> None:
         or (isinstance(node, ast.alias) and node.name == "on_commit")
     ]
 
-    assert listed(found) == []
+    assert [use.file for use in found] == ["store/events.py"]
 
 
 def test_clocks_and_chance_have_their_places() -> None:

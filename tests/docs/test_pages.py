@@ -13,7 +13,7 @@ import pytest
 from tests.docs.blocks import DOCS, ROOT, blocks
 
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted(DOCS.glob("*.md"))]
-GUARANTEES = [f"G{number}" for number in range(1, 19)]
+GUARANTEES = [f"G{number}" for number in range(1, 20)]
 
 
 def name_of(page: Path) -> str:
