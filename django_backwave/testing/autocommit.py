@@ -14,6 +14,7 @@ from django.db import connections
 
 from django_backwave.logs import get_logger
 from django_backwave.store.atomic import LAST_BOUNDS
+from django_backwave.store.postgres.plans import NO_SCANS
 
 logger = get_logger("testing")
 
@@ -133,7 +134,8 @@ class _Disguise:
         if isinstance(sql, str) and sql.startswith("SET TRANSACTION "):
             return None  # atomic jobs send it, and a transaction under way keeps the level that it has
         if sql == LAST_BOUNDS:
-            return None  # they would last until the end of the test
+            return None  # these settings, and the next, would last until the end of the test
+        sql = sql.removeprefix(NO_SCANS) if isinstance(sql, str) else sql
         if not self._connection.autocommit:
             self._begin()  # after transaction.set_autocommit(False) each commit begins the next one
         elif self._errors_abort:

@@ -3,10 +3,12 @@
 import asyncio
 import os
 import signal
+import threading
 import time
 from pathlib import Path
 
 from django.db import connection, transaction
+from django.db.backends.signals import connection_created
 
 from django_backwave import StepTimeout, job
 from tests.app.models import Entry
@@ -101,17 +103,42 @@ async def awaits_long(context, folder):
     await context.astep("long", long)
 
 
+def _cut_connection():
+    own = "SELECT pg_backend_pid()" if connection.vendor == "postgresql" else "SELECT connection_id()"
+    end = "SELECT pg_terminate_backend(%s, 60000)" if connection.vendor == "postgresql" else "KILL %s"
+    other = connection.copy("killer")
+    with connection.cursor() as cursor, other.cursor() as killer:
+        cursor.execute(own)
+        killer.execute(end, cursor.fetchone())
+    other.close()
+
+
 @job(takes_context=True, steps=["cut"])
 def outlives_its_connection(context, folder):
     def cut():
         append(Path(folder) / "journal", "cut")
-        own = "SELECT pg_backend_pid()" if connection.vendor == "postgresql" else "SELECT connection_id()"
-        end = "SELECT pg_terminate_backend(%s)" if connection.vendor == "postgresql" else "KILL %s"
-        other = connection.copy()
-        with connection.cursor() as cursor, other.cursor() as killer:
-            cursor.execute(own)
-            killer.execute(end, cursor.fetchone())
-        other.close()
+        _cut_connection()
         time.sleep(1.2)  # longer than a connection may be idle untested
 
     context.step("cut", cut)
+
+
+@job(takes_context=True)
+def marks_once(context):
+    """Return how many connections this thread had opened before its own was cut, and after."""
+    thread, aliases, firsts = threading.get_ident(), [], []
+
+    def note(connection, **_):
+        if threading.get_ident() == thread and connection.alias != "killer":
+            aliases.append(connection.alias)
+
+    connection.close()
+    connection_created.connect(note)
+    for number in range(20):
+        with context.once(f"mail {number}") as once:
+            firsts.append(once.first)
+    before = len(aliases)
+    with context.once("slow") as once:
+        firsts.append(once.first)
+        _cut_connection()
+    return {"opened": [before, len(aliases)], "first": firsts}

@@ -464,9 +464,11 @@ def test_an_expiry_is_refused_before_any_sql(django_assert_num_queries):
 
 
 @pytest.mark.only_on("postgres")
-def test_an_atomic_step_leaves_no_bounds_on_the_tests_transaction(plain):
-    plain.start(lambda context: context.step("book", book, atomic=True))
+def test_steps_leave_no_settings_on_the_tests_transaction(plain):
+    plain.start(lambda context: [context.step("book", book, atomic=True), context.step("mail", int)])
 
     with connection.cursor() as cursor:
-        cursor.execute("SHOW idle_in_transaction_session_timeout")
-        assert cursor.fetchone() == ("0",)
+        cursor.execute(
+            "SELECT current_setting('idle_in_transaction_session_timeout'), current_setting('enable_seqscan')"
+        )
+        assert cursor.fetchone() == ("0", "on")

@@ -169,3 +169,20 @@ def test_in_repeatable_read_a_write_to_the_jobs_row_does_not_repeat_a_step(tmp_p
         output(job)
 
     assert (outcomes(job), visits(tmp_path)["charge"]) == ([(1, "succeeded")], 1)
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize("options", [{"server_side_binding": True}, {"pool": True}], ids=["binding", "pool"])
+def test_steps_work_with_other_options_of_the_connection(tmp_path, options):
+    with worker(BACKWAVE_TEST_OPTIONS=json.dumps(options)):
+        jobs = enqueue("ledger_in_thread", tmp_path, []), enqueue("approval", 1)
+
+        assert [output(job) for job in jobs] == [None, "timed out"]
+
+
+@pytest.mark.only_on("postgres", "mysql")
+def test_once_opens_a_connection_only_when_the_handlers_has_died():
+    with worker():
+        assert output(enqueue("marks_once")) == {"opened": [1, 2], "first": [True] * 21}
+
+    assert Mark.objects.exclude(done_at=None).count() == 21

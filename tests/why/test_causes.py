@@ -15,10 +15,11 @@ from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.latches import Parent
 from django_backwave.core.outcome import NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE, Snoozed, Unroutable
 from django_backwave.core.states import JobState
+from django_backwave.core.steps import Step
 from django_backwave.ids import made_at
 from django_backwave.models import Job
 from django_backwave.reasons import WORDINGS
-from django_backwave.store import expire
+from django_backwave.store import expire, steps
 from django_backwave.store.database import clock
 from django_backwave.store.enqueue import insert_children
 from django_backwave.store.reads import why as reading
@@ -98,6 +99,13 @@ def discarded():
     return job
 
 
+def asleep():
+    job = claimed()
+    steps.put(Step("pause", "sleep", NOW, until=after(600)), job.key, worker=WORKER, using="default")
+    send(report(job, Snoozed(600)))
+    return row(job)
+
+
 OPERABLE = {
     "after-cancelled": cancelled_by_its_parent,
     "cancelled": cancelled,
@@ -109,6 +117,7 @@ OPERABLE = {
     "later": lambda: ready(run_after=after(600)),
     "retry": lambda: tried(FAILED),
     "snoozed": lambda: tried(Snoozed(600)),
+    "sleeping": asleep,
     "queue-paused": lambda: paused(queue="default"),
     "name-paused": lambda: paused(name=NAME),
 }

@@ -32,6 +32,9 @@ PLANNER_SETTINGS = {
     "jit": "off",
 }
 
+#: Precedes a statement of ours on a handler's connection.
+NO_SCANS = "SET LOCAL enable_seqscan = off; "
+
 #: Errors after which no plans are kept: an unknown or duplicate name (a pooler), a changed result type (a
 #: migration), and a missing or untyped parameter (server-side binding).
 _PLAN_ERRORS = frozenset({"26000", "42P05", "0A000", "42P02", "42P18"})
@@ -85,7 +88,7 @@ def write(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> int:
         if names is None:
             cursor.execute(sql, values)
         else:
-            _execute(cursor, _statement(what, sql, "SET LOCAL enable_seqscan = off; "), sql, values, names)
+            _execute(cursor, _statement(what, sql, NO_SCANS), sql, values, names)
             if cursor.statusmessage == "SET":  # psycopg 3 shows the first result, psycopg2 the last
                 cursor.nextset()
         return int(cursor.rowcount)

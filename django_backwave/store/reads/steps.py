@@ -22,12 +22,11 @@ class Wait(NamedTuple):
 
 
 def waits(job_ids: Collection[UUID], *, using: str) -> dict[UUID, Wait]:
-    """Return the wait of each job that has one open. After a deploy it may have several: the last counts."""
-    found = steps.of(job_ids, using).filter(done_at=None, kind__in=(Kind.SLEEP, Kind.RECEIVE))
-    rows = (
-        found.only("job_id", "name", "kind").readable().order_by("pk").values_list("job_id", "name", "kind")
-    )
-    return {job_id: Wait(name.removeprefix(PREFIX), kind) for job_id, name, kind in rows}
+    """Return the wait of each job that is in one. A deploy may leave other steps open: the last counts."""
+    found = steps.of(job_ids, using).filter(done_at=None).only("job_id", "name", "kind").readable()
+    rows = steps.in_order(found).values_list("job_id", "name", "kind")
+    last = {job_id: Wait(name.removeprefix(PREFIX), kind) for job_id, name, kind in rows}
+    return {job_id: wait for job_id, wait in last.items() if wait.kind in (Kind.SLEEP, Kind.RECEIVE)}
 
 
 def timeline(job_id: UUID, *, secrets: bool, using: str) -> tuple[list[Any], list[Any]]:

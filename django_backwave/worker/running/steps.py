@@ -83,7 +83,7 @@ class Steps:
         self._outer = sys.exception()  # a test may run jobs in an ``except`` block
         self._reached: set[str] = set()
         self._failures: dict[str, _Failure] = {}
-        self._follows_failure = False
+        self._follows_failure = False  # the handler has met one, and no step has run since
         self._inside: str | None = None  # the step that is under way
         self._is_awaited = False
         self.ending: Ending | None = None
@@ -227,8 +227,8 @@ class Steps:
             result = decode_json(step.result or "null")
         except BaseException as error:
             self._end(error)
-        self._follows_failure = step.error is not None
         if step.error is not None:
+            self._follows_failure = True
             raise (StepTimeout if kind is Kind.RECEIVE else StepFailed)(step.name, step.error)
         return result
 
@@ -237,8 +237,9 @@ class Steps:
         attempt.step = step.name
         attempt.stop_if_requested()
         if handled is not None and handled is not self._outer and _may_pass(handled):
-            handled.add_note(
-                "No step starts while this error is handled. Raise it inside a step, and catch StepFailed."
+            _note(
+                handled,
+                "No step starts while this error is handled. Raise it inside a step, and catch StepFailed.",
             )
             self._end(handled)
         if attempt.switch.leaving:
@@ -251,7 +252,7 @@ class Steps:
             self._inside = None
         if self._replays and step.error is None:
             self._end(Snooze(1), Released())
-        attempt.step = None
+        attempt.step, self._follows_failure = None, False
         return step
 
     def _admit(self, kind: Kind, name: str) -> Step:
@@ -365,8 +366,7 @@ class Steps:
     def _failed(self, step: Step, error: Exception) -> Step:
         """Record a step's error if there will be no other try; or else end the attempt with it."""
         job = self._attempt.job
-        with suppress(AttributeError, TypeError):  # a frozen dataclass may be an exception
-            error.add_note(f"In the step {step.name!r}.")
+        _note(error, f"In the step {step.name!r}.")
         outcome = self._judge(error)
         if not isinstance(outcome, Failed) or not (outcome.final or job.failures + 1 >= job.max_attempts):
             # Its effect may have begun, so the rule for deploys must know of it.
@@ -413,6 +413,11 @@ class Steps:
             self._marks.write(step)
         seconds = min(max(1.0, seconds), LONGEST - 1)
         self._end(Snooze(seconds), Snoozed(seconds, receives=step.kind == Kind.RECEIVE))
+
+
+def _note(error: BaseException, text: str) -> None:
+    with suppress(AttributeError, TypeError):  # a frozen dataclass may be an exception
+        error.add_note(text)
 
 
 def _may_pass(error: BaseException) -> bool:
