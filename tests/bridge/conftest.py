@@ -25,6 +25,7 @@ def node(tmp_path_factory):
 @pytest.fixture
 def rabbit(node):
     """The broker. Workers and consumers that the test starts find it."""
+    node.start()  # the test before may have failed while the node was down
     with mock.patch.dict("os.environ", BACKWAVE_TEST_RABBITMQ_PORT=str(node.port)):
         yield node
     node.clear("payments", "shop.warehouse", "shop.payments")

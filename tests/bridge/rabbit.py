@@ -36,6 +36,12 @@ distribution.listener.interface = 127.0.0.1
 disk_free_limit.absolute = 1MB
 """
 
+# Erlang's idle threads spin and yield the processor, and on a busy machine they get it back late each time.
+NO_SPINNING = "+sbwt none +sbwtdcpu none +sbwtdio none"
+
+#: Seconds for a call of `rabbitmqctl`, which starts an Erlang system of its own.
+CONTROL_PATIENCE = 4 * PATIENCE
+
 # Waits until its standard input closes, which the kernel does however we end, and then kills its group.
 GUARD = """
 epmd -port "$ERL_EPMD_PORT" -address 127.0.0.1 &
@@ -60,7 +66,8 @@ class Rabbit:
             "RABBITMQ_NODENAME": "test@localhost",
             "RABBITMQ_DIST_PORT": str(free_port()),
             "RABBITMQ_CONFIG_FILE": str(folder / "rabbitmq.conf"),
-            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+sbwt none +sbwtdcpu none +sbwtdio none",
+            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": NO_SPINNING,
+            "RABBITMQ_CTL_ERL_ARGS": NO_SPINNING,
             **{
                 f"RABBITMQ_{name}": str(folder / name.lower())
                 for name in ("CONF_ENV_FILE", "ENABLED_PLUGINS_FILE", "LOG_BASE", "MNESIA_BASE")
@@ -92,6 +99,7 @@ class Rabbit:
                     stderr=output,
                     start_new_session=True,
                 )
+        if self._connection is None:
             wait_until(self._connects, deadline=3 * PATIENCE, what=(self.folder / "output").read_text)
 
     def _connects(self):
@@ -116,8 +124,34 @@ class Rabbit:
         self._guard = self._connection = None
 
     def control(self, *arguments):
+        """Run `rabbitmqctl`. A call that fails may have had its effect, or have it later: it ends the node.
+
+        No such effect outlasts the node, and `clear` starts it again for the next test.
+        """
         command = [str(Path(PROGRAM).with_name("rabbitmqctl")), *arguments]
-        subprocess.run(command, env=self._environment, check=True, capture_output=True, timeout=PATIENCE)
+
+        def reaches_the_node():
+            done = subprocess.run(
+                command, env=self._environment, capture_output=True, text=True, timeout=CONTROL_PATIENCE
+            )
+            # Erlang gives up a handshake after a few seconds, and a busy machine may take longer.
+            assert done.returncode in (os.EX_OK, os.EX_UNAVAILABLE, os.EX_TEMPFAIL), done
+            return done.returncode == os.EX_OK
+
+        try:
+            wait_until(reaches_the_node, what=f"an answer to {command}")
+        except BaseException:
+            self.kill()
+            raise
+
+    @contextmanager
+    def alarm(self):
+        """Keep a memory alarm on, which blocks all who publish."""
+        self.control("set_vm_memory_high_watermark", "0.000001")
+        try:
+            yield
+        finally:
+            self.control("set_vm_memory_high_watermark", "0.4")
 
     @contextmanager
     def channel(self):

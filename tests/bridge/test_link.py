@@ -191,12 +191,9 @@ def test_an_exchange_that_fell_silent_holds_one_slot_until_it_confirms(opened, r
 
 def test_an_alarm_makes_the_link_away_until_it_ends(opened, rabbit):
     with opened() as link:
-        rabbit.control("set_vm_memory_high_watermark", "0.000001")
-        try:
+        with rabbit.alarm():
             error = wait_until(lambda: send(link, to())[0])
             assert (type(error), "alarm" in str(error), bool(link.away_since)) == (BrokerUnavailable, 1, 1)
-        finally:
-            rabbit.control("set_vm_memory_high_watermark", "0.4")
         wait_until(lambda: link.away_since is None)
         assert send(link, to()) == [None]
 
