@@ -12,6 +12,8 @@ host or port. With none of them set this is a project on an empty SQLite databas
 enough for `makemigrations --check`.
 """
 
+import atexit
+import gc
 import os
 import sys
 from pathlib import Path
@@ -23,12 +25,18 @@ def main() -> None:
     sys.path[0] = str(Path(__file__).resolve().parent.parent)
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
 
+    # Imports make many objects and little garbage, so collections during them and at the exit only take time.
+    gc.disable()
+    atexit.register(gc.freeze)
+
     from django.core.management import execute_from_command_line
 
     from tests import template
 
     while sys.argv[1:] in ([template.BASE], [template.TEMPLATE]):
         template.be_forked()
+    gc.freeze()
+    gc.enable()
     execute_from_command_line(sys.argv)
 
 

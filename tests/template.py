@@ -176,7 +176,6 @@ def be_forked() -> None:
         modules = (settings.ROOT_URLCONF, "django_backwave.management.commands.backwave_worker")
     for module in modules:
         import_module(module)
-    gc.collect()
     gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody asks how a keeper ended
     while True:
