@@ -10,6 +10,7 @@ A *repeat* is a run on a server of a test that SQLite runs too.
 
 from __future__ import annotations
 
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -179,6 +180,7 @@ def runs_on(file: Path, database: str) -> bool:
     return all(database in databases or not _is_in(file, names) for databases, names in WHERE.items())
 
 
+@cache  # each process asks this many times for each of thousands of tests
 def _is_in(file: Path, names: tuple[str, ...]) -> bool:
     return any(f"{file}/".startswith(f"{TESTS}/{name}/") for name in names)
 
