@@ -144,7 +144,9 @@ def test_other_fields_cannot_be_referenced(superuser, job):
         assert superuser.get(f"{url('job', 'change', job.pk)}?{query}").status_code == 400
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    "kind", [kind if kind == "dead" else pytest.param(kind, marks=pytest.mark.slow) for kind in KINDS]
+)
 def test_secrets_need_their_permission(viewer, canceller, superuser, kind):
     """No page, list, history or message shows what `view_payload` is for."""
     job = secretive(kind)

@@ -69,7 +69,6 @@ def test_a_worker_whose_own_connections_lack_the_tables_does_not_start(tenant, m
 
 
 @pytest.mark.process
-@pytest.mark.sample
 @pytest.mark.only_on("sqlite")
 def test_a_database_in_memory_gets_a_warning():
     code = "from django.core.management import call_command as run\n"
