@@ -53,13 +53,12 @@ def test_nights_when_clocks_change(when, start, expected):
 def test_a_rule_agrees_with_a_walk_over_every_minute(tz, day):
     draw, zone, middle = random.Random(day), ZoneInfo(tz), datetime.fromisoformat(day)
     walk = [middle + n * MINUTE for n in range(-5000, 5000)]
+    elapsed = [each.replace(tzinfo=UTC).astimezone(zone) for each in walk]
+    on_the_wall = [each.replace(tzinfo=zone) for each in walk]
     for number in range(8):
         minutes = draw.sample(range(60), 3)
         hours = range(24) if number < 2 else draw.sample([0, 1, 2, 3, 23], 3)
-        if number < 2:
-            walls = [each.replace(tzinfo=UTC).astimezone(zone) for each in walk]
-        else:
-            walls = [each.replace(tzinfo=zone) for each in walk]
+        walls = elapsed if number < 2 else on_the_wall
         times = sorted(
             {each.astimezone(UTC) for each in walls if each.minute in minutes and each.hour in hours}
         )

@@ -91,7 +91,7 @@ def drawn_field(draw, low, high, *special):
     return ",".join(term() for _ in range(draw.choice([1, 1, 2, 3]))) if draw.random() < 0.75 else "*"
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.extra) for seed in (1, 2))])
 def test_a_sentence_claims_exactly_the_times_that_come(seed):
     draw, read = random.Random(seed), 0
     fields = [
