@@ -1,6 +1,6 @@
 """Which test belongs to which part, and on which databases it runs; `tests/run.py` runs the parts.
 
-first       `make test`: all tests that hold a guarantee, most quick ones, and the slow ones marked `sample`
+first       `make test`: all tests that hold a guarantee, each feature's main quick ones, and the samples
 rest        `make test-rest`, and so `.ci/run`: all others, but for the next part
 extra       `make test-extra`, and so `.ci/run --full`: tests marked `extra`, and some repeats
 processes   all tests that start processes, of whatever part; for finding unsteady ones
@@ -165,6 +165,22 @@ _RULES_NOT_SQL = (
     "schedules/test_deploys.py",
     "schedules/test_looks.py",
 )
+# These are about Python code, and `tests/store` runs the SQL behind it on every server.
+_PYTHON_NOT_SQL = (
+    *(f"api/test_{name}.py" for name in ("backoff", "handles", "hooks", "names")),
+    "arguments/test_features.py",
+    "celery_tasks/test_crossings.py",
+    "celery_tasks/test_running.py",
+    "schedules/test_windows.py",
+    "worker/test_leftovers.py",
+)
+# Real workers run these on SQLite and PostgreSQL, and the guarantees' own tests kill and race them on MySQL.
+_WITH_WORKERS = (
+    *(f"{folder}/test_workers.py" for folder in ("latches", "limits", "schedules")),
+    "arguments/test_worker.py",
+    "worker/test_atomic.py",
+    "worker/test_crashes.py",
+)
 _FUZZ = ("fuzz/test_admin.py", "fuzz/test_commands.py", "fuzz/test_garbage.py", "fuzz/test_others.py")
 
 #: Files and folders whose repeats are in the extra part.
@@ -173,6 +189,7 @@ REPEATED_IN_EXTRA = {
         *_THROUGH_THE_ORM,
         *_FUZZ,
         *_RULES_NOT_SQL,
+        *_PYTHON_NOT_SQL,
         *THREADS_AND_PROCESSES,
         "bridge/test_operating.py",
         "celery_tasks/test_workers.py",
@@ -188,11 +205,10 @@ REPEATED_IN_EXTRA = {
         *_THROUGH_THE_ORM,
         *_FUZZ,
         *_RULES_NOT_SQL,
+        *_PYTHON_NOT_SQL,
+        *_WITH_WORKERS,
         "api",
-        "arguments/test_features.py",
         "bridge",
-        "celery_tasks/test_crossings.py",
-        "celery_tasks/test_running.py",
         "celery_tasks/test_workers.py",
         "monitoring",
         "store/test_doctor.py",
