@@ -42,7 +42,6 @@ def history():
     return Counter((each.outcome, error_of(each)) for each in Attempt.objects.all())
 
 
-@pytest.mark.sample
 def test_a_drain_counts_what_the_history_has(tmp_path):
     enqueue_many("write", [[tmp_path / "journal", "x"]] * 200)
     enqueue("fail", "no", max_attempts=1), enqueue("snooze", tmp_path / "journal"), enqueue("unknown")
