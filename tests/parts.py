@@ -121,6 +121,8 @@ NOT_FIRST = (
     "schedules/test_windows.py",
     "schedules/test_wording.py",
     "simulation/test_simulation.py",
+    "steps/test_deploys.py",
+    "steps/test_operating.py",
     "store/test_adjust.py",
     "store/test_again.py",
     "store/test_again_plans.py",
@@ -175,6 +177,7 @@ _PYTHON_NOT_SQL = (
     "celery_tasks/test_crossings.py",
     "celery_tasks/test_running.py",
     "schedules/test_windows.py",
+    "steps/test_deploys.py",
     "worker/test_leftovers.py",
 )
 # Real workers run these on SQLite and PostgreSQL, and the guarantees' own tests kill and race them on MySQL.

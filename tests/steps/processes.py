@@ -125,7 +125,7 @@ def outlives_its_connection(context, folder):
 
 @job(takes_context=True)
 def marks_once(context):
-    """Return how many connections this thread had opened before its own was cut, and after."""
+    """Return the aliases that this thread had opened before its connection was cut, and after."""
     thread, aliases, firsts = threading.get_ident(), [], []
 
     def note(connection, **_):
@@ -137,8 +137,8 @@ def marks_once(context):
     for number in range(20):
         with context.once(f"mail {number}") as once:
             firsts.append(once.first)
-    before = len(aliases)
+    before = sorted(set(aliases))
     with context.once("slow") as once:
         firsts.append(once.first)
         _cut_connection()
-    return {"opened": [before, len(aliases)], "first": firsts}
+    return {"opened": [before, sorted(set(aliases))], "first": firsts}

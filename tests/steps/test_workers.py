@@ -183,6 +183,7 @@ def test_steps_work_with_other_options_of_the_connection(tmp_path, options):
 @pytest.mark.only_on("postgres", "mysql")
 def test_once_opens_a_connection_only_when_the_handlers_has_died():
     with worker():
-        assert output(enqueue("marks_once")) == {"opened": [1, 2], "first": [True] * 21}
+        told = output(enqueue("marks_once"))
 
+    assert told == {"opened": [["default"], ["default", "default (second)"]], "first": [True] * 21}
     assert Mark.objects.exclude(done_at=None).count() == 21
