@@ -14,7 +14,7 @@ from django_backwave.client.payload import check_key, check_step_word, encode_ev
 from django_backwave.conf import jobs_database
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.steps import MOST_EVENTS
-from django_backwave.exceptions import InvalidEvent, InvalidJob
+from django_backwave.exceptions import ForeignTransaction, InvalidEvent, InvalidJob
 from django_backwave.logs import get_logger, quoted
 
 if TYPE_CHECKING:
@@ -62,7 +62,14 @@ def send_event(
         key = None if key is None else check_key(key, "key of send_event()")
     except InvalidJob as error:
         raise InvalidEvent(str(error)) from None
-    enqueue.refuse_foreign_transaction(using)
+    try:
+        enqueue.refuse_foreign_transaction(using)
+    except ForeignTransaction:
+        raise ForeignTransaction(
+            f"A transaction is open on another database than {using!r}, so the event would be committed even "
+            "if yours rolls back. Enqueue a job with using(outbox=...) that calls send_event(), or open "
+            f"transaction.atomic(using={using!r}) as well."
+        ) from None
     row = _by_id(job, name, using) if key is None else _by_key(job, key, name, using)
     if row is None:
         target = quoted(key or str(getattr(job, "id", job)))

@@ -5,11 +5,11 @@ from datetime import datetime
 from typing import Any
 from uuid import UUID
 
-from django.db.models import ExpressionWrapper, F, TextField
+from django.db.models import ExpressionWrapper, F, FilteredRelation, Q, TextField
 
 from django_backwave.core.steps import PREFIX, Kind, Step
 from django_backwave.core.work import AttemptKey
-from django_backwave.models import Mark
+from django_backwave.models import Job, Mark
 from django_backwave.models.readable import Readable
 from django_backwave.store import fence, marks
 from django_backwave.store.database import compiled
@@ -27,20 +27,35 @@ def in_order(steps: Readable[Mark]) -> Readable[Mark]:
     return steps.order_by("attempt", F("done_at").asc(nulls_last=True), "pk")
 
 
-def load(job_id: UUID, *, using: str) -> list[Step]:
-    """Return a job's steps, by one query."""
-    return [
+def load(key: AttemptKey, *, using: str) -> list[Step] | None:
+    """Return a job's steps, by one query; None if this connection doesn't see the attempt.
+
+    Then the attempt is over, or the snapshot is old, as on SQLite while a query's iterator is alive.
+    """
+    rows = _load([key.job_id], key.attempt, using=using)
+    found = [
         Step(name.removeprefix(PREFIX), kind, begun_at, done_at is not None, *others)
-        for name, kind, begun_at, done_at, *others in _load([job_id], using=using)
+        for name, kind, begun_at, done_at, *others in rows
+        if kind is not None
     ]
+    return found if rows else None
 
 
 @compiled.once
-def _load(job_ids: Collection[UUID], *, using: str) -> Statement:
-    text = ExpressionWrapper(F("result"), output_field=TextField())
-    return selecting(
-        of(job_ids, using).values_list("name", "kind", "begun_at", "done_at", text, "error", "until")
+def _load(job_ids: Collection[UUID], attempt: int, *, using: str) -> Statement:
+    jobs = Job.objects.using(using).filter(pk__in=job_ids, attempt=attempt)
+    joined: Any = jobs.annotate(step=FilteredRelation("marks", condition=Q(marks__kind__isnull=False)))
+    text = ExpressionWrapper(F("step__result"), output_field=TextField())
+    columns = (
+        "step__name",
+        "step__kind",
+        "step__begun_at",
+        "step__done_at",
+        text,
+        "step__error",
+        "step__until",
     )
+    return selecting(joined.values_list(*columns))
 
 
 def put(step: Step, key: AttemptKey, *, worker: str, using: str, now: datetime | None = None) -> bool:
@@ -71,7 +86,8 @@ def reopen_failed(job_ids: Collection[UUID], *, using: str) -> None:
     again.update(done_at=None, error=None, until=None)
 
 
-def move_sleeps(job_ids: Collection[UUID], until: Any, *, using: str) -> None:
-    """Let the sleeps of these jobs end when the jobs are due, or they would only fall asleep again."""
-    sleeps = list(of(job_ids, using).filter(kind=Kind.SLEEP, done_at=None).values_list("pk", flat=True))
-    Mark.objects.using(using).filter(pk__in=sleeps).update(until=until)
+def move_waits(job_ids: Collection[UUID], until: Any, *, using: str) -> None:
+    """Let the sleeps of these jobs end when the jobs are due, and their waits for events no sooner."""
+    moving = Q(kind=Kind.SLEEP) | Q(kind=Kind.RECEIVE, until__lt=until)
+    waits = list(of(job_ids, using).filter(moving, done_at=None).values_list("pk", flat=True))
+    Mark.objects.using(using).filter(pk__in=waits).update(until=until)

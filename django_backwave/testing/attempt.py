@@ -4,8 +4,6 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime, timedelta
 
-from django.db import connections
-
 from django_backwave import conf
 from django_backwave.client import hooks
 from django_backwave.client.context import StopSwitch
@@ -48,6 +46,7 @@ class Attempt(Execution):
         )
         self._began_at: datetime | None = None
         self._beats: list[datetime] = []
+        self.caught: list[BaseException] = []  # the errors of steps whose StepFailed the handler has caught
 
     def in_virtual_time(self) -> AbstractContextManager[None]:
         """Notice moves of the clock, if there is one."""
@@ -80,15 +79,14 @@ class Attempt(Execution):
         # Always the longest backoff, so that a test knows how far to move the clock.
         return super()._report(outcome, settled=settled)._replace(jitter=0.0)
 
+    def _ended(self, outcome: Outcome) -> Report:
+        self.caught = [] if self.steps is None else self.steps.caught
+        return super()._ended(outcome)
+
     def _begin(self) -> None:
         moving = clock.current()
         self._began_at = None if moving is None else moving.utc_now(self.using)
         super()._begin()
-
-    def in_transaction(self, *, ask_server: bool = True) -> bool:
-        """Ask Django alone, because the database driver would report the test's own transaction."""
-        connection = connections[self.using]
-        return connection.in_atomic_block or not connection.autocommit
 
     # Virtual time.
 

@@ -15,6 +15,7 @@ from django.db import connections
 from django_backwave.logs import get_logger
 from django_backwave.store.atomic import LAST_BOUNDS
 from django_backwave.store.postgres.plans import NO_SCANS
+from django_backwave.worker.database.connections import IN_TEST
 
 logger = get_logger("testing")
 
@@ -78,6 +79,7 @@ class _Disguise:
         connection = self._connection
         kept = {name: getattr(connection, name) for name in _AUTOCOMMIT}
         methods = {
+            IN_TEST: True,
             "_commit": self._commit,
             "_rollback": self._rollback,
             "_set_autocommit": self._set_autocommit,

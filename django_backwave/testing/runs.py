@@ -1,6 +1,7 @@
 """The results and errors of ``run_jobs``."""
 
 from asyncio import CancelledError
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from django_backwave.amqp.incoming import Message
@@ -45,8 +46,11 @@ def raise_if_meant_for_others(run: Run) -> None:
         raise run.error
 
 
-def raise_if_wrong(run: Run, reported: Outcome) -> None:
-    """Raise what the handler raised, if it did not mean to; RunError if it could not run, or not in time."""
+def raise_if_wrong(run: Run, reported: Outcome, caught: Sequence[BaseException]) -> None:
+    """Raise what the handler raised, if it did not mean to; RunError if it could not run, or not in time.
+
+    ``caught``: the errors of steps, which the handler has got as StepFailed.
+    """
     who = f"{run.name} (job {run.result.id}, attempt {run.attempt})"
     match reported:
         case Unroutable(reason):
@@ -58,5 +62,6 @@ def raise_if_wrong(run: Run, reported: Outcome) -> None:
             raise RunError(f"{who} was timed out: {info.message}.") from run.error
         case Failed(info) if run.error is None:
             raise RunError(f"{who} failed: {info.class_path}: {info.message}")
-    if run.error is not None and not isinstance(alone(run.error), GiveUp | Retry):
-        raise run.error
+    for error in (*caught, run.error):
+        if error is not None and not isinstance(alone(error), GiveUp | Retry):
+            raise error

@@ -57,6 +57,10 @@ class TallyWriter(Watched):
         with self._lock:
             for execution, verdict in self._count_successes(ends, minute):
                 report, job, seconds = execution.overdue or execution.report, execution.job, execution.seconds
+                for error in execution.step_errors:  # the job may succeed, so nothing else would count them
+                    self._add(
+                        (minute, job.name, job.queue, AttemptOutcome.FAILED.value, error, UNTIMED), 1, 0, 0
+                    )
                 if end := report and _recorded(report, verdict, grace):
                     bucket = UNTIMED if execution.started_at is None else int(seconds * 1000).bit_length()
                     waited = (job.claimed_at - job.due_at).total_seconds()
@@ -72,7 +76,8 @@ class TallyWriter(Watched):
         applied, succeeded = Verdict.APPLIED, AttemptOutcome.SUCCEEDED.value
         name = queue = last_bucket = claimed = due = None
         for execution, verdict in ends:
-            if verdict is not applied or execution.overdue or type(execution.report.outcome) is not Succeeded:
+            is_special = execution.overdue or execution.step_errors
+            if verdict is not applied or is_special or type(execution.report.outcome) is not Succeeded:
                 yield execution, verdict
                 continue
             job, seconds = execution.job, execution.ended_at - execution.started_at

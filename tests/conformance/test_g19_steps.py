@@ -50,8 +50,9 @@ def test_only_the_attempt_with_the_live_lease_writes_a_mark():
     assert put(job)
     send(report(other))
     assert not put(other)
+    assert steps.load(job._replace(attempt=2).key, using="default") is None
 
-    assert steps.load(job.job_id, using="default") == [DONE]
+    assert steps.load(job.key, using="default") == [DONE]
 
 
 def test_a_finished_step_keeps_its_result():
@@ -61,7 +62,7 @@ def test_a_finished_step_keeps_its_result():
 
     assert put(job, DONE._replace(result="2"))
 
-    assert steps.load(job.job_id, using="default") == [DONE]
+    assert steps.load(job.key, using="default") == [DONE]
 
 
 @pytest.mark.process

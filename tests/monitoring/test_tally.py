@@ -93,6 +93,7 @@ def test_it_counts_what_is_recorded_or_ends_a_job(keeper, outcome, started, row,
         job=job,
         report=ended,
         overdue=None,
+        step_errors=(),
         seconds=0.1,
         started_at=1,
         ended_at=1.1,
@@ -143,7 +144,9 @@ def test_neighbours_in_a_batch_are_told_apart(keeper):
             "seconds": 0.0005,
             "claimed_at": worker_clock.monotonic(),
         }
-        ends.append((Mock(job=job, report=report(job), overdue=None, **times), *send(report(job))))
+        ends.append(
+            (Mock(job=job, report=report(job), overdue=None, step_errors=(), **times), *send(report(job)))
+        )
     keeper.settled(ends, grace=GRACE)
     keeper.write()
     rows = Tally.objects.filter(span=Span.FRESH, bucket=0).values_list(

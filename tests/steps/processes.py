@@ -10,7 +10,7 @@ from pathlib import Path
 from django.db import connection, transaction
 from django.db.backends.signals import connection_created
 
-from django_backwave import StepTimeout, job
+from django_backwave import StepFailed, StepTimeout, job
 from tests.app.models import Entry
 from tests.processes import append, journal, wait_until
 
@@ -114,11 +114,11 @@ def _cut_connection():
 
 
 @job(takes_context=True, steps=["cut"])
-def outlives_its_connection(context, folder):
+def outlives_its_connection(context, folder, seconds):
     def cut():
         append(Path(folder) / "journal", "cut")
         _cut_connection()
-        time.sleep(1.2)  # longer than a connection may be idle untested
+        time.sleep(seconds)
 
     context.step("cut", cut)
 
@@ -142,3 +142,26 @@ def marks_once(context):
         firsts.append(once.first)
         _cut_connection()
     return {"opened": [before, sorted(set(aliases))], "first": firsts}
+
+
+@job(takes_context=True, steps=["mail"])
+def mails_from_an_iterator(context, folder):
+    for entry in Entry.objects.order_by("key").iterator(chunk_size=1):
+        context.step(f"mail:{entry.key}", _at, folder, entry.key, ["a"])
+
+
+_kept = []
+
+
+@job
+def keeps_an_iterator():
+    _kept.append(Entry.objects.iterator(chunk_size=1))
+    next(_kept[0])
+
+
+@job(takes_context=True, steps=["ship"], process=True, give_up_on=ValueError)
+def compensates(context):
+    try:
+        context.step("ship", int, "a typo")
+    except StepFailed:
+        return "refunded"

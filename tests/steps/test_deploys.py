@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from django_backwave import why
+from django_backwave import GiveUp, StepFailed, why
 from django_backwave.management import manifest
 from django_backwave.models import Job
 from tests.factories import NOW
@@ -156,3 +156,21 @@ def test_the_manifest_follows_the_words(before, after, told):
 
     assert [told in line for line in manifest.breaches(old, new)] == ([True] if told else [])
     assert manifest._entry(flow).steps == tuple(sorted(WORDS))
+
+
+def test_a_job_that_passes_by_its_recorded_failure_is_logged(plain, caplog):
+    left = [1]
+
+    def code(context):
+        try:
+            for number in list(left):
+                context.step(f"book:{number}", plain.does("book", GiveUp()))
+        except StepFailed:
+            context.step("refund", left.clear)
+            context.sleep("pause", 1)
+
+    plain.start(code, until=MINUTE)
+
+    assert (
+        f"action=step_failure_skipped job={plain.result.id} name={flow.job_name} step=book:1" in caplog.text
+    )

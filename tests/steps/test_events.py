@@ -184,7 +184,7 @@ def test_a_job_keeps_a_thousand_events(plain, clock):
 def test_a_transaction_on_another_database_is_refused(plain):
     plain.start(approval)
 
-    with transaction.atomic(using="other"), pytest.raises(ForeignTransaction):
+    with transaction.atomic(using="other"), pytest.raises(ForeignTransaction, match="that calls send_event"):
         send_event(plain.result, "approved")
 
 

@@ -110,6 +110,17 @@ def test_run_now_and_reschedule_move_a_sleep_and_never_end_a_receive(scene):
     assert (scene.marks()[1], scene.row.due_at) == (("/approved", "open"), NOW + 2 * DAY + HOUR)
 
 
+def test_a_reschedule_puts_a_time_out_off_and_never_brings_it_forward(scene):
+    scene.start(receiver)
+
+    operations.reschedule([scene.result.id], NOW + 3 * DAY)
+    operations.reschedule([scene.result.id], NOW + 2 * DAY)
+
+    assert why(scene.result).reasons[0].until == NOW + 3 * DAY
+    scene.run(3 * DAY - HOUR)
+    assert scene.marks() == [("/approved", "open")]
+
+
 def test_run_now_wakes_many_sleepers(plain):
     plain.deploy(sleeper)
     ids = [each.id for each in enqueue_many(flow, [((), {})] * 30)]

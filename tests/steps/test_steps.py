@@ -7,13 +7,14 @@ from datetime import date, timedelta
 from decimal import Decimal
 
 import pytest
-from django.db import connection, transaction
+from django.db import OperationalError, connection, transaction
 from django.utils import timezone
 
 from django_backwave import GiveUp, Retry, Snooze, StepFailed, StepTimeout, job, send_event
 from django_backwave.core import steps as bounds
 from django_backwave.exceptions import InvalidJob, InvalidStep
 from django_backwave.models import Attempt, Job
+from django_backwave.store import marks
 from django_backwave.testing import run_jobs
 from tests.factories import NOW
 from tests.steps.support import DAY, book, booked, flow
@@ -85,6 +86,44 @@ def test_a_failure_that_is_not_caught_is_recorded_under_its_own_class(scene, cap
     assert (scene.end, scene.row.failures) == (("dead-lettered", "OSError: no"), 3)
     assert type(runs[-1].error) is OSError
     assert "step=ship failures=3/3 next=dead-lettered" in caplog.text
+
+
+def test_a_failure_that_is_caught_is_an_error_in_the_log_and_in_a_test(plain, caplog):
+    def code(context):
+        with suppress(StepFailed):
+            context.step("ship", plain.does("ship", AttributeError("a typo")))
+
+    plain.deploy(code, retry_on=(OSError,))
+    plain.result = flow.enqueue()
+
+    with pytest.raises(AttributeError, match="a typo"):
+        run_jobs()
+
+    [line] = [each for each in caplog.records if "action=step_failed" in each.message]
+    assert (plain.end[0], line.levelname, line.exc_info[0]) == ("succeeded", "ERROR", AttributeError)
+
+
+def test_an_outage_under_once_is_no_failure_of_its_step(scene, monkeypatch):
+    begin = marks.begin
+
+    def away_at_first(*args, **kwargs):
+        scene.calls["begin"] += 1
+        if scene.calls["begin"] <= 2:  # on the handler's connection, and on a second one
+            raise OperationalError("the server is gone")
+        return begin(*args, **kwargs)
+
+    def ship(context):
+        with context.once("ship") as once:
+            return once.first
+
+    monkeypatch.setattr(marks, "begin", away_at_first)
+    scene.deploy(retry_on=(OSError,))
+    runs = scene.start(lambda context: context.step("ship", ship, context), until=HOUR)
+
+    assert (scene.end, str(runs[0].error)) == (
+        ("succeeded", True),
+        "the step 'ship' could not be recorded: the server is gone",
+    )
 
 
 def test_failures_count_from_the_last_new_mark(scene):
@@ -369,6 +408,15 @@ async def called_coroutine(context):
     await context.astep("book", asyncio.sleep(0))
 
 
+async def forgets_await(context):
+    context.areceive("approved", timeout=DAY).close()  # closed, or Python would warn too
+    await context.astep("book", book)
+
+
+def returns_without_await(context):
+    context.astep("book", book).close()
+
+
 async def side_by_side(context):
     await asyncio.gather(*(context.astep(f"mail:{n}", asyncio.sleep, 0.2) for n in range(2)))
 
@@ -396,6 +444,8 @@ async def side_by_side(context):
         (sync_in_coroutine, "write `await context.astep(…)`"),
         (atomic_coroutine, "Give it a plain function"),
         (called_coroutine, "takes a function and its arguments"),
+        (forgets_await, "the step 'approved' was not awaited"),
+        (returns_without_await, "has returned, but the step 'book' was not awaited"),
         (side_by_side, "Steps run one after the other"),
     ],
 )

@@ -11,7 +11,8 @@ from django.db import connection, transaction
 
 from django_backwave import operations, send_event
 from django_backwave.core.states import JobState
-from django_backwave.models import Attempt, Event, Job, Lease, Mark
+from django_backwave.models import Attempt, Event, Job, Lease, Mark, Tally
+from tests.app.models import Entry
 from tests.processes import journal, wait_until
 from tests.steps.workers import crash_at_each_place, enqueue, freeze_at, output, reached, visits, worker
 from tests.worker import support
@@ -148,9 +149,10 @@ def test_a_cancel_reaches_the_coroutine_of_a_step(tmp_path):
 
 
 @pytest.mark.only_on("postgres", "mysql")
-def test_a_slow_step_that_outlives_its_connection_is_recorded(tmp_path):
+@pytest.mark.parametrize("seconds", [0, 1.2], ids=["quick", "slow"])
+def test_a_step_that_outlives_its_connection_is_recorded(tmp_path, seconds):
     with worker():
-        job = enqueue("outlives_its_connection", tmp_path)
+        job = enqueue("outlives_its_connection", tmp_path, seconds)
         output(job)
 
     assert (outcomes(job), journal(tmp_path / "journal")) == ([(1, "succeeded")], ["cut"])
@@ -187,3 +189,42 @@ def test_once_opens_a_connection_only_when_the_handlers_has_died():
 
     assert told == {"opened": [["default"], ["default", "default (second)"]], "first": [True] * 21}
     assert Mark.objects.exclude(done_at=None).count() == 21
+
+
+def test_a_step_inside_an_iterator_is_recorded(tmp_path):
+    """On SQLite that connection reads an old snapshot once a heartbeat has committed, and can't write."""
+    Entry.objects.bulk_create(Entry(key=key) for key in "abcd")
+    with worker():
+        job = enqueue("mails_from_an_iterator", tmp_path)
+        reached(tmp_path, "a")
+        support.wait_for_renewal(job)
+        (tmp_path / "go a").touch()
+        output(job)
+
+    assert (outcomes(job), visits(tmp_path)) == ([(1, "succeeded")], dict.fromkeys("abcd", 1))
+
+
+@pytest.mark.only_on("sqlite")
+def test_an_iterator_that_another_job_has_left_hides_no_finished_step(tmp_path):
+    Entry.objects.bulk_create(Entry(key=key) for key in "abcd")
+    with worker("--concurrency", "1"):
+        output(enqueue("keeps_an_iterator"))
+        with transaction.atomic():
+            job = enqueue("advances_and_hangs", tmp_path)
+            Job.objects.filter(pk=job.pk).update(attempt=1)
+            now = datetime.now(UTC)
+            Mark.objects.create(job=job, name="/hang", kind="step", attempt=1, begun_at=now, done_at=now)
+        (tmp_path / "go hang").touch()
+        output(job)
+
+    assert visits(tmp_path) == {}
+
+
+def test_monitoring_counts_a_failure_that_the_handler_has_caught():
+    job = enqueue("compensates")
+    with worker("--drain") as process:
+        assert process.wait() == 0
+
+    assert read(job).output == "refunded"
+    counted = Tally.objects.filter(name=job.name).values_list("outcome", "error")
+    assert set(counted) == {("failed", "ValueError"), ("succeeded", "")}

@@ -18,9 +18,6 @@ _POSTGRES_CANCELED, _MYSQL_OVERTIME = "57014", frozenset({1969, 3024})
 
 _POSTGRES_DEADLOCK, _MYSQL_DEADLOCK = "40P01", 1213
 
-#: Above READ COMMITTED, a row has changed since the transaction's snapshot.
-_POSTGRES_SERIALIZATION, _MYSQL_SERIALIZATION = "40001", 1020
-
 #: Prefixes of PostgreSQL's codes that leave a commit in doubt: connection errors, unknown completion,
 #: shutdown, disk failure, internal error.
 _POSTGRES_DOUBTS = ("08", "40003", "57P", "58", "XX")
@@ -62,13 +59,6 @@ def took_too_long(error: BaseException) -> bool:
 def lost_deadlock(error: BaseException) -> bool:
     """Whether the database has ended a statement, and its transaction, so that others could go on."""
     return sqlstate(error) == _POSTGRES_DEADLOCK or (bool(error.args) and error.args[0] == _MYSQL_DEADLOCK)
-
-
-def met_contention(error: BaseException) -> bool:
-    """Whether a statement did nothing because of somebody else's write, and so may be sent again."""
-    number = error.args[0] if error.args else None
-    is_changed = sqlstate(error) == _POSTGRES_SERIALIZATION or number == _MYSQL_SERIALIZATION
-    return is_changed or lock_timed_out(error) or lost_deadlock(error)
 
 
 def is_read_only(error: BaseException) -> bool:

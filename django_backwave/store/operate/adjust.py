@@ -92,7 +92,7 @@ def _adjust(
     failpoint("adjust: rows written")
     done = {job_id: told for job_id, state in states.items() if state in PENDING}
     if "due_at" in values:
-        steps.move_sleeps(list(done), values["due_at"], using=using)
+        steps.move_waits(list(done), values["due_at"], using=using)
     if done:
         notify.wake({notify.ANYWHERE}, using=using)
     record(verb, done, queue=queue, actor=actor, at=clock.instant(using, now), using=using)

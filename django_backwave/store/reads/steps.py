@@ -1,6 +1,7 @@
 """Reads steps for ``why()`` and the admin."""
 
 from collections.abc import Collection
+from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -19,13 +20,14 @@ class Wait(NamedTuple):
 
     name: str
     kind: str
+    until: datetime | None
 
 
 def waits(job_ids: Collection[UUID], *, using: str) -> dict[UUID, Wait]:
     """Return the wait of each job that is in one. A deploy may leave other steps open: the last counts."""
-    found = steps.of(job_ids, using).filter(done_at=None).only("job_id", "name", "kind").readable()
-    rows = steps.in_order(found).values_list("job_id", "name", "kind")
-    last = {job_id: Wait(name.removeprefix(PREFIX), kind) for job_id, name, kind in rows}
+    found = steps.of(job_ids, using).filter(done_at=None).only("job_id", "name", "kind", "until").readable()
+    rows = steps.in_order(found).values_list("job_id", "name", "kind", "until")
+    last = {job_id: Wait(name.removeprefix(PREFIX), *others) for job_id, name, *others in rows}
     return {job_id: wait for job_id, wait in last.items() if wait.kind in (Kind.SLEEP, Kind.RECEIVE)}
 
 

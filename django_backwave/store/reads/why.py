@@ -321,7 +321,9 @@ class _Inquiry:
             if wait.kind == Kind.SLEEP:
                 yield due("sleeping", step=wait.name)
             else:
-                yield due("receiving", step=wait.name, event=word_of(wait.name))
+                until = wait.until or job.due_at  # an operator may have made the job due before that
+                left = max(0.0, seconds_between(self.at, until))
+                yield due("receiving", step=wait.name, event=word_of(wait.name), until=until, seconds=left)
         else:
             yield due("snoozed" if last.outcome == AttemptOutcome.SNOOZED else "later")
 

@@ -72,6 +72,7 @@ class Ended(NamedTuple):
     error_tracked: bool  # the runner has sent ``given_up`` with the real exception
     spoiled: bool  # the runner must not get another job
     step: str | None  # in which the attempt has ended
+    step_errors: tuple[str, ...]
 
 
 type Message = Run | Ready | Committing | RolledBack | Committed | Completed | Recounted | Ended

@@ -112,4 +112,5 @@ class _Loop:
             error_tracked=error_tracked,
             spoiled=leftovers.is_spoiled(),
             step=execution.step,
+            step_errors=execution.step_errors,
         )

@@ -308,7 +308,7 @@ class WatchingExecution(Execution):
     def _report_of(self, end: messages.Ended) -> Report:
         """Return the runner's report. The exception stays there, so logs and signals get a stand-in."""
         self.ended_at = clock.monotonic()
-        self.error_tracked, self.step = end.error_tracked, end.step
+        self.error_tracked, self.step, self.step_errors = end.error_tracked, end.step, end.step_errors
         if isinstance(end.outcome, Failed | TimedOut | InDoubt):
             error = end.outcome.error
             self.error = _with_note(FailedInProcess(f"{error.class_path}: {error.message}"), error.traceback)

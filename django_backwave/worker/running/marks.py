@@ -3,9 +3,10 @@
 import asyncio
 import threading
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import partial
 from types import TracebackType
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 from asgiref.sync import sync_to_async
 from django.db import DatabaseError, InterfaceError, connections
@@ -16,17 +17,35 @@ from django_backwave.core.protocol import StopReason
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import NotOnce, Stopped
 from django_backwave.store import marks
-from django_backwave.store.database.transactions import is_pending
-from django_backwave.worker.database.connections import drop_if_dead
+from django_backwave.worker.database.connections import autocommits, drop_if_dead
 from django_backwave.worker.database.sessions import LONGEST_STATEMENT, second_connection
 
 
-class OnceBlock:
-    """The block around one effect, for ``with`` and for ``async with``.
+class MarkWriter(NamedTuple):
+    """Writes marks over the handler's connection, or else over one of its own. Each write is safe to repeat.
 
-    Its two writes go over the handler's connection. If that can't take them, as when it has died during a
-    slow effect, each opens one of its own. Both are safe to repeat.
+    The handler's may have died in a slow effect, have a stricter isolation level, or be reading an old
+    snapshot of SQLite. ``own_using``: the worker's alias for the same database.
     """
+
+    using: str
+    own_using: str
+    lease: float | None
+
+    def write[T](self, write: Callable[..., T], *, may_connect: bool = True) -> T:
+        """Call a function of the store. ``may_connect``: whether to open this thread's connection for it."""
+        connection = connections[self.using]
+        if (may_connect or connection.connection is not None) and autocommits(self.using):
+            try:
+                return write(using=self.using)
+            except (DatabaseError, InterfaceError):
+                drop_if_dead(self.using)
+        with second_connection(self.own_using, lease=self.lease or 2 * LONGEST_STATEMENT) as alias:
+            return write(using=alias)
+
+
+class OnceBlock:
+    """The block around one effect, for ``with`` and for ``async with``."""
 
     def __init__(
         self,
@@ -34,21 +53,21 @@ class OnceBlock:
         *,
         job: Claimed,
         worker: str,
-        using: str,
-        own_using: str,
+        writer: MarkWriter,
+        recording: Callable[[], AbstractContextManager[None]],
         thread: int | None,
         switch: StopSwitch,
         refuse: Callable[[], None],
     ) -> None:
         """Take what the fence asks for. ``refuse`` raises NotOnce where a mark cannot be kept.
 
-        ``own_using``: the worker's alias for the database. ``thread``: the one that runs the handler.
+        ``recording`` surrounds each write. ``thread``: the one that runs the handler.
         """
         self._name = check_mark(name)
         self._job = job
         self._worker = worker
-        self._using = using
-        self._own_using = own_using
+        self._writer = writer
+        self._recording = recording
         self._thread = thread
         self._switch = switch
         self._refuse = refuse
@@ -89,17 +108,9 @@ class OnceBlock:
         await sync_to_async(self.__exit__)(kind, error, trace)
 
     def _write[T](self, write: Callable[..., T]) -> T:
-        connection = connections[self._using]
         # Nobody would close a connection that is opened in a thread which the handler has started.
-        is_kept = self._thread in (None, threading.get_ident()) or connection.connection is not None
-        if is_kept and not is_pending(connection):
-            try:
-                return write(using=self._using)
-            except (DatabaseError, InterfaceError):
-                drop_if_dead(self._using)
-        lease = self._job.lease_seconds or 2 * LONGEST_STATEMENT
-        with second_connection(self._own_using, lease=lease) as alias:
-            return write(using=alias)
+        with self._recording():
+            return self._writer.write(write, may_connect=self._thread in (None, threading.get_ident()))
 
     def _stop(self) -> NoReturn:
         self._switch.request_stop(StopReason.LEASE_LOST)

@@ -1,15 +1,11 @@
-"""Reads and writes the marks of one attempt's steps, on the handler's own connection.
-
-A write is never repeated after a lost connection, because the first may still land. The next attempt reads
-whether it has.
-"""
+"""Reads and writes the marks of one attempt's steps."""
 
 from collections.abc import Callable
 from datetime import datetime
 from functools import partial
 from typing import Protocol
 
-from django.db import OperationalError, connections
+from django.db import connections
 
 from django_backwave.client.context import StopSwitch
 from django_backwave.core.steps import Step
@@ -17,21 +13,23 @@ from django_backwave.core.work import Claimed
 from django_backwave.logs import get_logger
 from django_backwave.store import steps as store
 from django_backwave.store.atomic import LeaseGone, stepping
-from django_backwave.store.database.errors import met_contention
 from django_backwave.store.database.locking import has_row_locks
-from django_backwave.store.database.transactions import is_pending, when_committed
+from django_backwave.store.database.transactions import when_committed
 from django_backwave.worker import clock
-from django_backwave.worker.database.connections import drop_if_dead
+from django_backwave.worker.database.connections import (
+    autocommits,
+    drop_connection,
+    drop_if_dead,
+    in_transaction,
+)
 from django_backwave.worker.running import leftovers
+from django_backwave.worker.running.marks import MarkWriter
 from django_backwave.worker.running.writes import writing_only_to
 
 logger = get_logger("worker")
 
 #: Seconds without a statement of ours after which the connection is tested: a slow step may have outlived it.
 IDLE = 1.0
-
-#: How often a write is sent that the database has refused because of somebody else's.
-TRIES = 20
 
 
 class Attempt(Protocol):
@@ -43,9 +41,11 @@ class Attempt(Protocol):
     switch: StopSwitch
     landed: bool
     step: str | None
+    step_errors: tuple[str, ...]
 
-    def in_transaction(self, *, ask_server: bool) -> bool:
-        """Whether the handler has a transaction open on the jobs' database."""
+    @property
+    def mark_writer(self) -> MarkWriter:
+        """What writes a mark by itself."""
 
     def count_from(self, failures: int) -> None:
         """Take this number for the job's failures before this attempt."""
@@ -70,15 +70,19 @@ class StepMarks:
         self._used_at = clock.monotonic()
         self._expires = attempt.job.expires_in is not None
 
-    def load(self) -> None:
-        """Read the steps of earlier attempts."""
-        for step in store.load(self._attempt.job.job_id, using=self._attempt.using):
+    def load(self) -> bool:
+        """Read the steps of earlier attempts, and return whether that was possible."""
+        found = store.load(self._attempt.job.key, using=self._attempt.using)
+        if found is None:
+            drop_connection(self._attempt.using)
+        for step in found or ():
             self._note(step)
+        return found is not None
 
     @property
     def in_transaction(self) -> bool:
         """Whether a mark would not commit by itself."""
-        return is_pending(connections[self._attempt.using]) or self._attempt.in_transaction(ask_server=False)
+        return not autocommits(self._attempt.using) or in_transaction(self._attempt.using, ask_server=False)
 
     def connect(self) -> None:
         """Call this before a statement, so that it is not sent over a connection that has died meanwhile."""
@@ -90,11 +94,11 @@ class StepMarks:
     def write(self, step: Step, *, advances: bool = True) -> Step:
         """Write a step's mark by itself. ``advances``: the job gets all its tries again."""
         self.connect()
-        if not self._repeated(partial(self._put, step)):
+        if not self._attempt.mark_writer.write(partial(self._put, step)):
             raise LeaseGone
         self._note(step)
         if advances and self._is_behind:
-            self._repeated(self._start_afresh)
+            self._attempt.mark_writer.write(self._start_afresh)
             self._advanced()
         return step
 
@@ -103,9 +107,9 @@ class StepMarks:
         attempt, made, landed = self._attempt, list[Step](), list[Step]()
 
         def write(now: datetime | None) -> bool:
-            if written := self._put(made[0], now):
+            if written := self._put(made[0], now, using=attempt.using):
                 if self._is_behind:
-                    self._start_afresh(now)
+                    self._start_afresh(now, using=attempt.using)
                 when_committed(connections[attempt.using], committed)
             return written
 
@@ -145,23 +149,11 @@ class StepMarks:
         if self._attempt.job.failures:
             self._attempt.count_from(0)
 
-    def _put(self, step: Step, now: datetime | None = None) -> bool:
-        attempt = self._attempt
-        return store.put(step, attempt.job.key, worker=attempt.worker, using=attempt.using, now=now)
+    def _put(self, step: Step, now: datetime | None = None, *, using: str) -> bool:
+        return store.put(step, self._attempt.job.key, worker=self._attempt.worker, using=using, now=now)
 
-    def _start_afresh(self, now: datetime | None = None) -> None:
-        attempt = self._attempt
-        store.start_afresh(attempt.job.key, worker=attempt.worker, using=attempt.using, now=now)
-
-    def _repeated[T](self, write: Callable[[], T]) -> T:
-        """In a stricter isolation level, the job's own heartbeat is enough to make a write fail."""
-        for _ in range(TRIES - 1):
-            try:
-                return write()
-            except OperationalError as error:
-                if not met_contention(error) or self._attempt.switch.lease_lost:
-                    raise
-        return write()
+    def _start_afresh(self, now: datetime | None = None, *, using: str) -> None:
+        store.start_afresh(self._attempt.job.key, worker=self._attempt.worker, using=using, now=now)
 
     def _note(self, step: Step) -> None:
         self.known[step.name] = step

@@ -8,8 +8,9 @@ the same way.
 import asyncio
 import hashlib
 import inspect
+import logging
 import sys
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -20,7 +21,7 @@ from django.db import DatabaseError, InterfaceError
 
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.payload import check_step_name, encode_result, end_of_wait, shown
-from django_backwave.core.bounds import LONGEST, MARK_LENGTH
+from django_backwave.core.bounds import LONGEST, MARK_LENGTH, NAME_LENGTH
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.outcome import (
     HELD_BACK_CAUSE,
@@ -30,11 +31,13 @@ from django_backwave.core.outcome import (
     Snoozed,
     Unroutable,
     cause_of,
+    short_class,
 )
 from django_backwave.core.protocol import StopReason
 from django_backwave.core.steps import MOST_BYTES, MOST_STEPS, PREFIX, Kind, Step, word_of
 from django_backwave.durations import seconds_between
 from django_backwave.exceptions import (
+    GiveUp,
     InvalidOutput,
     InvalidStep,
     Retry,
@@ -86,6 +89,7 @@ class Steps:
         self._follows_failure = False  # the handler has met one, and no step has run since
         self._inside: str | None = None  # the step that is under way
         self._is_awaited = False
+        self._unawaited: list[str] = []  # the steps of coroutines that have not started
         self.ending: Ending | None = None
 
     # For the execution.
@@ -95,17 +99,20 @@ class Steps:
         """The job's failures since its last new mark."""
         return self._attempt.job.failures
 
+    @property
+    def caught(self) -> list[BaseException]:
+        """The errors of this attempt that the handler has got as StepFailed, and caught."""
+        return [each.error for each in self._failures.values()]
+
     def load(self) -> None:
         """Read the steps of earlier attempts, if the database answers."""
         if not self.is_loaded:
             try:
-                self._marks.load()
+                self.is_loaded = self._marks.load()
             except (DatabaseError, InterfaceError) as error:
                 if not is_outage(error):
                     raise
                 trouble.met_by_handler(error, self._attempt.using)
-            else:
-                self.is_loaded = True
 
     def held_back(self) -> Unroutable | None:
         """Return why the handler must not start: the job has recorded a word that it doesn't declare."""
@@ -144,23 +151,46 @@ class Steps:
                 self._not_caught(error)
             else:
                 raise
+        finally:
+            self._report_caught()
+
+    def _report_caught(self) -> None:
+        """A bug in a step would otherwise refund every order, and each job would succeed."""
+        job = self._attempt.job
+        classes = (short_class(each.outcome.error.class_path) for each in self._failures.values())
+        self._attempt.step_errors = tuple(each[:NAME_LENGTH] for each in classes)
+        for name, (error, _, _) in self._failures.items():
+            line = "action=step_failed job=%s name=%s step=%s: the handler has caught StepFailed"
+            level = logging.WARNING if isinstance(error, GiveUp) else logging.ERROR
+            logger.log(level, line, job.job_id, job.name, name, exc_info=error)
 
     def _not_caught(self, error: StepFailed) -> None:
         """Record the step's own exception, so that filters and alerts find it."""
         self._attempt.step, self.ending = error.step, Ending(error)
-        if (failure := self._failures.get(error.step)) is not None:
+        if (failure := self._failures.pop(error.step, None)) is not None:
             self.ending = Ending(failure.error, replace(failure.outcome, final=True))
             self._attempt.count_from(failure.failures)
 
     def _unless_ended(self, value: Any) -> Any:
         if self.ending is not None:
             raise self.ending.error
+        if self._unawaited:
+            raise InvalidStep(f"{self._task.module_path} has returned, but {self._forgotten()}")
+        for step in self._marks.known.values():
+            if step.error is not None and step.name not in self._reached:
+                line = (
+                    "action=step_failure_skipped job=%s name=%s step=%s: an earlier attempt has met this "
+                    "failure and the last has not, so both branches may have run"
+                )
+                logger.warning(line, self._attempt.job.job_id, self._attempt.job.name, step.name)
         return value
 
     def refuse_completion(self) -> None:
         """Called before ``context.atomic()``."""
         if self.ending is not None:
             raise Suspended
+        if self._unawaited:
+            self._refuse(f"context.atomic(): {self._forgotten()}")
         if self._inside is not None:
             self._refuse(
                 f"context.atomic() would complete the job inside the step {self._inside!r}. Give that step "
@@ -200,8 +230,14 @@ class Steps:
         """Take the oldest event of a name, or end the attempt until there is one."""
         return self._reach(Kind.RECEIVE, name, partial(self._receive, timeout))
 
-    async def in_thread(self, call: Callable[[], Any]) -> Any:
-        """Make one of those calls for a coroutine. Of two waits side by side, only one would be heard."""
+    def in_thread(self, name: str, call: Callable[[], Any]) -> Coroutine[Any, Any, Any]:
+        """Make one of those calls for a coroutine. Without ``await``, ``if areceive(…)`` would be true."""
+        self._unawaited.append(name)
+        return self._in_thread(name, call)
+
+    async def _in_thread(self, name: str, call: Callable[[], Any]) -> Any:
+        self._unawaited.remove(name)
+        # Of two waits side by side, only one would be heard.
         if self._is_awaited:
             self._refuse(
                 f"{self._task.module_path} has begun a step while it awaits another. Steps run one after the "
@@ -246,7 +282,7 @@ class Steps:
             self._end(Snooze(1), Released())
         self._inside = step.name
         try:
-            with self._recording():
+            with self.recording():
                 step = advance(step)
         finally:
             self._inside = None
@@ -259,7 +295,7 @@ class Steps:
         """Return the step that the handler has come to, or refuse it."""
         what = f"context.{kind}({shown(name)}) in {self._task.module_path}"
         name = check_step_name(name, what)
-        if problem := self._problem(kind, name):
+        if problem := self._misplaced(kind) or self._misnamed(name):
             raise InvalidStep(f"{what}: {problem}")
         self._reached.add(name)
         step = self._marks.known.get(name) or Step(name, kind.value, self._attempt.now())
@@ -268,17 +304,22 @@ class Steps:
             self._end(Snooze(1), Unroutable(f"{cause}. Give the new one another name"))
         return step
 
-    def _problem(self, kind: Kind, name: str) -> str | None:
+    def _misplaced(self, kind: Kind) -> str | None:
         if asyncio._get_running_loop() is not None:
             return f"in a coroutine, write `await context.a{kind}(…)`."
         if self._inside is not None:
             return f"the step {self._inside!r} is still running. Steps run one after the other."
+        if self._unawaited:
+            return self._forgotten()
         if self._attempt.landed:
             return "context.atomic() has completed the job. Put that block last."
         if self._marks.in_transaction:
             return (
                 "a step commits by itself, so it needs autocommit and no open transaction. Use atomic=True."
             )
+        return None
+
+    def _misnamed(self, name: str) -> str | None:
         if word_of(name) not in self._task.steps:
             return f"add {word_of(name)!r} to @job(steps=…)."
         if name in self._reached:
@@ -292,8 +333,14 @@ class Steps:
             )
         return None
 
+    def _forgotten(self) -> str:
+        return (
+            f"the step {shown(self._unawaited[0])} was not awaited. Steps run one after the other: write "
+            "`await` before each astep(), asleep() and areceive()."
+        )
+
     @contextmanager
-    def _recording(self) -> Iterator[None]:
+    def recording(self) -> Iterator[None]:
         """Surround our own statements. Their errors are no step's failure, whatever ``retry_on`` says."""
         try:
             yield
@@ -376,8 +423,6 @@ class Steps:
             self._end(error, outcome)
         self._refuse_open_transaction()
         self._failures[step.name] = _Failure(error, outcome, job.failures)
-        line = "action=step_failed job=%s name=%s step=%s: it is not tried again"
-        logger.warning(line, job.job_id, job.name, step.name, exc_info=error)
         return self._marks.write(step._replace(done=True, error=cause_of(outcome.error)))
 
     # Waits.
