@@ -422,8 +422,9 @@ class Steps:
                     self._marks.write(step, advances=False)
             self._end(error, outcome)
         self._refuse_open_transaction()
+        failed = self._marks.write(step._replace(done=True, error=cause_of(outcome.error)))
         self._failures[step.name] = _Failure(error, outcome, job.failures)
-        return self._marks.write(step._replace(done=True, error=cause_of(outcome.error)))
+        return failed
 
     # Waits.
 
