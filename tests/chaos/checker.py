@@ -8,13 +8,16 @@ from uuid import UUID
 
 from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.outcome import CANCEL_CAUSE, EXPIRED_CAUSE
-from tests.chaos.evidence import ActionRow, AttemptRow, Effect, Evidence, JobRow, by_job
+from tests.chaos.evidence import ActionRow, AttemptRow, Effect, Evidence, JobRow, Sent, by_job
 
 #: Jobs whose success is one transaction with a line in the ledger.
 ATOMIC = {"ledger", "ledger-block"}
 
 #: Jobs that give up by themselves, whatever is left of their tries.
 HOPELESS = {"hopeless"}
+
+#: The job with steps, its steps, and the seconds of its sleep.
+FLOW, STEPS, PAUSE = "flow", ("work", "book", "pause", "go"), 1.0
 
 TERMINAL = {"succeeded", "cancelled", "dead-lettered", "quarantined"}
 FAILURES = {"failed", "timed_out", "abandoned"}
@@ -30,6 +33,9 @@ def check(evidence: Evidence) -> list[str]:
         *histories(evidence),
         *effects(evidence),
         *ledger(evidence),
+        *steps(evidence),
+        *step_functions(evidence),
+        *events(evidence),
         *cancels(evidence),
         *workers(evidence),
     ]
@@ -92,7 +98,8 @@ def _history(job: JobRow, attempts: list[AttemptRow], *, requeued: bool) -> Iter
     if job.state != "succeeded" and succeeded:
         yield f"{what} is {job.state}, and attempt {succeeded[0]} has succeeded"
     failures = sum(attempt.outcome in FAILURES for attempt in attempts)
-    if not requeued and failures != job.failures:
+    was_reset = job.kind == FLOW and job.failures < failures  # a new step gives it all its tries again
+    if not requeued and not was_reset and failures != job.failures:
         yield f"{what} counts {job.failures} failures, and the history has {failures}"
     if job.state == "dead-lettered" and not _may_be_dead(job, attempts):
         yield f"{what} is dead-lettered after {job.failures} of {job.max_attempts} failures: {job.cause}"
@@ -131,20 +138,73 @@ def _begun(evidence: Evidence, begun: dict[tuple[UUID, int], list[Effect]]) -> I
 
 
 def ledger(evidence: Evidence) -> Iterator[str]:
-    """G7: the lines in the ledger are the successes of atomic jobs, each once."""
+    """G7: the lines in the ledger are the successes of atomic jobs and steps (G19), each once."""
     lines = Counter(evidence.ledger)
     expected = {(job.id, job.attempt) for job in evidence.jobs if _wrote(job)}
+    booked = {(mark.job, mark.attempt) for mark in evidence.marks if mark.step == "book"}
     for (job_id, attempt), count in lines.items():
         if count > 1:
             yield f"the ledger has {count} lines of attempt {attempt} of job {job_id}"
-        if (job_id, attempt) not in expected:
+        if (job_id, attempt) not in expected | booked:
             yield f"the ledger has a line of attempt {attempt} of job {job_id}, which has not succeeded"
     for job_id, attempt in sorted(expected - lines.keys()):
         yield f"attempt {attempt} of atomic job {job_id} has succeeded, and the ledger has no line of it"
+    for job_id, attempt in sorted(booked - lines.keys()):
+        yield f"attempt {attempt} of job {job_id} has done its atomic step, and the ledger has no line of it"
 
 
 def _wrote(job: JobRow) -> bool:
     return job.kind in ATOMIC and job.state == "succeeded"
+
+
+def steps(evidence: Evidence) -> Iterator[str]:
+    """G19: no step is left out, none is recorded after its job was taken over, and no sleep ends early."""
+    marks, begun = {(mark.job, mark.step): mark for mark in evidence.marks}, by_job(evidence.effects)
+    for job in evidence.jobs:
+        for step in STEPS if (job.kind, job.state) == (FLOW, "succeeded") else ():
+            if (job.id, step) not in marks:
+                yield f"job {job.id} has succeeded, and its step {step} is not done"
+    for mark in evidence.marks:
+        what = f"step {mark.step} of job {mark.job}"
+        for effect in begun.get(mark.job, ()):
+            if effect.attempt > mark.attempt and effect.at < mark.at:
+                yield f"{what} was recorded by attempt {mark.attempt}, after attempt {effect.attempt} began"
+        before = marks.get((mark.job, "book"))
+        if mark.step == "pause" and before and mark.at - before.at < PAUSE:
+            yield f"{what} has ended after {mark.at - before.at:.3f} of {PAUSE:g} seconds"
+
+
+def step_functions(evidence: Evidence) -> Iterator[str]:
+    """G19: a finished step has run, never runs again, and gives each attempt the same result."""
+    marks = {(mark.job, mark.step): mark for mark in evidence.marks}
+    ran = {(note.job, note.step, note.attempt) for note in evidence.notes if note.verb == "ran"}
+    for note in evidence.notes:
+        mark, what = marks.get((note.job, note.step)), f"step {note.step} of job {note.job}"
+        if note.verb == "ran" and mark and note.attempt > mark.attempt:
+            yield f"{what} was done in attempt {mark.attempt}, and ran again in attempt {note.attempt}"
+        if note.verb == "got" and (mark is None or mark.result != note.value):
+            yield f"{what} gave attempt {note.attempt} the result {note.value!r}, which its mark doesn't have"
+    for mark in evidence.marks:
+        if mark.step in ("work", "book") and (mark.job, mark.step, mark.attempt) not in ran:
+            yield f"step {mark.step} of job {mark.job} is done, and has not run in attempt {mark.attempt}"
+
+
+def events(evidence: Evidence) -> Iterator[str]:
+    """G19: an event exists if and only if its sender has committed, and is received once, oldest first."""
+    received = [Sent(job=mark.job, value=str(mark.result)) for mark in evidence.marks if mark.step == "go"]
+    found = Counter([*received, *evidence.events])
+    passed_over: dict[tuple[str, UUID], str] = {}  # of one client, the events are in the order of their ids
+    for transaction in evidence.transactions:
+        for event in transaction.events:
+            count, what = found.pop(event, 0), f"event {event.value} for job {event.job}"
+            if count not in {"committed": (1,), "rolled back": (0,), "unknown": (0, 1)}[transaction.outcome]:
+                yield f"{what} was {transaction.outcome}, and is received or kept {count} times"
+            if event in received and (older := passed_over.get((transaction.client, event.job))):
+                yield f"{what} was received before the older {older}"
+            if event not in received and transaction.outcome == "committed":
+                passed_over[transaction.client, event.job] = event.value
+    for event in found:
+        yield f"event {event.value} for job {event.job} is received or kept, and no client tells of it"
 
 
 def cancels(evidence: Evidence) -> Iterator[str]:

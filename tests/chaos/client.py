@@ -2,6 +2,7 @@
 
     python -m tests.chaos.client JOURNAL SEED
 
+It also sends the events for which its jobs with steps wait, in later transactions.
 What it intends it writes down before the end of the transaction, and what came of it afterwards. It ends
 once there is a file `stop` beside the journal.
 """
@@ -33,31 +34,41 @@ class Client:
         self._journal = journal
         self._draw = random.Random(seed)
         self._number = 0
+        self._waiting: list[str] = []  # the jobs to which it has yet to send an event, some of them twice
 
     def run(self) -> None:
         """Enqueue until told to stop."""
-        from tests.chaos import journals
-
         stop = self._journal.with_name("stop")
         while not stop.exists():
-            self._number += 1
-            outcome = self._transaction()
-            journals.append(self._journal, end=self._number, outcome=outcome)
+            commit = self._draw.random() < 2 / 3
+            batches = [self._drawn() for _ in range(self._draw.randint(1, 3))]
+            # Seldom enough for events to come before, during and after the start of a wait.
+            to = [job_id for job_id in self._waiting if self._draw.random() < 0.05]
+            if self.transact(batches, to, commit=commit) != "rolled back":
+                for job_id in to:
+                    self._waiting.remove(job_id)
             threading.Event().wait(self._draw.expovariate(1 / PAUSE))
 
-    def _transaction(self) -> str:
-        """Try one transaction, and return what is known of it."""
+    def transact(self, batches: list[Any], to: list[str], *, commit: bool) -> str:
+        """Enqueue batches, and send an event to some jobs, in one transaction; return what is known of it."""
+        from tests.chaos import journals
+
+        self._number += 1
+        outcome = self._transaction(batches, to, commit=commit)
+        journals.append(self._journal, end=self._number, outcome=outcome)
+        return outcome
+
+    def _transaction(self, batches: list[Any], to: list[str], *, commit: bool) -> str:
         from django.db import Error, connection, transaction
 
         from tests.chaos import journals
 
-        commit = self._draw.random() < 2 / 3
-        batches = [self._drawn() for _ in range(self._draw.randint(1, 3))]
         asked = False
         try:
             with transaction.atomic():
                 jobs = [job for batch in batches for job in self._enqueue(*batch)]
-                journals.append(self._journal, begin=self._number, commit=commit, jobs=jobs)
+                events = [self._send(job_id, place) for place, job_id in enumerate(to)]
+                journals.append(self._journal, begin=self._number, commit=commit, jobs=jobs, events=events)
                 asked = commit
                 if not commit:
                     raise RolledBack
@@ -68,7 +79,18 @@ class Client:
             with suppress(Error):
                 connection.close()
             return "unknown" if asked else "rolled back"
+        for job in jobs:
+            if job["kind"] == "flow":
+                self._waiting += [job["id"]] * self._draw.randint(1, 2)
         return "committed"
+
+    def _send(self, job_id: str, place: int) -> dict[str, str]:
+        """Send an event with a value that no other has, and return what the journal says of it."""
+        from django_backwave import send_event
+
+        value = f"{self._journal.stem}/{self._number}/{place}"
+        send_event(job_id, "go", value)
+        return {"job": job_id, "value": value}
 
     def _drawn(self) -> tuple[str, int, dict[str, Any]]:
         """Draw a kind of job, how many, and options."""
@@ -79,7 +101,7 @@ class Client:
         options: dict[str, Any] = {"priority": self._draw.choice([0, 0, 0, 10])}
         if self._draw.random() < 0.1:
             options["run_after"] = self._draw.uniform(0.2, 3.0)
-        elif self._draw.random() < 0.05:
+        elif self._draw.random() < 0.05 and kind != "flow":  # a job with steps can't expire
             options["expires"] = self._draw.uniform(1.0, 3.0)
         return kind, many, options
 

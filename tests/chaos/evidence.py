@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from pathlib import Path
 from uuid import UUID
@@ -22,6 +22,14 @@ class Enqueued:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Sent:
+    """An event, in a client's journal or in the table. No two have the same value."""
+
+    job: UUID
+    value: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Transaction:
     """A client's transaction; the outcome is "committed", "rolled back" or "unknown"."""
 
@@ -29,6 +37,7 @@ class Transaction:
     number: int
     outcome: str
     jobs: tuple[Enqueued, ...]
+    events: tuple[Sent, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,6 +87,28 @@ class ActionRow:
     at: datetime
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepNote:
+    """What a handler says of a step: its function "ran", or the handler "got" a value from it."""
+
+    job: UUID
+    attempt: int
+    step: str
+    verb: str
+    value: object = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MarkRow:
+    """The mark of a step that is done; ``at`` is by the machine's clock, which is the database's too."""
+
+    job: UUID
+    step: str
+    attempt: int
+    at: float
+    result: object = None
+
+
 @dataclass(slots=True, kw_only=True)
 class Evidence:
     """Everything that the checker compares.
@@ -92,6 +123,9 @@ class Evidence:
     attempts: list[AttemptRow] = field(default_factory=list)
     actions: list[ActionRow] = field(default_factory=list)
     ledger: list[tuple[UUID, int]] = field(default_factory=list)
+    notes: list[StepNote] = field(default_factory=list)
+    marks: list[MarkRow] = field(default_factory=list)
+    events: list[Sent] = field(default_factory=list)  # those that no job has received
     ends: list[str] = field(default_factory=list)
     peaks: dict[int, float] = field(default_factory=dict)
 
@@ -105,6 +139,11 @@ def collect(folder: Path) -> Evidence:
         attempts=_attempts(),
         actions=_actions(),
         ledger=_ledger(),
+        notes=[
+            StepNote(job=UUID(each.pop("job")), **each) for each in journals.read(folder / journals.STEPS)
+        ],
+        marks=_marks(),
+        events=_events(),
     )
 
 
@@ -123,12 +162,10 @@ def transactions(path: Path) -> list[Transaction]:
                 number=entry["begin"],
                 outcome="unknown" if entry["commit"] else "rolled back",
                 jobs=tuple(jobs),
+                events=tuple(Sent(job=UUID(e["job"]), value=e["value"]) for e in entry.get("events", ())),
             )
         elif entry["end"] in begun:
-            before = begun[entry["end"]]
-            begun[entry["end"]] = Transaction(
-                client=before.client, number=before.number, outcome=entry["outcome"], jobs=before.jobs
-            )
+            begun[entry["end"]] = replace(begun[entry["end"]], outcome=entry["outcome"])
     return list(begun.values())
 
 
@@ -184,6 +221,27 @@ def _actions() -> list[ActionRow]:
 
     rows = Action.objects.order_by("at", "pk").values_list("job_id", "verb", "result", "at")
     return [ActionRow(job=job, verb=verb, result=result, at=at) for job, verb, result, at in rows]
+
+
+def _marks() -> list[MarkRow]:
+    from django_backwave.models import Mark
+
+    return [
+        MarkRow(
+            job=mark.job_id,
+            step=mark.name.removeprefix("/"),
+            attempt=mark.attempt,
+            at=mark.done_at.timestamp(),
+            result=mark.result,
+        )
+        for mark in Mark.objects.exclude(done_at=None)
+    ]
+
+
+def _events() -> list[Sent]:
+    from django_backwave.models import Event
+
+    return [Sent(job=event.job_id, value=event.value) for event in Event.objects.all()]
 
 
 def _ledger() -> list[tuple[UUID, int]]:

@@ -23,6 +23,7 @@ class Figures:
     stale: int
     recovery: float | None
     ledger: int
+    steps: Mapping[str, int]
     memory: float
 
     def __str__(self) -> str:
@@ -36,6 +37,7 @@ class Figures:
                 f"  whose attempt was lost   {self.duplicates:,}",
                 f"stale reports refused      {self.stale:,}",
                 f"lines in the ledger        {self.ledger:,}",
+                f"steps done                 {_listed(self.steps)}",
                 f"longest recovery           {recovery}",
                 f"largest worker process     {self.memory:.0f} MB",
             )
@@ -53,6 +55,7 @@ def figures(evidence: Evidence, *, faults: Iterable[str], kills: Mapping[int, fl
         stale=stale,
         recovery=max(recoveries(evidence, kills).values(), default=None),
         ledger=len(evidence.ledger),
+        steps=Counter(mark.step for mark in evidence.marks),
         memory=max(evidence.peaks.values(), default=0.0),
     )
 

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from django_backwave import Backoff, GiveUp, Snooze, job
 from tests.chaos import journals
+from tests.chaos.checker import PAUSE
 
 #: Faults cost tries, and nothing is to be dead-lettered just for bad luck; nor shall anybody wait for long.
 PATIENT = {"max_attempts": 25, "backoff": Backoff(base=1, cap=2, jitter=0.5)}
@@ -106,6 +107,24 @@ def ledger_block(context, seconds: float) -> None:
         done.output = attempt
 
 
+@job(name="flow", takes_context=True, steps=["work", "book", "pause", "go"], **PATIENT)
+def flow(context, seconds: float) -> None:
+    """Have a step of each kind (G19). Its wait outlasts the run, so only an event lets it end."""
+
+    def work(step: str, effect) -> int:
+        _note(context, step, "ran")
+        effect()
+        return context.attempt
+
+    _begin(context)
+    worked = context.step("work", work, "work", lambda: time.sleep(seconds))
+    _note(context, "work", "got", worked)
+    booked = context.step("book", work, "book", lambda: _write_line(context), atomic=True)
+    _note(context, "book", "got", booked)
+    context.sleep("pause", PAUSE)
+    _note(context, "go", "got", context.receive("go", timeout=7 * 86_400))
+
+
 @job(name="nothing", queue_name="soak")
 def nothing() -> None:
     """Leave no trace: for a soak, which counts by the table."""
@@ -123,6 +142,7 @@ ARGUMENTS = {
     "poison": lambda draw: (),
     "ledger": lambda draw: (),
     "ledger-block": lambda draw: (draw.uniform(0.0, 0.5),),
+    "flow": lambda draw: (draw.uniform(0.0, 1.0),),
 }
 
 #: Stored name → how often it is drawn, beside the others.
@@ -137,11 +157,12 @@ WEIGHTS = {
     "poison": 0.1,
     "ledger": 15,
     "ledger-block": 5,
+    "flow": 6,
 }
 
 TASKS = {
     task.job_name: task
-    for task in (quick, slow, deaf, quiet, flaky, hopeless, tired, poison, ledger, ledger_block)
+    for task in (quick, slow, deaf, quiet, flaky, hopeless, tired, poison, ledger, ledger_block, flow)
 }
 
 
@@ -155,6 +176,17 @@ def _begin(context) -> int:
         at=time.time(),
     )
     return context.attempt
+
+
+def _note(context, step: str, verb: str, value: object = None) -> None:
+    journals.append(
+        Path(os.environ["BACKWAVE_CHAOS_FOLDER"]) / journals.STEPS,
+        job=str(context.job_id),
+        attempt=context.attempt,
+        step=step,
+        verb=verb,
+        value=value,
+    )
 
 
 def _write_line(context) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-EFFECTS = "effects.jsonl"
+EFFECTS, STEPS = "effects.jsonl", "steps.jsonl"
 
 
 def append(path: Path, **entry: Any) -> None:

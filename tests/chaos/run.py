@@ -53,7 +53,7 @@ def _run(plan: Plan, made: Stage) -> Outcome:
         try:
             monkey.run(plan.seconds)
             fleet.stop_clients()
-            drained = _drain(fleet)
+            drained = _drain(fleet, made.folder)
             fleet.stop_workers()
         finally:
             fleet.write_logs(made.folder)
@@ -72,14 +72,23 @@ def _empty(jobs: list) -> list[str]:
     return [] if jobs else ["not one job was enqueued"]
 
 
-def _drain(fleet) -> float:
-    """Wait until every job has ended, or for as long as that may take; return the seconds."""
+def _drain(fleet, folder: Path) -> float:
+    """Wait until every job has ended, or for as long as that may take; return the seconds.
+
+    A job whose client has gone gets its event here. One that has an event gets none: that would wake it.
+    """
     from django_backwave.core.states import TERMINAL
-    from django_backwave.models import Job
+    from django_backwave.models import Event, Job
+    from tests.chaos.client import Client
 
     begin = time.monotonic()
     ended = [state.value for state in TERMINAL]
+    client = Client(folder / "client-last.jsonl", "last")
+    forgotten = Job.objects.filter(name="flow").exclude(state__in=ended)
+    forgotten = forgotten.exclude(pk__in=Event.objects.values("job_id"))
     while Job.objects.exclude(state__in=ended).exists() and time.monotonic() - begin < DRAIN:
         fleet.tend()
+        for job_id in list(forgotten.values_list("pk", flat=True)):
+            client.transact([], [str(job_id)], commit=True)
         threading.Event().wait(0.1)
     return time.monotonic() - begin

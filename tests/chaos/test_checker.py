@@ -18,6 +18,9 @@ from tests.chaos.evidence import (
     Enqueued,
     Evidence,
     JobRow,
+    MarkRow,
+    Sent,
+    StepNote,
     Transaction,
     transactions,
 )
@@ -241,6 +244,96 @@ VIOLATIONS = {
 @pytest.mark.parametrize(("violate", "complaint"), VIOLATIONS.values(), ids=VIOLATIONS)
 def test_each_violation_is_found(violate, complaint) -> None:
     evidence = good()
+    violate(evidence)
+    assert [each for each in check(evidence) if complaint in each], check(evidence)
+
+
+FLOW = UUID(int=7)
+OLDER, NEWER, REGRETTED, DOUBTED = (Sent(job=FLOW, value=value) for value in "abcd")
+
+
+def with_steps() -> Evidence:
+    """Return the evidence of a job with steps whose first worker was killed in the plain step."""
+    outcomes = {OLDER: "committed", NEWER: "committed", REGRETTED: "rolled back", DOUBTED: "unknown"}
+    return Evidence(
+        transactions=[
+            Transaction(client="c", number=1, outcome="committed", jobs=(Enqueued(id=FLOW, kind="flow"),)),
+            *(
+                Transaction(client="c", number=number, outcome=outcome, jobs=(), events=(event,))
+                for number, (event, outcome) in enumerate(outcomes.items(), 2)
+            ),
+        ],
+        effects=[Effect(job=FLOW, attempt=number, pid=10, at=10.0 * number) for number in (1, 2, 3)],
+        jobs=[job(FLOW, "flow", "succeeded", attempt=3)],
+        attempts=[
+            AttemptRow(job=FLOW, number=number, worker=ANN, outcome=outcome)
+            for number, outcome in enumerate(("abandoned", "snoozed", "succeeded"), 1)
+        ],
+        ledger=[(FLOW, 2)],
+        notes=[
+            StepNote(job=FLOW, attempt=1, step="work", verb="ran"),
+            StepNote(job=FLOW, attempt=2, step="work", verb="ran"),
+            StepNote(job=FLOW, attempt=2, step="book", verb="ran"),
+            StepNote(job=FLOW, attempt=3, step="work", verb="got", value=2),
+        ],
+        marks=[
+            MarkRow(job=FLOW, step="work", attempt=2, at=21.0, result=2),
+            MarkRow(job=FLOW, step="book", attempt=2, at=29.5, result=2),
+            MarkRow(job=FLOW, step="pause", attempt=3, at=31.0),
+            MarkRow(job=FLOW, step="go", attempt=3, at=32.0, result=OLDER.value),
+        ],
+        events=[NEWER],
+    )
+
+
+def remarked(evidence: Evidence, step: str, **columns) -> None:
+    evidence.marks[:] = [replace(mark, **columns) if mark.step == step else mark for mark in evidence.marks]
+
+
+def test_of_a_good_job_with_steps_nobody_complains() -> None:
+    evidence = with_steps()
+    assert check(evidence) == []
+
+    evidence.events.append(DOUBTED)
+    assert check(evidence) == []
+
+
+STEP_VIOLATIONS = {
+    "a step left out": (lambda e: e.marks.pop(2), "has succeeded, and its step pause is not done"),
+    "a mark past the fence": (
+        lambda e: remarked(e, "work", at=30.5),
+        "was recorded by attempt 2, after attempt 3 began",
+    ),
+    "a short sleep": (lambda e: remarked(e, "pause", at=30.25), "has ended after 0.750 of 1 seconds"),
+    "a finished step again": (
+        lambda e: e.notes.append(replace(e.notes[0], attempt=3)),
+        "was done in attempt 2, and ran again in attempt 3",
+    ),
+    "a result that changed": (lambda e: remarked(e, "work", result=1), "gave attempt 3 the result 2, which"),
+    "a result without a mark": (lambda e: e.marks.pop(0), "gave attempt 3 the result 2, which"),
+    "a step that never ran": (lambda e: e.notes.pop(2), "is done, and has not run in attempt 2"),
+    "a write twice": (lambda e: e.ledger.append((FLOW, 2)), "the ledger has 2 lines of attempt 2"),
+    "a write without its mark": (lambda e: e.ledger.append((FLOW, 1)), "the ledger has a line of attempt 1"),
+    "a mark without its write": (lambda e: e.ledger.clear(), "its atomic step, and the ledger has no line"),
+    "too many failures": (lambda e: changed(e.jobs, FLOW, failures=2), "2 failures, and the history has 1"),
+    "a lost event": (lambda e: e.events.clear(), "was committed, and is received or kept 0 times"),
+    "received, and kept": (
+        lambda e: e.events.append(OLDER),
+        "was committed, and is received or kept 2 times",
+    ),
+    "rolled back, and there": (lambda e: e.events.append(REGRETTED), "was rolled back, and is received or"),
+    "the newer event first": (
+        lambda e: (remarked(e, "go", result=NEWER.value), changed(e.events, FLOW, value=OLDER.value)),
+        "was received before the older a",
+    ),
+    "nobody's event": (lambda e: e.events.append(Sent(job=FLOW, value="x")), "and no client tells of it"),
+    "asleep for ever": (lambda e: changed(e.jobs, FLOW, state="ready"), "is ready: it has not ended"),
+}
+
+
+@pytest.mark.parametrize(("violate", "complaint"), STEP_VIOLATIONS.values(), ids=STEP_VIOLATIONS)
+def test_each_violation_of_steps_is_found(violate, complaint) -> None:
+    evidence = with_steps()
     violate(evidence)
     assert [each for each in check(evidence) if complaint in each], check(evidence)
 
