@@ -14,6 +14,7 @@ After each commit oracles compare what the database holds with what it held befo
     worker      a worker's process around the real driver; the host that starts it again
     people      clients, operators, strangers and supervisors
     oracles     what must hold after each commit, and at the end
+    steps       jobs with steps, and the senders of their events; step_oracles watches them
     runs        a run from plan to result
     shrink      the smallest list of faults that still fails
     report      what to tell of it

@@ -30,6 +30,9 @@ from tests.simulation.clock import BEGINNING, SECOND, Clock, micros_of
 
 ALIAS = "simulation"
 
+#: How the keys begin that atomic steps write. The others are those of atomic jobs.
+STEP_LINE = "step/"
+
 #: Real seconds after which a statement that has not answered may be waiting for a lock, and is given up.
 SUSPICION, PATIENCE = 0.004, 60.0
 
@@ -115,6 +118,7 @@ class Database(ABC):
 
     name: str
     clock: Clock
+    _raw: Any
 
     @abstractmethod
     def reset(self, clock: Clock) -> None:
@@ -135,6 +139,10 @@ class Database(ABC):
     @abstractmethod
     def patched(self) -> AbstractContextManager[Any]:
         """Return a context in which the store knows no other time than the virtual one."""
+
+    def rows(self, sql: str) -> list[Any]:
+        """Return what a query finds of what is committed."""
+        return list(self._raw.execute(sql).fetchall())
 
     def tell_time(self) -> None:  # noqa: B027 - on SQLite there is nothing to do
         """Let the database's clock show what the virtual one does, before anybody runs a statement."""
@@ -304,7 +312,7 @@ def _micros(text: str | None) -> int | None:
 
 
 def _ledger(rows: list[tuple[str]]) -> frozenset[tuple[str, int]]:
-    pairs = (key.split(":") for (key,) in rows)
+    pairs = (key.split(":") for (key,) in rows if not key.startswith(STEP_LINE))
     return frozenset((job, int(attempt)) for job, attempt in pairs)
 
 

@@ -64,6 +64,7 @@ class Plan:
     name: str = ""
     graphs: bool = False  # whether jobs come after others
     limits: bool = False
+    steps: bool = False  # not with graphs: a child would wait with a parent whose event never comes
 
     def to_json(self) -> str:
         """Return the plan as text."""

@@ -122,6 +122,8 @@ class Oracles:
         self.dump = new
         self.world.graph.look(call, old, new)
         self.world.limits.look(new)
+        self.world.step_oracles.look(call, old, new)
+        old = self.world.step_oracles.as_reported(call, old, new)
         for job in sorted({*old.jobs, *new.jobs}):
             before, after = old.jobs.get(job), new.jobs.get(job)
             if before is not after and before != after:
@@ -202,7 +204,7 @@ class Oracles:
             mine = call.kind == "renew" and call.owner.name == old.worker
             if not mine or (old.lease or 0) <= _evaluated(call, self.world.clock.micros):
                 self.says("one-live-lease", f"{call.owner.name} has renewed {self._told(job, old)}")
-        if new.failures != old.failures:
+        if new.failures != old.failures and not self.world.step_oracles.may_reset(call, new):
             self.says("failures", f"{call.kind} has changed the failures of {self._told(job, old)}")
 
     def _ended(self, call: Call, job: str, old: Row, new: Row) -> None:
@@ -353,13 +355,18 @@ class Oracles:
         }
         if succeeded != {place for place in dump.ledger if place[0] in dump.jobs}:
             self.says("ledger", f"{sorted(succeeded ^ dump.ledger)} differ between jobs and ledger")
-        for job, row in sorted(dump.jobs.items()) if live else ():
-            if row.state not in ENDS and not self.world.graph.is_held(job):
-                self.says("liveness", f"{self._told(job, row)} has not ended")
+        self.world.step_oracles.finish(live=live)
+        for job in self._unfinished() if live else ():
+            self.says("liveness", f"{self._told(job, dump.jobs[job])} has not ended")
 
     def all_ended(self) -> bool:
-        """Whether every job is in a terminal state, or waits for an operator."""
-        return all(row.state in ENDS or self.world.graph.is_held(job) for job, row in self.dump.jobs.items())
+        """Whether every job is in a terminal state, or waits for an operator or an event."""
+        return not self._unfinished()
+
+    def _unfinished(self) -> list[str]:
+        jobs = {job for job, row in self.dump.jobs.items() if row.state not in ENDS}
+        jobs -= self.world.step_oracles.waiting()
+        return sorted(job for job in jobs if not self.world.graph.is_held(job))
 
     def _told(self, job: str, row: Row) -> str:
         spec = self.world.by_id.get(job)

@@ -15,6 +15,7 @@ from django_backwave.store import enqueue
 from django_backwave.store.operate import actions, adjust, discard, pause
 from tests.simulation.clock import SECOND, at
 from tests.simulation.database import ALIAS, Ended
+from tests.simulation.steps import invite_senders
 from tests.simulation.streams import Stream
 from tests.simulation.worker import Host
 from tests.simulation.workload import HORIZON, QUEUES, Spec
@@ -187,6 +188,7 @@ def invite(world: World, hosts: list[Host]) -> None:  # noqa: C901 - one loop fo
     for spec in world.specs:
         client = Client(world, f"client{spec.number}", hosts)
         world.at(spec.at, partial(client.enqueue, spec))
+    invite_senders(world, lambda name: Person(world, name, hosts))
     for number in range(OPERATORS):
         if (draw := world.faults.happens("operator", number)) is not None:
             operator = Operator(world, f"operator{number}", hosts)

@@ -10,6 +10,7 @@ from tests.simulation.database import Database
 from tests.simulation.faults import Plan
 from tests.simulation.oracles import Violation
 from tests.simulation.people import Operator, invite
+from tests.simulation.steps import in_virtual_time
 from tests.simulation.worker import Host
 from tests.simulation.workload import HORIZON
 from tests.simulation.world import World
@@ -37,7 +38,7 @@ def run(plan: Plan, database: Database) -> Result:
     """Carry out a plan."""
     world = World(plan, database)
     database.reset(world.clock)
-    with database.patched(), world.limits.lingering():
+    with database.patched(), world.limits.lingering(), in_virtual_time():
         _Course(world).begin()
         world.run()
     return Result(

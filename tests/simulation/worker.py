@@ -62,7 +62,7 @@ from django_backwave.core.protocol import (
     Woken,
 )
 from django_backwave.core.work import AttemptKey, Claimed
-from django_backwave.store import atomic, claim, expire, heartbeat, release, retention, settle
+from django_backwave.store import atomic, claim, events, expire, heartbeat, release, retention, settle
 from django_backwave.store.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.database import clock as store_clock
 from django_backwave.store.latches.sweep import Sweeper
@@ -72,6 +72,7 @@ from tests.app.models import Entry
 from tests.simulation.clock import OwnClock
 from tests.simulation.database import ALIAS, Ended
 from tests.simulation.limits import tasks
+from tests.simulation.steps import Handler
 from tests.simulation.workload import Spec, run_time
 from tests.simulation.world import Call, Expected, Refused, World
 
@@ -147,8 +148,8 @@ class Process:
         self._ticks = self._beats = self._counted = 0
         self._beat_at = self.now()
         self._interval = self.driver.beat_every()
-        self._told_to_stop = False
-        self._latches = Sweeper()
+        self.told_to_stop = False
+        self._latches, self._sent = Sweeper(), events.Sweeper()
         self._limits = self.world.limits.release(*self.place)
         self._lanes = self._new_lanes()
         self.world.note(f"{self.name} starts")
@@ -204,8 +205,8 @@ class Process:
 
     def stop(self) -> None:
         """Take a SIGTERM."""
-        if not self._told_to_stop:
-            self._told_to_stop = True
+        if not self.told_to_stop:
+            self.told_to_stop = True
             self.world.note(f"{self.name} is told to stop")
             self.feed(StopRequested(self.now()))
 
@@ -309,7 +310,10 @@ class Process:
         if (poison := self.world.faults.happens("poison", spec.number)) is not None:
             self.world.at(poison.between(0.0, 0.1), partial(self.die, f"job {spec.number} is poison"), self)
             return
-        if not spec.atomic:
+        if spec.kind == "steps":
+            end, stopped = partial(self._end, execution), partial(self._stopped, execution)
+            Handler(self, execution, call=self._call, end=end, stopped=stopped).start()
+        elif not spec.atomic:
             self.world.at(seconds, partial(self._returns, execution), self)
         elif self.world.database.name == "sqlite":  # where a transaction is one step, at its end
             self.world.at(seconds, partial(self._complete, execution, 0.0), self)
@@ -396,8 +400,8 @@ class Process:
             return
         self.world.saw(f"told to stop: {reason.value}")
         place = (execution.spec.number, execution.job.attempt)
-        if execution.started_at is None or execution.stopping or execution.spec.atomic:
-            return  # an atomic handler looks when its work is done
+        if execution.started_at is None or execution.stopping or execution.spec.kind != "plain":
+            return  # an atomic handler looks when its work is done, and one with steps before the next
         if self.world.faults.happens("deaf", *place) is None:
             execution.stopping = True
             self.world.at(0.05, partial(self._returns, execution), self)
@@ -535,6 +539,9 @@ class Process:
         expire.expire_waiting(using=ALIAS)
         while self.world.plan.graphs and self._latches.sweep(using=ALIAS).more:
             pass
+        if self.world.plan.steps and self._sent.sweep(using=ALIAS)[0]:
+            self.world.saw("woken for an event by the sweep")
+            self.world.at(0.0, partial(self.host.wake, None), self)
 
     def _pumped(self, commands: list[StoreCommand], ended: Ended, sent_at: float) -> None:
         self._pumping = False

@@ -35,7 +35,7 @@ class Spec:
     @property
     def atomic(self) -> bool:
         """Whether a row of the ledger belongs to its success."""
-        return self.kind != "plain"
+        return self.kind in ("atomic", "block")
 
 
 def workload(streams: Streams) -> list[Spec]:

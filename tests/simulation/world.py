@@ -18,6 +18,8 @@ from tests.simulation.faults import Faults, Plan
 from tests.simulation.graph import Graph
 from tests.simulation.limits import Limits
 from tests.simulation.oracles import Oracles, Violation
+from tests.simulation.step_oracles import StepOracles
+from tests.simulation.steps import with_steps
 from tests.simulation.streams import Stream, Streams
 from tests.simulation.workload import HORIZON, Spec, workload
 
@@ -117,6 +119,9 @@ class World:
         self.streams = Streams(plan.seed)
         self.faults = Faults(plan, self.streams, open_=lambda: self.clock.seconds < HORIZON)
         self.specs = workload(self.streams)
+        if plan.steps:
+            self.specs = with_steps(self.specs, self.streams)
+        self.step_oracles = StepOracles(self)
         self.graph = Graph(self)
         self.limits = Limits(self)
         self.by_id: dict[str, Spec] = {spec.job.id.hex: spec for spec in self.specs}
