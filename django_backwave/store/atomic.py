@@ -150,10 +150,17 @@ def stepping(
             with connections[using].cursor() as cursor:
                 # A constraint that fails here is the step's failure.
                 cursor.execute("SET CONSTRAINTS ALL IMMEDIATE")
-                cursor.execute(LAST_BOUNDS)
+        bound(using)
         with _busy_if_locked():
             if not write(began):
                 raise LeaseGone
+
+
+def bound(using: str) -> None:
+    """Call this before a handler's transaction locks its job's row, so that a frozen worker lets go of it."""
+    if is_postgres(using):
+        with connections[using].cursor() as cursor:
+            cursor.execute(LAST_BOUNDS)
 
 
 @contextmanager

@@ -129,8 +129,10 @@ class StepOracles:
                 self.world.saw("failed step opened by a requeue")
             else:
                 self._says("done", job, f"{call.kind} has changed {name} from {before} to {after}")
-        elif call.kind in ("run-now", "reschedule") and after.kind == "sleep" and after.done_at is None:
-            self.world.saw("sleep moved by an operator")
+        elif call.kind in ("run-now", "reschedule") and after == before._replace(until=after.until):
+            if after.kind != "sleep" and after.until < before.until:
+                self._says("early", job, f"{call.kind} has shortened {name}")
+            self.world.saw("wait moved by an operator")
             self._ends[place] = after.until
         else:
             return True

@@ -111,8 +111,10 @@ class Handler:
     def job(self):
         return self.execution.job
 
-    def in_transaction(self, *, ask_server):
-        return connections[ALIAS].in_atomic_block
+    @property
+    def mark_writer(self):
+        """It has no second connection, so a write that fails ends the attempt."""
+        return SimpleNamespace(write=lambda write: write(using=ALIAS))
 
     def count_from(self, failures):
         process = self.process

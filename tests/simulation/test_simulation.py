@@ -18,7 +18,7 @@ from tests.simulation.runs import Result, run
 from tests.simulation.shrink import shrink
 from tests.simulation.streams import Streams
 
-#: Enough to show that the simulator works; `.ci/run` tries hundreds by its command line.
+#: Enough to show that the simulator works; `.ci/run` tries many more by its command line.
 SEEDS = range(2)
 
 ROOT = Path(__file__).resolve().parent.parent.parent

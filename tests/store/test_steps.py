@@ -1,11 +1,12 @@
 """The fence of a step, and the waking for an event: quick tests for the mutants of `tests/mutate.py`."""
 
 import pytest
+from django.db import OperationalError
 
 from django_backwave import send_event
 from django_backwave.core.outcome import Snoozed
 from django_backwave.core.steps import Step
-from django_backwave.models import Event, Job
+from django_backwave.models import Event, Job, Mark
 from django_backwave.store import events, steps
 from django_backwave.store.atomic import LeaseGone, stepping
 from tests.factories import LEASE, NOW, STRANGER, WORKER, after, claimed, report, row, send
@@ -27,7 +28,7 @@ def stale(job):
 
 
 def marks(job):
-    return steps.load(job.job_id, using="default")
+    return steps.load(job.key, using="default")
 
 
 def test_a_mark_takes_the_live_lease():
@@ -70,6 +71,36 @@ def test_a_reset_of_the_failures_takes_the_live_lease():
 
     steps.start_afresh(job.key, **HOLDER)
     assert row(job).failures == 0
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_mark_and_the_reset_of_the_failures_commit_together(plain, monkeypatch):  # noqa: F811
+    def charge():
+        plain.calls["charge"] += 1
+        if plain.calls["charge"] == 1:
+            raise ValueError
+
+    def lost(*_, **__):
+        raise OperationalError("connection lost")
+
+    plain.start(lambda context: context.step("charge", charge))
+    monkeypatch.setattr(steps, "start_afresh", lost)
+    plain.run(until=DAY, limit=1)
+
+    assert (plain.calls["charge"], plain.row.failures) == (2, 2)
+    assert Mark.objects.get().done_at is None
+
+
+def test_a_receive_locks_its_job_before_its_event(plain, monkeypatch):  # noqa: F811
+    """Or a worker that freezes in between would hold up the sweeps of all others."""
+    plain.start(lambda context: context.receive("approved", timeout=DAY))
+    send_event(plain.result, "approved", "ana")
+    seen = []
+    monkeypatch.setattr(events, "remove", lambda *_, **__: seen.append(Mark.objects.get().result))
+
+    plain.run()
+
+    assert seen == ["ana"]
 
 
 def test_an_event_is_deleted_only_with_its_mark(plain, monkeypatch):  # noqa: F811

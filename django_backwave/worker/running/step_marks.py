@@ -12,8 +12,8 @@ from django_backwave.core.steps import Step
 from django_backwave.core.work import Claimed
 from django_backwave.logs import get_logger
 from django_backwave.store import steps as store
-from django_backwave.store.atomic import LeaseGone, stepping
-from django_backwave.store.database.locking import has_row_locks
+from django_backwave.store.atomic import LeaseGone, bound, stepping
+from django_backwave.store.database.locking import has_row_locks, writing
 from django_backwave.store.database.transactions import when_committed
 from django_backwave.worker import clock
 from django_backwave.worker.database.connections import (
@@ -94,22 +94,26 @@ class StepMarks:
     def write(self, step: Step, *, advances: bool = True) -> Step:
         """Write a step's mark by itself. ``advances``: the job gets all its tries again."""
         self.connect()
-        if not self._attempt.mark_writer.write(partial(self._put, step)):
+        resets = advances and self._is_behind
+        if not self._attempt.mark_writer.write(partial(self._put_afresh if resets else self._put, step)):
             raise LeaseGone
         self._note(step)
-        if advances and self._is_behind:
-            self._attempt.mark_writer.write(self._start_afresh)
+        if resets:
             self._advanced()
         return step
 
-    def write_with(self, work: Callable[[], Step]) -> Step:
-        """Call a function, and write the step that it returns, in one transaction."""
+    def write_with(self, work: Callable[[], Step], *, then: Callable[[], object] = lambda: None) -> Step:
+        """Call a function, and write the step that it returns, in one transaction.
+
+        ``then`` is called in it after the mark, when the job's row is locked.
+        """
         attempt, made, landed = self._attempt, list[Step](), list[Step]()
 
         def write(now: datetime | None) -> bool:
             if written := self._put(made[0], now, using=attempt.using):
                 if self._is_behind:
                     self._start_afresh(now, using=attempt.using)
+                then()
                 when_committed(connections[attempt.using], committed)
             return written
 
@@ -151,6 +155,13 @@ class StepMarks:
 
     def _put(self, step: Step, now: datetime | None = None, *, using: str) -> bool:
         return store.put(step, self._attempt.job.key, worker=self._attempt.worker, using=using, now=now)
+
+    def _put_afresh(self, step: Step, *, using: str) -> bool:
+        with writing(using):
+            bound(using)
+            if written := self._put(step, using=using):
+                self._start_afresh(using=using)
+        return written
 
     def _start_afresh(self, now: datetime | None = None, *, using: str) -> None:
         store.start_afresh(self._attempt.job.key, worker=self._attempt.worker, using=using, now=now)

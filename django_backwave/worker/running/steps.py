@@ -437,12 +437,9 @@ class Steps:
         word, using = word_of(step.name), self._attempt.using
         if (event := events.oldest(self._attempt.job.job_id, word, using=using)) is not None:
             event_id, value = event
-
-            def take() -> Step:
-                events.remove(event_id, using=using)
-                return step._replace(done=True, result=value)
-
-            return self._marks.write_with(take)
+            received = partial(step._replace, done=True, result=value)
+            # The job is locked before its event, as by those who wake it. They then skip it, and don't wait.
+            return self._marks.write_with(received, then=partial(events.remove, event_id, using=using))
         if left > 0:
             self._wait(step, left)
         return self._marks.write(step._replace(done=True, error=f"no event {word!r} came in time"))
