@@ -43,6 +43,11 @@ def charge(*, key: str, order: int, amount: int, attempt: int) -> str:
     return str(receipt)
 
 
+def refund(*, key: str, order: int, amount: int, attempt: int) -> str:
+    """Pay an amount back, once for each key, and return the number of the receipt."""
+    return charge(key=key, order=order, amount=-amount, attempt=attempt)
+
+
 def calls() -> list[dict[str, Any]]:
     """Return every call so far, in order; ``charged`` is false for a repeated key."""
     if not settings.GATEWAY_FILE.exists():

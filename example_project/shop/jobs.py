@@ -6,11 +6,12 @@ import os
 import re
 import signal
 import time
+from collections.abc import Callable
 from datetime import date, timedelta
 
 from django.db.models import Count, F, Sum
 
-from django_backwave import Backoff, GiveUp, JobContext, Limit, job, schedule
+from django_backwave import Backoff, GiveUp, JobContext, Limit, StepFailed, job, schedule
 from shop import gateway, middle
 from shop.models import Entry, Order, Stock
 
@@ -104,6 +105,39 @@ def write_invoice(context: JobContext, order: Order, due: date, hangs: bool = Fa
     return f"Please pay {order.price} by {due:%d %B %Y}."
 
 
+#: How long a large order waits for its approval: short, so that a visitor can see it refunded.
+TO_APPROVE = timedelta(minutes=1)
+
+
+@job(queue_name="orders", takes_context=True, steps=["charge", "book", "approved", "unbook", "refund"])
+def fulfil_large_order(context: JobContext, order: Order) -> str:
+    """Charge and book an order, and undo both unless somebody approves it in time (G19).
+
+    The handler starts from its top after the wait, so whatever changes something is in a step.
+    """
+
+    def pay(call: Callable[..., str]) -> str:
+        # A plain step may run twice. Each has a key of its own, so the refund is no repeat of the charge.
+        key = context.idempotency_key()
+        return call(key=key, order=order.pk, amount=order.amount, attempt=context.attempt)
+
+    receipt = context.step("charge", pay, gateway.charge)
+    try:
+        context.step("book", _book, order, order.quantity, atomic=True)
+        context.receive("approved", timeout=TO_APPROVE)
+    except StepFailed as failure:
+        if failure.step != "book":  # an atomic step that has failed leaves nothing to undo
+            context.step("unbook", _book, order, -order.quantity, atomic=True)
+        return f"Refunded, with receipt {context.step('refund', pay, gateway.refund)}."
+    return f"Approved, with receipt {receipt}."
+
+
+def _book(order: Order, pieces: int) -> int:
+    Stock.objects.filter(item=order.item).update(pieces=F("pieces") - pieces)
+    Entry.objects.create(order=order, pieces=pieces)
+    return pieces
+
+
 @job(queue_name="stock", atomic=True, max_attempts=100, backoff=Backoff(base=1, cap=1))
 def take_once(order_id: int) -> None:
     """Take an order's pieces from the stock, and enter that in the ledger: exactly once (G7).
@@ -126,8 +160,7 @@ def take_twice(order_id: int) -> None:
 
 def _take(order_id: int) -> None:
     order = Order.objects.get(pk=order_id)
-    Stock.objects.filter(item=order.item).update(pieces=F("pieces") - order.quantity)
-    Entry.objects.create(order=order, pieces=order.quantity)
+    _book(order, order.quantity)
     middle.stay()
 
 

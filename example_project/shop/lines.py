@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 from uuid import UUID
 
 from django_backwave import JobState
-from django_backwave.models import Job
+from django_backwave.models import Job, Mark
 from shop.models import Order
 
 TONES = {
@@ -90,6 +90,38 @@ class JobLine:
         return self.job.cause if self.job else ""
 
 
+@dataclass(frozen=True, slots=True)
+class StepLine:
+    """A step in one line."""
+
+    mark: Mark
+    job: Job
+    now: datetime
+
+    @property
+    def name(self) -> str:
+        return str(self.mark.name).removeprefix("/")
+
+    @property
+    def state(self) -> str:
+        if self.mark.error is not None:
+            return "timed out" if self.mark.until else "failed"
+        if self.mark.done_at:
+            return "done"
+        return "waiting" if self.mark.until and not self.job.job_state.is_terminal else "unfinished"
+
+    @property
+    def tone(self) -> str:
+        return {"done": "good", "waiting": "busy", "unfinished": "calm"}.get(self.state, "bad")
+
+    @property
+    def fact(self) -> str:
+        """Say how long it still waits, or what came of it."""
+        if self.state == "waiting":
+            return f"{_duration((self.mark.until - self.now).total_seconds())} left"
+        return json.dumps(self.mark.result, ensure_ascii=False) if self.state == "done" else ""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OrderCard:
     """An order and its jobs."""
@@ -97,14 +129,20 @@ class OrderCard:
     order: Order
     receipt: JobLine | None
     parcel: JobLine | None
+    process: JobLine | None
+    steps: Sequence[StepLine]
 
     @property
     def lines(self) -> list[JobLine]:
-        return [line for line in (self.receipt, self.parcel) if line]
+        return [line for line in (self.receipt, self.parcel, self.process) if line]
 
     @property
     def unfinished(self) -> bool:
         return any(line.unfinished for line in self.lines)
+
+    @property
+    def can_be_approved(self) -> bool:
+        return not self.order.approval_sent_at and any(step.state == "waiting" for step in self.steps)
 
     @property
     def can_be_packed(self) -> bool:

@@ -28,6 +28,9 @@ class Order(models.Model):
     # The ids of this order's jobs. No foreign keys: finished jobs are pruned, orders stay.
     receipt_job = models.UUIDField(null=True, editable=False)
     parcel_job = models.UUIDField(null=True, editable=False)
+    process_job = models.UUIDField(null=True, editable=False)  # only of a large order
+
+    approval_sent_at = models.DateTimeField(null=True, editable=False)
 
     class Meta:
         ordering = ("pk",)

@@ -12,6 +12,7 @@ app_name = "shop"
 urlpatterns = [
     path("", views.orders, name="orders"),
     path("orders/", views.place_order, name="place_order"),
+    path("orders/large/", views.place_large_order, name="place_large_order"),
     path("trouble/decline/", views.decline, name="decline"),
     path("trouble/misroute/", views.misroute, name="misroute"),
     path("trouble/rush/", views.rush, name="rush"),
@@ -19,6 +20,7 @@ urlpatterns = [
     path("orders/newest/", views.newest_orders, name="newest_orders"),
     path("orders/<int:order_id>/", views.track, name="track"),
     path("orders/<int:order_id>/transfer/", views.transfer, name="transfer"),
+    path("orders/<int:order_id>/approve/", views.approve, name="approve"),
     path("orders/<int:order_id>/pack/", views.pack, name="pack"),
     path("orders/<int:order_id>/cancel-packing/", views.cancel_packing, name="cancel_packing"),
     # The admin's pages name no icon, so that browsers ask here.

@@ -17,11 +17,12 @@ from django.utils import timezone
 from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_POST, require_safe
 
+from django_backwave import send_event
 from django_backwave.amqp import publish
-from django_backwave.models import Job
+from django_backwave.models import Job, Mark
 from shop import gateway
-from shop.jobs import UNSERVED, pack_parcel, send_receipt, tell_customer, write_invoice
-from shop.lines import JobLine, OrderCard
+from shop.jobs import UNSERVED, fulfil_large_order, pack_parcel, send_receipt, tell_customer, write_invoice
+from shop.lines import JobLine, OrderCard, StepLine
 from shop.models import Order
 
 PRICES = {"book": 1250, "lamp": 3900, "chair": 8900}  # in cents
@@ -102,6 +103,39 @@ def place_order(request: HttpRequest) -> HttpResponse:
     except OutOfStock as error:
         return _page(request, form, failure=_what_is_left(order, error), status=409)
     messages.success(request, f"Order {order.pk} was placed.")
+    return _to(order)
+
+
+@require_POST
+def place_large_order(request: HttpRequest) -> HttpResponse:
+    """Write an order, and start the process that waits for its approval."""
+    form = OrderForm(request.POST)
+    if not form.is_valid():
+        return _page(request, form, status=400)
+    with transaction.atomic():
+        order = form.save(commit=False)
+        order.amount = PRICES[order.item] * order.quantity
+        order.save()
+        order.process_job = fulfil_large_order.enqueue(order).id
+        order.save(update_fields=["process_job"])
+    messages.success(request, f"Order {order.pk} was placed. Approve it, or watch it being refunded.")
+    return _to(order)
+
+
+@require_POST
+def approve(request: HttpRequest, order_id: int) -> HttpResponse:
+    """Note the approval on the order and send it to the process: both, or neither."""
+    with transaction.atomic():
+        order = get_object_or_404(Order.objects.select_for_update(), pk=order_id, process_job__isnull=False)
+        if order.approval_sent_at:  # a double click would be two events
+            messages.info(request, f"The approval of order {order.pk} has been sent already.")
+        elif send_event(order.process_job, "approved", "a visitor"):
+            order.approval_sent_at = timezone.now()
+            order.save(update_fields=["approval_sent_at"])
+            messages.success(request, f"The approval of order {order.pk} was sent.")
+        else:
+            transaction.set_rollback(True)  # else the event would be kept, and approve a requeued job
+            messages.warning(request, f"Too late: the process of order {order.pk} has ended.")
     return _to(order)
 
 
@@ -218,16 +252,24 @@ def _page(
 
 
 def _newest() -> dict[str, Any]:
-    """Read the newest orders and their jobs, in two queries however many there are."""
+    """Read the newest orders and their jobs, in two queries however many there are, and one for steps."""
     newest = list(Order.objects.order_by("-pk")[:NEWEST])
-    ids = [job for order in newest for job in (order.receipt_job, order.parcel_job) if job]
+    ids = [job for order in newest for job in (order.receipt_job, order.parcel_job, order.process_job) if job]
     jobs = Job.objects.in_bulk(ids)
+    processes = [order.process_job for order in newest if order.process_job]
+    marks = list(Mark.objects.filter(job__in=processes).order_by("pk"))
     now = timezone.now()
     cards = [
         OrderCard(
             order=order,
             receipt=JobLine.of(order.receipt_job, jobs, now),
             parcel=JobLine.of(order.parcel_job, jobs, now),
+            process=JobLine.of(order.process_job, jobs, now),
+            steps=[
+                StepLine(mark, jobs[mark.job_id], now)
+                for mark in marks
+                if mark.job_id == order.process_job and mark.job_id in jobs
+            ],
         )
         for order in newest
     ]

@@ -188,6 +188,21 @@ def test_an_invoice_that_hangs_is_killed_and_its_page_shows_where(browser, shop)
     browser.shoot("12b-invoice-written")
 
 
+def test_a_large_order_is_watched_and_approved(browser: Browser, shop: RunningShop) -> None:
+    process = f"{place(browser, shop, '#large')} .process"
+    browser.wait_for_text(f"{process} .steps", "waiting")
+    with browser.at_width(NARROWEST):
+        assert browser.overflow() <= 0
+
+    browser.click(f"{process} [id^=approve-]")
+
+    browser.wait_for_text(f"{process} .state", "succeeded")
+    assert [step.text for step in browser.all(f"{process} .steps .badge")] == ["done"] * 3
+    assert "Approved, with receipt R-" in browser.text(f"{process} .detail")
+    assert not browser.all(f"{process} button")
+    browser.shoot("12c-large-order-approved")
+
+
 def test_several_jobs_are_cancelled_by_the_action_in_the_admins_list(
     browser: Browser, shop: RunningShop
 ) -> None:

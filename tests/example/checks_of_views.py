@@ -10,12 +10,12 @@ import pytest
 from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
-from shop import views
+from shop import gateway, jobs, views
 from shop.jobs import pack_parcel, send_receipt
-from shop.models import Order
+from shop.models import Entry, Order, Stock
 
 from django_backwave import JobState, operations
-from django_backwave.models import Job
+from django_backwave.models import Event, Job
 from django_backwave.testing import run_jobs
 
 pytestmark = pytest.mark.django_db
@@ -100,6 +100,70 @@ def test_an_invoice_gets_its_order_and_its_date(client: Client) -> None:
     due = timezone.localdate() + timedelta(days=14)
     assert run.result.output == f"Please pay 12.50 € by {due:%d %B %Y}."
     assert (run.result.key, hang.fullmatch.call_count) == (f"invoice:{Order.objects.get().pk}", 1)
+
+
+@pytest.fixture
+def large(client: Client, settings: Any, tmp_path: Any) -> Order:
+    """Return a large order that was just placed, with a stock and a gateway of its own."""
+    settings.GATEWAY_FILE = tmp_path / "gateway.jsonl"
+    Stock.objects.create(item="lamp", pieces=10)
+    client.post(reverse("shop:place_large_order"), FORM)
+    return Order.objects.get()
+
+
+def books() -> tuple[list[int], list[int], int]:
+    """Return the amounts that the gateway has moved, the ledger, and the stock."""
+    moved = [call["amount"] for call in gateway.calls() if call["charged"]]
+    return moved, [entry.pieces for entry in Entry.objects.all()], Stock.objects.get().pieces
+
+
+def steps(client: Client) -> list[tuple[str, str]]:
+    [card] = client.get(reverse("shop:newest_orders")).context["cards"]
+    return [(step.name, step.state) for step in card.steps]
+
+
+@pytest.mark.parametrize("replay", [False, True])
+def test_a_large_order_waits_for_its_approval(client: Client, large: Order, replay: bool) -> None:
+    run_jobs(replay=replay)
+    assert steps(client) == [("charge", "done"), ("book", "done"), ("approved", "waiting")]
+    assert f'id="approve-{large.pk}"' in newest(client)
+
+    for _ in range(2):
+        client.post(reverse("shop:approve", args=[large.pk]))
+    assert Event.objects.count() == 1
+    assert f'id="approve-{large.pk}"' not in newest(client)
+    run_jobs(replay=replay)
+
+    assert Job.objects.get().output == "Approved, with receipt R-0001."
+    assert books() == ([7800], [2], 8)
+    assert client.get(reverse("shop:track", args=[large.pk])).status_code == 200
+
+
+@pytest.mark.parametrize("replay", [False, True])
+def test_a_large_order_that_nobody_approves_is_undone(client: Client, large: Order, replay: bool) -> None:
+    run_jobs(until=2 * jobs.TO_APPROVE, replay=replay)
+
+    assert steps(client)[2:] == [("approved", "timed out"), ("unbook", "done"), ("refund", "done")]
+    assert books() == ([7800, -7800], [2, -2], 10)
+
+    client.post(reverse("shop:approve", args=[large.pk]))
+    assert told(client)[-1].startswith("Too late")
+    assert (Event.objects.count(), Order.objects.get().approval_sent_at) == (0, None)
+
+
+def test_a_large_order_that_cannot_be_booked_is_only_refunded(client: Client, large: Order) -> None:
+    with mock.patch.object(Entry.objects, "create", side_effect=jobs.GiveUp("the ledger is closed")):
+        run_jobs(raise_errors=False)
+
+    assert steps(client) == [("charge", "done"), ("book", "failed"), ("refund", "done")]
+    assert books() == ([7800, -7800], [], 10)
+
+
+def test_an_approval_is_not_sent_if_its_view_fails(client: Client, large: Order) -> None:
+    with mock.patch.object(Order, "save", side_effect=OSError), pytest.raises(OSError):  # noqa: PT011
+        client.post(reverse("shop:approve", args=[large.pk]))
+
+    assert not Event.objects.exists()
 
 
 def test_a_rush_is_more_than_the_limit_and_the_gateway_holds_all_of_it(client: Client) -> None:
@@ -193,7 +257,7 @@ def test_cancel_says_what_it_did(client: Client, state: JobState | None, says: s
         assert f'id="cancel-{order.pk}"' not in newest(client)
 
 
-@pytest.mark.parametrize("page", ["pack", "cancel_packing"])
+@pytest.mark.parametrize("page", ["pack", "cancel_packing", "approve"])
 def test_there_is_no_such_order(client: Client, page: str) -> None:
     assert client.post(reverse(f"shop:{page}", args=[1])).status_code == 404
 
