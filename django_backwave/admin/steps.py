@@ -47,7 +47,7 @@ def timeline(job: Job, *, now: datetime, secrets: bool, using: str) -> Table | N
         for each in events
     ]
     columns = {_("Step"): TEXT, _("Kind"): TEXT, _("State"): TEXT, _("Attempt"): COUNT, _("Begun"): TEXT}
-    columns |= {_("Took, or until"): TEXT} | ({_("Result"): TEXT} if secrets else {})
+    columns |= {_("Took, or until"): TEXT} | ({_("Result"): "bw-result"} if secrets else {})
     return Table(_("Steps"), columns, [row[: len(columns)] for row in rows])
 
 
@@ -56,7 +56,9 @@ def _state(mark: Any, *, goes_on: bool) -> str:
         return display.badge(_("timed out") if mark.kind == Kind.RECEIVE else _("failed"), "bad")
     if mark.done_at is not None:
         return display.badge(_("done"), "good")
-    return display.badge(_("waiting") if goes_on and mark.until else _("unfinished"), "quiet")
+    if goes_on and mark.until:
+        return display.badge(_("waiting"), "active")
+    return display.badge(_("unfinished"), "quiet")
 
 
 def _end(mark: Any, now: datetime) -> str:
