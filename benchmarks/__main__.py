@@ -28,6 +28,7 @@ from benchmarks.measures import (
     request,
     runners,
     sqlite,
+    steps,
 )
 from benchmarks.paths import ROOT
 from benchmarks.processes import SOURCE
@@ -76,6 +77,18 @@ def of_runners(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -
 def of_celery(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
     """Measure django_backwave, and Celery's worker on the brokers that were chosen."""
     return celery.measure(site, chosen, tasks=given.tasks, rounds=given.rounds)
+
+
+def of_steps(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+    """Measure django_backwave and django-absurd."""
+    return steps.measure(
+        site,
+        jobs=given.step_jobs,
+        wakings=given.wakings,
+        sleepers=given.sleepers,
+        seconds=given.idle_seconds,
+        rounds=given.rounds,
+    )
 
 
 def of_arrival(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
@@ -134,6 +147,7 @@ MEASURES: Mapping[str, Measure] = {
     "features": of_features,
     "runners": of_runners,
     "celery": of_celery,
+    "steps": of_steps,
     "arrival": of_arrival,
     "mariadb": of_mariadb,
     "flat": of_flat,

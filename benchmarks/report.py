@@ -27,6 +27,7 @@ from benchmarks.measures import (
     request,
     runners,
     sqlite,
+    steps,
 )
 from benchmarks.merge import merged
 from benchmarks.options import MEASURES
@@ -42,6 +43,7 @@ MODULES: dict[str, ModuleType] = {
     "features": floors,
     "runners": runners,
     "celery": celery,
+    "steps": steps,
     "arrival": arrival,
     "mariadb": floors,
     "flat": flat,

@@ -20,6 +20,7 @@ from benchmarks.measures import (
     recovery,
     runners,
     sqlite,
+    steps,
 )
 
 type Results = Sequence[Mapping[str, Any]]
@@ -60,6 +61,8 @@ ATOMIC_STATEMENTS, LINK_STATEMENTS = 6, 10
 RUNNER = 3.0
 #: The caller's processor time for a `delay()` on backwave://, as a multiple of that on Redis.
 DELAY = 1.5
+#: The share of a core that an idle worker may take while jobs sleep.
+IDLE = 0.01
 #: The median wait of jobs that come steadily, as a multiple of pgqueuer's.
 ARRIVAL = 1.2
 SQLITE = 1500.0
@@ -195,6 +198,20 @@ def of_celery(results: Results) -> Iterator[Target]:
         yield Target.at_least(f"Celery's tasks, drain: beside {rival.name}", 1.0, share, times)
 
 
+def of_steps(results: Results) -> Iterator[Target]:
+    """A step beside django-absurd's, the read of a waking, and the sleepers."""
+    yield of_statements(f"steps, {steps.PLAIN}", 1, results, steps.PLAIN)
+    cost = costs.beside(results, steps.PLAIN, steps.ABSURD)
+    yield Target.at_most(f"steps, {steps.PLAIN}: processor time, beside django-absurd", 1.0, cost, times)
+    reads = costs.typical(results, steps.LONG, "reads")
+    figure = f"steps, waking a {steps.LONG}: reads of its steps, rounded"
+    yield Target.at_most(figure, 1, reads and round(reads), whole)
+    idle = steps.most_sleepers(results)
+    figure = f"steps, {idle.get('case', 'sleepers')}"
+    yield Target.at_most(f"{figure}: leases", 0, idle.get("leases"), whole)
+    yield Target.at_most(f"{figure}: an idle worker's share of a core", IDLE, idle.get("client"), percent)
+
+
 def of_arrival(results: Results) -> Iterator[Target]:
     """The median wait beside pgqueuer's."""
     wait = arrival.beside_rival(results, OURS[0])
@@ -308,6 +325,7 @@ BEGINNINGS = {
     "features": ("features, ",),
     "runners": ("runners, ",),
     "celery": ("Celery's tasks, ",),
+    "steps": ("steps, ",),
     "arrival": ("arrival, ",),
     "mariadb": ("MariaDB, ",),
     "flat": ("drain with ",),
@@ -324,6 +342,7 @@ FIGURES = {
     "features": of_features,
     "runners": of_runners,
     "celery": of_celery,
+    "steps": of_steps,
     "arrival": of_arrival,
     "mariadb": of_mariadb,
     "flat": of_flat,

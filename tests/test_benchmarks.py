@@ -19,7 +19,7 @@ from benchmarks import __main__ as benchmarks
 from benchmarks import apps, calls, contestants, costs, cpu, environment, figures, options, report, targets
 from benchmarks.__main__ import MEASURES
 from benchmarks.client import Client, finish
-from benchmarks.measures import arrival, drain, enqueue, flat, floors, memory, pickup
+from benchmarks.measures import arrival, drain, enqueue, flat, floors, memory, pickup, steps
 from benchmarks.merge import merged, parts
 from benchmarks.paths import HERE, REQUIREMENTS
 from benchmarks.proxy import HOST, MysqlTally, PostgresTally, Proxy, Tally
@@ -342,10 +342,11 @@ def test_targets_name_only_contestants_that_exist() -> None:
     assert named <= set(contestants.BY_NAME)
 
 
-def test_what_is_installed_comes_from_the_ordinary_index_unpinned() -> None:
+def test_what_is_installed_comes_from_the_ordinary_index_and_only_django_absurd_is_pinned() -> None:
     lines = [line for line in REQUIREMENTS.read_text().splitlines() if not line.startswith("#")]
 
-    assert [line for line in lines if "://" in line or "==" in line or line.startswith("-")] == []
+    assert [line for line in lines if "://" in line or line.startswith("-")] == []
+    assert [line.partition("==")[0] for line in lines if "==" in line] == [steps.RIVAL.name]
 
 
 def test_the_harness_needs_none_of_the_rivals() -> None:
@@ -492,6 +493,30 @@ def test_an_enqueue_is_told_in_orm_inserts_and_not_at_all_without_the_servers_ti
     assert (first.measured, first.reached) == ("1.30 ×", False)
     assert {each.reached for each in others} == {None}
     assert costs.beside([results[0], timed(calls.PLAIN, 0, 100.0, None)], calls.PLAIN, calls.ORM) is None
+
+
+def test_steps_are_told_for_each_step_and_wakings_and_sleepers_by_their_own_figures() -> None:
+    jobs = [
+        timed(steps.PLAIN, 0, 20_000.0, 10_000.0),
+        timed(steps.ABSURD, 0, 40_000.0, 20_000.0),
+        {"case": steps.PLAIN, "statements": 104.0},
+        {"case": steps.ONCE, "round": 0, "error": "failed"},
+    ]
+    results = [
+        *map(steps.for_each_step, jobs),
+        {"case": steps.LONG, "statements": 5.0},
+        {"case": steps.LONG, "reads": 2.1},
+        {"case": "0 sleepers", "sleepers": 0, "client": 0.001, "server": None, "leases": 0},
+        {"case": "9 sleepers", "sleepers": 9, "client": 0.02, "server": 0.003, "leases": 0},
+    ]
+
+    assert [(each.measured, each.reached) for each in targets.of_steps(results)] == [
+        *(("1", True), ("0.50 ×", True), ("2", False)),
+        *(("0", True), ("2.0%", False)),
+    ]
+    assert "| plain step | 5,000 | 200 | 100 | 1.04 | 0.50 × |" in steps.section(results)
+    assert "| 0 sleepers | 0.10% | – | 0 |" in steps.section(results)
+    assert {each.reached for each in targets.of_steps([{"case": "9 sleepers", "sleepers": 9}])} == {None}
 
 
 def test_the_waits_of_arriving_jobs_are_in_milliseconds_and_never_below_nothing() -> None:
@@ -659,7 +684,7 @@ def test_publishing_keeps_the_other_measures_with_their_targets_and_facts() -> N
 
 def test_each_published_target_is_known_by_its_measure() -> None:
     published = report.PAGE.read_text().partition(report.BEGIN)[2].partition(report.END)[0]
-    new = ("request", "work", "features", "arrival", "mariadb")
+    new = ("request", "work", "features", "steps", "arrival", "mariadb")
 
     assert parts(merged(published, reported("2"), report.TITLES))[1]["Reach"] == parts(published)[1]["Reach"]
     assert all(

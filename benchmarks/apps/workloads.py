@@ -9,7 +9,7 @@ import threading
 from contextlib import nullcontext
 
 from django.core.management import call_command
-from django.db import transaction
+from django.db import connection, transaction
 
 from benchmarks.apps import concurrency
 from benchmarks.apps.django_tasks import connect
@@ -21,6 +21,12 @@ from django_backwave import enqueue_many as backwave_enqueue_many
 __all__ = ["connect", "enqueue", "enqueue_many", "prepare"]
 
 KIND = os.environ.get("BENCH_JOB", "empty")
+FINISHED = """
+WITH jobs AS (UPDATE django_backwave_job SET attempt = 1 WHERE attempt = 0 RETURNING id)
+INSERT INTO django_backwave_mark (job_id, name, kind, attempt, begun_at, done_at, result)
+SELECT id, '/step:' || n, 'step', 1, now(), now(), '0'
+FROM jobs CROSS JOIN generate_series(0, %s - 1) n ORDER BY id, n
+"""
 
 
 def prepare() -> None:
@@ -42,6 +48,14 @@ def enqueue_many(numbers: list[int]) -> None:
         backwave_enqueue_many(workloads.limited, [((n, n % workloads.TENANTS), {}) for n in numbers])
     else:
         backwave_enqueue_many(getattr(workloads, KIND), [((number,), {}) for number in numbers])
+    if KIND == "woken":
+        finish_steps()
+
+
+def finish_steps() -> None:
+    """Give the new jobs a first attempt with all their steps; a worker would take minutes for that."""
+    with connection.cursor() as cursor:
+        cursor.execute(FINISHED, [workloads.STEPS])
 
 
 @transaction.atomic

@@ -12,6 +12,7 @@ APP = os.environ.get("BENCH_APP", "django_backwave")
 BACKENDS = {
     "django_backwave": "django_backwave.BackWaveBackend",
     "django_tasks_db": "django_tasks_db.DatabaseBackend",
+    "django_absurd": "django_absurd.backends.AbsurdBackend",
     "django_ox": "django_ox.backend.OxBackend",
     "steady_queue": "steady_queue.backend.SteadyQueueBackend",
 }
@@ -53,6 +54,8 @@ if APP in BACKENDS:
     TASKS = {"default": {"BACKEND": BACKENDS[APP], "QUEUES": []}}
 DATABASES = {"default": database(os.environ.get("BENCH_DATABASE_URL", "sqlite:///nowhere"))}
 
+if APP == "django_absurd":  # it makes tables for each queue, so it must know them: the default
+    TASKS = {"default": {"BACKEND": BACKENDS[APP]}}
 if APP == "steady_queue":
     from steady_queue.configuration import Configuration
 

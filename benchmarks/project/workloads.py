@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import os
+from datetime import timedelta
+
 from benchmarks.project.models import pay
 from benchmarks.stamps import record
-from django_backwave import Limit, job
+from django_backwave import JobContext, Limit, job
 
 TENANTS = 10
+STEPS = int(os.environ.get("BENCH_STEPS", "0"))
 
 
 @job
@@ -45,3 +49,50 @@ def keyed(number: int) -> None:
 def limited(number: int, tenant: int) -> None:
     """Do nothing, under a limit that never binds."""
     record(number)
+
+
+@job(takes_context=True, steps=["step"])
+def steps(context: JobContext, number: int) -> None:
+    """Do steps that return 0."""
+    record(0)  # waits at the gate, so that no step is done before the clock starts
+    _steps(context)
+    record(number)
+
+
+@job(takes_context=True, steps=["step"])
+def atomic_steps(context: JobContext, number: int) -> None:
+    """Do the same, each in a transaction."""
+    record(0)
+    _steps(context, atomic=True)
+    record(number)
+
+
+@job(takes_context=True)
+def onces(context: JobContext, number: int) -> None:
+    """Go through as many `once()` blocks."""
+    record(0)
+    for step in range(STEPS):
+        with context.once(f"step:{step}") as once:
+            once.result = 0
+    record(number)
+
+
+@job(takes_context=True, steps=["step"])
+def woken(context: JobContext, number: int) -> None:
+    """Come past steps that are finished. One that is not would end the worker, and so the run."""
+    for step in range(STEPS):
+        context.step(f"step:{step}", os._exit, 1)
+    record(number)
+
+
+@job(takes_context=True, steps=["night"])
+def sleeping(context: JobContext, number: int) -> None:
+    """Sleep for a day, unless it is the first."""
+    record(number)
+    if number:
+        context.sleep("night", timedelta(days=1))
+
+
+def _steps(context: JobContext, *, atomic: bool = False) -> None:
+    for step in range(STEPS):
+        context.step(f"step:{step}", int, atomic=atomic)
