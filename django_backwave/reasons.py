@@ -375,12 +375,12 @@ WORDINGS = {
         _("Its handler snoozed it, and it is due again in %(time)s."), _RUN_NOW, operation="run_now"
     ),
     "sleeping": Wording(
-        _("It sleeps in the step %(step)s for another %(time)s."),
+        _("It sleeps in the step “%(step)s” for another %(time)s."),
         _("To end the sleep, use Run now."),
         operation="run_now",
     ),
     "receiving": Wording(
-        _("It waits for the event %(event)s, for another %(time)s at most."),
+        _("It waits for the event “%(event)s”, for another %(time)s at most."),
         _("It goes on when that event is sent, or when the time is up."),
     ),
     "queue-paused": Wording(

@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from datetime import datetime
 from typing import Any
 
-from django.db import Error, InterfaceError, OperationalError, connections
+from django.db import Error, OperationalError, connections
 
 from django_backwave.core.operation import Disposition
 from django_backwave.core.protocol import Report
@@ -19,7 +19,13 @@ from django_backwave.core.work import Claimed
 from django_backwave.exceptions import NotAtomic
 from django_backwave.store import fence
 from django_backwave.store.database import clock
-from django_backwave.store.database.errors import lock_timed_out, lost_deadlock, notify_queue_full, one_line
+from django_backwave.store.database.errors import (
+    is_unable,
+    lock_timed_out,
+    lost_deadlock,
+    notify_queue_full,
+    one_line,
+)
 from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.database.transactions import committing, when_committed
 from django_backwave.store.settle import complete
@@ -231,7 +237,9 @@ def _busy_if_unreachable() -> Iterator[None]:
     """Raise DatabaseBusy for a database error before the handler has run, so that no failure counts."""
     try:
         yield
-    except (OperationalError, InterfaceError) as error:
+    except Error as error:
+        if not is_unable(error):
+            raise
         raise DatabaseBusy(one_line(error)) from error
 
 

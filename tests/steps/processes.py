@@ -150,6 +150,13 @@ def mails_from_an_iterator(context, folder):
         context.step(f"mail:{entry.key}", _at, folder, entry.key, ["a"])
 
 
+@job(takes_context=True, steps=["book"])
+def books_from_an_iterator(context, folder):
+    for entry in Entry.objects.order_by("key").iterator(chunk_size=1):
+        _at(folder, entry.key, ["a"])
+        context.step(f"book:{entry.key}", int, atomic=True)
+
+
 _kept = []
 
 

@@ -173,10 +173,10 @@ def test_a_waiting_job_frees_its_place_and_is_woken_in_its_lane(clock):
 @pytest.mark.parametrize(
     ("code", "said", "values"),
     [
-        (sleeper, "It sleeps in the step pause for another 1 d", {"step": "pause"}),
+        (sleeper, "It sleeps in the step “pause” for another 1 d", {"step": "pause"}),
         (
             receiver,
-            "It waits for the event approved, for another 1 d",
+            "It waits for the event “approved”, for another 1 d",
             {"step": "approved", "event": "approved"},
         ),
     ],

@@ -2,12 +2,13 @@
 
 import asyncio
 import logging
+import threading
 from contextlib import contextmanager, suppress
 from datetime import date, timedelta
 from decimal import Decimal
 
 import pytest
-from django.db import OperationalError, connection, transaction
+from django.db import InternalError, OperationalError, connection, transaction
 from django.utils import timezone
 
 from django_backwave import GiveUp, Retry, Snooze, StepFailed, StepTimeout, job, send_event
@@ -417,6 +418,10 @@ def returns_without_await(context):
     context.astep("book", book).close()
 
 
+async def in_the_background(context):
+    await asyncio.wait([asyncio.create_task(context.astep("book", book))])
+
+
 async def side_by_side(context):
     await asyncio.gather(*(context.astep(f"mail:{n}", asyncio.sleep, 0.2) for n in range(2)))
 
@@ -447,6 +452,8 @@ async def side_by_side(context):
         (forgets_await, "the step 'approved' was not awaited"),
         (returns_without_await, "has returned, but the step 'book' was not awaited"),
         (side_by_side, "Steps run one after the other"),
+        (in_the_background, "the step 'book' in another task"),
+        (lambda context: asyncio.run(context.astep("book", book)), "in another task or event loop"),
     ],
 )
 def test_a_wrong_step_dead_letters_and_says_why(scene, code, told):
@@ -458,6 +465,60 @@ def test_a_wrong_step_dead_letters_and_says_why(scene, code, told):
 
     assert (scene.end[0], type(runs[-1].error), booked()) == ("dead-lettered", InvalidStep, [])
     assert told in str(runs[-1].error)
+
+
+@pytest.mark.parametrize("then", ["refunds", "returns", "raises"])
+def test_a_handler_that_stops_waiting_for_a_step_takes_no_other_branch(plain, then):
+    impatient = threading.Event()
+
+    async def code(context):
+        loop = asyncio.get_running_loop()
+
+        def ship():
+            loop.call_soon_threadsafe(limit.reschedule, loop.time())
+            assert impatient.wait(20)
+            plain.calls["ship"] += 1
+
+        try:
+            async with asyncio.timeout(None) as limit:
+                await context.astep("ship", ship)
+        except TimeoutError:
+            impatient.set()
+            if then == "raises":
+                raise
+        if then == "refunds":
+            await context.astep("refund", plain.does("refund"))
+
+    plain.start(code, until=DAY)
+
+    assert (plain.calls, plain.marks()) == ({"ship": 1}, [("/ship", "done")])
+    if then == "raises":
+        assert plain.end == ("succeeded", None)
+    else:
+        assert plain.end[0] == "dead-lettered"
+        assert "the wait for the step 'ship' was cancelled" in Attempt.objects.get().message
+
+
+@pytest.mark.parametrize(
+    ("error", "failures"),
+    [(InternalError("received 2 results from command 'BEGIN'"), 0), (InternalError("something else"), 1)],
+    ids=["by a pooler", "unknown"],
+)
+def test_an_atomic_step_that_cannot_begin_has_not_failed(plain, monkeypatch, error, failures):
+    def code(context):
+        try:
+            context.step("book", book, atomic=True)
+        except StepFailed:
+            context.step("refund", plain.does("refund"))
+
+    def cut_off(*_, **__):
+        raise error
+
+    plain.deploy(max_attempts=1)
+    monkeypatch.setattr("django_backwave.store.atomic.committing", cut_off)
+    plain.start(code, limit=1)
+
+    assert (plain.calls, plain.marks(), plain.row.failures) == ({}, [], failures)
 
 
 @pytest.mark.parametrize(("bound", "value", "done"), [("MOST_STEPS", 5, 5), ("MOST_BYTES", 25, 3)])

@@ -205,6 +205,20 @@ def test_a_step_inside_an_iterator_is_recorded(tmp_path):
 
 
 @pytest.mark.only_on("sqlite")
+def test_an_atomic_step_that_an_iterator_keeps_from_beginning_counts_as_a_failure(tmp_path):
+    Entry.objects.bulk_create(Entry(key=key) for key in "abcd")
+    with worker():
+        job = enqueue("books_from_an_iterator", tmp_path)
+        reached(tmp_path, "a")
+        support.wait_for_renewal(job)
+        (tmp_path / "go a").touch()
+        wait_until(Attempt.objects.filter(number=1).exists)
+
+    first = Attempt.objects.get(number=1)
+    assert (first.outcome, "loop over list(queryset)" in first.message) == ("failed", True)
+
+
+@pytest.mark.only_on("sqlite")
 def test_an_iterator_that_another_job_has_left_hides_no_finished_step(tmp_path):
     Entry.objects.bulk_create(Entry(key=key) for key in "abcd")
     with worker("--concurrency", "1"):

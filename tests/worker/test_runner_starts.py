@@ -61,7 +61,15 @@ class StandIn:
 
     def send(self, _order):
         self.is_gone = self._machine.kills_at_job
-        end = messages.Ended(outcome=NOTHING, settled=False, tags=(), error_tracked=False, spoiled=False)
+        end = messages.Ended(
+            outcome=NOTHING,
+            settled=False,
+            tags=(),
+            error_tracked=False,
+            spoiled=False,
+            step=None,
+            step_errors=(),
+        )
         if not self.is_gone:
             self.started_at = max(self._machine.now, math.nextafter(self.started_at, math.inf))
         self._messages.append(end)

@@ -1,7 +1,14 @@
 """Classifies the errors of all database drivers."""
 
 from django.core.exceptions import SynchronousOnlyOperation
-from django.db import DatabaseError, DataError, IntegrityError, InterfaceError, OperationalError
+from django.db import (
+    DatabaseError,
+    DataError,
+    IntegrityError,
+    InterfaceError,
+    InternalError,
+    OperationalError,
+)
 
 #: The database, its driver or Python will never accept these values: trying again is useless.
 _REFUSALS = (DataError, IntegrityError, ValueError, TypeError, OverflowError)
@@ -25,7 +32,7 @@ _POSTGRES_DOUBTS = ("08", "40003", "57P", "58", "XX")
 #: The same for MySQL and MariaDB: all errors of the client's side, a server that shuts down, or hangs up.
 _MYSQL_CLIENT, _MYSQL_DOUBTS = range(2000, 3000), frozenset({0, 1053, 1927, 4031})
 
-_SQLITE_DISK_ERROR = 10
+_SQLITE_DISK_ERROR, _SQLITE_OLD_SNAPSHOT = 10, 517
 
 _POSTGRES_READ_ONLY, _MYSQL_READ_ONLY = "25006", (1290, 1792, 1836)
 
@@ -93,12 +100,24 @@ def in_doubt(error: BaseException) -> bool:
     if isinstance(number, int):
         return number in _MYSQL_CLIENT or number in _MYSQL_DOUBTS
     # A driver that has lost the server gives no code.
-    return isinstance(error, OperationalError | InterfaceError)
+    return is_unable(error)
+
+
+def is_unable(error: BaseException) -> bool:
+    """Whether the error is about the server or the connection, and not about the statement."""
+    # psycopg says this when a pooler passes on a command's result, and then the end of the server's session.
+    cut_off = isinstance(error, InternalError) and "results from command" in message_of(error)
+    return cut_off or isinstance(error, OperationalError | InterfaceError)
+
+
+def reads_old_snapshot(error: BaseException) -> bool:
+    """Whether SQLite refused to write because a query of this connection is still being read."""
+    return getattr(error.__cause__, "sqlite_errorcode", None) == _SQLITE_OLD_SNAPSHOT
 
 
 def is_outage(error: BaseException) -> bool:
     """Whether the database could not take a write now, and may take the same one later."""
-    unable = isinstance(error, OperationalError | InterfaceError) and not refuses_data(error)
+    unable = is_unable(error) and not refuses_data(error)
     return unable or (is_of_database(error) and is_read_only(error))
 
 

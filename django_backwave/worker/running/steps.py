@@ -51,7 +51,7 @@ from django_backwave.logs import get_logger
 from django_backwave.store import events
 from django_backwave.store.atomic import DatabaseBusy, LeaseGone
 from django_backwave.store.database import clock
-from django_backwave.store.database.errors import is_outage, one_line
+from django_backwave.store.database.errors import is_outage, one_line, reads_old_snapshot
 from django_backwave.worker.database import pools, trouble
 from django_backwave.worker.running.step_marks import Attempt, StepMarks
 
@@ -88,8 +88,9 @@ class Steps:
         self._failures: dict[str, _Failure] = {}
         self._follows_failure = False  # the handler has met one, and no step has run since
         self._inside: str | None = None  # the step that is under way
-        self._is_awaited = False
+        self._coroutine: asyncio.Task[Any] | None = None  # that of an async handler
         self._unawaited: list[str] = []  # the steps of coroutines that have not started
+        self._abandoned: str | None = None  # the step for which the handler has stopped waiting
         self.ending: Ending | None = None
 
     # For the execution.
@@ -133,7 +134,7 @@ class Steps:
 
     async def acall(self, handler: Callable[[], Awaitable[Any]]) -> Any:
         """Do what ``call`` does with an async handler."""
-        value = None
+        value, self._coroutine = None, asyncio.current_task()
         with self._leaving():
             value = await handler()
         return self._unless_ended(value)
@@ -174,8 +175,8 @@ class Steps:
     def _unless_ended(self, value: Any) -> Any:
         if self.ending is not None:
             raise self.ending.error
-        if self._unawaited:
-            raise InvalidStep(f"{self._task.module_path} has returned, but {self._forgotten()}")
+        if problem := self._not_awaited():
+            raise InvalidStep(f"{self._task.module_path} has returned, but {problem}")
         for step in self._marks.known.values():
             if step.error is not None and step.name not in self._reached:
                 line = (
@@ -189,8 +190,8 @@ class Steps:
         """Called before ``context.atomic()``."""
         if self.ending is not None:
             raise Suspended
-        if self._unawaited:
-            self._refuse(f"context.atomic(): {self._forgotten()}")
+        if problem := self._not_awaited():
+            self._refuse(f"context.atomic(): {problem}")
         if self._inside is not None:
             self._refuse(
                 f"context.atomic() would complete the job inside the step {self._inside!r}. Give that step "
@@ -237,17 +238,20 @@ class Steps:
 
     async def _in_thread(self, name: str, call: Callable[[], Any]) -> Any:
         self._unawaited.remove(name)
-        # Of two waits side by side, only one would be heard.
-        if self._is_awaited:
+        # The handler could return before such a task, and of two waits side by side only one would be heard.
+        if (own := self._coroutine) is None or asyncio.current_task() is not own:
             self._refuse(
-                f"{self._task.module_path} has begun a step while it awaits another. Steps run one after the "
-                "other: gather coroutines inside one step, or enqueue jobs."
+                f"{self._task.module_path} awaits the step {shown(name)} in another task or event loop. "
+                "Steps run one after the other: await each in the async handler itself, and gather "
+                "coroutines inside one step."
             )
-        self._is_awaited = True
+        cancels = own.cancelling()
         try:
             return await sync_to_async(call)()
         finally:
-            self._is_awaited = False
+            # Its thread goes on, so the handler must not act as if the step had failed.
+            if own.cancelling() > cancels and self._attempt.switch.reason is None:
+                self._abandoned = self._abandoned or name
 
     # What all kinds share.
 
@@ -309,8 +313,8 @@ class Steps:
             return f"in a coroutine, write `await context.a{kind}(…)`."
         if self._inside is not None:
             return f"the step {self._inside!r} is still running. Steps run one after the other."
-        if self._unawaited:
-            return self._forgotten()
+        if problem := self._not_awaited():
+            return problem
         if self._attempt.landed:
             return "context.atomic() has completed the job. Put that block last."
         if self._marks.in_transaction:
@@ -333,11 +337,18 @@ class Steps:
             )
         return None
 
-    def _forgotten(self) -> str:
-        return (
-            f"the step {shown(self._unawaited[0])} was not awaited. Steps run one after the other: write "
-            "`await` before each astep(), asleep() and areceive()."
-        )
+    def _not_awaited(self) -> str | None:
+        if self._unawaited:
+            return (
+                f"the step {shown(self._unawaited[0])} was not awaited. Steps run one after the other: write "
+                "`await` before each astep(), asleep() and areceive()."
+            )
+        if self._abandoned is not None:
+            return (
+                f"the wait for the step {shown(self._abandoned)} was cancelled, which doesn't stop its "
+                "function. Put asyncio.timeout() inside that function, and catch StepFailed."
+            )
+        return None
 
     @contextmanager
     def recording(self) -> Iterator[None]:
@@ -366,11 +377,14 @@ class Steps:
     # A step with a function.
 
     def _work(self, function: Callable[[], Any], atomic: bool, step: Step) -> Step:
-        marks, returned = self._marks, list[Step]()
+        marks, called, returned = self._marks, False, False
 
         def work() -> Step:
-            returned.append(self._done(step, self._awaited(function(), atomic=atomic)))
-            return returned[0]
+            nonlocal called, returned
+            called = True
+            done = self._done(step, self._awaited(function(), atomic=atomic))
+            returned = True
+            return done
 
         # A requeue must see that this step has begun, or it would take back the failure that led here.
         if self._follows_failure and step.name not in marks.known:
@@ -378,10 +392,18 @@ class Steps:
         try:
             done = marks.write_with(work) if atomic else work()
             self._refuse_open_transaction()
-        except (InvalidOutput, InvalidStep, LeaseGone, DatabaseBusy):
+        except DatabaseBusy as error:
+            if reads_old_snapshot(error.__cause__ or error):  # each attempt may get here, so it must count
+                raise Retry(
+                    1,
+                    f"the atomic step {step.name!r} can't begin while a query is being read: on SQLite, "
+                    "loop over list(queryset), and not over iterator()",
+                ) from error
+            raise
+        except (InvalidOutput, InvalidStep, LeaseGone):
             raise
         except Exception as error:
-            if self.ending is not None or (returned and is_outage(error)):
+            if self.ending is not None or not called or (returned and is_outage(error)):
                 raise
             return self._failed(step, error)
         return done if atomic else marks.write(done)
