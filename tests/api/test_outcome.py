@@ -618,6 +618,7 @@ class Cause(Exception):
         (OperationalError("connection failure"), {"sqlstate": "08006"}, True),
         (OperationalError("completion unknown"), {"sqlstate": "40003"}, True),
         (InternalError("PANIC"), {"sqlstate": "XX000"}, True),
+        (InternalError("received 2 results from command 'COMMIT'"), {}, True),
         (OperationalError("canceling statement"), {"sqlstate": "57014"}, False),
         (OperationalError("could not serialize"), {"sqlstate": "40001"}, False),
         (OperationalError("lock timeout"), {"sqlstate": "55P03"}, False),
