@@ -190,6 +190,16 @@ def test_why_names_the_wait(plain, code, said, values):
     assert reason.values == values | {"seconds": 86400}
 
 
+def test_why_asks_for_no_event_that_has_come(plain, django_capture_on_commit_callbacks):
+    plain.start(receiver)
+    with django_capture_on_commit_callbacks(execute=True):
+        send_event(plain.result, "approved")
+
+    operations.reschedule([plain.result.id], NOW + DAY / 2)
+
+    assert why(plain.result).reasons[0].code == "later"
+
+
 def address(view, scene):
     return reverse(f"admin:django_backwave_job_{view}", args=[scene.result.id])
 

@@ -31,6 +31,11 @@ def waits(job_ids: Collection[UUID], *, using: str) -> dict[UUID, Wait]:
     return {job_id: wait for job_id, wait in last.items() if wait.kind in (Kind.SLEEP, Kind.RECEIVE)}
 
 
+def was_woken(job_id: UUID, name: str, *, using: str) -> bool:
+    """Whether a job has an event of this name that has made it due already."""
+    return events.of(job_id, using).filter(name=name, fresh=None).exists()
+
+
 def timeline(job_id: UUID, *, secrets: bool, using: str) -> tuple[list[Any], list[Any]]:
     """Return a job's steps, and the events that it has not received. Each has a ``text`` with ``secrets``."""
 

@@ -320,6 +320,8 @@ class _Inquiry:
         elif job.attempt and (wait := steps.waits([job.pk], using=self.using).get(job.pk)):
             if wait.kind == Kind.SLEEP:
                 yield due("sleeping", step=wait.name)
+            elif steps.was_woken(job.pk, word_of(wait.name), using=self.using):
+                yield due("later")  # an operator has put it off since
             else:
                 until = wait.until or job.due_at  # an operator may have made the job due before that
                 left = max(0.0, seconds_between(self.at, until))
