@@ -33,3 +33,11 @@ if hasattr(django_backwave, "Limit"):  # 0.1.0 imports this module too
     @job(on_dead_letter=alarm)
     def refuse_loudly(label):
         raise GiveUp("no use")
+
+
+if hasattr(django_backwave, "send_event"):  # since 0.3
+
+    @job(takes_context=True, steps=["charge", "approved", "paid"])
+    def process(context, label):
+        context.step("charge", str, label)
+        return context.receive("approved", timeout=1800)

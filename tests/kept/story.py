@@ -28,6 +28,8 @@ def tell(clock):
         if newer:
             _schedules(clock)
         _jobs(clock)
+        if hasattr(django_backwave, "send_event"):  # since 0.3
+            _steps()
         if newer:
             _limits()
             _children(clock)
@@ -55,6 +57,13 @@ def _jobs(clock):
     operations.pause(queue="held", actor="7 anna")
     step.using(queue_name="held").prepare("paused").enqueue()
     step.using(queue_name="held", expires=60).enqueue("too late")
+
+
+def _steps():
+    waiting = [handlers.process.enqueue(label) for label in ("waits", "has its event")]
+    run_jobs()
+    django_backwave.send_event(waiting[0], "paid", "too early")
+    django_backwave.send_event(waiting[1], "approved", {"by": "anna"})
 
 
 def _schedules(clock):
