@@ -91,6 +91,11 @@ def tags(words: Iterable[Word]) -> SafeString:
     return format_html_join(" ", "{}", ((badge(word, "quiet"),) for word in words))
 
 
+def cut(text: str, length: int) -> str:
+    """Return a text with at most so many characters; the last is an ellipsis if some are left out."""
+    return text if len(text) <= length else f"{text[: length - 1]}…"
+
+
 def two_lines(first: Any, second: Any) -> SafeString:
     """Return a line and a quiet one below it."""
     return format_html('{}<span class="bw-below">{}</span>', first, second)

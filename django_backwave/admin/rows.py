@@ -111,8 +111,7 @@ def _value(value: Any) -> str:
 
 def _line(text: str) -> str:
     """Return a text as one short line, with escapes for what a page can't hold or would not show."""
-    line = " ".join(text.split())
-    line = line if len(line) <= LINE else f"{line[: LINE - 1]}…"
+    line = display.cut(" ".join(text.split()), LINE)
     return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in line)
 
 

@@ -68,5 +68,4 @@ def _end(mark: Any, now: datetime) -> str:
 
 
 def _text(text: str) -> str:
-    shown = text if len(text) <= steps.SHOWN else f"{text[: steps.SHOWN - 1]}…"
-    return format_html('<code dir="auto">{}</code>', shown) if text else NOTHING
+    return format_html('<code dir="auto">{}</code>', display.cut(text, steps.SHOWN)) if text else NOTHING

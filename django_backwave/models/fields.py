@@ -113,6 +113,11 @@ def by_instant(name: str, *, descending: bool = False) -> OrderBy:
     return OrderBy(ExpressionWrapper(F(name), output_field=InstantField()), descending=descending)
 
 
+def as_text(name: str) -> ExpressionWrapper[F]:
+    """Select a column as the text that is stored, without decoding its JSON."""
+    return ExpressionWrapper(F(name), output_field=models.TextField())
+
+
 class BrokenJSON(EncodedJSON):
     """Text in a JSON column that is not JSON: somebody has written it by hand."""
 

@@ -3,7 +3,7 @@
 from typing import Any
 
 from django.db import models
-from django.db.models import ExpressionWrapper, F
+from django.db.models import F
 from django.utils.translation import gettext_lazy as _
 
 from django_backwave.core import work
@@ -25,6 +25,7 @@ from django_backwave.models.fields import (
     ExactTextField,
     InstantField,
     JSONTextField,
+    as_text,
 )
 from django_backwave.models.indexes import FilledIndex, PresentIndex, StateIndex, WaitingIndex
 from django_backwave.models.readable import Readable
@@ -155,11 +156,7 @@ class Job(models.Model):
     @staticmethod
     def as_stored(column: str) -> Any:
         """Return what selects a column without decoding its JSON."""
-        return (
-            ExpressionWrapper(F(column), output_field=models.TextField())
-            if column in JSON_COLUMNS
-            else F(column)
-        )
+        return as_text(column) if column in JSON_COLUMNS else F(column)
 
     @property
     def job_state(self) -> JobState:

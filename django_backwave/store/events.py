@@ -13,12 +13,12 @@ from functools import partial
 from uuid import UUID
 
 from django.db import DatabaseError, InterfaceError, transaction
-from django.db.models import Exists, ExpressionWrapper, F, OuterRef, TextField
+from django.db.models import Exists, OuterRef
 
 from django_backwave.core.states import READY, RUNNING
 from django_backwave.core.steps import PREFIX, Kind, word_of
 from django_backwave.models import Event, Job
-from django_backwave.models.fields import EncodedJSON
+from django_backwave.models.fields import EncodedJSON, as_text
 from django_backwave.models.readable import Readable
 from django_backwave.store import steps
 from django_backwave.store.database import clock, notify
@@ -50,8 +50,7 @@ def _try_to_wake(job_id: UUID, using: str, now: datetime | None) -> None:
 
 def oldest(job_id: UUID, name: str, *, using: str) -> tuple[int, str] | None:
     """Return the id of the event that a job receives next by this name, and its value as JSON text."""
-    text = ExpressionWrapper(F("value"), output_field=TextField())
-    return of(job_id, using).filter(name=name).values_list("pk", text).first()
+    return of(job_id, using).filter(name=name).values_list("pk", as_text("value")).first()
 
 
 def remove(event_id: int, *, using: str) -> None:

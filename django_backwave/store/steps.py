@@ -5,11 +5,12 @@ from datetime import datetime
 from typing import Any
 from uuid import UUID
 
-from django.db.models import ExpressionWrapper, F, FilteredRelation, Q, TextField
+from django.db.models import F, FilteredRelation, Q
 
 from django_backwave.core.steps import PREFIX, Kind, Step
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job, Mark
+from django_backwave.models.fields import as_text
 from django_backwave.models.readable import Readable
 from django_backwave.store import fence, marks
 from django_backwave.store.database import compiled
@@ -45,13 +46,12 @@ def load(key: AttemptKey, *, using: str) -> list[Step] | None:
 def _load(job_ids: Collection[UUID], attempt: int, *, using: str) -> Statement:
     jobs = Job.objects.using(using).filter(pk__in=job_ids, attempt=attempt)
     joined: Any = jobs.annotate(step=FilteredRelation("marks", condition=Q(marks__kind__isnull=False)))
-    text = ExpressionWrapper(F("step__result"), output_field=TextField())
     columns = (
         "step__name",
         "step__kind",
         "step__begun_at",
         "step__done_at",
-        text,
+        as_text("step__result"),
         "step__error",
         "step__until",
     )

@@ -5,10 +5,11 @@ from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.db.models import ExpressionWrapper, F, Q, TextField, Value
+from django.db.models import Q, TextField, Value
 from django.db.models.functions import Coalesce, Left
 
 from django_backwave.core.steps import MOST_EVENTS, MOST_STEPS, PREFIX, Kind
+from django_backwave.models.fields import as_text
 from django_backwave.store import events, steps
 
 #: The characters that are shown of a result, an error or an event's value.
@@ -40,7 +41,7 @@ def timeline(job_id: UUID, *, secrets: bool, using: str) -> tuple[list[Any], lis
     """Return a job's steps, and the events that it has not received. Each has a ``text`` with ``secrets``."""
 
     def excerpt(*columns: str) -> Any:
-        texts = (ExpressionWrapper(F(column), output_field=TextField()) for column in columns)
+        texts = map(as_text, columns)
         return (
             Left(Coalesce(*texts, Value(""), output_field=TextField()), SHOWN + 1) if secrets else Value("")
         )
