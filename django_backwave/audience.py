@@ -29,7 +29,7 @@ reporting_attempt = ContextVar("reporting_attempt", default=False)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GivenUp:
-    """A job that was dead-lettered or quarantined. ``scopes`` are those of its attempt's ``Notes``."""
+    """A dead-lettered or quarantined job, or a failed step. ``scopes`` are from its attempt's ``Notes``."""
 
     id: str
     name: str

@@ -152,7 +152,16 @@ def _count(value: Any, what: str) -> float:
 class Notes:
     """Keeps a handler's tags and progress until its worker writes them. Safe from any thread."""
 
-    __slots__ = ("_on_progress", "_progress", "_words", "_written", "expected", "reported", "scopes")
+    __slots__ = (
+        "_on_progress",
+        "_progress",
+        "_words",
+        "_written",
+        "caught",
+        "expected",
+        "reported",
+        "scopes",
+    )
 
     def __init__(self, *, on_progress: Callable[[], object] | None = None) -> None:
         """``on_progress`` is called when there is progress to write."""
@@ -162,6 +171,7 @@ class Notes:
         self._written: Progress | None = None
         self.reported = False  # Celery has stored and logged the task's failure, which is then final
         self.expected = False  # that failure is in the task's ``throws``
+        self.caught: BaseException | None = None  # a step's error, caught as StepFailed: it marks the span
         self.scopes: Any = None  # Sentry's hook leaves them here for the event, which another thread makes
 
     def tag(self, key: Any, value: Any) -> None:

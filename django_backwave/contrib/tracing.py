@@ -37,17 +37,20 @@ def attempt(context: JobContext, begin: Callable[[JobContext, ExitStack], Mark])
 
     The stack never sees the handler's exception: a library would take a snooze for an error.
     """
-    stack, mark = ExitStack(), None
+    stack, mark, failure = ExitStack(), None, None
     try:
         with harmless("the handler runs without a span"):
             mark = begin(context, stack)
         yield
     except BaseException as error:
-        if mark is not None and is_failure(error, context):
-            with harmless("the span does not show the failure"):
-                mark(error)
+        failure = error if is_failure(error, context) else None
         raise
     finally:
+        failure = context._notes.caught if failure is None else failure
+        if mark is not None and failure is not None:
+            with harmless("the span does not show the failure"):
+                mark(failure)
+        del failure  # its traceback holds this frame
         with harmless("the span may be lost"):
             stack.close()
 

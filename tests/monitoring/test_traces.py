@@ -2,7 +2,8 @@
 
 import logging
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from datetime import timedelta
 from functools import partial
 from typing import NamedTuple
 from unittest.mock import Mock
@@ -19,7 +20,7 @@ from sentry_sdk.integrations.dedupe import DedupeIntegration
 from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.serializer import serialize
 
-from django_backwave import GiveUp, Snooze, enqueue_many, job
+from django_backwave import GiveUp, Snooze, StepFailed, enqueue_many, job
 from django_backwave.amqp import Message, publish
 from django_backwave.checks import check_sentry
 from django_backwave.contrib import opentelemetry
@@ -66,6 +67,16 @@ def last_try(secret):
 @job
 async def coroutine():
     pass
+
+
+@job(takes_context=True, steps=["ship", "pause"], give_up_on=(KeyError,))
+def compensates(context, meant=False, secret=None):
+    def ship():
+        raise GiveUp("sold out") if meant else KeyError()
+
+    with suppress(StepFailed):
+        context.step("ship", ship)
+    context.sleep("pause", 5)
 
 
 class Run(NamedTuple):
@@ -198,6 +209,8 @@ CASES = {
     "coroutine": (coroutine.enqueue, 0, [Run()]),
     "retry": (lambda: plain.enqueue("fail"), 0, [Run(error="KeyError"), Run(joined=False)]),
     "snooze": (lambda: plain.enqueue("snooze"), 0, [Run(), Run()]),
+    "caught step": (compensates.enqueue, 0, [Run(error="KeyError"), Run()]),
+    "step gives up": (lambda: compensates.enqueue(meant=True), 0, [Run(), Run()]),
     "much later": (plain.enqueue, 600, [Run(joined=False)]),
     "many": (lambda: enqueue_many(plain, [((), {})] * 2), 0, [Run(joined=False)] * 2),
     "no headers": (lambda: (plain.enqueue(), Job.objects.update(headers=None)), 0, [Run(False, False)]),
@@ -216,6 +229,18 @@ def test_a_run_joins_the_request_or_links_to_it(kind, case, start, clock):
 
     assert library.runs() == expected
     assert "xxx" not in str(Job.objects.first().headers)
+
+
+def test_a_step_whose_failure_is_caught_makes_one_event(start, clock):
+    sentry = start(Sentry)
+    failed = compensates.enqueue(secret=SECRET)
+    compensates.enqueue(meant=True)
+    run_jobs(until=timedelta(hours=1), raise_errors=False)
+
+    [event] = sentry.events
+    assert (exception(event), event["tags"]["backwave.job.id"]) == ("KeyError", failed.id)
+    assert event["tags"]["backwave.outcome"] == "step_failed"
+    assert not leaks(sentry.events)
 
 
 @pytest.mark.parametrize(

@@ -62,6 +62,7 @@ def test_an_error_is_retried_unseen_and_the_last_becomes_step_failed(scene):
         (GiveUp("no"), {}),
         (KeyError("no"), {"give_up_on": (KeyError,)}),
         (KeyError("no"), {"retry_on": (OSError,)}),
+        (OperationalError("no"), {"give_up_on": (OperationalError,)}),
         (KeyError("no"), {"backoff": lambda *_: None}),
     ],
 )
@@ -102,6 +103,40 @@ def test_a_failure_that_is_caught_is_an_error_in_the_log_and_in_a_test(plain, ca
 
     [line] = [each for each in caplog.records if "action=step_failed" in each.message]
     assert (plain.end[0], line.levelname, line.exc_info[0]) == ("succeeded", "ERROR", AttributeError)
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+def test_an_outage_in_a_step_is_retried_whatever_retry_on_says(scene, atomic):
+    def ship():
+        scene.calls["ship"] += 1
+        if scene.calls["ship"] == 1:
+            raise OperationalError("the server is gone")
+        return "shipped"
+
+    scene.deploy(retry_on=(OSError,))
+    scene.start(lambda context: context.step("ship", ship, atomic=atomic), until=HOUR)
+
+    assert (scene.end, scene.calls) == (("succeeded", "shipped"), {"ship": 2})
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_raw_transaction_that_a_step_leaves_open_is_refused(plain):
+    def send(sql):
+        with connection.cursor() as cursor:
+            cursor.execute(sql)
+
+    def code(context):
+        context.step("charge", plain.does("charge"))
+        try:
+            context.step("book", send, "BEGIN")
+            context.step("ship", plain.does("ship"))
+        finally:
+            send("ROLLBACK")  # run_jobs() records the attempt over the same connection
+
+    plain.start(code)
+
+    assert (plain.end[0], plain.calls) == ("dead-lettered", {"charge": 1})
+    assert "'book' has left a transaction open" in plain.end[1]
 
 
 def test_an_outage_under_once_is_no_failure_of_its_step(scene, monkeypatch):

@@ -12,6 +12,7 @@ from django.db import connections
 
 from django_backwave.audience import given_up
 from django_backwave.client import hooks
+from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core import celery
 from django_backwave.core.outcome import Failed, Outcome, Succeeded, TimedOut, Unroutable, decide
 from django_backwave.core.protocol import Report, StopReason
@@ -79,10 +80,10 @@ class InsideExecution(Execution):
         forks.exit_if_forked(self._pid)
         self._end_if_doomed()
 
-    def _route(self, *, on_loop: bool) -> BoundCall | Outcome:
+    def _route(self, task: BackWaveTask | None, *, on_loop: bool) -> BoundCall | Outcome:
         if self.is_async:  # the runner's code may be newer than the worker's
             return Unroutable(f"{self.job.name} has become a coroutine function. Restart the worker")
-        call = super()._route(on_loop=on_loop)
+        call = super()._route(task, on_loop=on_loop)
         if isinstance(call, BoundCall):
             return call._replace(function=partial(self._then_stop_timers, call.function))
         return call

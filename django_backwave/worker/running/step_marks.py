@@ -8,6 +8,7 @@ from typing import Protocol
 from django.db import connections
 
 from django_backwave.client.context import StopSwitch
+from django_backwave.client.notes import Notes
 from django_backwave.core.steps import Step
 from django_backwave.core.work import Claimed
 from django_backwave.logs import get_logger
@@ -39,6 +40,7 @@ class Attempt(Protocol):
     worker: str
     using: str
     switch: StopSwitch
+    notes: Notes
     landed: bool
     step: str | None
     step_errors: tuple[str, ...]

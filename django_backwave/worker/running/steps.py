@@ -8,10 +8,10 @@ the same way.
 import asyncio
 import hashlib
 import inspect
-import logging
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
+from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
@@ -37,7 +37,6 @@ from django_backwave.core.protocol import StopReason
 from django_backwave.core.steps import MOST_BYTES, MOST_STEPS, PREFIX, Kind, Step, word_of
 from django_backwave.durations import seconds_between
 from django_backwave.exceptions import (
-    GiveUp,
     InvalidOutput,
     InvalidStep,
     Retry,
@@ -53,6 +52,7 @@ from django_backwave.store.atomic import DatabaseBusy, LeaseGone
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import is_outage, one_line, reads_old_snapshot
 from django_backwave.worker.database import pools, trouble
+from django_backwave.worker.running.caught import report_caught_step
 from django_backwave.worker.running.step_marks import Attempt, StepMarks
 
 logger = get_logger("worker")
@@ -157,13 +157,10 @@ class Steps:
 
     def _report_caught(self) -> None:
         """A bug in a step would otherwise refund every order, and each job would succeed."""
-        job = self._attempt.job
         classes = (short_class(each.outcome.error.class_path) for each in self._failures.values())
         self._attempt.step_errors = tuple(each[:NAME_LENGTH] for each in classes)
         for name, (error, _, _) in self._failures.items():
-            line = "action=step_failed job=%s name=%s step=%s: the handler has caught StepFailed"
-            level = logging.WARNING if isinstance(error, GiveUp) else logging.ERROR
-            logger.log(level, line, job.job_id, job.name, name, exc_info=error)
+            copy_context().run(report_caught_step, self._attempt.job, self._attempt.notes, name, error)
 
     def _not_caught(self, error: StepFailed) -> None:
         """Record the step's own exception, so that filters and alerts find it."""
