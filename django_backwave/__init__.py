@@ -38,6 +38,7 @@ if TYPE_CHECKING:
         StepTimeout,
         Stopped,
     )
+    from django_backwave.shards import current_shard, on_shard
 
 __version__ = "0.3.0.dev10"
 
@@ -69,9 +70,11 @@ _HOMES = {
     "asend_event": "django_backwave.client.events",
     "atomic": "django_backwave.client.receipts",
     "awhy": "django_backwave.client.why",
+    "current_shard": "django_backwave.shards",
     "enqueue_many": "django_backwave.client.jobs",
     "first_time": "django_backwave.client.inbox",
     "job": "django_backwave.client.jobs",
+    "on_shard": "django_backwave.shards",
     "rabbitmq_from_url": "django_backwave.core.broker_url",
     "schedule": "django_backwave.client.declarations",
     "send_event": "django_backwave.client.events",
@@ -103,9 +106,11 @@ __all__ = [
     "asend_event",
     "atomic",
     "awhy",
+    "current_shard",
     "enqueue_many",
     "first_time",
     "job",
+    "on_shard",
     "rabbitmq_from_url",
     "schedule",
     "send_event",

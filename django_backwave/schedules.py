@@ -12,8 +12,9 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Any
 
-from django_backwave.client import discovery
-from django_backwave.client.declarations import declared_rules, declaring, find
+from django_backwave import shards
+from django_backwave.client import discovery, placement
+from django_backwave.client.declarations import declared_rules, declaring, find, shard_of
 from django_backwave.client.lookup import backend_for
 from django_backwave.client.options import PER_ENQUEUE
 from django_backwave.client.payload import check_schedule_name
@@ -38,6 +39,7 @@ from django_backwave.rules import Cron, doubts, rule_of, stored_rule
 if TYPE_CHECKING:
     from django_backwave.client.jobs import BackWaveTask
     from django_backwave.client.results import JobResult
+    from django_backwave.store.reads.schedules import Status
 
 __all__ = ["override", "pause", "put", "remove", "resume", "run_now", "take_back", "upcoming", "why"]
 
@@ -98,7 +100,7 @@ def put(
             )
         )
     _log_doubts(made.name, made.rule)
-    using = jobs_database()
+    using = placement.for_write()
     changed = store.put(made.to_row(clock.read(using)), actor=actor, using=using)
     if changed and (warning := repeated_key(made)):
         _logger.warning("action=schedule_key_repeats schedule=%s: %s", made.id, warning)
@@ -120,7 +122,7 @@ def remove(name: str, *, actor: str = "") -> bool:
 
     with naming(name):
         name = check_schedule_name(text_in(name).removeprefix(STORED))
-    return store.remove(STORED + name, actor=actor, using=jobs_database())
+    return store.remove(STORED + name, actor=actor, using=placement.for_write())
 
 
 def upcoming(
@@ -158,13 +160,14 @@ def override(name: str, when: str | timedelta, *, tz: str | tzinfo | None = None
     """
     from django_backwave.store.operate import schedules as store
 
-    row = find(name).row
+    status, using = _found(name)
+    row = status.row
     with naming(name):
         if tz is None and isinstance(when, str) and isinstance(own := stored_rule(row.rule), Cron):
             tz = own.zone
         rule = rule_of(when, tz, name=row.name)
     _log_doubts(row.name, rule)
-    return store.override(row, rule, actor=actor, using=jobs_database())
+    return store.override(row, rule, actor=actor, using=using)
 
 
 def take_back(name: str, *, actor: str = "") -> bool:
@@ -181,7 +184,8 @@ def take_back(name: str, *, actor: str = "") -> bool:
     """
     from django_backwave.store.operate import schedules as store
 
-    return store.override(find(name).row, None, actor=actor, using=jobs_database())
+    status, using = _found(name)
+    return store.override(status.row, None, actor=actor, using=using)
 
 
 def pause(name: str, *, actor: str = "") -> bool:
@@ -197,7 +201,8 @@ def pause(name: str, *, actor: str = "") -> bool:
     """
     from django_backwave.store.operate import schedules as store
 
-    return store.set_paused(find(name).row, True, actor=actor, using=jobs_database())
+    status, using = _found(name)
+    return store.set_paused(status.row, True, actor=actor, using=using)
 
 
 def resume(name: str, *, actor: str = "") -> bool:
@@ -214,7 +219,8 @@ def resume(name: str, *, actor: str = "") -> bool:
     """
     from django_backwave.store.operate import schedules as store
 
-    return store.set_paused(find(name).row, False, actor=actor, using=jobs_database())
+    status, using = _found(name)
+    return store.set_paused(status.row, False, actor=actor, using=using)
 
 
 def run_now(name: str, *, actor: str = "") -> JobResult:
@@ -234,12 +240,15 @@ def run_now(name: str, *, actor: str = "") -> JobResult:
     from django_backwave.client.key_results import results_of
     from django_backwave.store.operate import schedules as store
 
-    status, using = find(name), jobs_database()
+    status, using = _found(name)
     row = status.row
-    schedule = Schedule.from_row(row) if row.is_stored else declaring(row.id)
-    if schedule is None:
-        raise ScheduleNotFound(f"This code does not declare the schedule {row.name!r}, so it can't run it.")
-    [job] = schedule.under(row).jobs_for([status.at], status.at).values()
+    with shards.in_database(using):
+        schedule = Schedule.from_row(row) if row.is_stored else declaring(row.id)
+        if schedule is None:
+            raise ScheduleNotFound(
+                f"This code does not declare the schedule {row.name!r}, so it can't run it."
+            )
+        [job] = schedule.under(row).jobs_for([status.at], status.at).values()
     landed = store.run_now(row, job, actor=actor, using=using)
     backend = backend_for(schedule.task, job.queue)
     [result] = results_of(backend, schedule.task, [job], [landed], read=True, using=using)
@@ -263,8 +272,8 @@ def why(name: str, *, using: str | None = None) -> ScheduleAnswer:
     from django_backwave.store.reads.schedules import Survey
     from django_backwave.store.reads.why import collecting
 
-    using = using or jobs_database()
-    survey = Survey(declared_rules(), using=using)
+    using = using or shard_of(name) or jobs_database()
+    survey = Survey(declared_rules(using), using=using)
     with collecting(using) as found:
         try:
             found += survey.reasons(find(name, survey))
@@ -273,6 +282,13 @@ def why(name: str, *, using: str | None = None) -> ScheduleAnswer:
     # The job in the way may repeat what was said of the schedule, such as that no worker is alive.
     reasons = {each.text: each for each in found}
     return ScheduleAnswer(name=name, database=using, at=survey.at, reasons=tuple(reasons.values()))
+
+
+def _found(name: str) -> tuple[Status, str]:
+    """Return a schedule and its database. Raises ScheduleNotFound."""
+    using = shard_of(name) or placement.for_write()
+    with shards.in_database(using):
+        return find(name), using
 
 
 def _log_doubts(name: str, rule: Rule) -> None:

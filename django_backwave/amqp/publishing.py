@@ -8,7 +8,7 @@ from django_backwave import conf
 from django_backwave.amqp import outbound, sequences
 from django_backwave.amqp.outbound import Properties
 from django_backwave.amqp.sending import send, traced
-from django_backwave.client import builtin, hooks
+from django_backwave.client import builtin, hooks, placement
 from django_backwave.client.options import database_alias
 from django_backwave.client.payload import checked_word, shown
 from django_backwave.client.receipts import Enqueuing, in_thread
@@ -123,7 +123,7 @@ def publish_many(
 
 
 def _database(using: str | None) -> str:
-    return database_alias(using, "using of a message") or conf.jobs_database()
+    return database_alias(using, "using of a message") or placement.for_write()
 
 
 def _parts(messages: Iterable[Any], shared: dict[str, Any]) -> Iterator[list[Outbound]]:

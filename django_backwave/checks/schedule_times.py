@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from django.core.checks import CheckMessage, Warning
 
-from django_backwave.client.declarations import declared
+from django_backwave.client.declarations import all_declared
 from django_backwave.client.schedules import repeated_key
 from django_backwave.rules import doubts
 
@@ -13,7 +13,7 @@ _IDS = {"step": "django_backwave.W018", "zone": "django_backwave.W019"}
 
 def doubtful_times() -> Iterator[CheckMessage]:
     """Yield keys that come again (W017), and steps (W018) and zones (W019) that mislead."""
-    for schedule in declared().values():
+    for schedule in all_declared().values():
         if text := repeated_key(schedule):
             hint = 'Put the whole date into the format, as in "%Y-%m", or give the job a shorter unique_for.'
             yield Warning(text, hint=hint, id="django_backwave.W017")

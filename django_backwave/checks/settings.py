@@ -180,6 +180,10 @@ RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
         lambda value: value is None or (isinstance(value, str) and value in connections.settings),
         "an alias of DATABASES, or None",
     ),
+    "SHARDS": (
+        lambda value: is_names(value) and len(set(value) & set(connections.settings) - {"all"}) == len(value),
+        'a list of aliases of DATABASES, each once, and none of them "all"',
+    ),
     "MODULES": (is_names, "a list of module names"),
     "ON_ENQUEUE": _HOOKS,
     "AROUND": _HOOKS,

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.apps import apps
 
+from django_backwave import conf, shards
 from django_backwave.client import discovery, registry
 from django_backwave.client.payload import check_schedule_name, shown
 from django_backwave.client.schedules import Schedule, checked, naming, task_to_schedule
@@ -112,15 +113,29 @@ def _origin() -> Origin:
     )
 
 
-def declared() -> dict[str, Schedule]:
+def all_declared() -> dict[str, Schedule]:
     """Return this code's schedules by id, after discovery."""
     discovery.discover_if_possible()
     return {id: made for id, (made, _) in list(_declared.items())}
 
 
-def declared_rules() -> dict[str, Rule]:
-    """Return the rules of this code's schedules by id."""
-    return {id: made.rule for id, made in declared().items()}
+def declared(using: str | None = None) -> dict[str, Schedule]:
+    """Return those that belong to a database, by default the jobs'. Without shards these are all."""
+    here = shards.known(using) or jobs_database()
+    return {id: made for id, made in all_declared().items() if made.shard in (None, here)}
+
+
+def declared_rules(using: str | None = None) -> dict[str, Rule]:
+    """Return the rules of a database's declared schedules by id."""
+    return {id: made.rule for id, made in declared(using).items()}
+
+
+def shard_of(name: object) -> str | None:
+    """Return the shard of the declared schedule with a name or id, unless a block names one."""
+    if conf.chosen.get() or not conf.shards() or not isinstance(name, str):
+        return None
+    made = all_declared().get(CODE + cleaned(name[: 2 * SCHEDULE_ID_LENGTH]).removeprefix(CODE))
+    return made.shard if made else None
 
 
 def declaring_modules() -> dict[str, str]:
@@ -146,6 +161,8 @@ def find(name: str, survey: Survey | None = None) -> Status:
             return _until_moved(found[0], survey)
     nearest = exact_name(typed, [each.name for each in declared().values()]).nearest
     advice = f"Did you mean {nearest!r}?" if nearest else "manage.py backwave_status lists schedules."
+    if conf.shards():
+        advice += f" Only {jobs_database()!r} was searched: on_shard() names another shard."
     raise ScheduleNotFound(f"No schedule is declared or stored as {shown(name)}. {advice}")
 
 

@@ -7,11 +7,10 @@ from uuid import UUID
 
 from asgiref.sync import sync_to_async
 
-from django_backwave.client import discovery, registry
+from django_backwave.client import discovery, placement, registry
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.options import AnyJob, database_alias
 from django_backwave.client.payload import check_key, check_step_word, encode_event, shown
-from django_backwave.conf import jobs_database
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.steps import MOST_EVENTS
 from django_backwave.exceptions import ForeignTransaction, InvalidEvent, InvalidJob
@@ -42,7 +41,7 @@ def send_event(
         name: A word from the job's ``steps``.
         value: What ``receive()`` returns. It is stored as JSON, as an output is.
         key: The job's key, such as ``"order:7"``.
-        using: The database alias. Default: the jobs' database.
+        using: The database alias. Default: the job's shard, or where an enqueue would go.
 
     Example:
         >>> @job(takes_context=True, key="order:{order_id}", steps=["approved"])
@@ -58,10 +57,11 @@ def send_event(
 
     try:
         name = check_step_word(name, "The name in send_event()")
-        using, text = database_alias(using, "using of send_event()") or jobs_database(), encode_event(value)
+        using, text = database_alias(using, "using of send_event()"), encode_event(value)
         key = None if key is None else check_key(key, "key of send_event()")
     except InvalidJob as error:
         raise InvalidEvent(str(error)) from None
+    using = using or (placement.for_write() if key is not None else _database_of(job))
     try:
         enqueue.refuse_foreign_transaction(using)
     except ForeignTransaction:
@@ -108,16 +108,24 @@ def _by_key(task: object, key: str, name: str, using: str) -> Job | None:
     return row if row is not None and row.name in (task.job_name, *task.aliases) else None
 
 
-def _by_id(job: object, name: str, using: str) -> Job | None:
-    from django_backwave.store.reads import generations, outbox
+def _database_of(job: object) -> str:
+    return placement.of_job(_id_of(job), getattr(job, "database", None)) or placement.for_write()
 
+
+def _id_of(job: object) -> UUID:
     try:
-        job_id = UUID(str(getattr(job, "id", job)).strip())
+        return UUID(str(getattr(job, "id", job)).strip())
     except ValueError:
         raise InvalidEvent(
             f"send_event() takes a job's result, handle or id, got {shown(job)}. To find a job by its key, "
             'write send_event(fulfil, "approved", key="order:7").'
         ) from None
+
+
+def _by_id(job: object, name: str, using: str) -> Job | None:
+    from django_backwave.store.reads import generations, outbox
+
+    job_id = _id_of(job)
     found = generations.states_of([job_id], using=using)
     found = found or generations.states_of([outbox.led_to(job_id, using=using)], using=using)
     for row in found.values():

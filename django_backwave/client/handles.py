@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django.core.signing import BadSignature, Signer
 
+from django_backwave.client import placement
 from django_backwave.client.discovery import task_of
 from django_backwave.client.keys import expect_schema_of
 from django_backwave.client.lookup import backend_for
@@ -31,7 +32,14 @@ _READ: dict[str, Any] = {
     "generation": int | None,
     "name": str,
     "schema": str | None,
+    "database": str | None,
 }
+
+
+def restore(self: Any, state: list[Any]) -> None:
+    """Unpickle a result or a handle. One of an earlier release lacks the last field, ``database``."""
+    for each, value in zip(fields(self), [*state, None], strict=False):
+        object.__setattr__(self, each.name, value)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
@@ -40,6 +48,7 @@ class JobHandle:
 
     ``key``, ``generation`` and ``schema`` are None where the job has none. ``queue`` and ``name`` are those
     that it was enqueued with. Two handles of one job are equal. A result gives it as ``result.handle``.
+    ``database`` is the job's shard, and None in a project without shards.
     """
 
     id: str
@@ -49,6 +58,9 @@ class JobHandle:
     name: str = field(compare=False)
     schema: str | None = field(default=None, compare=False)
     version: int = field(default=VERSION, compare=False)
+    database: str | None = field(default=None, compare=False)
+
+    __setstate__ = restore
 
     def __repr__(self) -> str:
         return f"<JobHandle {self}>"
@@ -59,7 +71,10 @@ class JobHandle:
 
     def dumps(self) -> str:
         """Return the handle as text for ``loads``: signed JSON, fit for an URL, and not encrypted."""
-        return Signer(salt=SALT).sign_object(asdict(self))
+        values = asdict(self)
+        if self.database is None:
+            del values["database"]
+        return Signer(salt=SALT).sign_object(values)
 
     @classmethod
     def loads(cls, text: str) -> JobHandle:
@@ -79,13 +94,17 @@ class JobHandle:
             ) from None
         return cls(**_checked(values))
 
+    def _using(self) -> str:
+        """Return the job's database; for a job that no shard has, the jobs' database."""
+        return placement.of_job(UUID(self.id), self.database) or jobs_database()
+
     def _arrived(self) -> JobHandle:
         """Return the handle of the job that a key has led to, if this one was made for an outbox."""
         if self.key is None or self.generation is not None:
             return self
         from django_backwave.store.reads.outbox import led_to
 
-        return replace(self, id=str(led_to(UUID(self.id), using=jobs_database())))
+        return replace(self, id=str(led_to(UUID(self.id), using=self._using())))
 
     def get_result(self) -> JobResult:
         """Return the job's current result.
@@ -94,7 +113,8 @@ class JobHandle:
         ``on_conflict="replace"`` has given it another schema than the handle's, or if this process defines
         the job and does not accept its schema.
         """
-        result = backend_for(task_of(self.name), self.queue).get_result(self._arrived().id)
+        job_id = placement.located(self._arrived().id, self.database)
+        result = backend_for(task_of(self.name), self.queue).get_result(job_id)
         if result.schema != self.schema:
             raise SchemaMismatch(
                 f"Job {self} now has the schema {shown(result.schema)}, but this handle has "
@@ -131,13 +151,13 @@ def _checked(values: Any) -> dict[str, Any]:
             f"This handle is of version {shown(version)}, and this release reads version {VERSION}: "
             "it was written by another release of django-backwave. Read it with that one, or a newer one."
         )
-    fields = {name: values.get(name) for name in ("id", *_READ)}
-    if not all(isinstance(fields[name], kind) for name, kind in _READ.items()) or not _is_id(fields["id"]):
+    found = {name: values.get(name) for name in ("id", *_READ)}
+    if not all(isinstance(found[name], kind) for name, kind in _READ.items()) or not _is_id(found["id"]):
         raise InvalidHandle(
             "This handle has a valid signature, but doesn't describe a job. Use only text that "
             "dumps() returned."
         )
-    return fields
+    return found
 
 
 def _is_id(value: Any) -> bool:

@@ -4,9 +4,9 @@ from uuid import UUID
 
 from django.db import connections
 
+from django_backwave.client import placement
 from django_backwave.client.options import database_alias
 from django_backwave.client.payload import checked_word, shown
-from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import NAME_LENGTH
 from django_backwave.core.bridge import received_id
 from django_backwave.exceptions import InvalidMessage, NotAtomic
@@ -39,7 +39,7 @@ def first_time(source: str, message_id: str | int | UUID, *, using: str | None =
 
     checked_word(source, "The source in first_time()", NAME_LENGTH, 'For example: "stripe".')
     id = received_id(source, id_as_text(message_id, "The message id in first_time()"))
-    using = database_alias(using, "using of first_time()") or jobs_database()
+    using = database_alias(using, "using of first_time()") or placement.for_write()
     if not in_transaction(connections[using]):
         raise NotAtomic(
             f"first_time() needs a transaction on {using!r}, or a failure after it would lose the message. "

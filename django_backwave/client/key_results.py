@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from django_backwave.client import results
+from django_backwave.client import placement, results
 from django_backwave.client.payload import shown
 from django_backwave.compat import AnyTask
 from django_backwave.core.keys import Admission
@@ -54,9 +54,11 @@ def results_of(
             found.append(results.of_row(rows[end.job_id], backend, created=created))
         elif created and not read:
             own = job._replace(generation=end.generation)
-            found.append(results.Enqueued(task, [own], end.enqueued_at, backend=backend.alias)[0])
+            found.append(
+                results.Enqueued(task, [own], end.enqueued_at, backend=backend.alias, using=using)[0]
+            )
         else:
-            found.append(results.of_pruned(job, end, backend=backend.alias))
+            found.append(results.of_pruned(job, end, backend=backend.alias, using=using))
         results.give_receipt(found[-1], receipt)
     return found
 
@@ -102,9 +104,9 @@ def conflict(
 
 def busy(backend: BackWaveBackend, job_id: str, *, using: str) -> KeyBusy:
     """Return why a job cannot be sent back. Raises TaskResultDoesNotExist if it has been pruned meanwhile."""
-    job = backend.get_result(job_id)
+    job = backend.get_result(placement.located(job_id, using))
     row = generations.unfinished(job.task.queue_name, job.key or "", using=using)
-    other = job if row is None else backend.get_result(str(row.pk))
+    other = job if row is None else backend.get_result(placement.located(str(row.pk), using))
     return KeyBusy(
         f"Job {job.id} is generation {job.generation} of key {shown(job.key)} of queue "
         f"{job.task.queue_name!r}, and generation {other.generation} of it is {other.state.label}. Wait "

@@ -10,6 +10,7 @@ from typing import NoReturn
 
 from django.db import connections
 
+from django_backwave import shards
 from django_backwave.client import results
 from django_backwave.client.builtin import builtin, insert, new_job
 from django_backwave.client.context import JobContext
@@ -17,7 +18,7 @@ from django_backwave.client.lookup import OURS
 from django_backwave.client.prepared import PreparedEnqueue, of_plain
 from django_backwave.client.receipts import Enqueuing
 from django_backwave.compat import AnyTask
-from django_backwave.conf import jobs_database
+from django_backwave.conf import usual_database
 from django_backwave.core.bridge import DELIVER, OUTBOX, snooze_after
 from django_backwave.core.keys import Call, OnConflict
 from django_backwave.core.latches import Parent
@@ -39,6 +40,7 @@ from django_backwave.store import outbox as store
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import is_outage, one_line
 from django_backwave.store.database.failpoint import failpoint
+from django_backwave.store.database.silence import unless_silent
 from django_backwave.store.database.transactions import dropping_lost
 from django_backwave.store.enqueue import refuse_never_due
 from django_backwave.store.reads import outbox
@@ -54,7 +56,7 @@ LONGEST_SNOOZE = 60.0
 
 
 def enqueue(
-    task: AnyTask, jobs: Sequence[NewJob], enqueuing: Enqueuing, *, backend: str, using: str
+    task: AnyTask, jobs: Sequence[NewJob], enqueuing: Enqueuing, *, backend: str, using: str, to: str
 ) -> results.Enqueued:
     """Write jobs to the outbox of a database, and return the results that they will have."""
     intent = jobs[0].intent
@@ -68,31 +70,35 @@ def enqueue(
     with dropping_lost(using):
         ahead = outbox.outstanding([each.id for each in jobs[0].after], using=using)
     after = tuple(map(Parent, ahead))
-    carriers = [_carrier(job, at, backend, after) for job in jobs]
+    carriers = [_carrier(job, at, backend, after, shards.known(to)) for job in jobs]
     if intent or after:
         enqueuing.sends(using, lambda: [of_plain(each, OURS, database=using) for each in carriers])
         written_at = store.insert(carriers, jobs, using=using)
     else:
         written_at = insert(carriers, enqueuing, using=using)
-    return results.Enqueued(task, jobs, written_at, backend=backend, receipt=enqueuing.receipt(jobs[0].id))
+    receipt = enqueuing.receipt(jobs[0].id)
+    return results.Enqueued(task, jobs, written_at, backend=backend, receipt=receipt, using=to)
 
 
-def _carrier(job: NewJob, at: datetime, backend: str, after: tuple[Parent, ...]) -> NewJob:
+def _carrier(job: NewJob, at: datetime, backend: str, after: tuple[Parent, ...], to: str | None) -> NewJob:
     """Return a job's delivery. It needs those of its parents to succeed, whatever the job's ``if_failed``."""
     job = job._replace(expires=job.expires_at(at))  # or its seconds would count from the delivery
-    prepared = PreparedEnqueue(job=job, backend=backend, until=at + DELIVERABLE_FOR)
+    prepared = PreparedEnqueue(job=job, backend=backend, until=at + DELIVERABLE_FOR, database=to)
     return new_job(deliver, prepared.dumps(), id=job.id, headers=job.headers, after=after)
 
 
 @builtin(DELIVER, OUTBOX, give_up_on=(InvalidJob, KeyConflict, OperationMismatch))
 def deliver(context: JobContext, text: str) -> str:
     """Enqueue the job in the jobs' database, and return its id there."""
-    prepared, home = PreparedEnqueue.loads(text), jobs_database()
+    prepared = PreparedEnqueue.loads(text)
+    home = prepared.database or usual_database()
     _wait_for_parents(prepared, context.database)
     try:
-        if outbox.carrier(prepared.job.id, using=home) is not None:
-            raise GiveUp(f"The outbox is in the jobs' own database, {home!r}. Enqueue without outbox=.")
-        result = replace(prepared, job=_arriving(prepared, context, home)).enqueue()
+        with unless_silent(home):  # or deliveries would take all slots of this shard's worker
+            if outbox.carrier(prepared.job.id, using=home) is not None:
+                raise GiveUp(f"The outbox is in the jobs' own database, {home!r}. Enqueue without outbox=.")
+            with shards.in_database(home):  # for the receivers of task_enqueued
+                result = replace(prepared, job=_arriving(prepared, context, home)).enqueue()
     except OperationExpired as error:
         raise GiveUp(
             f"{prepared.job_name} was not delivered by {prepared.until:%Y-%m-%d %H:%M} UTC. Enqueue it "

@@ -20,7 +20,6 @@ from asgiref.sync import sync_to_async
 
 from django_backwave.client.payload import shown
 from django_backwave.compat import TaskResultDoesNotExist
-from django_backwave.conf import jobs_database
 from django_backwave.core.policy import duration
 from django_backwave.core.states import JobState
 from django_backwave.core.waits import Patience
@@ -90,7 +89,6 @@ class _Wait:
     def __init__(self, handle: JobHandle, timeout: float | None, shell: Shell) -> None:
         self._handle, self._timeout, self._shell = handle, timeout, shell
         self._id = UUID(handle.id)
-        self._using = jobs_database()
         self._state = JobState.READY
         self._listener: waits.EndListener | None = None
         self._listening = False
@@ -108,6 +106,7 @@ class _Wait:
 
     def begin(self) -> None:
         """Raise CannotWait if the wait could never end."""
+        self._using = self._handle._using()  # not sooner: it may take queries, which a coroutine can't make
         if waits.transaction_is_open(self._using):
             raise CannotWait(
                 f"A transaction is open on {self._using!r}: a job that it has enqueued cannot start before "

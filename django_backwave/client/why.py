@@ -1,16 +1,21 @@
 """``why()``: asks why a job does not run."""
 
+from contextlib import nullcontext, suppress
 from typing import Protocol
 from uuid import UUID
 
 from asgiref.sync import sync_to_async
+from django.db import OperationalError
 
+from django_backwave import conf, shards
+from django_backwave.client import placement
 from django_backwave.client.payload import shown
 from django_backwave.conf import has_celery, jobs_database
 from django_backwave.core import celery
 from django_backwave.core.bounds import TAG_VALUE_LENGTH
 from django_backwave.core.typed import cleaned, ids_in
 from django_backwave.reasons import Answer
+from django_backwave.store.database.silence import unless_silent
 
 
 class HasId(Protocol):
@@ -28,7 +33,7 @@ def why(job: UUID | str | HasId, *, using: str | None = None) -> Answer:
 
     Args:
         job: A result, a handle, a UUID, or a text that contains exactly one full job id.
-        using: The database alias. Default: the jobs' database.
+        using: The database alias. Default: the job's shard, or the jobs' database.
 
     Example:
         >>> reason = why(dead_letter.id).reasons[0]
@@ -37,9 +42,14 @@ def why(job: UUID | str | HasId, *, using: str | None = None) -> Answer:
     """
     from django_backwave.store.reads.why import explain  # this module may load before the models
 
-    using, given = using or jobs_database(), getattr(job, "id", job)
-    of_task = celery_jobs(str(given), using=using) if isinstance(given, UUID | str) else set()
-    return explain(max(of_task) if of_task else id_of(job), using=using)
+    given, using = getattr(job, "id", job), using or shards.known(getattr(job, "database", None))
+    for alias in [using] if using else placement.searched():
+        # A shard that is away is asked again below, unless another one has the job.
+        with suppress(OperationalError) if conf.shards() and not using else nullcontext():
+            if isinstance(given, UUID | str) and (of_task := celery_jobs(str(given), using=alias)):
+                return explain(max(of_task), using=alias)
+    job_id = id_of(job)
+    return explain(job_id, using=using or placement.of_job(job_id) or jobs_database())
 
 
 def celery_jobs(pasted: str, *, using: str) -> set[UUID]:
@@ -49,7 +59,8 @@ def celery_jobs(pasted: str, *, using: str) -> set[UUID]:
     if not has_celery():
         return set()
     ids = {*map(str, ids_in(pasted)[0]), cleaned(pasted)[:TAG_VALUE_LENGTH]}
-    return set(tagged_by_value(celery.TAG, [id for id in ids if id.isprintable()], each=20, using=using))
+    with unless_silent(using):
+        return set(tagged_by_value(celery.TAG, [id for id in ids if id.isprintable()], each=20, using=using))
 
 
 async def awhy(job: UUID | str | HasId, *, using: str | None = None) -> Answer:

@@ -353,7 +353,7 @@ def stuck_consumers(figures: Figures) -> Iterator[Concern]:
 
 def schedules_of(figures: Figures) -> list[Status]:
     """Return the schedules that are judged."""
-    return figures.schedules(declared_rules) if figures.is_main else []
+    return figures.schedules(lambda: declared_rules(figures.using)) if figures.is_main else []
 
 
 def failing_schedules(figures: Figures) -> Iterator[Concern]:

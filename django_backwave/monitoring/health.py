@@ -32,12 +32,13 @@ class Kept[T]:
 
     def __init__(self, seconds: Callable[[T | None], float], read: Callable[[str], T | None]) -> None:
         self._seconds, self._read = seconds, read
-        self._lock = threading.Lock()
+        self._locks: dict[str, threading.Lock] = {}  # a slow database must not hide the others
         self.found: dict[str, tuple[float, T | None]] = {}
 
     def __call__(self, using: str) -> T | None:
         """Return the value, or None if it could not be read in time."""
-        if not self._lock.acquire(timeout=TIME_LIMIT):
+        lock = self._locks.setdefault(using, threading.Lock())
+        if not lock.acquire(timeout=TIME_LIMIT):
             return None
         try:
             at, value = self.found.get(using, (-math.inf, None))
@@ -46,7 +47,7 @@ class Kept[T]:
                 self.found[using] = clock.monotonic(), value
             return value
         finally:
-            self._lock.release()
+            lock.release()
 
 
 def _read_facts(using: str) -> list[Concern] | None:

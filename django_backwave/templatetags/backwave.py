@@ -5,6 +5,8 @@ from uuid import UUID
 from django import template
 from django.template.loader import render_to_string
 
+from django_backwave import shards
+from django_backwave.client import placement
 from django_backwave.client.payload import shown
 from django_backwave.views import progress
 
@@ -28,10 +30,11 @@ def backwave_progress(context: template.Context, job: object, *, reload: bool = 
         job_id = UUID(str(getattr(job, "id", job)).strip())
     except ValueError:
         raise ValueError(f"backwave_progress takes a job's id, result or handle, got {shown(job)}.") from None
+    shard = shards.known(placement.of_job(job_id, getattr(job, "database", None)))
     values = {
         "id": job_id,
-        "url": progress.address(job_id),
+        "url": progress.address(job_id, shard),
         "reload": reload,
         "nonce": context.get("csp_nonce"),
     }
-    return render_to_string("django_backwave/progress.html", values | progress.standing(job_id))
+    return render_to_string("django_backwave/progress.html", values | progress.standing(job_id, shard))

@@ -11,6 +11,7 @@ from django.urls import NoReverseMatch, reverse
 from django.utils import translation
 from django.utils.translation import gettext_lazy as _
 
+from django_backwave.client import placement
 from django_backwave.client.notes import Progress
 from django_backwave.conf import jobs_database
 from django_backwave.core.states import GIVEN_UP, PENDING, JobState
@@ -31,21 +32,21 @@ _STATES: dict[int | None, tuple[str, Any]] = {
 }
 
 
-def address(job_id: UUID) -> str:
+def address(job_id: UUID, shard: str | None = None) -> str:
     """Return the address at which anybody can follow a job, in the active language."""
+    values = [job_id.hex, translation.get_language(), *([shard] if shard else ())]
     try:
-        return reverse(
-            "backwave:progress", args=[signing.dumps([job_id.hex, translation.get_language()], salt=_SALT)]
-        )
+        return reverse("backwave:progress", args=[signing.dumps(values, salt=_SALT)])
     except NoReverseMatch:
         raise ImproperlyConfigured(
             'To show progress, add path("backwave/", include("django_backwave.urls")) to your urlpatterns.'
         ) from None
 
 
-def standing(job_id: UUID) -> dict[str, Any]:
+def standing(job_id: UUID, shard: str | None = None) -> dict[str, Any]:
     """Return how a job stands, without its arguments, output or errors."""
-    jobs = Job.objects.using(jobs_database()).filter(pk=job_id).only("state", "progress").readable()
+    using = placement.of_job(job_id, shard) or jobs_database()
+    jobs = Job.objects.using(using).filter(pk=job_id).only("state", "progress").readable()
     number, stored = jobs.values_list("state", "progress").first() or (None, None)
     state, label = _STATES.get(number, ("gone", _("No longer known")))
     told = Progress.read(stored) if state != "waiting" else None
@@ -63,8 +64,8 @@ def standing(job_id: UUID) -> dict[str, Any]:
 def progress(request: HttpRequest, token: str) -> HttpResponse:
     """Answer with ``standing`` as JSON."""
     try:
-        job_id, language = signing.loads(token, salt=_SALT, max_age=VALID_FOR)
+        job_id, language, *shard = signing.loads(token, salt=_SALT, max_age=VALID_FOR)
     except signing.BadSignature:
         return JsonResponse({"label": _("Reload the page to see the progress.")}, status=403)
     with translation.override(language):
-        return JsonResponse(standing(UUID(job_id)))
+        return JsonResponse(standing(UUID(job_id), *shard))

@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 from django_backwave.core.protocol import StopRequested
 from django_backwave.logs import get_logger
 from django_backwave.store.database.locking import has_row_locks
+from django_backwave.store.database.silence import cut
 from django_backwave.worker import clock
 from django_backwave.worker.attempts import Attempts
-from django_backwave.worker.database.connections import cut
 from django_backwave.worker.database.sessions import longest_statement
 from django_backwave.worker.processes import memory
 from django_backwave.worker.runtime import Runtime

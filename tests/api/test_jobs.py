@@ -332,6 +332,7 @@ def test_the_listed_options_are_those_that_exist():
         "after",
         "if_failed",
         "outbox",
+        "database",
     }
     assert set(JobOptions.__annotations__) - {"name"} == fields - elsewhere
 

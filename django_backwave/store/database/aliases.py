@@ -10,7 +10,7 @@ def watched() -> list[str]:
     """Return the jobs' database, and the others that may have jobs."""
     found: dict[str, str] = {}
     others = (each for each in conf.value("OTHER_DATABASES") if router.allow_migrate_model(each, Job))
-    for alias in (conf.jobs_database(), *others):
+    for alias in (conf.jobs_database(), *others, *(conf.job_databases() if conf.shards() else ())):
         if connections[alias].vendor in ("postgresql", "mysql", "sqlite"):
             found.setdefault(address_of(alias), alias)
     return list(found.values())

@@ -162,7 +162,9 @@ def alias_to_listen(using: str) -> str | None:
     setting = conf.value("NOTIFY")
     if not setting or not is_postgres(using):
         return None
-    return setting if isinstance(setting, str) else using
+    # One alias leads to one database, and other shards have news of their own.
+    is_other = using in conf.shards() and using != conf.usual_database()
+    return setting if isinstance(setting, str) and not is_other else using
 
 
 def cannot_listen(using: str) -> str | None:

@@ -14,7 +14,7 @@ from uuid import UUID
 from django.db import connections
 from django.db.models import QuerySet
 
-from django_backwave import conf
+from django_backwave import conf, shards
 from django_backwave.core.bridge import DELIVER, MESSAGES, OUTBOX
 from django_backwave.core.outcome import short_class
 from django_backwave.core.schedules import Rule
@@ -68,7 +68,7 @@ class Figures:
     ) -> None:
         """``is_main``: treat it as the jobs' database, whatever the settings say."""
         self.using, self._bounds, self._now = using, bounds or Bounds(), now
-        self.is_main = is_main or using == conf.jobs_database()
+        self.is_main = is_main or using == conf.jobs_database() or bool(shards.known(using))
         self._backlogs: dict[str, Backlog] = {}
         self._schedules: list[Status] | None = None
         self.absent = False  # another database that does not have our tables

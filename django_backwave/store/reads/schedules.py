@@ -13,6 +13,7 @@ from uuid import UUID
 from django.db.models import OuterRef, Q, QuerySet, Subquery
 from django.db.models.functions import Lower
 
+from django_backwave import shards
 from django_backwave.conf import jobs_database
 from django_backwave.core.schedules import CODE, LATE, NEVER, STORED, Row, Rule, key_of
 from django_backwave.core.states import GIVEN_UP, UNFINISHED
@@ -242,7 +243,7 @@ class Survey:
         batches = batched(filter(None, (row.job_id for row in rows)), 1000)
         last = {job[0]: LastJob(*job) for batch in batches for job in jobs.filter(pk__in=batch)}
         found = {row.id: self._status(row, last.get(row.job_id), seen=True) for row in rows}
-        if self._using == jobs_database():  # no other database ever gets their rows
+        if self._using == jobs_database() or shards.known(self._using):  # no other ever gets their rows
             for id in (self._declared.keys() & ids) - found.keys():
                 found[id] = self._status(Row.new(id, self._declared[id], self.at), None, seen=False)
         return [found[id] for id in sorted(found)]

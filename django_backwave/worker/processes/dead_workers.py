@@ -14,11 +14,12 @@ from django.db import connections
 
 from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import one_line
+from django_backwave.store.database.silence import cut
 from django_backwave.store.expire import SLICE, ExpiredLease, expire_dead
 from django_backwave.store.heartbeat import withdraw
 from django_backwave.store.release import holds_unknown
 from django_backwave.worker.database import trouble
-from django_backwave.worker.database.connections import cut, drop_connection
+from django_backwave.worker.database.connections import drop_connection
 from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.database.sqlite import WriteLock
 from django_backwave.worker.reporter import Reporter

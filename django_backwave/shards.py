@@ -1,0 +1,74 @@
+"""Which shard the code works on. ``client/placement.py`` chooses one for an enqueue, and finds a job's."""
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+
+from django_backwave import conf
+from django_backwave.exceptions import InvalidShard
+
+
+def current_shard() -> str | None:
+    """Return the shard of the innermost ``on_shard`` block, else that of this worker, else None.
+
+    A database router asks it, so that handlers find their rows.
+
+    Example:
+        >>> class ShardRouter:
+        ...     def db_for_write(self, model, **hints):
+        ...         return current_shard() or "default"
+        >>> ShardRouter().db_for_write(None)
+        'default'
+    """
+    alias = conf.named_database()
+    return alias if alias is not None and alias in conf.shards() else None
+
+
+def on_shard(alias: str) -> AbstractContextManager[None]:
+    """Enqueue, read and operate jobs in one shard within a block, also in a coroutine.
+
+    Raises InvalidShard for an alias that has no jobs.
+
+    Args:
+        alias: An alias in ``BACKWAVE["SHARDS"]``, or that of the usual database.
+
+    Example:
+        >>> with on_shard("default"):
+        ...     result = send_receipt.enqueue(7)
+    """
+    return in_database(checked(alias, "on_shard()"))
+
+
+def checked(alias: object, what: str) -> str:
+    """Return an alias to which jobs can go. Raises InvalidShard."""
+    if isinstance(alias, str) and (alias in conf.shards() or alias == conf.usual_database()):
+        return alias
+    raise InvalidShard(
+        f"{what} takes one of {', '.join(map(repr, conf.job_databases()))}, got {alias!r:.100}. "
+        'A shard must be listed in BACKWAVE["SHARDS"].'
+    )
+
+
+@contextmanager
+def in_database(alias: str | None) -> Iterator[None]:
+    """Take any alias for the jobs' database within a block. None changes nothing."""
+    token = conf.chosen.set(alias or conf.chosen.get())
+    try:
+        yield
+    finally:
+        conf.chosen.reset(token)
+
+
+@contextmanager
+def serving(alias: str | None) -> Iterator[None]:
+    """Be the worker of a shard within a block, in all threads. None changes nothing."""
+    before, conf.served = conf.served, alias or conf.served
+    try:
+        yield
+    finally:
+        conf.served = before
+
+
+def known(alias: str | None) -> str | None:
+    """Return the alias that a result remembers: none without shards, or if jobs can't go there."""
+    shards = conf.shards()
+    return alias if shards and alias and (alias in shards or alias == conf.usual_database()) else None

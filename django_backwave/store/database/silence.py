@@ -1,0 +1,125 @@
+"""Keeps a shard that doesn't answer from holding up a page, a command, or another shard's worker.
+
+A statement's time-out is the server's work, so it doesn't help if the server is frozen or cut off.
+"""
+
+import contextlib
+import math
+import os
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from typing import Any
+
+from django.db import OperationalError, connections
+
+from django_backwave import conf
+
+#: Seconds within which a shard must take a new connection, and answer a query on it.
+PATIENCE = 5.0
+
+#: Seconds for which an answer counts, and for which a shard that was silent is waited for again.
+FRESH, BRIEFLY = 2.0, 0.5
+
+
+class _Probe:
+    """Asks one shard in a thread, which may hang. A process has only one such thread for a shard."""
+
+    def __init__(self, alias: str) -> None:
+        self._alias = alias
+        self._lock = threading.Lock()
+        self._thread: threading.Thread | None = None
+        self._until = self._answered_at = -math.inf
+        self._is_silent = False
+
+    def answers(self) -> bool:
+        """Whether the shard answers in time. A refusal is an answer."""
+        with self._lock:
+            if time.monotonic() - self._answered_at < FRESH:
+                return True
+            if self._thread is None or not self._thread.is_alive():
+                self._until = time.monotonic() + (BRIEFLY if self._is_silent else PATIENCE)
+                self._thread = threading.Thread(target=self._ask, name="backwave-probe", daemon=True)
+                self._thread.start()
+            thread, until = self._thread, self._until
+        thread.join(max(0.0, until - time.monotonic()))
+        self._is_silent = time.monotonic() - self._answered_at >= FRESH
+        return not self._is_silent
+
+    def _ask(self) -> None:
+        began, connection = time.monotonic(), connections[self._alias]
+        # A pool that is used up says nothing about the server.
+        options = {key: value for key, value in connection.settings_dict["OPTIONS"].items() if key != "pool"}
+        connection.settings_dict = connection.settings_dict | {"OPTIONS": options}
+        try:
+            with connection.cursor() as cursor:
+                cursor.execute("SELECT 1")
+            self._answered_at = time.monotonic()
+        except Exception:
+            if time.monotonic() - began < BRIEFLY:  # a later one is the driver's own time-out
+                self._answered_at = time.monotonic()
+        finally:
+            with contextlib.suppress(Exception):
+                connection.close()
+
+
+#: By process id too, because a fork has no threads.
+_probes: dict[tuple[int, str], _Probe] = {}
+
+
+@contextlib.contextmanager
+def unless_silent(using: str) -> Iterator[None]:
+    """Raise OperationalError if a shard doesn't answer. On PostgreSQL, also if it stops within the block."""
+    connection = connections[using]
+    if using not in conf.shards() or connection.vendor == "sqlite":
+        yield
+        return
+    probe, over = _probes.setdefault((os.getpid(), using), _Probe(using)), threading.Event()
+    if not probe.answers():
+        raise OperationalError(f"The shard {using!r} has not answered for {PATIENCE:g} seconds.")
+
+    def watch() -> None:
+        while not over.wait(FRESH):
+            if not probe.answers() and not over.is_set() and cut(connection):
+                return
+
+    threading.Thread(target=watch, name="backwave-silence", daemon=True).start()
+    try:
+        yield
+    except OperationalError:
+        if not connection.in_atomic_block:
+            connection.close_if_unusable_or_obsolete()  # or a command would keep it after the shard is back
+        raise
+    finally:
+        over.set()
+
+
+def cut(connection: Any) -> bool:
+    """Break a connection over which another thread waits for an answer; return whether that was possible.
+
+    For PostgreSQL, whose driver waits forever where the network is well and the server says nothing.
+    """
+    twin = None if connection is None else socket_of(connection)
+    if twin is None:
+        return False
+    with twin, contextlib.suppress(OSError):
+        twin.shutdown(socket.SHUT_RDWR)
+    return True
+
+
+def socket_of(connection: Any) -> socket.socket | None:
+    """Return another handle for the TCP socket of a connection to PostgreSQL, None where there is none.
+
+    For no other: under ``setdefaulttimeout`` Python makes a socket non-blocking, as this driver's is anyway.
+    """
+    if connection.vendor != "postgresql":
+        return None
+    try:
+        twin = socket.socket(fileno=os.dup(connection.connection.fileno()))
+    except Exception:  # it is closed, and the driver says so in its own words
+        return None
+    if twin.family in (socket.AF_INET, socket.AF_INET6):
+        return twin
+    twin.close()
+    return None
