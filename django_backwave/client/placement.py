@@ -89,6 +89,11 @@ def searched() -> list[str]:
     return list(dict.fromkeys([home, *conf.job_databases()])) if conf.shards() else [home]
 
 
+def in_view() -> list[str]:
+    """Return the databases of a test's helpers: the one that a block names, or else all."""
+    return [alias] if (alias := conf.chosen.get()) else searched()
+
+
 def of_job(job_id: UUID, remembered: object = None) -> str | None:
     """Return the database that has a job, or None. ``remembered``: what its result or handle says."""
     if not conf.shards():

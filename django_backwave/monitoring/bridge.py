@@ -64,7 +64,8 @@ def _of_the_workers(limits: Limits, *, has_broker: bool) -> Result:
         with suppress(DatabaseError), time_limit(limits.timeout, using):  # it may lack our tables
             queues |= {queue for queue in QUEUES if ready_jobs(using).filter(queue=queue).exists()}
             if unserved := Figures(using).without_workers(queues):
-                commands.append(f"--database {using} --queue {','.join(unserved)}")
+                option = "--shard" if using in conf.shards() else "--database"
+                commands.append(f"{option} {using} --queue {','.join(unserved)}")
     if not commands:
         return _result("bridge-workers", Severity.OK, "nothing found")
     text = f"no live worker serves {'; '.join(commands)}."

@@ -4,7 +4,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from datetime import datetime, timedelta
 
-from django_backwave.client.declarations import declared, find
+from django_backwave import shards
+from django_backwave.client.declarations import declared, find, shard_of
 from django_backwave.client.discovery import discover_once, task_of
 from django_backwave.client.lookup import backend_for
 from django_backwave.client.results import JobResult
@@ -39,11 +40,18 @@ def run_schedules(
     if not schedules:
         raise TypeError('run_schedules() needs names, as in run_schedules("shop.jobs.report", until=...).')
     discover_once()
-    using, made = jobs_database(), list[JobResult]()
+    names = [each.id if isinstance(each, Schedule) else each for each in schedules]
+    using, *others = dict.fromkeys(shard_of(name) or jobs_database() for name in names)
+    if others:
+        raise ValueError(
+            f"These schedules are in the shards {using!r} and {others[0]!r}. Call run_schedules() for each."
+        )
+    made = list[JobResult]()
     with ExitStack() as stack:
+        stack.enter_context(shards.serving(shards.known(using)))
         moving = clock.current() or stack.enter_context(clock.virtual_clock())
         end = end_of(until, moving.utc_now(using))
-        ids = [find(each.id if isinstance(each, Schedule) else each).row.id for each in schedules]
+        ids = [find(name).row.id for name in names]
         timetable = Timetable(declared(), only=ids, random=lambda: 0.0, using=using)
         while True:
             look, now = timetable.look(), moving.utc_now(using)

@@ -2,20 +2,22 @@
 
 import re
 from base64 import b64encode
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import batched
 from typing import Any, NamedTuple
 from uuid import UUID
 
 from celery import states
 from celery.utils.functional import maybe_list
-from django.db import connections
+from django.db import DatabaseError, InterfaceError, connections
 from django.db.models import QuerySet
 from kombu.utils import json
 from kombu.utils.encoding import ensure_bytes
 
-from django_backwave.client import discovery
+from django_backwave import shards
+from django_backwave.client import discovery, placement
 from django_backwave.conf import jobs_database
 from django_backwave.contrib.celery import project
 from django_backwave.contrib.celery.messages import Message, tag_of
@@ -26,6 +28,7 @@ from django_backwave.logs import get_logger
 from django_backwave.models import Job, Worker
 from django_backwave.store import celery as store
 from django_backwave.store.database import clock
+from django_backwave.store.database.silence import unless_silent
 from django_backwave.store.operate import actions
 from django_backwave.store.operate import revoke as revoking
 from django_backwave.store.reads.monitor import live_workers
@@ -48,8 +51,26 @@ def _due(queue: str) -> QuerySet[Job]:
     return _jobs().filter(queue=queue, state__in=PENDING, due_at__lte=clock.statement(jobs_database()))
 
 
+def _everywhere[Result](function: Callable[[], Result]) -> list[Result]:
+    """Call a function with each shard as the jobs' database. One that is away fails it, after the others."""
+    found, away = [], []
+    for alias in placement.searched():
+        try:
+            with shards.in_database(alias), unless_silent(alias):
+                found.append(function())
+        except (DatabaseError, InterfaceError) as error:
+            away.append(error)
+    if away:
+        raise away[0]
+    return found
+
+
 def size(queue: str) -> int:
     """Return how many tasks of a queue are due."""
+    return sum(_everywhere(partial(_size, queue)))
+
+
+def _size(queue: str) -> int:
     if Job._meta.db_table not in connections[jobs_database()].introspection.table_names():
         return 0  # a project's own system check may ask before the first migrate
     return _due(queue).count()
@@ -64,13 +85,18 @@ def listed(queue: str) -> list[bytes]:
             "headers": each.headers,
             "properties": each.properties | {"body_encoding": "base64"},
         }
-        for each in map(Message.of_row, _due(queue).order_by("-pk").iterator())
+        for due in _everywhere(lambda: _due(queue).order_by("-pk"))
+        for each in map(Message.of_row, due.iterator())
     )
     return [json.dumps(each).encode() for each in stored]
 
 
 def purge(queue: str) -> int:
     """Cancel the tasks that wait in a queue, and return how many those were."""
+    return sum(_everywhere(partial(_purge, queue)))
+
+
+def _purge(queue: str) -> int:
     waiting = list(_jobs().filter(queue=queue, state__in=PENDING).values_list("pk", flat=True))
     for ids in batched(waiting, BATCH):
         revoking.revoke(ids, actor="celery purge", using=jobs_database())
@@ -83,16 +109,22 @@ def revoke(task_id: Any, *, terminate: bool = False, signal: object = None, **_:
         raise NotSupported(
             f"backwave:// terminates a task by a kill, and can't send it {signal}. Leave it out."
         )
-    cancel = actions.cancel if terminate else revoking.revoke
     for task_ids in batched(maybe_list(task_id) or (), BATCH):
-        known = set(_of_tasks(task_ids).values_list("tags__value", flat=True))
-        others = [each for each in task_ids if tag_of(each) not in known]
-        by_job = _tasks_of_jobs(others)  # a retry may have gone on in another job
-        if ids := list(_of_tasks([*known, *by_job.values()]).values_list("pk", flat=True)):
-            cancel(ids, actor="celery revoke", using=jobs_database())
-        for each in others:
-            if each not in by_job:
+        unknown = _everywhere(partial(_revoke, task_ids, terminate=terminate))
+        for each in task_ids:
+            if all(each in its for its in unknown):
                 _revoke_without_job(each)
+
+
+def _revoke(task_ids: Sequence[Any], *, terminate: bool) -> list[Any]:
+    """Cancel the tasks that the jobs' database has, and return the others."""
+    cancel = actions.cancel if terminate else revoking.revoke
+    known = set(_of_tasks(task_ids).values_list("tags__value", flat=True))
+    others = [each for each in task_ids if tag_of(each) not in known]
+    by_job = _tasks_of_jobs(others)  # a retry may have gone on in another job
+    if ids := list(_of_tasks([*known, *by_job.values()]).values_list("pk", flat=True)):
+        cancel(ids, actor="celery revoke", using=jobs_database())
+    return [each for each in others if each not in by_job]
 
 
 def _of_tasks(task_ids: Any) -> QuerySet[Job]:
@@ -216,6 +248,11 @@ def answer(command: dict[str, Any]) -> list[dict[str, Any]]:
         return []
     if method in ("active", "query_task", "reserved", "scheduled"):
         discovery.discover_if_possible()
+    return [reply for its in _everywhere(partial(_replies, command)) for reply in its]
+
+
+def _replies(command: dict[str, Any]) -> list[dict[str, Any]]:
+    method, arguments = command["method"], command["arguments"]
     workers = live_workers(using=jobs_database())
     named = {each.name: each for each in workers}
     if destination := command.get("destination"):

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from celery import signals
 
 from django_backwave import conf
-from django_backwave.client import builtin, discovery, hooks, keys, lanes, limits, payload
+from django_backwave.client import builtin, discovery, hooks, keys, lanes, limits, payload, placement
 from django_backwave.client.lookup import first_of_ours
 from django_backwave.client.receipts import Enqueuing
 from django_backwave.client.results import JobResult
@@ -19,7 +19,7 @@ from django_backwave.core.bounds import HIGHEST, LOWEST
 from django_backwave.core.jsontext import encode_json
 from django_backwave.core.keys import Intent
 from django_backwave.core.work import NewJob
-from django_backwave.exceptions import InvalidJob
+from django_backwave.exceptions import ForeignTransaction, InvalidJob
 from django_backwave.ids import new_id
 from django_backwave.logs import get_logger, warn_once
 from django_backwave.store import enqueue
@@ -40,7 +40,7 @@ class Outgoing(NamedTuple):
 
     def write(self, *, joins: bool = False) -> None:
         """Write the job. ``joins``: in the open transaction, even for a detached task."""
-        using, detached = conf.jobs_database(), self.definition.detached and not joins
+        using, detached = _database(), self.definition.detached and not joins
         found = connection.write(partial(self._insert, using), using=using, detached=detached)
         if found is None or found.created or self.message.headers.get("ignore_result"):
             return
@@ -56,6 +56,16 @@ class Outgoing(NamedTuple):
                 enqueue.add_one(self.job, using=using)
                 return None
             return first_of_ours().enqueue_by_key(self.definition.job, [self.job], enqueuing, using)[0]
+
+
+def _database() -> str:
+    try:
+        return placement.for_write()
+    except ForeignTransaction as error:  # the remedy there is one for jobs
+        raise ForeignTransaction(
+            "Transactions are open on several shards, and a task can join only one. Name it: "
+            "with on_shard(alias): task.delay(...)."
+        ) from error
 
 
 #: Set while a task runs here. It returns whether it keeps a job, to write it with the task's end.

@@ -1,6 +1,5 @@
 """``manage.py backwave_doctor``: whether a database keeps what the package promises; it only reads."""
 
-import json
 from dataclasses import asdict
 from typing import Any
 
@@ -10,6 +9,7 @@ from django_backwave.client import discovery, registry
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.arguments import number, seconds, whole
 from django_backwave.management.database import other_databases, usable_database
+from django_backwave.management.sharding import ShardedCommand, named
 from django_backwave.monitoring.bridge import examine_bridge
 from django_backwave.monitoring.doctor import examine
 from django_backwave.store.doctor import Limits, Result, Severity
@@ -21,16 +21,17 @@ CANNOT_TELL = 3
 _LIMITS = Limits()
 
 
-class Command(AnsweringCommand):
+class Command(AnsweringCommand, ShardedCommand):
     """Prints what the checks found; ends with 0, 1 (warnings), 2 (errors) or 3 (cannot tell)."""
 
     help = "Check the invariants of the jobs' database. Reads only. Exits with 1 for warnings, 2 for errors."
+    unusable = CANNOT_TELL
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Declare the options; all durations are seconds."""
         add = parser.add_argument
         add("--json", action="store_true", help="Print one JSON object with every check.")
-        add("--database", metavar="ALIAS", help="Where the jobs are. Default: where they are enqueued.")
+        super().add_arguments(parser)
         add(
             "--rows",
             type=whole(1, 1_000_000),
@@ -74,8 +75,8 @@ class Command(AnsweringCommand):
             help="Warn if a transaction has been open for longer. Default: %(default)s.",
         )
 
-    def handle(self, **options: Any) -> None:
-        """Examine, print, and tell by the exit code."""
+    def run(self, **options: Any) -> tuple[int, dict[str, Any]]:
+        """Examine one database."""
         try:
             using = usable_database(options["database"])
         except CommandError as error:
@@ -90,15 +91,12 @@ class Command(AnsweringCommand):
         )
         others = other_databases(options["database"])
         results = examine(known=_known_names(), limits=limits, using=using, others=others)
-        results += examine_bridge(limits)
+        if not options["shards"] or using == named(options["shards"])[0]:  # it is about all databases
+            results += examine_bridge(limits)
         code = max(EXIT_CODES.get(result.severity, 0) for result in results)
-        if options["json"]:
-            content = {"exit_code": code, "checks": [asdict(result) for result in results]}
-            self.stdout.write(json.dumps(content, indent=2))
-        else:
+        if not options["json"]:
             self._show(results, options["verbosity"])
-        if code:
-            raise SystemExit(code)
+        return code, {"exit_code": code, "checks": [asdict(result) for result in results]}
 
     def _show(self, results: list[Result], verbosity: int) -> None:
         styles = {Severity.ERROR: self.style.ERROR, Severity.WARNING: self.style.WARNING}

@@ -3,11 +3,12 @@
 from collections.abc import Callable
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandParser
+from django.core.management.base import CommandParser
 
 from django_backwave import conf
 from django_backwave.management import arguments
 from django_backwave.management.database import usable_database
+from django_backwave.management.sharding import ShardedCommand
 from django_backwave.store import events, inbox, retention
 from django_backwave.store.doctor.results import counted
 from django_backwave.store.retention import forget_idle, forgettable, prunable
@@ -15,7 +16,7 @@ from django_backwave.store.retention import forget_idle, forgettable, prunable
 DAY = 24 * 3600.0  # seconds
 
 
-class Command(BaseCommand):
+class Command(ShardedCommand):
     """Deletes in slices, each in a transaction of its own."""
 
     help = "Delete jobs that ended long ago, with their attempts. Workers do the same by themselves."
@@ -48,11 +49,13 @@ class Command(BaseCommand):
             help="Prune only these queues: repeat the option, or separate names by commas. Default: all.",
         )
         add("--dry-run", action="store_true", help="Count, but delete nothing.")
-        add("--database", metavar="ALIAS", help="Where the jobs are. Default: where they are enqueued.")
+        super().add_arguments(parser)
 
-    def handle(self, **options: Any) -> None:
+    def run(self, **options: Any) -> tuple[int, dict[str, Any]]:
         """Delete slice by slice until nothing old is left."""
         using = usable_database(options["database"])
+        if conf.shards() and not options["database"]:
+            self.stdout.write(f"Only in {using!r}; --shard all prunes every shard.")
         queues = arguments.looked_up(arguments.queues(options["queues"], "--queue"), using)
         keep_done = _age(options["done_days"], "KEEP_DONE")
         keep_dead = _age(options["dead_days"], "KEEP_DEAD")
@@ -62,7 +65,7 @@ class Command(BaseCommand):
             jobs = prunable(keep_done=keep_done, keep_dead=keep_dead, queues=queues, using=using)
             keys = forgettable(idle_for=idle_for, queues=queues, using=using)
             self._tell("Would delete", jobs, "Would forget", keys)
-            return
+            return 0, {}
         _in_slices(retention.prune_operations, using=using)  # they keep their jobs
         keep: dict[str, Any] = {"keep_done": keep_done, "keep_dead": keep_dead, "past": {}}
         total = _in_slices(retention.prune, **keep, queues=queues, using=using)
@@ -74,6 +77,7 @@ class Command(BaseCommand):
             _in_slices(inbox.prune, keep=conf.seconds_or_none("KEEP_RECEIVED"), using=using)
             events.prune(using=using)
         self._tell("Deleted", total, "Forgot", keys)
+        return 0, {}
 
     def _tell(self, deleted: str, jobs: int, forgot: str, keys: int) -> None:
         told = f"{deleted} {counted(jobs, 'job')}."

@@ -1,6 +1,5 @@
 """``manage.py backwave_status``: queues, workers, and what nobody serves, for people and for alarms."""
 
-import json
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
@@ -13,6 +12,7 @@ from django_backwave.durations import duration
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.arguments import seconds, whole
 from django_backwave.management.database import other_databases, usable_database
+from django_backwave.management.sharding import ShardedCommand
 from django_backwave.management.status import numbers
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import Concern
@@ -31,7 +31,7 @@ _WARNINGS = {**rules.ATTENTION, "max_paused": rules.ANY, "given-up": float("inf"
 _COLUMNS = ("queue", "ready", "due", "oldest_due_age", "running", "waiting", "dead_lettered", "quarantined")
 
 
-class Command(AnsweringCommand):
+class Command(AnsweringCommand, ShardedCommand):
     """Prints the overview; ends with 1 if a threshold given is exceeded."""
 
     help = "Show queues, workers, schedules and what nobody serves. Exits with 1 if a threshold is exceeded."
@@ -41,7 +41,7 @@ class Command(AnsweringCommand):
         add = parser.add_argument
         add("--json", action="store_true", help="Print one JSON object.")
         add("--exact", action="store_true", help=f"Count all jobs. Default: stop at {MOST:,}.")
-        add("--database", metavar="ALIAS", help="Where the jobs are. Default: where they are enqueued.")
+        super().add_arguments(parser)
         add(
             "--max-due-age",
             type=seconds(0),
@@ -67,8 +67,8 @@ class Command(AnsweringCommand):
             help="Exit with 1 if nobody serves a schedule, a broker queue, or a queue or name with jobs.",
         )
 
-    def handle(self, **options: Any) -> None:
-        """Print, then judge."""
+    def run(self, **options: Any) -> tuple[int, dict[str, Any]]:
+        """Read and judge one database."""
         thresholds, bounds = rules.thresholds_of(options), _bounds(options)
         figures = Figures(usable_database(options["database"]), bounds, is_main=True)
         found, (problems, warnings) = numbers(figures), _verdicts(figures, thresholds)
@@ -79,13 +79,11 @@ class Command(AnsweringCommand):
                 theirs = (away, []) if thresholds else ([], away)
             for ours, texts in zip((problems, warnings), theirs or (), strict=False):
                 ours += (f"{using}: {text}" for text in texts)
-        if options["json"]:
-            content = found | {"warnings": warnings, "problems": problems}
-            self.stdout.write(json.dumps(content, default=str, indent=2))
-        else:
+        if options["shards"]:  # they go to standard error, without the shard's heading
+            problems = [f"{figures.using}: {text}" for text in problems]
+        if not options["json"]:
             self._show(found, warnings, problems)
-        if problems:
-            raise SystemExit(1)
+        return int(bool(problems)), found | {"warnings": warnings, "problems": problems}
 
     def _show(self, found: dict[str, Any], warnings: list[str], problems: list[str]) -> None:
         rows = [[_cell(queue, column) for column in _COLUMNS] for queue in found["queues"]]

@@ -30,6 +30,9 @@ from django_backwave.worker import clock
 #: The environment variable with the number of the child's end of the line.
 VARIABLE = "BACKWAVE_LINE"
 
+#: The one with the shard that a child and its runners serve.
+SHARD = "BACKWAVE_SHARD"
+
 
 class End(Enum):
     """How a worker has ended cleanly."""
@@ -68,6 +71,14 @@ class Line:
                 self._cut = True
         return self._cut
 
+    def loaded(self) -> None:
+        """Say that the project can be imported, and passes its checks."""
+        self._say("loaded")
+
+    def lacks_database(self) -> None:
+        """Say that the child is about to end because it can't use its database."""
+        self._say("no-database")
+
     def started(self, name: str) -> None:
         """Send the name under which the worker will hold its leases."""
         self._say(f"started {name}")
@@ -76,9 +87,9 @@ class Line:
         """Send a beat. A child uses the line as its heartbeat file."""
         self._say("beat")
 
-    def ended(self, *, recycled: bool) -> None:
-        """Report a clean end, and whether a new child should replace this one."""
-        self._say((End.RECYCLED if recycled else End.ENDED).value)
+    def ended(self, *, recycled: bool, worked: bool) -> None:
+        """Report a clean end, whether a new child should replace this one, and whether it has run a job."""
+        self._say(f"{(End.RECYCLED if recycled else End.ENDED).value} {'worked' if worked else 'idle'}")
 
     def _say(self, words: str) -> None:
         # A supervisor that is gone, or listens to nobody for hours, holds up no worker.
@@ -89,13 +100,14 @@ class Line:
 class Child:
     """The supervisor's side: a process and its messages."""
 
-    def __init__(self, command: list[str]) -> None:
+    def __init__(self, command: list[str], shard: str | None = None) -> None:
         self._line, theirs = socket.socketpair()
         self._line.setblocking(False)
+        environment = {**os.environ, VARIABLE: str(theirs.fileno()), **({SHARD: shard} if shard else {})}
         try:
             with theirs:
                 self._process = subprocess.Popen(  # noqa: S603 - our own command line
-                    command, env={**os.environ, VARIABLE: str(theirs.fileno())}, pass_fds=[theirs.fileno()]
+                    command, env=environment, pass_fds=[theirs.fileno()]
                 )
         except BaseException:
             self._line.close()
@@ -106,6 +118,7 @@ class Child:
         self.name: str | None = None
         self.beat_at: float | None = None
         self.end: End | None = None
+        self.is_loaded = self.lacks_database = self.has_worked = False
 
     def listen(self) -> int | None:
         """Read the child's messages, and return its exit code if it has ended; negative for a signal."""
@@ -120,10 +133,13 @@ class Child:
 
     def _handle(self, line: str) -> None:
         word, _, rest = line.partition(" ")
+        if word in ("loaded", "no-database"):  # no beat: it is not at work yet
+            self.is_loaded, self.lacks_database = True, word == "no-database"
+            return
         if word == "started":
             self.name = rest
         elif word != "beat":
-            self.end = End(word)
+            self.end, self.has_worked = End(word), rest == "worked"
         self.beat_at = clock.monotonic()
 
     def stop(self) -> None:

@@ -62,6 +62,11 @@ class DeadWorkers:
         self._left: list[_Dead] = []
         self._tally_writer = TallyWriter(using, write_lock=WriteLock(using), log=logger.log)
 
+    @property
+    def has_any(self) -> bool:
+        """Whether a dead worker may still hold leases."""
+        return bool(self._left)
+
     def add(self, name: str, now: float, *, ordered: bool) -> None:
         """Take charge of what a worker of this name has left, for as long as one lease."""
         self._left.append(_Dead(name, ordered, until=now + self._lease, settle_at=now))

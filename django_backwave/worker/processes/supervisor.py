@@ -1,9 +1,12 @@
 """The supervisor: keeps a number of workers running, each in a child process.
 
-It has one thread, keeps no connection, and runs no job. Ten times a second it looks at its children.
+It keeps no connection, and runs no job. Ten times a second it looks at its children.
 
 The first child starts alone. If it fails, the others would too, so the supervisor exits with its code. A
 child that dies later is restarted, with a growing delay.
+
+With shards, each has its own children. The others start once the first has loaded the project, and one that
+can't use its shard is tried again, so that a shard which is away holds up no other.
 
 ``dead_workers.py`` ends a dead child's leases at once.
 """
@@ -11,7 +14,7 @@ child that dies later is restarted, with a growing delay.
 import os
 import signal
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,6 +23,7 @@ from django_backwave.core.policy import Backoff
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
 from django_backwave.worker.processes import signals
+from django_backwave.worker.processes.apart import Apart
 from django_backwave.worker.processes.child import Child, End
 from django_backwave.worker.processes.dead_workers import DeadWorkers
 from django_backwave.worker.processes.probe import HeartbeatFile
@@ -50,10 +54,17 @@ KILL_GRACE = 5.0
 class _Seat:
     """One of the places for a child."""
 
+    shard: str | None = None
     child: Child | None = None
     deaths: int = 0  # in a row, each soon after its start
     start_at: float = 0.0
     closed: bool = False  # nobody is started here any more
+    drained: bool = False
+
+    @property
+    def label(self) -> str:
+        """What a log line says of it."""
+        return f" shard={self.shard}" if self.shard else ""
 
 
 class Supervisor:
@@ -67,6 +78,7 @@ class Supervisor:
         using: str,
         lease: float,
         shutdown_timeout: float,
+        shards: Sequence[str] = (),
         drain: bool = False,
         heartbeat_file: Path | None = None,
         parent: int | None = None,
@@ -74,8 +86,9 @@ class Supervisor:
     ) -> None:
         """Prepare everything, start nothing.
 
-        ``command`` starts one child. ``using``: where its leases are. ``parent``: the process that watches
-        over this one. ``jitter`` draws a random number in [0, 1). The others are as for the children.
+        ``command`` starts one child. ``using``: where its leases are. Each of the ``shards`` gets
+        ``processes`` children; with several, the leases are in each one's own. ``parent``: the process that
+        watches over this one. ``jitter`` draws a random number in [0, 1). The others are as for the children.
         """
         self.exited = threading.Event()
         self._command = command
@@ -85,8 +98,15 @@ class Supervisor:
         self._heartbeat_file = heartbeat_file and HeartbeatFile(heartbeat_file)
         self._parent = parent
         self._jitter = jitter
-        self._seats = [_Seat() for _ in range(processes)]
-        self._dead_workers = DeadWorkers(using=using, lease=lease, jitter=jitter)
+        served: list[str | None] = [*shards] or [None]
+        self._seats = [_Seat(shard) for _ in range(processes) for shard in served]
+        self._dead_workers: dict[str | None, DeadWorkers | Apart] = {
+            shard: Apart(DeadWorkers(using=shard if shards[1:] else using, lease=lease, jitter=jitter), shard)
+            for shard in shards
+        } or {None: DeadWorkers(using=using, lease=lease, jitter=jitter)}
+        self._several = len(shards) > 1
+        self._loaded = False  # a child has loaded the project
+        self._worked = False  # a child has run jobs since all shards were last begun to be drained
         self._proven = False  # a child has come up
         self._asked = False
         self._signals = signals.StopSignals(self._kill_all)
@@ -105,7 +125,9 @@ class Supervisor:
                 while not self._over():
                     self._round(clock.monotonic())
                     self.exited.wait(WATCH_EVERY)
-                self._dead_workers.settle_all(clock.monotonic())
+                now = clock.monotonic()
+                for each in self._dead_workers.values():
+                    each.settle_all(now)
         finally:
             self.exited.set()
         logger.info("action=supervisor_stopped pid=%s code=%s", os.getpid(), self._code)
@@ -138,53 +160,64 @@ class Supervisor:
             if seat.child is not None:
                 self._look_at(seat, seat.child, now)
         if self._kill_at is None:
+            self._drain_again()
             self._start_due(now)
         elif now >= self._kill_at:
             self._kill_the_rest()
-        self._dead_workers.settle(now)
+        for each in self._dead_workers.values():
+            each.settle(now)
         self._touch_heartbeat_file(now)
 
     # Starts and ends.
+
+    def _drain_again(self) -> None:
+        """A shard's jobs may have sent jobs to one that was drained before."""
+        if self._several and self._worked and all(seat.closed for seat in self._seats):
+            self._worked = False
+            for seat in self._seats:
+                seat.closed = not seat.drained
 
     def _start_due(self, now: float) -> None:
         for seat in self._seats:
             if seat.child is None and not seat.closed and seat.start_at <= now:
                 try:
-                    seat.child = Child(self._command)
+                    seat.child = Child(self._command, seat.shard)
                 except OSError as error:  # the system has no process or memory left to give
                     self._died(seat, f"error={error.strerror!r}", now)
-            if not self._proven:
+            if not (self._proven or (self._several and self._loaded)):
                 break
 
     def _look_at(self, seat: _Seat, child: Child, now: float) -> None:
         """Read a child's messages, and handle its end."""
         code = child.listen()
         self._proven = self._proven or child.name is not None
+        self._loaded = self._loaded or child.is_loaded
         if code is None:
-            self._kill_if_frozen(child, now)
+            self._kill_if_frozen(seat, child, now)
             return
         child.close()
         seat.child = None
         ordered = child.end is not None  # what comes after it, such as atexit functions, concerns no job
+        self._worked |= child.has_worked or (child.name is not None and not ordered)
         if child.name is not None:
-            self._dead_workers.add(child.name, now, ordered=ordered)
+            self._dead_workers[seat.shard].add(child.name, now, ordered=ordered)
         if self._kill_at is not None:
             if not ordered and child.name is not None:
                 self._code = 1
         elif ordered:
             logger.info("action=child_ended worker=%s recycled=%s", child.name, child.end is End.RECYCLED)
             seat.deaths = 0
-            seat.closed = self._drain and child.end is not End.RECYCLED
+            seat.closed = seat.drained = self._drain and child.end is not End.RECYCLED
         else:
             if now - child.started_at >= STEADY:
                 seat.deaths = 0
             self._died(seat, _how(code), now, child=child, code=code)
 
-    def _kill_if_frozen(self, child: Child, now: float) -> None:
+    def _kill_if_frozen(self, seat: _Seat, child: Child, now: float) -> None:
         """Kill a child that makes no progress, unless a job of its own still has a longer lease."""
         if child.name is None or child.beat_at is None or now - child.beat_at <= self._frozen_after:
             return
-        if not self._dead_workers.is_lost(child.name):
+        if not self._dead_workers[seat.shard].is_lost(child.name):
             child.beat_at = now - self._frozen_after + SILENCE  # when that is asked again
             return
         child.kill()  # the next round sees to the rest
@@ -195,12 +228,14 @@ class Supervisor:
         """Record an end that nobody had asked for, and decide when to start again."""
         seat.deaths += 1
         begun = child is not None and child.name is not None
-        if not self._proven or (self._drain and not begun):
+        is_broken = not self._proven and not (self._several and child is not None and child.lacks_database)
+        how += seat.label
+        if is_broken or (self._drain and not begun):
             # If one child can't start, none can, and a drain can't wait for a fix.
             logger.critical("action=child_not_started %s: it is not tried again", how)
             self._code = max(1, code)
-            seat.closed = True
-            if not self._proven:
+            seat.closed, seat.drained = True, False
+            if is_broken:
                 self._stop(now)
             return
         delay = RESTART.delay(seat.deaths, jitter=self._jitter())
@@ -239,10 +274,11 @@ class Supervisor:
     # The heartbeat file.
 
     def _touch_heartbeat_file(self, now: float) -> None:
-        """Touch it while every child that should run does, and makes progress."""
+        """Touch it while every child of a shard that should run does, and makes progress."""
         if self._heartbeat_file is None or now - self._touched_at < TOUCH_EVERY:
             return
-        if all(self._is_well(seat, now) for seat in self._seats):
+        # One shard is enough, or a probe would restart the workers of all because one is silent.
+        if self._dead_workers.keys() - {seat.shard for seat in self._seats if not self._is_well(seat, now)}:
             self._heartbeat_file.touch()
             self._touched_at = now
 

@@ -11,6 +11,7 @@ from typing import Any, NoReturn
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.signals import connection_created
 
+from django_backwave import conf
 from django_backwave.conf import jobs_database
 from django_backwave.exceptions import NotAtomic
 from django_backwave.worker.database.connections import of_all_threads
@@ -33,7 +34,12 @@ class _Transaction:
     def __init__(self, using: str) -> None:
         self.using, self.connection = using, connections[using]
         self.is_open = True
+        # A router that doesn't ask for the current shard would send every shard's writes to the default.
+        self.others = (*conf.shards(), DEFAULT_DB_ALIAS) if using in conf.shards() else ()
         self.refused: list[NotAtomic] = []
+
+    def excludes(self, alias: str) -> bool:
+        return alias != self.using and alias in self.others
 
     def refuse(self, text: str) -> NoReturn:
         self.refused.append(NotAtomic(text))
@@ -43,8 +49,12 @@ class _Transaction:
         if _WRITES.match(str(sql)):
             self.refuse(
                 f"This atomic job is in database {self.using!r}, but its handler writes to "
-                f"{context['connection'].alias!r}, outside of its transaction. Let the router of this "
-                f"worker's process send jobs and data to {self.using!r}."
+                f"{context['connection'].alias!r}, outside of its transaction. "
+                + (
+                    "Let your router return current_shard(), and reach other databases through the outbox."
+                    if self.others
+                    else f"Let the router of this worker's process send jobs and data to {self.using!r}."
+                )
             )
         return run(sql, params, many, context)
 
@@ -90,6 +100,8 @@ def _guard(connection: Any, **_: Any) -> None:
 
 def _guard_other_connection(run: Run, sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
     transaction, connection = _current.get(), context["connection"]
+    if transaction is not None and transaction.is_open and transaction.excludes(connection.alias):
+        return transaction.guard_other_alias(run, sql, params, many, context)
     if (
         transaction is not None
         and transaction.is_open

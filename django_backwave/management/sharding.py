@@ -1,0 +1,90 @@
+"""The option ``--shard``, and commands that do their work once for each shard."""
+
+import json
+from collections.abc import Sequence
+from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.db import DatabaseError, InterfaceError
+
+from django_backwave import conf, shards
+from django_backwave.core.typed import cleaned
+from django_backwave.store.database.errors import one_line
+
+
+def add_option(parser: CommandParser, what: str) -> None:
+    """Declare ``--shard``."""
+    parser.add_argument(
+        "--shard",
+        action="append",
+        dest="shards",
+        metavar="ALIAS",
+        help=f"{what}: repeat the option, separate aliases by commas, or write all.",
+    )
+
+
+def named(typed: Sequence[str] | str | None, *, returncode: int = 1) -> list[str]:
+    """Return the aliases that ``--shard`` names. ``all`` includes the usual database, which has jobs too."""
+    if not typed:
+        return []
+    try:
+        known = conf.job_databases() if conf.shards() else []
+    except ImproperlyConfigured as error:
+        raise CommandError(str(error), returncode=returncode) from None
+    if not known:
+        raise CommandError('--shard needs BACKWAVE["SHARDS"], which is empty.', returncode=returncode)
+    found: list[str] = []
+    for text in [typed] if isinstance(typed, str) else typed:
+        for alias in [text] if text in known else map(cleaned, text.split(",")):
+            if alias not in (*known, "all"):
+                remedy = f"There are: {', '.join(known)}, and all."
+                raise CommandError(f"There is no shard {alias!r}. {remedy}", returncode=returncode)
+            found += known if alias == "all" else [alias]
+    return list(dict.fromkeys(found))
+
+
+class ShardedCommand(BaseCommand):
+    """Works on one database, or on each that ``--shard`` names; it then exits with the worst code."""
+
+    #: The exit code if a database can't be used.
+    unusable = 1
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        """Declare the options that name databases."""
+        where = "Where the jobs are. Default: where they are enqueued."
+        parser.add_argument("--database", metavar="ALIAS", help=where)
+        add_option(parser, "Do it for each of these shards")
+
+    def run(self, **options: Any) -> tuple[int, dict[str, Any]]:
+        """Work on ``options["database"]``; return the exit code, and what ``--json`` prints."""
+        raise NotImplementedError
+
+    def handle(self, **options: Any) -> None:
+        """Run, print, and tell by the exit code."""
+        if aliases := named(options["shards"], returncode=self.unusable):
+            if options["database"]:
+                raise CommandError("Give --shard or --database, and not both.", returncode=self.unusable)
+            ends = {alias: self._run_on(alias, options) for alias in aliases}
+            code = max(code for code, _ in ends.values())
+            content = {"exit_code": code, "shards": {alias: its for alias, (_, its) in ends.items()}}
+        else:
+            code, content = self.run(**options)
+        if options.get("json"):
+            self.stdout.write(json.dumps(content, default=str, indent=2))
+        if code:
+            raise SystemExit(code)
+
+    def _run_on(self, alias: str, options: dict[str, Any]) -> tuple[int, dict[str, Any]]:
+        if not options.get("json"):
+            self.stdout.write(self.style.MIGRATE_HEADING(f"== {alias}"))
+        try:
+            with shards.in_database(alias):
+                return self.run(**options | {"database": alias})
+        except (
+            CommandError,
+            DatabaseError,
+            InterfaceError,
+        ) as error:  # the other shards still get their turn
+            self.stderr.write(f"{alias}: {one_line(error)}")
+            return self.unusable, {"error": one_line(error)}
