@@ -6,11 +6,12 @@ and runs callbacks. One savepoint around the handler would get most of this wron
 to be in autocommit mode, and uses savepoints for transactions.
 """
 
+import re
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import Any
 
-from django.db import connections
+from django.db import DatabaseError, InterfaceError, connections
 
 from django_backwave.logs import get_logger
 from django_backwave.store.atomic import LAST_BOUNDS
@@ -36,6 +37,8 @@ _AUTOCOMMIT: dict[str, Callable[[], Any]] = {
 #: The savepoints' name; they are never nested in each other.
 _NAME = "backwave_testing"
 
+_RAW = re.compile(r"\s*(?:(BEGIN|START\s+TRANSACTION)\b[^;]*|(COMMIT)|ROLLBACK)\s*;?\s*", re.IGNORECASE)
+
 
 @contextmanager
 def as_in_autocommit() -> Iterator[None]:
@@ -53,7 +56,11 @@ def roll_back_what_is_open() -> None:
     for connection in connections.all(initialized_only=True):
         given = connection.settings_dict["AUTOCOMMIT"]
         left_open = connection.in_atomic_block or connection.autocommit is not given
-        if connection.connection is None or not left_open:
+        if connection.connection is None:
+            continue
+        if not left_open:
+            with suppress(DatabaseError, InterfaceError):
+                connection._rollback()  # Django doesn't know of a raw BEGIN
             continue
         logger.warning(
             "action=transaction_left_open database=%s: rolled back; a handler must commit or roll back its "
@@ -79,7 +86,7 @@ class _Disguise:
         connection = self._connection
         kept = {name: getattr(connection, name) for name in _AUTOCOMMIT}
         methods = {
-            IN_TEST: True,
+            IN_TEST: lambda: self._begun,
             "_commit": self._commit,
             "_rollback": self._rollback,
             "_set_autocommit": self._set_autocommit,
@@ -135,12 +142,14 @@ class _Disguise:
     ) -> Any:
         if isinstance(sql, str) and sql.startswith("SET TRANSACTION "):
             return None  # atomic jobs send it, and a transaction under way keeps the level that it has
+        if isinstance(sql, str) and (raw := _RAW.fullmatch(sql)):
+            return (self._begin if raw[1] else self._commit if raw[2] else self._rollback)()
         if sql == LAST_BOUNDS:
             return None  # these settings, and the next, would last until the end of the test
         sql = sql.removeprefix(NO_SCANS) if isinstance(sql, str) else sql
         if not self._connection.autocommit:
             self._begin()  # after transaction.set_autocommit(False) each commit begins the next one
-        elif self._errors_abort:
+        elif self._errors_abort and not self._begun:
             reads = isinstance(sql, str) and sql.startswith("SELECT ")
             return self._alone(lambda: execute(sql, params, many, context), reads=reads)
         return execute(sql, params, many, context)

@@ -119,23 +119,59 @@ def test_an_outage_in_a_step_is_retried_whatever_retry_on_says(scene, atomic):
     assert (scene.end, scene.calls) == (("succeeded", "shipped"), {"ship": 2})
 
 
-@pytest.mark.django_db(transaction=True)
-def test_a_raw_transaction_that_a_step_leaves_open_is_refused(plain):
-    def send(sql):
+def test_a_caught_failure_is_reported_once_and_before_the_next_step_can_crash(plain, caplog):
+    def code(context):
+        try:
+            context.step("ship", plain.does("ship", KeyError()))
+        except StepFailed:
+            return context.step("refund", lambda: caplog.text.count("action=step_failed"))
+
+    plain.deploy(retry_on=(OSError,))
+    plain.start(code)
+
+    assert (plain.end, caplog.text.count("action=step_failed")) == (("succeeded", 1), 1)
+
+
+def test_the_error_of_a_step_that_was_told_to_stop_refunds_nothing(scene, clock):
+    def ship(context):
+        scene.calls["ship"] += 1
+        if scene.calls["ship"] == 1:
+            clock.advance(seconds=20)
+            try:
+                context.raise_if_stopped()
+            finally:
+                raise KeyError("while cleaning up")
+        return "shipped"
+
+    def code(context):
+        try:
+            return context.step("ship", ship, context)
+        except StepFailed:
+            return context.step("refund", scene.does("refund"))
+
+    scene.deploy(retry_on=(OSError,), timeout=10)
+    runs = scene.start(code, until=HOUR)
+
+    assert (runs[0].outcome, scene.end, scene.calls) == ("timed_out", ("succeeded", "shipped"), {"ship": 2})
+
+
+@pytest.mark.parametrize(
+    "_", ["in a test's transaction", pytest.param("real", marks=pytest.mark.django_db(transaction=True))]
+)
+def test_a_raw_transaction_that_a_step_leaves_open_is_refused(plain, _):
+    def begin():
         with connection.cursor() as cursor:
-            cursor.execute(sql)
+            cursor.execute("BEGIN")
+        book("left open")
 
     def code(context):
         context.step("charge", plain.does("charge"))
-        try:
-            context.step("book", send, "BEGIN")
-            context.step("ship", plain.does("ship"))
-        finally:
-            send("ROLLBACK")  # run_jobs() records the attempt over the same connection
+        context.step("book", begin)
+        context.step("ship", plain.does("ship"))
 
     plain.start(code)
 
-    assert (plain.end[0], plain.calls) == ("dead-lettered", {"charge": 1})
+    assert (plain.end[0], plain.calls, list(booked())) == ("dead-lettered", {"charge": 1}, [])
     assert "'book' has left a transaction open" in plain.end[1]
 
 
@@ -503,7 +539,7 @@ def test_a_wrong_step_dead_letters_and_says_why(scene, code, told):
 
 
 @pytest.mark.parametrize("then", ["refunds", "returns", "raises"])
-def test_a_handler_that_stops_waiting_for_a_step_takes_no_other_branch(plain, then):
+def test_a_handler_that_stops_waiting_for_a_step_takes_no_other_branch(scene, then):
     impatient = threading.Event()
 
     async def code(context):
@@ -512,7 +548,7 @@ def test_a_handler_that_stops_waiting_for_a_step_takes_no_other_branch(plain, th
         def ship():
             loop.call_soon_threadsafe(limit.reschedule, loop.time())
             assert impatient.wait(20)
-            plain.calls["ship"] += 1
+            scene.calls["ship"] += 1
 
         try:
             async with asyncio.timeout(None) as limit:
@@ -522,16 +558,27 @@ def test_a_handler_that_stops_waiting_for_a_step_takes_no_other_branch(plain, th
             if then == "raises":
                 raise
         if then == "refunds":
-            await context.astep("refund", plain.does("refund"))
+            await context.astep("refund", scene.does("refund"))
+
+    scene.start(code, until=DAY)
+
+    assert (scene.calls, scene.marks()) == ({"ship": 1}, [("/ship", "done")])
+    if then == "raises":
+        assert scene.end == ("succeeded", None)
+    else:
+        assert scene.end[0] == "dead-lettered"
+        assert "the wait for the step 'ship' was cancelled" in Attempt.objects.get().message
+
+
+def test_a_step_whose_function_needs_the_event_loop_is_refused(plain):
+    async def code(context):
+        with suppress(StepFailed):
+            await context.astep("ship", lambda: asyncio.get_running_loop().create_future())
 
     plain.start(code, until=DAY)
 
-    assert (plain.calls, plain.marks()) == ({"ship": 1}, [("/ship", "done")])
-    if then == "raises":
-        assert plain.end == ("succeeded", None)
-    else:
-        assert plain.end[0] == "dead-lettered"
-        assert "the wait for the step 'ship' was cancelled" in Attempt.objects.get().message
+    assert plain.end[0] == "dead-lettered"
+    assert "without an event loop" in plain.end[1]
 
 
 @pytest.mark.parametrize(

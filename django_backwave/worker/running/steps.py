@@ -8,6 +8,7 @@ the same way.
 import asyncio
 import hashlib
 import inspect
+import re
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
@@ -57,6 +58,8 @@ from django_backwave.worker.running.step_marks import Attempt, StepMarks
 
 logger = get_logger("worker")
 
+_NO_LOOP = re.compile("no (current|running) event loop")
+
 
 class Ending(NamedTuple):
     """How a step has ended the attempt. Hooks see the ``error``; without an ``outcome``, it also decides."""
@@ -86,6 +89,7 @@ class Steps:
         self._outer = sys.exception()  # a test may run jobs in an ``except`` block
         self._reached: set[str] = set()
         self._failures: dict[str, _Failure] = {}
+        self._unreported: dict[str, BaseException] = {}
         self._follows_failure = False  # the handler has met one, and no step has run since
         self._inside: str | None = None  # the step that is under way
         self._coroutine: asyncio.Task[Any] | None = None  # that of an async handler
@@ -153,18 +157,20 @@ class Steps:
             else:
                 raise
         finally:
+            classes = (short_class(each.outcome.error.class_path) for each in self._failures.values())
+            self._attempt.step_errors = tuple(each[:NAME_LENGTH] for each in classes)
             self._report_caught()
 
     def _report_caught(self) -> None:
         """A bug in a step would otherwise refund every order, and each job would succeed."""
-        classes = (short_class(each.outcome.error.class_path) for each in self._failures.values())
-        self._attempt.step_errors = tuple(each[:NAME_LENGTH] for each in classes)
-        for name, (error, _, _) in self._failures.items():
+        while self._unreported:
+            name, error = self._unreported.popitem()
             copy_context().run(report_caught_step, self._attempt.job, self._attempt.notes, name, error)
 
     def _not_caught(self, error: StepFailed) -> None:
         """Record the step's own exception, so that filters and alerts find it."""
         self._attempt.step, self.ending = error.step, Ending(error)
+        self._unreported.pop(error.step, None)
         if (failure := self._failures.pop(error.step, None)) is not None:
             self.ending = Ending(failure.error, replace(failure.outcome, final=True))
             self._attempt.count_from(failure.failures)
@@ -258,6 +264,7 @@ class Steps:
             raise Suspended
         handled = sys.exception()
         try:
+            self._report_caught()  # now, because a crash in this step would lose it
             step = self._admit(kind, name)
             if not step.done:
                 step = self._advance(step, advance, handled)
@@ -287,7 +294,9 @@ class Steps:
                 step = advance(step)
         finally:
             self._inside = None
-        if self._replays and step.error is None:
+        # A replay must not hide that the handler has stopped waiting for the step.
+        is_awaited = not (self._abandoned or (self._coroutine and self._coroutine.cancelling()))
+        if self._replays and step.error is None and is_awaited:
             self._end(Snooze(1), Released())
         attempt.step, self._follows_failure = None, False
         return step
@@ -379,7 +388,7 @@ class Steps:
         def work() -> Step:
             nonlocal called, returned
             called = True
-            done = self._done(step, self._awaited(function(), atomic=atomic))
+            done = self._done(step, self._awaited(self._called(function), atomic=atomic))
             returned = True
             return done
 
@@ -404,6 +413,17 @@ class Steps:
                 raise
             return self._failed(step, error)
         return done if atomic else marks.write(done)
+
+    def _called(self, function: Callable[[], Any]) -> Any:
+        try:
+            return function()
+        except RuntimeError as error:
+            if self._coroutine is None or not _NO_LOOP.search(str(error)):
+                raise
+            raise InvalidStep(
+                f"The function of the step {self._inside!r} is called in a thread, without an event loop. "
+                "Put gather(), shield() and create_task() into an `async def`, and pass that."
+            ) from error
 
     def _awaited(self, value: Any, *, atomic: bool) -> Any:
         if not inspect.isawaitable(value):
@@ -434,15 +454,23 @@ class Steps:
         job = self._attempt.job
         _note(error, f"In the step {step.name!r}.")
         outcome = self._judge(error)
-        if not isinstance(outcome, Failed) or not (outcome.final or job.failures + 1 >= job.max_attempts):
+        # A step that was told to stop may fail for that reason, as in its ``finally``.
+        stop = self._attempt.switch.reason if isinstance(outcome, Failed) else None
+        is_last = job.failures + 1 >= job.max_attempts
+        if stop is not None or not isinstance(outcome, Failed) or not (outcome.final or is_last):
             # Its effect may have begun, so the rule for deploys must know of it.
             if step.name not in self._marks.known and not self._marks.in_transaction:
                 with suppress(DatabaseError, InterfaceError, LeaseGone):
                     self._marks.write(step, advances=False)
-            self._end(error, outcome)
+            if stop is None:
+                self._end(error, outcome)
+            stopped = Stopped(stop)
+            stopped.__cause__ = error
+            self._end(stopped)
         self._refuse_open_transaction()
         failed = self._marks.write(step._replace(done=True, error=cause_of(outcome.error)))
         self._failures[step.name] = _Failure(error, outcome, job.failures)
+        self._unreported[step.name] = error
         return failed
 
     # Waits.
