@@ -1,0 +1,1 @@
+"""Shards: several databases that each have their own rows and jobs."""

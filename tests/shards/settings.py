@@ -1,0 +1,16 @@
+"""The test project with the shards that `support.Shards` has made."""
+
+import json
+import os
+
+from tests.settings import *  # noqa: F403
+from tests.settings import DATABASES
+
+_SHARDS = json.loads(os.environ["BACKWAVE_TEST_SHARDS"])
+
+DATABASES |= {alias: DATABASES["default"] | changes for alias, changes in _SHARDS.items()}
+DATABASE_ROUTERS = ["tests.shards.jobs.Router"]
+BACKWAVE = {
+    "SHARDS": list(_SHARDS),
+    "MODULES": ["tests.shards.jobs", *os.environ.get("BACKWAVE_TEST_MODULES", "").split()],
+}
