@@ -84,6 +84,15 @@ def test_a_stricter_isolation_level_is_warned_of(options, vendor, level, warned)
     assert ids(check_databases()) == (["W004"] if warned else [])
 
 
+def test_an_unknown_vendor_is_warned_of(options):
+    options("cockroachdb")
+
+    [warning] = check_databases()
+
+    assert (ids([warning]), warning.is_serious()) == (["W034"], False)
+    assert "'cockroachdb' is not supported" in warning.msg
+
+
 @pytest.mark.parametrize(("seconds", "warned"), [(2.9, True), (3, False), (60, False)])
 def test_a_short_lease_is_warned_of(settings, seconds, warned):
     settings.BACKWAVE = {"LEASE": seconds}

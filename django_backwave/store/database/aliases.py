@@ -5,13 +5,16 @@ from django.db import connections, router
 from django_backwave import conf
 from django_backwave.models import Job
 
+#: Django's names of the databases for which the store has statements.
+VENDORS = ("postgresql", "mysql", "sqlite")
+
 
 def watched() -> list[str]:
     """Return the jobs' database, and the others that may have jobs."""
     found: dict[str, str] = {}
     others = (each for each in conf.value("OTHER_DATABASES") if router.allow_migrate_model(each, Job))
     for alias in (conf.jobs_database(), *others, *(conf.job_databases() if conf.shards() else ())):
-        if connections[alias].vendor in ("postgresql", "mysql", "sqlite"):
+        if connections[alias].vendor in VENDORS:
             found.setdefault(address_of(alias), alias)
     return list(found.values())
 
