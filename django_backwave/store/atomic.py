@@ -182,12 +182,16 @@ def handlers_transaction(using: str, waits: Callable[[], object] = lambda: None)
 
 @contextmanager
 def _busy_at_commit(completion: CompletionState) -> Iterator[None]:
-    """Raise DatabaseBusy if COMMIT is refused: SQLite's readers hold a lock, or the NOTIFY queue is full."""
+    """Raise DatabaseBusy if COMMIT is refused through no fault of the job's.
+
+    SQLite's readers hold a lock, the NOTIFY queue is full, or another node of a cluster has written first.
+    """
     try:
         yield
     except OperationalError as error:
         applied = getattr(error, "disposition", None) is not Disposition.KNOWN_NOT_APPLIED
-        if applied or not completion.written or not (lock_timed_out(error) or notify_queue_full(error)):
+        is_busy = lock_timed_out(error) or notify_queue_full(error) or lost_deadlock(error)
+        if applied or not completion.written or not is_busy:
             raise
         completion.written = False
         raise DatabaseBusy(f"the commit was refused: {one_line(error)}") from error

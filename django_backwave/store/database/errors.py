@@ -1,5 +1,7 @@
 """Classifies the errors of all database drivers."""
 
+import re
+
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import (
     DatabaseError,
@@ -24,6 +26,10 @@ _MYSQL_NOWAIT = 3572  # MariaDB reports a time-out instead
 _POSTGRES_CANCELED, _MYSQL_OVERTIME = "57014", frozenset({1969, 3024})
 
 _POSTGRES_DEADLOCK, _MYSQL_DEADLOCK = "40P01", 1213
+
+#: A cluster has refused a COMMIT for another node's write: by a number of its own, or as an error during
+#: COMMIT whose message has the storage engine's number for a deadlock.
+_MYSQL_CONFLICT, _MYSQL_DURING_COMMIT, _ENGINE_DEADLOCK = 3101, 1180, re.compile(r"\b149\b")
 
 #: Prefixes of PostgreSQL's codes that leave a commit in doubt: connection errors, unknown completion,
 #: shutdown, disk failure, internal error.
@@ -65,7 +71,10 @@ def took_too_long(error: BaseException) -> bool:
 
 def lost_deadlock(error: BaseException) -> bool:
     """Whether the database has ended a statement, and its transaction, so that others could go on."""
-    return sqlstate(error) == _POSTGRES_DEADLOCK or (bool(error.args) and error.args[0] == _MYSQL_DEADLOCK)
+    number = error.args[0] if error.args else None
+    if number == _MYSQL_DURING_COMMIT:
+        return _ENGINE_DEADLOCK.search(message_of(error)) is not None
+    return sqlstate(error) == _POSTGRES_DEADLOCK or number in (_MYSQL_DEADLOCK, _MYSQL_CONFLICT)
 
 
 def is_read_only(error: BaseException) -> bool:
