@@ -281,6 +281,11 @@ WORDINGS = {
     "after-untold": Wording(
         _("The jobs before it have ended, and a worker should act on that within seconds.")
     ),
+    "after-untold/stranded": Wording(
+        _("The jobs before it have ended, but it was not freed. A worker should do that within minutes."),
+        _("Check that only one database node takes writes."),
+        act=True,
+    ),
     "after-untold/late": Wording(
         _("A job before it ended %(time)s ago, and no worker has acted on that."),
         _("Start a worker of this release, and look for a transaction that locks this job."),
@@ -574,7 +579,11 @@ SUMMARIES = {
             "%(count)s jobs wait for nothing, or for a job that is gone. The first is %(job)s.",
             "count",
         ),
-        _("An older release has pruned the parent, or somebody has deleted rows. Use Run now, or cancel."),
+        _(
+            "If several database nodes take writes, use only one: workers free such a job within minutes. "
+            "Otherwise an older release has pruned the parent, or somebody has deleted rows. Use Run now, or "
+            "cancel."
+        ),
     ),
     "untold": Wording(
         _("The job %(job)s still waits for one that ended %(time)s ago."),

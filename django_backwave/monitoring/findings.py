@@ -103,7 +103,7 @@ def held(figures: Figures) -> Iterator[Concern]:
 
 
 def stranded(figures: Figures) -> Iterator[Concern]:
-    """Children whose parent or latch is gone."""
+    """Children without a shut latch, or whose parent is gone."""
     if ids := figures.forgotten.stranded:
         said = reason("stranded", count=len(ids), job=str(ids[0]))
         yield _of(said, math.inf, "job", query={"state": "waiting"}, example=_the(ids[0]))

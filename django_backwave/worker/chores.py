@@ -1,5 +1,7 @@
 """The work of each chore. The poller runs it when ``core/driver/chores.py`` says that it is due."""
 
+import logging
+import math
 from collections.abc import Callable
 from datetime import datetime
 from functools import partial
@@ -9,11 +11,16 @@ from django_backwave.core.driver.chores import PRUNE, SWEEP
 from django_backwave.core.protocol import Chore, Event, Woken
 from django_backwave.core.states import JobState
 from django_backwave.store import events, expire, inbox, retention
+from django_backwave.store.latches import stranded
 from django_backwave.store.latches.sweep import Sweeper
 from django_backwave.store.limits import gates
 from django_backwave.worker import clock
 from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.watched import Watched
+
+#: Seconds between two slices of the search for stranded children, which is every second sweep, and between
+#: two searches. They are rare, so an idle worker should pay little for them.
+NEXT_SLICE, NEXT_WALK = 6.0, 60.0
 
 
 class Chores:
@@ -23,6 +30,7 @@ class Chores:
         """``feed`` gives the driver an event at once."""
         self._runtime, self._feed, self._poller = runtime, feed, poller
         self._latches, self._events = Sweeper(), events.Sweeper()
+        self._walk, self._walk_at = stranded.Walk(), -math.inf
         self._pruned: dict[JobState, datetime] = {}  # how far earlier prunes have come
         self._sequence = ""  # how far the search for sequences without a flush has come
 
@@ -45,11 +53,34 @@ class Chores:
             runtime.wake(None)
         expired = expire.expire_waiting(using=runtime.using)
         runtime.reporter.jobs_expired(expired)
+        freed = self._free_stranded()  # first, as it may cancel jobs that have children
         swept = self._latches.sweep(using=runtime.using)
         woke, more = self._events.sweep(using=runtime.using)
-        if swept.unblocked or woke:
+        if freed or swept.unblocked or woke:
             self._feed(Woken(clock.monotonic(), None))  # not queued, or a drain could exit first
         return swept.more or more or expire.SLICE in (len(leases), len(expired))
+
+    def _free_stranded(self) -> bool:
+        """Search a slice of the waiting jobs if that is due, and return whether any was stranded.
+
+        A drain searches all, because the next drain would start with the same slice.
+        """
+        runtime, any_freed = self._runtime, False
+        while clock.monotonic() >= self._walk_at:
+            self._walk_at = clock.monotonic() + NEXT_WALK  # also if it fails, so that other sweeps go through
+            freed = self._walk.step(using=runtime.using)
+            self._poller.round_at = clock.monotonic()
+            if self._walk.is_under_way:
+                self._walk_at = clock.monotonic() + (0.0 if runtime.options.drain else NEXT_SLICE)
+            if freed:
+                any_freed = True
+                runtime.reporter.log(
+                    logging.WARNING,
+                    "action=stranded_freed count=%s job=%s: it still waited, though its parents had ended. "
+                    "Check that only one database node takes writes",
+                    *(len(freed), freed[0]),
+                )
+        return any_freed
 
     def _prune(self) -> bool:
         """Delete old rows. Operations go first, because a job is kept while its operation is."""

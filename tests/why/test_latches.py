@@ -5,6 +5,7 @@ import json
 import pytest
 
 from django_backwave import operations, why
+from django_backwave.core.states import JobState
 from django_backwave.models import Job, Latch
 from django_backwave.monitoring.doctor import examine
 from django_backwave.store.doctor import Severity
@@ -73,6 +74,15 @@ def test_a_child_whose_parent_or_latch_was_deleted():
 
     operations.run_now([child.id])
     assert seen(child) == ["any-moment"]
+
+
+def test_a_child_whose_latches_are_all_open():
+    child = one(one())
+    Latch.objects.update(ended_as=JobState.SUCCEEDED)
+
+    assert (seen(child), why(child).act) == (["after-untold", "stranded-children"], True)
+    assert "only one database node takes writes" in run("why", child.id)[1]
+    assert "If several database nodes take writes" in run("doctor")[1]
 
 
 def test_a_parent_that_is_gone_is_not_said_to_be_cancelled():

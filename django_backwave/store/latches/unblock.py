@@ -118,10 +118,8 @@ def open_latches(
         each.child_id: each.parent_id for each in ordered if not opens(each.if_failed, states[each.parent_id])
     }
     for parent, ids in grouped(doomed.items()).items():
-        cause = f"after {parent}, which " + ("is gone" if gone else f"was {JobState(states[parent]).label}")
-        waiting = rows.jobs(ids, using).filter(rows.AFTER_OTHERS)
-        cancelled += waiting.update(**ends.ended(JobState.CANCELLED, cause, at, using))
-    _free({each.child_id for each in latches} - doomed.keys(), at, using)
+        cancelled += cancel(ids, parent, None if gone else JobState(states[parent]), at, using)
+    free({each.child_id for each in latches} - doomed.keys(), at, using)
     failpoint("unblock: children freed")
     return Unblocked(opened, cancelled, is_all)
 
@@ -171,15 +169,25 @@ def _open(pks: Collection[int], state: int, finished: Collection[UUID], *, using
     return opening.along_with(_lowering(finished, None, using), using=using)
 
 
-def _free(child_ids: Collection[UUID], at: Expression, using: str) -> None:
+def cancel(
+    child_ids: Collection[UUID], parent: UUID, end: JobState | None, at: Expression, using: str
+) -> int:
+    """Cancel locked children for a parent's ``end``, which is None if it is gone. Return how many."""
+    cause = f"after {parent}, which " + ("is gone" if end is None else f"was {end.label}")
+    waiting = rows.jobs(child_ids, using).filter(rows.AFTER_OTHERS)
+    return waiting.update(**ends.ended(JobState.CANCELLED, cause, at, using))
+
+
+def free(child_ids: Collection[UUID], at: Expression, using: str) -> None:
+    """Make those of these locked children READY that wait, and have no shut latch."""
     found = _children(child_ids, using=using)
-    free = {
+    ready = {
         pk: queue for pk, queue, state, lane, latch in found if (state, lane, latch) == (WAITING, None, None)
     }
-    if free:
-        queues = set(free.values())
+    if ready:
+        queues = set(ready.values())
         payload = queues.pop() if len(queues) == 1 else notify.ANYWHERE
-        _make_ready(list(free), at, payload if notify.permitted(payload, using=using) else None, using=using)
+        _make_ready(list(ready), at, payload if notify.permitted(payload, using=using) else None, using=using)
 
 
 @compiled.once

@@ -17,7 +17,7 @@ from django_backwave.store.reads.backlog import Counts
 
 
 class Forgotten(NamedTuple):
-    """``stranded``: their parent or latch is gone. ``untold``: the seconds since a parent of each ended."""
+    """``stranded``: no latch is shut, or a parent is gone. ``untold``: the seconds since a parent ended."""
 
     stranded: list[UUID]
     untold: dict[UUID, float]

@@ -19,6 +19,7 @@ from django_backwave import conf
 from django_backwave.core import celery
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.bridge import MESSAGES
+from django_backwave.core.latches import Side
 from django_backwave.core.outcome import EXPIRED_CAUSE, HELD_BACK_CAUSE, NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE
 from django_backwave.core.policy import UNROUTABLE_CAP
 from django_backwave.core.states import FAILURES, PENDING, AttemptOutcome, JobState
@@ -269,7 +270,11 @@ class _Inquiry:
         if found := latches.why_waiting(self.job, self.at, using=self.using):
             return found if self._workers else [*found, reason("no-worker")]
         moved = Job.objects.using(self.using).filter(pk=self.job.pk).exclude(state=self.job.state)
-        return [reason("after-untold", seconds=0.0) if moved.exists() else reason("waiting")]
+        if moved.exists():
+            return [reason("after-untold", seconds=0.0)]
+        if latches.of(self.job.pk, Side.PARENTS, using=self.using).exists():
+            return [reason("after-untold/stranded", seconds=0.0)]
+        return [reason("waiting")]
 
     # Running.
 

@@ -1,0 +1,144 @@
+"""Frees the children that still wait although all their latches are open.
+
+That can't happen on a database with one writer. With several, row locks don't reach across nodes: the last
+two parents may each see the other's latch shut, and both leave the child alone. No flag marks such a child,
+so this walks through all waiting jobs. It is a net for accidents, and no support for several writers.
+"""
+
+from collections.abc import Callable
+from datetime import datetime
+from itertools import batched
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from django.db import connections
+from django.db.models import QuerySet
+
+from django_backwave.core.latches import opens
+from django_backwave.core.states import REQUEUEABLE, JobState
+from django_backwave.models import Job, Latch
+from django_backwave.models.fields import by_instant
+from django_backwave.store.database import clock
+from django_backwave.store.database.locking import writing
+from django_backwave.store.latches import rows, unblock
+from django_backwave.store.pending import waiting_jobs
+from django_backwave.store.unreadable import quarantining_unreadable, require
+
+#: The waiting jobs that one statement looks at.
+SLICE = 5000
+
+# Unlike EXISTS, a planner can't turn these subqueries into joins that read all latches. A job without any
+# latch is left alone: nothing says that its parents have ended.
+_STRANDED = """
+    SELECT id FROM ({jobs}) job
+     WHERE CASE WHEN lane IS NOT NULL THEN 0
+                WHEN (SELECT 1 FROM {latches} WHERE child_id = job.id AND ended_as IS NULL LIMIT 1) = 1 THEN 0
+                ELSE (SELECT 1 FROM {latches} WHERE child_id = job.id LIMIT 1) END = 1
+"""
+
+
+class Place(NamedTuple):
+    """Where a waiting job stands in the index."""
+
+    queue: str
+    lane: str | None
+    priority: int
+    due_at: datetime
+    id: UUID
+
+
+class Walk:
+    """One worker's way through the waiting jobs, in the order of their index, over and over."""
+
+    def __init__(self) -> None:
+        self._last: Place | None = None
+
+    @property
+    def is_under_way(self) -> bool:
+        """Whether there are more jobs behind the last slice."""
+        return self._last is not None
+
+    @quarantining_unreadable
+    def step(self, *, using: str, now: datetime | None = None) -> list[UUID]:
+        """Free or cancel the stranded children in the next slice, and return them."""
+        found, last = list[UUID](), None
+        with connections[using].execute_wrapper(_hinted):
+            for jobs in _behind(self._last, using):
+                found += _stranded_among(jobs, using)
+                if last := _end_of_slice(jobs, using):
+                    break
+        self._last = last
+        return [pk for ids in batched(found, unblock.SLICE) for pk in _release(ids, using, now)]
+
+
+def _hinted(execute: Callable[..., Any], sql: str, *rest: Any) -> Any:
+    """Name the index in MySQL's statements, or MariaDB reads each range from too far ahead of its start."""
+    table = f"FROM `{Job._meta.db_table}`"
+    return execute(sql.replace(table, f"{table} FORCE INDEX (backwave_waiting)"), *rest)
+
+
+def _behind(last: Place | None, using: str) -> list[QuerySet[Job]]:
+    """Return the ranges of the index behind a job. Joined by OR, they would be read from its start."""
+    vendor, order = connections[using].vendor, (by_instant("due_at"), "id")
+    jobs = waiting_jobs(using).order_by("queue", "lane", "-priority", *order)
+    if vendor == "sqlite":  # here the children are in the claim's index
+        jobs = jobs.order_by("queue", "priority", *order)
+    if last is None:
+        return [jobs]
+    queue, later_queues = jobs.filter(queue=last.queue), jobs.filter(queue__gt=last.queue)
+    if vendor == "sqlite":
+        later_priorities = queue.filter(priority__gt=last.priority)
+    elif last.lane is not None:  # skip the other lanes: PostgreSQL has the children after them, MySQL before
+        return [later_queues] if vendor == "mysql" else [queue.filter(lane=None), later_queues]
+    else:
+        queue = queue.filter(lane=None)
+        if vendor == "mysql":  # MariaDB sorts if the order names the lane, and PostgreSQL if it doesn't
+            queue = queue.order_by("-priority", *order)
+        later_priorities = queue.filter(priority__lt=last.priority)
+    return [
+        queue.filter(priority=last.priority, due_at=last.due_at, id__gt=last.id),
+        queue.filter(priority=last.priority, due_at__gt=last.due_at),
+        later_priorities,
+        later_queues,
+    ]
+
+
+def _stranded_among(jobs: QuerySet[Job], using: str) -> list[UUID]:
+    connection = connections[using]
+    sql, params = jobs.values("id", "lane")[:SLICE].query.get_compiler(using).as_sql()
+    with connection.cursor() as cursor:
+        cursor.execute(
+            _STRANDED.format(jobs=sql, latches=connection.ops.quote_name(Latch._meta.db_table)), params
+        )
+        return [UUID(str(pk)) for (pk,) in cursor.fetchall()]
+
+
+def _end_of_slice(jobs: QuerySet[Job], using: str) -> Place | None:
+    """Return the last job of a full slice, or None if there are fewer jobs."""
+    for row in jobs.values_list(*Place._fields)[SLICE - 1 : SLICE]:
+        _, _, priority, due_at, _ = row
+        require(isinstance(priority, int) and isinstance(due_at, datetime))
+        return Place._make(row)
+    return None
+
+
+def _release(child_ids: tuple[UUID, ...], using: str, now: datetime | None) -> list[UUID]:
+    """Do what the end of their last parent should have done. Locked children wait for the next walk."""
+    with writing(using):
+        mine = rows.jobs(list(rows.lock_free(child_ids, using)), using).filter(rows.AFTER_OTHERS)
+        # Look again under the lock: a requeue may have shut a latch since.
+        shut = rows.any_of(rows.shut(using), "child_id")
+        ids = [pk for pk, latch in mine.values_list("pk", shut) if latch is None]
+        failures = Latch.objects.using(using).filter(child_id__in=ids, ended_as__in=REQUEUEABLE)
+        doomed = {
+            child: (parent, JobState(state))
+            for child, parent, if_failed, state in failures.values_list(
+                "child_id", "parent_id", "if_failed", "ended_as"
+            )
+            if state is not None and not opens(if_failed, state)
+        }
+        at = clock.instant(using, now)
+        for (parent, state), children in unblock.grouped(doomed.items()).items():
+            unblock.cancel(children, parent, state, at, using)
+        unblock.free(set(ids) - doomed.keys(), at, using)
+    return ids
