@@ -17,6 +17,7 @@ from django_backwave.store.limits import gates
 from django_backwave.worker import clock
 from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.watched import Watched
+from django_backwave.worker.writers import WritersWatch
 
 #: Seconds between two slices of the search for stranded children, which is every second sweep, and between
 #: two searches. They are rare, so an idle worker should pay little for them.
@@ -31,6 +32,7 @@ class Chores:
         self._runtime, self._feed, self._poller = runtime, feed, poller
         self._latches, self._events = Sweeper(), events.Sweeper()
         self._walk, self._walk_at = stranded.Walk(), -math.inf
+        self._writers = WritersWatch(runtime.using, log=runtime.reporter.log)
         self._pruned: dict[JobState, datetime] = {}  # how far earlier prunes have come
         self._sequence = ""  # how far the search for sequences without a flush has come
 
@@ -58,6 +60,7 @@ class Chores:
         woke, more = self._events.sweep(using=runtime.using)
         if freed or swept.unblocked or woke:
             self._feed(Woken(clock.monotonic(), None))  # not queued, or a drain could exit first
+        self._writers.look_if_due()
         return swept.more or more or expire.SLICE in (len(leases), len(expired))
 
     def _free_stranded(self) -> bool:

@@ -1,7 +1,7 @@
 """The doctor's own checks: reads that tell whether a database keeps what the package promises.
 
 ``examine`` has their order and their bounds. They are in ``rows`` (single jobs and their history),
-``limits``, ``workers``, ``server`` and ``schema``. ``monitoring/doctor.py`` adds what is stuck.
+``limits``, ``workers``, ``server``, ``writers`` and ``schema``. ``monitoring/doctor.py`` adds what is stuck.
 """
 
 from django_backwave.store.doctor.results import Limits, Result, Severity

@@ -11,7 +11,7 @@ from django.db import DatabaseError, connections
 from django_backwave.core.states import TERMINAL
 from django_backwave.models.readable import is_unreadable
 from django_backwave.store.database.timeouts import time_limit
-from django_backwave.store.doctor import rows, schema, server, steps, workers
+from django_backwave.store.doctor import rows, schema, server, steps, workers, writers
 from django_backwave.store.doctor.limits import check_lanes
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable
 
@@ -68,6 +68,7 @@ def groups(
     yield Group(("clock",), partial(server.check_clock, limits, using=using))
     yield Group(("notify-queue",), partial(server.check_notifications, limits, using=using))
     yield Group(("standbys",), partial(server.check_standbys, using=using))
+    yield Group(("writers",), partial(writers.check_writers, using=using))
 
 
 def answers(group: Group, limits: Limits, using: str) -> Iterator[Result]:

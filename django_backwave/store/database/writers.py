@@ -1,0 +1,85 @@
+"""Asks a MySQL or MariaDB server whether other nodes of its cluster take writes too.
+
+Row locks don't reach across nodes, and the store relies on them. ``SHOW`` needs no privilege.
+"""
+
+from enum import Enum, auto
+from typing import NamedTuple
+
+from django.db import connections
+
+#: Seconds for which Galera's commits are counted at least.
+WATCH = 3.0
+
+#: What several writers do to jobs, and the cure.
+HARM = "jobs that come after others may start minutes late, and an enqueue may abort its caller's transaction"
+ONE_PRIMARY = "Put the group into single-primary mode."
+ONE_NODE = "Send all writes to one node, through a proxy that keeps the others in reserve."
+
+_VARIABLES = ("wsrep_on", "group_replication_group_name", "group_replication_single_primary_mode")
+_NODE = ("wsrep_gcomm_uuid", "wsrep_cluster_conf_id", "uptime", "uptime_since_flush_status")
+
+
+class Cluster(Enum):
+    """The clusters in which several nodes can take writes."""
+
+    MULTI_PRIMARY_GROUP = auto()
+    GALERA = auto()
+
+
+class Commits(NamedTuple):
+    """Bounds for how many commits other Galera nodes have made, counted from an arbitrary zero.
+
+    The zero moves with the ``epoch``: on another node, when a node joins or leaves, and at FLUSH STATUS.
+    """
+
+    epoch: tuple[str, str, int]
+    least: int
+    most: int
+
+
+def cluster_of(using: str) -> Cluster | None:
+    """Return the kind of cluster, if it can have several writers. Only MySQL and MariaDB are asked."""
+    if connections[using].vendor != "mysql":
+        return None
+    found = _show("VARIABLES", _VARIABLES, using)
+    if found.get("group_replication_group_name") and found["group_replication_single_primary_mode"] == "OFF":
+        return Cluster.MULTI_PRIMARY_GROUP
+    return Cluster.GALERA if found.get("wsrep_on") == "ON" else None
+
+
+def commits(using: str) -> Commits | None:
+    """Read a Galera node's counters. None if it has none, or if the epoch has changed meanwhile.
+
+    The others' commits are all that the node has committed, less those that it has sent. But it sends each
+    one before it commits it, and one statement reads the counters in no fixed order. So they are read in
+    turn, and each running thread counts as a commit that is sent and not yet made.
+    """
+    names = ("wsrep_replicated", "threads_running", "wsrep_last_committed", "wsrep_replicated")
+    try:
+        answers = [_show("STATUS", (name, *_NODE), using) for name in names]
+        sent, running, committed, sent_after = (
+            int(each[name]) for name, each in zip(names, answers, strict=True)
+        )
+        epoch, *others = {_epoch(each) for each in answers}
+    except KeyError:
+        return None
+    return None if others else Commits(epoch, least=committed - sent_after, most=committed - sent + running)
+
+
+def by_others(before: Commits | None, after: Commits | None) -> int:
+    """Return how many commits other nodes have certainly made between two readings."""
+    if before is None or after is None or before.epoch != after.epoch:
+        return 0
+    return max(0, after.least - before.most)
+
+
+def _epoch(status: dict[str, str]) -> tuple[str, str, int]:
+    node, members, uptime, since_flush = (status[name] for name in _NODE)
+    return node, members, int(uptime) - int(since_flush)
+
+
+def _show(what: str, names: tuple[str, ...], using: str) -> dict[str, str]:
+    with connections[using].cursor() as cursor:
+        cursor.execute(f"SHOW GLOBAL {what} WHERE Variable_name IN ({', '.join(['%s'] * len(names))})", names)
+        return {name.lower(): value for name, value in cursor.fetchall()}

@@ -1,0 +1,33 @@
+"""The check of a cluster's writers: there must be one."""
+
+import time
+from collections.abc import Iterator
+
+from django_backwave.store.database import writers
+from django_backwave.store.database.writers import HARM, ONE_NODE, ONE_PRIMARY, Cluster
+from django_backwave.store.doctor.results import Result, Severity, counted
+
+
+def check_writers(*, using: str) -> Iterator[Result]:
+    """Report a MySQL group or a Galera cluster in which other nodes take writes too."""
+    match writers.cluster_of(using):
+        case Cluster.MULTI_PRIMARY_GROUP:
+            text = f"The group is in multi-primary mode: {HARM}."
+            yield Result(check="writers", severity=Severity.ERROR, text=text, remedy=ONE_PRIMARY)
+        case Cluster.GALERA:
+            yield _watch_galera(using)
+
+
+def _watch_galera(using: str) -> Result:
+    before = writers.commits(using)
+    time.sleep(writers.WATCH)
+    if count := writers.by_others(before, writers.commits(using)):
+        severity = Severity.WARNING
+        text = (
+            f"Other Galera nodes made at least {counted(count, 'commit')} in {writers.WATCH:g} s. "
+            f"If they write to this database, {HARM}."
+        )
+    else:
+        severity = Severity.NOTE
+        text = f"This is a Galera node. No other was seen to commit in {writers.WATCH:g} s."
+    return Result(check="writers", severity=severity, text=text, remedy=ONE_NODE)
