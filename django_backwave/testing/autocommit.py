@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import Any
 
-from django.db import DatabaseError, InterfaceError, connections
+from django.db import connections
 
 from django_backwave.logs import get_logger
 from django_backwave.store.atomic import LAST_BOUNDS
@@ -59,8 +59,9 @@ def roll_back_what_is_open() -> None:
         if connection.connection is None:
             continue
         if not left_open:
-            with suppress(DatabaseError, InterfaceError):
-                connection._rollback()  # Django doesn't know of a raw BEGIN
+            # Django doesn't know of a raw BEGIN. Its own rollback() would count as a query of the test.
+            with suppress(connection.Database.Error):
+                (connection._rollback if hasattr(connection, IN_TEST) else connection.connection.rollback)()
             continue
         logger.warning(
             "action=transaction_left_open database=%s: rolled back; a handler must commit or roll back its "

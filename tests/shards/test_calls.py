@@ -27,6 +27,7 @@ from django_backwave import (
     send_event,
     why,
 )
+from django_backwave.checks.databases import check_databases
 from django_backwave.client import declarations
 from django_backwave.compat import TaskResultDoesNotExist
 from django_backwave.exceptions import (
@@ -161,7 +162,7 @@ def test_a_result_and_its_copies_ask_only_their_shard():
         run_jobs(database="asia")
         assert JobHandle.loads(child.dumps()).wait(1) == "asia"
 
-    assert [query["sql"] for each in others for query in each] == []
+    assert not [query["sql"] for each in others for query in each]
 
 
 def test_a_bare_id_is_found_in_any_shard():
@@ -304,6 +305,21 @@ def test_health_names_each_shard_without_a_worker():
     health.facts.found.clear()
 
     assert all(f"{alias}: No worker" in told for alias in ALIASES)
+
+
+def test_the_checks_look_at_each_shard(settings, monkeypatch):
+    class Forbids:
+        def allow_migrate(self, alias, app_label, **hints):
+            return alias != "asia"
+
+    settings.DATABASE_ROUTERS = [Forbids()]
+    monkeypatch.setitem(connections["us"].settings_dict, "NAME", connections["eu"].settings_dict["NAME"])
+
+    told = {each.id: each.msg for each in check_databases() if each.is_serious()}
+
+    assert "'eu' and 'us'" in told.pop("django_backwave.E015")
+    assert "'asia'" in told.pop("django_backwave.E006")
+    assert not told
 
 
 @pytest.mark.parametrize("given", ["eu", ["eu", "eu"], ["mars"], {"eu": 1}, None])

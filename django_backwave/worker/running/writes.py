@@ -38,8 +38,9 @@ class _Transaction:
         self.others = (*conf.shards(), DEFAULT_DB_ALIAS) if using in conf.shards() else ()
         self.refused: list[NotAtomic] = []
 
-    def excludes(self, alias: str) -> bool:
-        return alias != self.using and alias in self.others
+    def excludes(self, alias: str, sql: Any) -> bool:
+        # Celery stores a task's result before its commit, in whichever backend.
+        return alias != self.using and alias in self.others and "django_celery_results_" not in str(sql)
 
     def refuse(self, text: str) -> NoReturn:
         self.refused.append(NotAtomic(text))
@@ -100,7 +101,7 @@ def _guard(connection: Any, **_: Any) -> None:
 
 def _guard_other_connection(run: Run, sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
     transaction, connection = _current.get(), context["connection"]
-    if transaction is not None and transaction.is_open and transaction.excludes(connection.alias):
+    if transaction is not None and transaction.is_open and transaction.excludes(connection.alias, sql):
         return transaction.guard_other_alias(run, sql, params, many, context)
     if (
         transaction is not None
