@@ -33,7 +33,8 @@ def on_shard(alias: str) -> AbstractContextManager[None]:
 
     Example:
         >>> with on_shard("default"):
-        ...     result = send_receipt.enqueue(7)
+        ...     send_receipt.enqueue(7).state.label
+        'ready'
     """
     return in_database(checked(alias, "on_shard()"))
 

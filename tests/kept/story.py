@@ -121,7 +121,7 @@ def _tally(clock):
 def _a_worker_dies(clock, declared):
     """Leave a job running and a worker's row, as a worker does that is killed."""
     step.using(queue_name="mail").enqueue("running")
-    with mock.patch.object(loop.Loop, "_attempt", side_effect=SystemExit), suppress(SystemExit):
+    with mock.patch.object(loop._Worker, "attempt", side_effect=SystemExit), suppress(SystemExit):
         run_jobs(queue="mail")
     heartbeat.announce(
         name=WORKER,

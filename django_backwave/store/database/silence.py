@@ -8,7 +8,6 @@ import math
 import os
 import socket
 import threading
-import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -21,6 +20,12 @@ PATIENCE = 5.0
 
 #: Seconds for which an answer counts, and for which a shard that was silent is waited for again.
 FRESH, BRIEFLY = 2.0, 0.5
+
+
+def _now() -> float:
+    from django_backwave.store.database import clock  # this module may load before the models
+
+    return clock.monotonic()
 
 
 class _Probe:
@@ -36,29 +41,29 @@ class _Probe:
     def answers(self) -> bool:
         """Whether the shard answers in time. A refusal is an answer."""
         with self._lock:
-            if time.monotonic() - self._answered_at < FRESH:
+            if _now() - self._answered_at < FRESH:
                 return True
             if self._thread is None or not self._thread.is_alive():
-                self._until = time.monotonic() + (BRIEFLY if self._is_silent else PATIENCE)
+                self._until = _now() + (BRIEFLY if self._is_silent else PATIENCE)
                 self._thread = threading.Thread(target=self._ask, name="backwave-probe", daemon=True)
                 self._thread.start()
             thread, until = self._thread, self._until
-        thread.join(max(0.0, until - time.monotonic()))
-        self._is_silent = time.monotonic() - self._answered_at >= FRESH
+        thread.join(max(0.0, until - _now()))
+        self._is_silent = _now() - self._answered_at >= FRESH
         return not self._is_silent
 
     def _ask(self) -> None:
-        began, connection = time.monotonic(), connections[self._alias]
+        began, connection = _now(), connections[self._alias]
         # A pool that is used up says nothing about the server.
         options = {key: value for key, value in connection.settings_dict["OPTIONS"].items() if key != "pool"}
         connection.settings_dict = connection.settings_dict | {"OPTIONS": options}
         try:
             with connection.cursor() as cursor:
                 cursor.execute("SELECT 1")
-            self._answered_at = time.monotonic()
+            self._answered_at = _now()
         except Exception:
-            if time.monotonic() - began < BRIEFLY:  # a later one is the driver's own time-out
-                self._answered_at = time.monotonic()
+            if _now() - began < BRIEFLY:  # a later one is the driver's own time-out
+                self._answered_at = _now()
         finally:
             with contextlib.suppress(Exception):
                 connection.close()

@@ -19,7 +19,7 @@ def is_open(connection: Any) -> bool:
     return bool(connection.backwave_may_be_open)
 
 
-def _watch(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
+def _watch(run: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
     if not (isinstance(sql, str) and _OPENS_NOTHING.match(sql)):
         context["connection"].backwave_may_be_open = True
-    return execute(sql, params, many, context)
+    return run(sql, params, many, context)

@@ -31,7 +31,7 @@ class Apart:
     def is_lost(self, name: str) -> bool:
         """Return the answer to the last such question, and ask again."""
         if self._calls.empty():
-            self._calls.put(lambda: self._lost.update({name: self._dead_workers.is_lost(name)}))
+            self._calls.put(partial(self._ask, name))
         return self._lost.pop(name, False)
 
     def settle(self, now: float) -> None:
@@ -41,6 +41,9 @@ class Apart:
         """Settle what is there, once, and end the thread. ``now``: when the supervisor began to end."""
         self._calls.put(None)
         self._thread.join(max(0.0, now + LAST_WAIT - clock.monotonic()))
+
+    def _ask(self, name: str) -> None:
+        self._lost[name] = self._dead_workers.is_lost(name)
 
     def _run(self) -> None:
         with shards.in_database(self._shard):  # for the receivers of signals
