@@ -13,7 +13,7 @@ from django.http import HttpRequest, HttpResponseRedirect
 from django.utils.html import format_html_join
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin import display
+from django_backwave.admin import databases, display
 from django_backwave.admin.base import ReadOnlyAdmin
 from django_backwave.admin.links import address, linked
 from django_backwave.admin.numbers import FractionField, WholeField
@@ -106,7 +106,8 @@ class LimitAdmin(ReadOnlyAdmin):
         form = NumbersForm(request.POST if posted else None, initial=initial)
         if posted and (changed := _operate(request, gate.row.key, form)) is not None:
             if changed:
-                messages.success(request, _("The limit is changed. Running jobs go on."))
+                text = _("The limit is changed. Running jobs go on.")
+                messages.success(request, databases.only_here(self.admin_site, text))
             else:
                 messages.warning(request, _("Nothing was changed."))
             return HttpResponseRedirect(request.path)

@@ -4,13 +4,15 @@ from django.contrib.admin.sites import all_sites
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest
 
+from django_backwave.admin.databases import main_of
 from django_backwave.admin.jobs import JobAdmin
 from django_backwave.models import Job
 
 
 def hides_jobs(request: HttpRequest) -> bool:
     """Whether a site that the user may enter filters the jobs for them with a ``get_queryset`` of its own."""
-    sites = [site for site in all_sites if site.is_registered(Job) and site.has_permission(request)]
+    mains = {main_of(site) for site in all_sites}  # the site of each shard has the same pages
+    sites = [site for site in mains if site.is_registered(Job) and site.has_permission(request)]
     pages = [site.get_model_admin(Job) for site in sites]
     try:
         queries = [

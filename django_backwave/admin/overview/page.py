@@ -1,5 +1,6 @@
 """Puts the overview together, the most urgent part first: a time-out leaves out only what follows it."""
 
+import shlex
 from collections import Counter
 from collections.abc import Iterable
 from functools import partial
@@ -11,11 +12,13 @@ from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave.admin import display
+from django_backwave import conf
+from django_backwave.admin import databases, display
 from django_backwave.admin.overview import tables, work
 from django_backwave.admin.overview.choices import Part, address_with
 from django_backwave.admin.overview.viewer import Viewer
 from django_backwave.admin.queue_table import QueueTable
+from django_backwave.admin.routing import outside
 from django_backwave.core.tally import Span
 from django_backwave.monitoring.attention import WORDS, concerns, tone
 from django_backwave.monitoring.findings import Concern
@@ -41,14 +44,19 @@ def render(request: HttpRequest, *, nonce: Any = None) -> str:
     viewer = Viewer.of(request)
     if viewer is None:
         return ""
-    databases = [Figures(using) for using in watched()]
-    context = _attention(databases, viewer)
-    if not databases[0].failed:
-        databases[0].read(partial(_add_numbers, context, databases[0], viewer))
-    gaps = [display.gap(figures) for figures in databases if figures.failed]
+    site = viewer.jobs.admin_site
+    readers = databases.figures_of(watched() if databases.main_of(site) is site else [conf.jobs_database()])
+    own, sites = readers[0], databases.sites(site) | {conf.jobs_database(): site.name}
+    with outside():  # an outbox's site says what the main overview says of it
+        context = _attention(readers, viewer, sites)
+    own.failed |= own.absent
+    if not own.failed:
+        own.read(partial(_add_numbers, context, own, viewer))
+    gaps = [display.gap(figures) for figures in readers if figures.failed]
     if gaps and not context["lines"]:
         context |= {"verdict": _("Nothing found in what was looked at"), "tone": "warn"}
     context |= {
+        "databases": databases.bar(site),
         "gaps": gaps,
         "nonce": nonce,
         "unattended": request.GET.get("screen") == "on",
@@ -57,18 +65,22 @@ def render(request: HttpRequest, *, nonce: Any = None) -> str:
     return render_to_string("admin/django_backwave/overview.html", context)
 
 
-def _attention(databases: list[Figures], viewer: Viewer) -> dict[str, Any]:
+def _attention(readers: list[Figures], viewer: Viewer, sites: dict[str, str]) -> dict[str, Any]:
     found: list[tuple[Concern, Figures]] = []
-    for figures in databases:
+    for figures in readers:
         figures.read(partial(found.extend, ((each, figures) for each in concerns(figures))))
     part = Part(viewer.request, "attention", MOST_LINES)
-    lines = [_line(concern, figures, viewer) for concern, figures in _worst(found, part.most)]
+    unnamed = None if len(readers) > 1 and databases.are_several(viewer.jobs.admin_site) else readers[0]
+    lines = [
+        _line(concern, figures, viewer, sites.get(figures.using), is_named=figures is not unnamed)
+        for concern, figures in _worst(found, part.most)
+    ]
     text = ngettext("%(count)d thing needs attention", "%(count)d things need attention", len(found))
     return {
         "verdict": text % {"count": len(found)} if found else _("All is well"),
         "tone": tone(lines[0].word) if lines else "good",
         "lines": lines,
-        "rules": {concern.rule for concern, _figures in found},
+        "rules": {concern.rule for concern, figures in found if figures is readers[0]},
         "more": part.rest(len(found)),
     }
 
@@ -83,15 +95,18 @@ def _worst(found: Iterable[tuple[Concern, Figures]], most: int) -> list[tuple[Co
     return [ranked[rank] for rank in sorted(sorted(ranked)[:most], key=lambda rank: rank[1])]
 
 
-def _line(concern: Concern, figures: Figures, viewer: Viewer) -> Line:
+def _line(concern: Concern, figures: Figures, viewer: Viewer, site: str | None, *, is_named: bool) -> Line:
     job_id = None if figures.failed else figures.read(concern.example)
     line = partial(Line, concern.word, display.badge(WORDS[concern.word], tone(concern.word)))
-    if not figures.is_main:  # the admin's other pages read only the jobs' database
+    text = concern.text
+    if is_named:
+        text = _("Database %(database)s: %(text)s") % {"database": figures.using, "text": text}
+    if site is None:  # no page reads this database
         command = f"backwave_why {job_id}" if job_id else "backwave_status"
-        text = _("Database %(database)s: %(text)s") % {"database": figures.using, "text": concern.text}
-        return line(text, format_html("<code>manage.py {} --database {}</code>", command, figures.using))
+        argument = shlex.quote(figures.using)
+        return line(text, format_html("<code>manage.py {} --database {}</code>", command, argument))
     if not concern.model:  # no page says more
-        return line(f"{concern.text} {concern.remedy}", "")
+        return line(f"{text} {concern.remedy}", "")
     lists = {
         "job": _("Jobs"),
         "worker": _("Workers"),
@@ -101,12 +116,10 @@ def _line(concern: Concern, figures: Figures, viewer: Viewer) -> Line:
         "schedule": _("Schedule"),
     }
     links = [
-        (job_id and viewer.url("job", "change", job_id), _("Why?")),
-        (viewer.url(concern.model, "changelist", query=concern.query), lists[concern.model]),
+        (job_id and viewer.url("job", "change", job_id, site=site), _("Why?")),
+        (viewer.url(concern.model, "changelist", query=concern.query, site=site), lists[concern.model]),
     ]
-    return line(
-        concern.text, format_html_join(" ", '<a href="{}">{}</a>', (each for each in links if each[0]))
-    )
+    return line(text, format_html_join(" ", '<a href="{}">{}</a>', (each for each in links if each[0])))
 
 
 def _add_numbers(context: dict[str, Any], figures: Figures, viewer: Viewer) -> None:

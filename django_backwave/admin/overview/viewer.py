@@ -45,10 +45,12 @@ class Viewer:
         """Whether the user has the permission to view a model, or "payload"."""
         return what == "job" or self.request.user.has_perm(f"django_backwave.view_{what}")
 
-    def url(self, model: str, page: str, *keys: Any, query: Mapping[str, str] | None = None) -> str:
-        """Return a page's address; empty if the user may not see it."""
+    def url(
+        self, model: str, page: str, *keys: Any, query: Mapping[str, str] | None = None, site: str = ""
+    ) -> str:
+        """Return a page's address, by default on this site; empty if the user may not see it."""
         return (
-            address(f"{model}_{page}", *keys, site=self.jobs.admin_site.name, query=query)
+            address(f"{model}_{page}", *keys, site=site or self.jobs.admin_site.name, query=query)
             if self.sees(model)
             else ""
         )

@@ -1,0 +1,61 @@
+"""Leads to a job that was looked for on the site of the wrong database."""
+
+from collections.abc import Collection
+from functools import partial
+from uuid import UUID
+
+from django.contrib import messages
+from django.contrib.admin.views.main import SEARCH_VAR
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.utils.html import format_html
+from django.utils.translation import gettext as _
+
+from django_backwave.admin import databases
+from django_backwave.admin.base import ReadOnlyAdmin
+from django_backwave.admin.links import address, linked
+from django_backwave.admin.routing import outside, working_on
+from django_backwave.conf import jobs_database
+from django_backwave.core.bridge import DELIVER
+
+
+def lead(
+    page: ReadOnlyAdmin, request: HttpRequest, ids: Collection[UUID], *, may_leave: bool
+) -> HttpResponse | None:
+    """Return the way to a single job in another database, if ``may_leave``. Else say where the jobs are."""
+    text, sites = " ".join(sorted(map(str, ids))), databases.sites(page.admin_site)
+    found = _find(page, request, text)
+    if may_leave and len(found) == 1:
+        [(job_id, alias)] = found.items()
+        if alias in sites:
+            messages.info(request, _("This job is in the database %(database)s.") % {"database": alias})
+            return HttpResponseRedirect(address("job_change", job_id, site=sites[alias]))
+    for alias in dict.fromkeys(found.values()):
+        said = _("The database %(database)s has jobs that you look for.") % {"database": alias}
+        way = databases.how_to_get_sites()
+        if alias in sites:
+            way = linked(
+                address("job_changelist", site=sites[alias], query={SEARCH_VAR: text}), _("Show them")
+            )
+        messages.info(request, format_html("{} {}", said, way))
+    return None
+
+
+def _find(page: ReadOnlyAdmin, request: HttpRequest, text: str) -> dict[UUID, str]:
+    here = jobs_database()
+    with outside():
+        aliases = dict.fromkeys([jobs_database(), *databases.with_own_site()])
+    found: dict[UUID, str] = {}
+    for figures in databases.figures_of([alias for alias in aliases if alias != here]):
+        for job_id, name in figures.read(partial(_visible, page, request, text, figures.using)) or ():
+            if name != DELIVER or job_id not in found:  # a delivery has the id of its job
+                found[job_id] = figures.using
+        if figures.failed:
+            said = _("The database %(database)s can't be read. What you look for may be there.")
+            messages.warning(request, said % {"database": figures.using})
+    return found
+
+
+def _visible(page: ReadOnlyAdmin, request: HttpRequest, text: str, alias: str) -> list[tuple[UUID, str]]:
+    with working_on(alias):
+        jobs, _duplicates = page.get_search_results(request, page.get_queryset(request), text)
+        return list(jobs.values_list("pk", "name"))

@@ -1,0 +1,154 @@
+"""One admin site for each shard, and for each other database with an outbox or inbox.
+
+The database is in the address and not in the session, so a second tab can't act on the wrong one.
+"""
+
+import shlex
+from collections.abc import Iterator
+from copy import copy
+from functools import wraps
+from typing import Any
+from urllib.parse import quote
+
+from django.contrib import admin
+from django.contrib.auth.decorators import login_not_required
+from django.core.exceptions import PermissionDenied
+from django.db import DatabaseError, InterfaceError, connections
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.template.response import SimpleTemplateResponse, TemplateResponse
+from django.urls import URLResolver, include, path, re_path, reverse
+from django.utils.translation import gettext as _
+from django.views.decorators.csrf import csrf_exempt
+
+from django_backwave.admin import databases
+from django_backwave.admin.routing import outside, working_on
+from django_backwave.logs import get_logger
+from django_backwave.store.database.errors import one_line
+from django_backwave.store.database.silence import unless_silent
+
+__all__ = ["urls"]
+
+logger = get_logger("monitoring")
+
+_APP = "django_backwave"
+
+
+def urls(site: admin.AdminSite = admin.site) -> list[URLResolver]:
+    """Return a site for each alias in ``SHARDS`` and ``OTHER_DATABASES``, for ``include()``.
+
+    Args:
+        site: The project's admin site. Its login, its checks and its ModelAdmins hold for the new sites.
+    """
+    return [
+        path(f"{databases.slug(alias)}/", DatabaseSite(site, alias).urls)
+        for alias in databases.with_own_site()
+    ]
+
+
+class DatabaseSite(admin.AdminSite):
+    """The main site's pages of this app, for one database. It has no login of its own."""
+
+    def __init__(self, main: admin.AdminSite, alias: str) -> None:
+        super().__init__(databases.site_name(main, alias))
+        self.backwave_main, self.alias = main, alias
+        self.app_index_template = main.app_index_template
+        self.empty_value_display = main.empty_value_display
+        for name in ("_actions", "_global_actions"):  # what the project has disabled stays so
+            setattr(self, name, getattr(main, name))
+        for model, page in main._registry.items():
+            if model._meta.app_label == _APP and databases.has_page(alias, str(model._meta.model_name)):
+                self._registry[model] = copy(page)
+                self._registry[model].admin_site = self
+
+    def check(self, app_configs: Any) -> list[Any]:
+        """Leave it to the main site, which has the same pages."""
+        return []
+
+    def has_permission(self, request: HttpRequest) -> bool:
+        """Ask the main site."""
+        with outside():
+            return self.backwave_main.has_permission(request)
+
+    def each_context(self, request: HttpRequest) -> dict[str, Any]:
+        """Take the main site's, which a theme needs, and name the database."""
+        with outside():
+            context = self.backwave_main.each_context(request)
+        name = _("Jobs in %(database)s") % {"database": self.alias}
+        return context | {
+            "site_header": name,
+            "site_title": name,
+            "available_apps": self.get_app_list(request),
+            "backwave_databases": databases.bar(self),
+        }
+
+    def admin_view(self, view: Any, cacheable: bool = False) -> Any:
+        """Let the main site admit the user, and then run the view and its template on this database."""
+
+        @wraps(view)
+        def on_database(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
+            request.current_app = self.name
+            with working_on(self.alias):
+                try:
+                    with unless_silent(self.alias):
+                        return self._finished(view(request, *args, **kwargs))
+                except (DatabaseError, InterfaceError) as error:
+                    return self._unavailable(request, error)
+
+        return self.backwave_main.admin_view(on_database, cacheable)
+
+    def get_urls(self) -> list[Any]:
+        """Return this app's pages. Any other address, the login above all, leads to the main site."""
+        return [
+            path("", self.admin_view(self._home), name="index"),
+            re_path(rf"^(?P<app_label>{_APP})/$", self.admin_view(self.app_index), name="app_list"),
+            *(
+                path(f"{_APP}/{model._meta.model_name}/", include(page.urls))
+                for model, page in self._registry.items()
+            ),
+            re_path(rf"^(?P<url>{_APP}(?:/.*)?)$", self.admin_view(self.catch_all_view)),
+            re_path(r"(?P<rest>[\s\S]*)", self._to_main),
+            # Never reached, but a project's or a theme's templates may reverse any of these names.
+            *self.backwave_main.get_urls(),
+        ]
+
+    def _home(self, request: HttpRequest) -> HttpResponse:
+        if not self.get_app_list(request):
+            raise PermissionDenied
+        return HttpResponseRedirect(reverse("admin:app_list", args=[_APP], current_app=self.name))
+
+    @login_not_required
+    @csrf_exempt
+    def _to_main(self, request: HttpRequest, rest: str) -> HttpResponse:
+        url = reverse("admin:index", current_app=self.backwave_main.name) + quote(rest.lstrip("/"))
+        query = request.GET.urlencode()
+        return HttpResponseRedirect(f"{url}?{query}" if query else url, preserve_request=True)
+
+    def _finished(self, response: Any) -> Any:
+        """Keep what Django does after the view on this database."""
+        if isinstance(response, SimpleTemplateResponse):
+            response.render()
+        elif response.streaming and not response.is_async:
+            response.streaming_content = self._streamed(iter(response.streaming_content))
+        return response
+
+    def _streamed(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
+        while True:
+            with working_on(self.alias):
+                chunk = next(chunks, None)
+            if chunk is None:
+                return
+            yield chunk
+
+    def _unavailable(self, request: HttpRequest, error: Exception) -> HttpResponse:
+        line = "action=admin_unavailable database=%s error=%s: %s"
+        logger.warning(line, self.alias, type(error).__name__, one_line(error), exc_info=error)
+        title = _("The database %(database)s is not available") % {"database": self.alias}
+        context = self.each_context(request) | {"title": title, "database": self.alias}
+        context["argument"] = shlex.quote(self.alias)
+        page = TemplateResponse(
+            request, "admin/django_backwave/unavailable.html", context, status=503
+        ).render()
+        connection = connections[self.alias]
+        if connection.settings_dict["ATOMIC_REQUESTS"] and connection.in_atomic_block:
+            connection.set_rollback(True)  # as the error would have done
+        return page

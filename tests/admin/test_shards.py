@@ -1,0 +1,358 @@
+"""The admin's sites for shards and other databases."""
+
+from __future__ import annotations
+
+import re
+import socket
+import threading
+import time
+from contextlib import ExitStack, contextmanager, nullcontext
+from html import unescape
+from types import ModuleType
+
+import pytest
+from django.contrib import admin
+from django.contrib.admin.models import LogEntry
+from django.contrib.admin.sites import all_sites
+from django.contrib.auth.models import Group, User
+from django.db import connections
+from django.http import StreamingHttpResponse
+from django.test import Client
+from django.test.utils import CaptureQueriesContext
+from django.urls import include, path, reverse
+
+from django_backwave import conf, current_shard
+from django_backwave.admin import JobAdmin, databases, shards
+from django_backwave.core.bridge import DELIVER
+from django_backwave.core.outcome import ErrorInfo, Failed
+from django_backwave.core.states import JobState
+from django_backwave.ids import new_id
+from django_backwave.models import Job, Limit, Pause
+from django_backwave.store.database import silence
+from tests.admin.conftest import staff, told
+from tests.factories import NOW, claimed, ready, report, row, send
+
+pytestmark = pytest.mark.django_db(databases=["default", "other"])
+
+MAIN, OTHER = "/admin/django_backwave/", "/admin-jobs/other/django_backwave/"
+
+
+@pytest.fixture
+def mount(settings):
+    """Return a function that changes BACKWAVE, and includes the sites."""
+
+    def mount(site=admin.site, **values):
+        settings.BACKWAVE = getattr(settings, "BACKWAVE", {}) | (values or {"SHARDS": ["other"]})
+        urls = ModuleType("urls")
+        urls.urlpatterns = [path("admin-jobs/", include(shards.urls(site))), path("admin/", site.urls)]
+        settings.ROOT_URLCONF = urls
+
+    before = set(all_sites)
+    yield mount
+    all_sites.intersection_update(before)  # or their pages would hide jobs in other tests
+
+
+def own_site(page=JobAdmin, kind=admin.AdminSite):
+    site = kind("ops")
+    site.register(Job, page)
+    return site
+
+
+def dead(**changes):
+    job = claimed(using="other", max_attempts=1, **changes)
+    error = ErrorInfo(class_path="shop.OutOfStock", message="", traceback="")
+    send(report(job, Failed(error)), using="other")
+    return row(job, "other")
+
+
+class FollowsTheShard:
+    def db_for_read(self, model, **hints):
+        return current_shard() or "default"
+
+    db_for_write = db_for_read
+
+
+def test_every_page_reads_only_its_database_and_links_stay_there(superuser, mount):
+    mount()
+    here, there = ready(), dead()
+    ready(using="other", key="order-7", generation=1)
+    claimed(using="other")
+    Limit.objects.using("other").create(key="gateway", at_once=1, spent_at=NOW)
+    seen, left = set(), {OTHER}
+
+    with CaptureQueriesContext(connections["default"]) as statements:
+        while left:
+            seen.add(url := left.pop())
+            response = superuser.get(url, follow=True)
+            assert response.status_code == 200, url
+            assert response.request["PATH_INFO"].startswith(OTHER)
+            assert "Jobs in other" in response.text
+            assert "Database: other" in response.text
+            assert str(here.pk) not in response.text
+            text = re.sub(r'<nav class="bw-job bw-databases".*?</nav>', "", response.text, flags=re.DOTALL)
+            assert '"/admin/' not in text, url
+            links = map(unescape, re.findall(rf'href="({OTHER}[^"]*)"', text))
+            left |= {link if "matching" in link else link.partition("?")[0] for link in links} - seen
+
+    assert {f"{OTHER}job/{there.pk}/discard/", f"{OTHER}limit/gateway/change/", f"{OTHER}schedule/"} <= seen
+    assert any("matching/requeue" in url for url in seen)
+    assert [each["sql"] for each in statements if re.search(r'FROM ["`]\w*backwave', each["sql"])] == []
+
+
+@pytest.mark.parametrize(
+    ("page", "form"),
+    [
+        ("job/{}/cancel/", {}),
+        ("job/", {"action": "cancel_selected"}),
+        ("job/matching/cancel/?state=ready", {}),
+    ],
+)
+def test_an_operation_changes_only_its_database(superuser, mount, page, form):
+    mount()
+    there = ready(using="other")
+    twin = ready(id=there.pk)
+
+    response = superuser.post(OTHER + page.format(there.pk), form | {"_selected_action": there.pk})
+
+    assert response.url.startswith(OTHER)
+    assert (row(there, "other").state, row(twin).state) == (JobState.CANCELLED, JobState.READY)
+
+
+def test_a_pause_and_a_limit_say_where_they_hold(superuser, mount):
+    mount()
+    Limit.objects.using("other").create(key="gateway", at_once=1, spent_at=NOW)
+
+    paused = superuser.post(f"{OTHER}pause/pause/", {"kind": "queue", "target": "mail"}, follow=True)
+    limited = superuser.post(f"{OTHER}limit/gateway/change/", {"at_once": 2}, follow=True)
+
+    assert (Pause.objects.using("other").count(), Pause.objects.count()) == (1, 0)
+    assert "only to the database other" in told(paused)[-1]
+    assert "only to the database other" in told(limited)[-1]
+    assert f'href="{MAIN}pause/"' in paused.text
+    assert f'href="{OTHER}pause/"' in superuser.get(f"{MAIN}pause/").text
+
+
+def test_a_dead_delivery_is_requeued_without_shards(superuser, mount):
+    mount(OTHER_DATABASES=["other"])
+    delivery = dead(name=DELIVER, queue="outbox")
+    page = f"{OTHER}job/{delivery.pk}/"
+
+    assert f'href="{page}change/"' in superuser.get(MAIN).text
+    assert 'data-word="given-up"' in superuser.get(OTHER).text
+    assert "Requeue job" in superuser.get(f"{page}change/").text
+    superuser.post(f"{page}requeue/")
+
+    assert row(delivery, "other").state == JobState.READY
+    assert superuser.get(f"{OTHER}schedule/").status_code == 404
+    assert f"{OTHER}schedule/" not in superuser.get(f"{MAIN}schedule/").text
+
+
+def test_an_outbox_needs_no_worker_while_it_is_empty(superuser, mount):
+    mount(OTHER_DATABASES=["other"])
+    assert "All is well" in superuser.get(OTHER).text
+
+
+def test_users_and_their_log_stay_where_they_are_under_a_router(mount, settings):
+    class ByGroup(JobAdmin):
+        def get_queryset(self, request):
+            jobs = super().get_queryset(request)
+            is_limited = Group.objects.filter(user=request.user).exists()
+            return jobs.filter(queue="mail") if is_limited else jobs
+
+    mount(own_site(ByGroup))
+    settings.DATABASE_ROUTERS = [FollowsTheShard()]
+    client = staff("ana", "view_job", "cancel_job")
+    User.objects.get().groups.add(Group.objects.create(name="mail only"))
+    job, hidden = ready(using="other", queue="mail"), ready(using="other")
+
+    with CaptureQueriesContext(connections["other"]) as statements:
+        listed = client.get(f"{OTHER}job/").text
+        client.post(f"{OTHER}job/{job.pk}/cancel/")
+        history = client.get(f"{OTHER}job/{job.pk}/history/")
+
+    assert (str(job.pk) in listed, str(hidden.pk) in listed) == (True, False)
+    assert list(history.context["action_list"]) == [LogEntry.objects.get()]
+    assert not re.search("auth_|django_session|django_content|django_admin", str(list(statements)))
+    assert client.get(f"{MAIN}job/{hidden.pk}/change/").url == f"{MAIN}job/"
+
+
+@pytest.mark.parametrize("method", ["has_permission", "admin_view"])
+def test_the_project_s_site_decides_who_gets_in(superuser, mount, method):
+    class Asks(admin.AdminSite):
+        def has_permission(self, request):
+            return super().has_permission(request) and "verified" in request.COOKIES
+
+    class Wraps(admin.AdminSite):
+        def admin_view(self, view, cacheable=False):
+            return Asks(self.name).admin_view(view, cacheable)
+
+    site = own_site(kind=Asks if method == "has_permission" else Wraps)
+    mount(site)
+    job = ready(using="other")
+
+    for page in (OTHER, f"{OTHER}job/", f"{OTHER}job/{job.pk}/cancel/"):
+        assert superuser.post(page).url == f"/admin/login/?next={page}"
+    superuser.cookies["verified"] = "yes"
+    assert superuser.get(f"{OTHER}job/").status_code == 200
+    assert superuser.get(f"{OTHER}pause/").status_code == 404
+    assert reverse("admin:index") == "/admin/"
+
+
+def test_a_site_has_no_login_and_no_other_app(superuser, mount):
+    mount()
+    response = Client().post("/admin-jobs/other/login/?next=/x", {"username": "root", "password": "x"})
+
+    assert (response.status_code, response.url) == (307, "/admin/login/?next=%2Fx")
+    assert not response.cookies
+    assert superuser.get(reverse("admin-backwave-other:auth_user_changelist")).url == "/admin/auth/user/"
+    assert superuser.get(f"{OTHER}job").url == f"{OTHER}job/"
+    assert superuser.get("/admin-jobs/other/").url == OTHER
+    assert staff("nobody").get(f"{OTHER}job/").status_code == 403
+
+
+def test_a_project_s_streamed_response_stays_on_the_database(superuser, mount):
+    class Exports(JobAdmin):
+        def changelist_view(self, request, extra_context=None):
+            return StreamingHttpResponse(f"{Job.objects.count()} in {conf.jobs_database()}" for _ in "a")
+
+    mount(own_site(Exports))
+    ready(using="other")
+    assert superuser.get(f"{OTHER}job/").getvalue() == b"1 in other"
+
+
+@contextmanager
+def aliases_of_other(names):
+    for name in names:
+        connections.settings[name], connections[name] = connections.settings["other"], connections["other"]
+    try:
+        yield
+    finally:
+        for name in names:
+            del connections.settings[name], connections[name]
+
+
+def test_odd_aliases_and_many(superuser, mount):
+    odd, job = ["eu.west", "eu west", "eu:west", "eu/<west>", "zürich"], ready(using="other")
+    names = [*odd, *(f"s{number}" for number in range(45))]
+
+    with aliases_of_other(names):
+        mount(SHARDS=names)
+        page = superuser.get(f"{MAIN}job/").text
+        links = {unescape(name): url for url, name in re.findall(r'href="(/admin-jobs/.*?)">(.*?)<', page)}
+
+        assert list(links) == names
+        assert "<summary>Other databases" in page
+        for name in odd:
+            text = unescape(superuser.get(links[name]).text)
+            assert f"Database: {name}<" in text
+            assert f"{links[name]}{job.pk}/change/" in text
+
+
+def test_the_main_overview_covers_all_and_a_shard_s_only_itself(superuser, mount):
+    mount()
+    here, there = ready(queue="here"), dead()
+
+    main, own = superuser.get(MAIN).text, superuser.get(OTHER).text
+
+    assert f"{MAIN}job/{here.pk}/change/" in main
+    assert "Database other: 1 job of" in main
+    assert f"{OTHER}job/{there.pk}/change/" in main
+    assert f"{OTHER}job/{there.pk}/change/" in own
+    assert str(here.pk) not in own
+
+
+def test_without_the_sites_pages_say_how_to_get_them(superuser, settings):
+    settings.BACKWAVE = {"SHARDS": ["other"]}
+    job = dead()
+
+    overview = superuser.get(MAIN).text
+    said = told(superuser.get(f"{MAIN}job/{job.pk}/change/", follow=True))
+
+    assert f"backwave_why {job.pk} --database other" in overview
+    assert "admin.shards.urls()" in overview
+    assert "The database other has jobs" in said[0]
+
+
+def test_without_shards_and_sites_nothing_is_added(superuser, settings):
+    settings.BACKWAVE = {"OTHER_DATABASES": ["other"]}
+    job = ready(using="other")
+
+    with CaptureQueriesContext(connections["other"]) as statements:
+        assert "bw-databases" not in superuser.get(f"{MAIN}job/?q={job.pk}").text
+        assert superuser.get(f"{MAIN}job/{job.pk}/change/").url == "/admin/"
+    assert len(statements) == 0
+
+
+@pytest.mark.parametrize("page", ["job/{}/change/", "job/?q=job={}"])
+def test_the_wrong_site_leads_to_the_right_one(superuser, mount, page):
+    mount()
+    here, there = ready(), ready(using="other")
+
+    assert superuser.get(MAIN + page.format(there.pk)).url == f"{OTHER}job/{there.pk}/change/"
+    assert superuser.get(OTHER + page.format(here.pk)).url == f"{MAIN}job/{here.pk}/change/"
+    assert superuser.get(OTHER + page.format(new_id()), follow=True).request["PATH_INFO"] == f"{OTHER}job/"
+
+
+def test_a_search_with_jobs_in_two_databases_shows_its_own_and_links_the_rest(superuser, mount):
+    mount()
+    here, there = ready(), ready(using="other")
+
+    response = superuser.get(f"{MAIN}job/", {"q": f"{here.pk} {there.pk}"})
+
+    assert response.context["cl"].result_list == [here]
+    assert f'href="{OTHER}job/?q={there.pk}"' in response.text
+
+
+def test_a_button_on_the_wrong_site_changes_nothing(superuser, mount):
+    mount()
+    job = ready(using="other")
+
+    response = superuser.post(f"{MAIN}job/{job.pk}/cancel/", follow=True)
+
+    assert told(response) == ["Nothing was changed.", "This job is in the database other."]
+    assert row(job, "other").state == JobState.READY
+
+
+@pytest.fixture(params=["away", "silent"])
+def broken(request, monkeypatch):
+    """Make "other" a PostgreSQL server that refuses connections, or takes them and says nothing."""
+    pytest.importorskip("psycopg")
+    monkeypatch.setattr(silence, "PATIENCE", 1.0)
+    monkeypatch.setattr(silence, "_probes", {})
+    with socket.socket() as server, ExitStack() as stack:
+        server.bind(("127.0.0.1", 0))
+        if request.param == "silent":
+            server.listen()
+        values = connections.settings["other"] | {"ENGINE": "django.db.backends.postgresql", "NAME": "x"}
+        values |= {"HOST": "127.0.0.1", "PORT": server.getsockname()[1], "OPTIONS": {"connect_timeout": 60}}
+        stack.callback(connections.__setitem__, "other", connections["other"])
+        stack.enter_context(pytest.MonkeyPatch.context()).setitem(connections.settings, "other", values)
+        connections["other"] = connections.create_connection("other")
+        yield
+
+
+def test_a_broken_shard_has_a_clear_page_and_holds_up_no_other(superuser, mount, broken):
+    mount()
+    job, began = ready(), time.monotonic()
+
+    for response in (superuser.get(f"{OTHER}job/"), superuser.post(f"{OTHER}job/{job.pk}/cancel/")):
+        assert response.status_code == 503
+        assert "The database other is not available" in response.text
+        assert f'href="{MAIN}"' in response.text
+    overview = superuser.get(MAIN).text
+    said = told(superuser.get(f"{MAIN}job/{new_id()}/change/", follow=True))
+
+    assert "database other" in overview
+    assert f"{MAIN}job/{job.pk}/change/" in overview
+    assert "may be there" in said[0]
+    assert time.monotonic() - began < 30
+
+
+def test_shards_are_asked_at_once(superuser, mount, monkeypatch):
+    mount(SHARDS=["default", "other"])
+    both, passed = threading.Barrier(2, timeout=10), []
+    monkeypatch.setattr(databases, "unless_silent", lambda alias: nullcontext(passed.append(both.wait())))
+
+    superuser.get(MAIN)
+
+    assert len(passed) == 2
