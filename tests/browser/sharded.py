@@ -1,0 +1,15 @@
+"""The shop's settings with shards, in the theme that SHOP_THEME names, if any."""
+
+import os
+
+from config.settings import *  # noqa: F403
+from config.settings import BACKWAVE, DATABASES
+
+if os.environ.get("SHOP_THEME"):
+    from tests.browser.themed import *  # noqa: F403
+
+# The pages can't tell that these are one database. The last has no tables.
+DATABASES |= {f"shard{number}": dict(DATABASES["default"]) for number in range(1, 50)}
+DATABASES["empty"] = DATABASES["default"] | {"NAME": ":memory:"}
+BACKWAVE |= {"SHARDS": [alias for alias in DATABASES if alias != "default"]}
+ROOT_URLCONF = "tests.browser.sharded_urls"
