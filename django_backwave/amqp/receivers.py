@@ -48,7 +48,7 @@ class Receiver:
     @property
     def database(self) -> str:
         """The alias in which messages are remembered, applied and handed over."""
-        return self.using or conf.jobs_database()
+        return self.using or conf.usual_database()
 
     def id_of(self, message: Message) -> str:
         """Return the id by which copies are recognised. Raises MissingMessageId."""

@@ -27,6 +27,7 @@ from django_backwave import (
     send_event,
     why,
 )
+from django_backwave.amqp import on_message
 from django_backwave.checks.databases import check_databases
 from django_backwave.client import declarations
 from django_backwave.compat import TaskResultDoesNotExist
@@ -43,10 +44,12 @@ from django_backwave.testing import (
     assert_enqueued,
     assert_not_enqueued,
     enqueued_jobs,
+    receive,
     run_jobs,
     run_schedules,
 )
 from tests.app.models import Entry
+from tests.bridge.support import payments  # noqa: F401
 from tests.shards.jobs import forward, fulfil, pay, tick, where
 from tests.shards.support import ALIASES, SHARDED, entries, homes
 
@@ -234,6 +237,17 @@ def test_an_atomic_job_may_not_write_to_another_shard(alias):
     with pytest.raises(NotAtomic, match="current_shard"):
         run_jobs()
     assert entries(alias) == []
+
+
+def test_a_messages_handler_has_the_shard_of_its_inbox(payments):  # noqa: F811
+    @on_message("shards", using="us")
+    def on_order(message):
+        Entry.objects.create(key="received")
+        where.enqueue()
+
+    receive(on_order, {})
+
+    assert (entries("us"), [each.database for each in enqueued_jobs()]) == (["received"], ["us"])
 
 
 def test_the_outbox_leads_from_one_shard_to_another():

@@ -79,3 +79,5 @@ def test_a_wrong_shard_is_refused(command, arguments, told):
 def test_a_worker_refuses_an_alias_that_leads_to_another_database_than_its_shard():
     with pytest.raises(CommandError, match="does not lead to the shard 'eu'"):
         call("backwave_worker", "--shard", "eu", "--database", "us", "--drain")
+    with pytest.raises(CommandError, match="Write --shard us"):
+        call("backwave_worker", "--database", "us", "--drain")

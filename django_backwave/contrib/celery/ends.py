@@ -9,6 +9,7 @@ from celery import signals, states
 from celery.exceptions import NotRegistered
 from kombu.exceptions import ContentDisallowed, DecodeError
 
+from django_backwave import shards
 from django_backwave.client import discovery
 from django_backwave.contrib.celery import private, project
 from django_backwave.contrib.celery.messages import Message
@@ -53,7 +54,8 @@ def end_results(job_ids: Sequence[UUID], *, using: str, killed: bool) -> None:
     requeued = store.marked(store.REQUEUED, [job.pk for job in found], using=using)
     for job in found:
         try:
-            _end_result(job, killed=killed, requeued=job.pk in requeued)
+            with shards.in_database(shards.known(using)):  # errbacks and a chord's body stay in the shard
+                _end_result(job, killed=killed, requeued=job.pk in requeued)
         except Exception:  # a result backend that is away must not keep an operator from cancelling
             logger.exception(NOT_STORED, job.pk)
 

@@ -6,6 +6,7 @@ from typing import NoReturn
 
 from django.utils import timezone
 
+from django_backwave import shards
 from django_backwave.amqp.incoming import Message
 from django_backwave.amqp.receivers import Receiver, headers_of
 from django_backwave.client.builtin import new_job
@@ -29,7 +30,8 @@ def call(receiver: Receiver, message: Message, id: str, around: Sequence[Hook]) 
         with leftovers.same_loop(name):  # before the hooks end, because they may use the database
             receiver.handle(message, id)
 
-    with writing_only_to(receiver.database), leftovers.same_loop(name):
+    using = receiver.database
+    with shards.in_database(shards.known(using)), writing_only_to(using), leftovers.same_loop(name):
         if around:
             surrounded(around, _context(receiver, message, id), within_hooks)
         else:
