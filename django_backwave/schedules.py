@@ -100,7 +100,7 @@ def put(
             )
         )
     _log_doubts(made.name, made.rule)
-    using = placement.for_write()
+    using = placement.for_name("schedules.put()")
     changed = store.put(made.to_row(clock.read(using)), actor=actor, using=using)
     if changed and (warning := repeated_key(made)):
         _logger.warning("action=schedule_key_repeats schedule=%s: %s", made.id, warning)
@@ -122,7 +122,7 @@ def remove(name: str, *, actor: str = "") -> bool:
 
     with naming(name):
         name = check_schedule_name(text_in(name).removeprefix(STORED))
-    return store.remove(STORED + name, actor=actor, using=placement.for_write())
+    return store.remove(STORED + name, actor=actor, using=placement.for_name("schedules.remove()"))
 
 
 def upcoming(

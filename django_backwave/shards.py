@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
+from typing import Any, NoReturn
 
 from django_backwave import conf
 from django_backwave.exceptions import InvalidShard
@@ -36,7 +37,23 @@ def on_shard(alias: str) -> AbstractContextManager[None]:
         ...     send_receipt.enqueue(7).state.label
         'ready'
     """
-    return in_database(checked(alias, "on_shard()"))
+    return _Block(in_database(checked(alias, "on_shard()")))
+
+
+class _Block(AbstractContextManager[None]):
+    """Refuses to be a decorator, which would end before a coroutine or a generator has begun."""
+
+    def __init__(self, block: AbstractContextManager[None]) -> None:
+        self._block = block
+
+    def __enter__(self) -> None:
+        self._block.__enter__()
+
+    def __exit__(self, *ending: Any) -> None:
+        self._block.__exit__(*ending)
+
+    def __call__(self, function: object) -> NoReturn:
+        raise TypeError("on_shard() is no decorator. Write `with on_shard(...):` inside the function.")
 
 
 def checked(alias: object, what: str) -> str:

@@ -61,7 +61,7 @@ def send_event(
         key = None if key is None else check_key(key, "key of send_event()")
     except InvalidJob as error:
         raise InvalidEvent(str(error)) from None
-    using = using or (placement.for_write() if key is not None else _database_of(job))
+    using = using or (placement.for_name("send_event() with a key") if key is not None else _database_of(job))
     try:
         enqueue.refuse_foreign_transaction(using)
     except ForeignTransaction:

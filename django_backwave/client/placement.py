@@ -1,21 +1,26 @@
 """Chooses the database of an enqueue, and finds that of a job. Without shards it is the jobs' database."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import nullcontext
 from itertools import batched
 from traceback import walk_stack
+from typing import NoReturn
 from uuid import UUID
 
-from django.db import DEFAULT_DB_ALIAS, DatabaseError, InterfaceError, connections
+from django.db import DatabaseError, InterfaceError, connections, router
+from django.db.models import Model
 
 from django_backwave import conf, shards
 from django_backwave.core.bridge import DELIVER
 from django_backwave.exceptions import ForeignTransaction, InvalidShard
 from django_backwave.store.database.silence import unless_silent
-from django_backwave.store.database.transactions import CALLBACKS, in_transaction
+from django_backwave.store.database.transactions import in_transaction
 
 #: Ids per statement.
 BATCH = 500
+
+#: Django's functions that run callbacks: after a commit, and at once if there is no transaction.
+_CALL_BACK = ("BaseDatabaseWrapper.run_and_clear_commit_hooks", "BaseDatabaseWrapper.on_commit")
 
 
 class Located(str):
@@ -38,49 +43,86 @@ def for_enqueue(task: object) -> str:
     """Return the database of a task's jobs. Raises InvalidShard or ForeignTransaction."""
     if (named := getattr(task, "database", None)) is not None:
         return shards.checked(named, "using(database=)")
-    # With an outbox, the open transaction is that of the outbox.
-    return conf.jobs_database() if getattr(task, "outbox", None) else for_write()
+    if (outbox := getattr(task, "outbox", None)) is None:
+        return for_write()
+    if outbox in conf.shards():  # or a view and a handler would send it to different databases
+        raise InvalidShard(f"The outbox {outbox!r} is a shard, so say where the job goes: add database=....")
+    return _home()  # the open transaction is that of the outbox
 
 
 def for_write() -> str:
-    """Return the shard that a block names, else that of the open transaction, else the jobs' database."""
-    home, aliases = conf.jobs_database(), conf.shards()
-    if not aliases or conf.chosen.get():
-        return home
-    # A worker or a router has a reason for its shard; a mere default gives way to another one's transaction.
-    is_meant = conf.served or home not in (conf.value("DATABASE"), DEFAULT_DB_ALIAS)
-    if is_meant and home in aliases and in_transaction(connections[home]):
-        return home
-    known = connections.all(initialized_only=True)
-    busy = [each.alias for each in known if in_transaction(each) and each.alias in aliases]
-    if len(busy) > 1 and not conf.value("ALLOW_SEPARATE_TRANSACTION"):
-        raise ForeignTransaction(
-            f"Transactions are open on the shards {busy[0]!r} and {busy[1]!r}, and a job can join only one. "
-            f"Name it: using(database={busy[0]!r}), or with on_shard({busy[0]!r})."
-        )
-    if busy:
-        return busy[0] if len(busy) == 1 else home
-    return next((alias for alias in _just_committed() if alias in aliases), home)
+    """Return the shard that the caller is working on, else the jobs' database."""
+    return (_implied() if conf.shards() else None) or _home()
 
 
-def _just_committed() -> Iterator[str]:
-    """Yield the aliases whose ``on_commit`` callbacks are running, the innermost first."""
-    for frame, _ in walk_stack(None):
-        if frame.f_code is CALLBACKS:
-            yield frame.f_locals["self"].alias
-        elif frame.f_code.co_qualname == "TestCase.captureOnCommitCallbacks":
-            yield frame.f_locals["using"]
+def for_name(what: str) -> str:
+    """Return the shard in which a name or a key is meant. The usual database must not answer for all."""
+    if not conf.shards():
+        return conf.jobs_database()
+    return _implied() or (_home() if conf.served or conf.routed_shard() else _refuse_unnamed(what))
 
 
 def for_operation(using: str | None, what: str) -> str:
     """Return the database of an operation without ids, which must not seem to hold for all shards."""
     if using is None and conf.shards() and not conf.named_database():
-        first = conf.shards()[0]
-        raise InvalidShard(
-            f"{what} works in one shard, and none is named. Pass using={first!r}, or call it inside "
-            f"with on_shard({first!r}); for all shards, in a loop."
-        )
+        _refuse_unnamed(what)
     return using or conf.jobs_database()
+
+
+def _refuse_unnamed(what: str) -> NoReturn:
+    raise InvalidShard(
+        f"{what} works in one shard, and none is named. Call it inside with on_shard({conf.shards()[0]!r}), "
+        f"or on_shard({conf.usual_database()!r}); for all shards, in a loop."
+    )
+
+
+def _home() -> str:
+    if not conf.named_database() and (routed := conf.routed_shard()):
+        return shards.checked(routed, "A router that sends jobs somewhere")
+    return conf.jobs_database()
+
+
+def _implied() -> str | None:
+    """Return the shard of a block, of the open transaction, or of the running ``on_commit`` callback."""
+    if chosen := conf.chosen.get():
+        return chosen
+    aliases, known = conf.shards(), connections.all(initialized_only=True)
+    busy = [each.alias for each in known if in_transaction(each) and each.alias in aliases]
+    committed = next((alias for alias in _just_committed() if alias in aliases), None)
+    candidates = list(dict.fromkeys([*busy, *filter(None, [committed])]))
+    if len(candidates) < 2:
+        return next(iter(candidates), None)
+    if committed is None and (own := conf.served or conf.routed_shard()) in busy:
+        return own
+    if conf.value("ALLOW_SEPARATE_TRANSACTION"):
+        return committed
+    first, second, *_ = candidates
+    raise ForeignTransaction(
+        f"The shards {first!r} and {second!r} both have a transaction or its callback under way, and a job "
+        f"can belong to only one. Name it: using(database={first!r}), or with on_shard({first!r})."
+    )
+
+
+def _just_committed() -> Iterator[str]:
+    """Yield the aliases whose ``on_commit`` callbacks are running, the innermost first."""
+    for frame, _ in walk_stack(None):
+        if frame.f_code.co_qualname in _CALL_BACK:
+            yield frame.f_locals["self"].alias
+        elif frame.f_code.co_qualname == "TestCase.captureOnCommitCallbacks":
+            yield frame.f_locals["using"]
+
+
+def refuse_foreign_rows(rows: Iterable[Model], using: str) -> None:
+    """Raise InvalidShard for an instance that the handler would save over a row of its own shard."""
+    for row in rows:
+        if (own := row._state.db) in conf.shards() and own != using:
+            with shards.in_database(using):
+                saved_to = router.db_for_write(type(row), instance=row)
+            if saved_to != own:
+                raise InvalidShard(
+                    f"This {row._meta.label} is from the shard {own!r}, but the job goes to {using!r}, where "
+                    f"save() would write it to {saved_to!r}. Pass its values, or enqueue in {own!r}."
+                )
 
 
 def searched() -> list[str]:

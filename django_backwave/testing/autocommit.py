@@ -53,6 +53,7 @@ def as_in_autocommit() -> Iterator[None]:
 
 def roll_back_what_is_open() -> None:
     """Roll back the transactions that a handler has begun and not ended, as a worker does."""
+    connection: Any
     for connection in connections.all(initialized_only=True):
         given = connection.settings_dict["AUTOCOMMIT"]
         left_open = connection.in_atomic_block or connection.autocommit is not given

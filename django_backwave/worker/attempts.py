@@ -12,6 +12,7 @@ from django_backwave.client.context import StopSwitch
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.notes import Progress
 from django_backwave.core.driver.driver import Driver
+from django_backwave.core.outcome import Released, Snoozed, Unroutable
 from django_backwave.core.protocol import (
     Began,
     ClaimAnswered,
@@ -52,6 +53,10 @@ from django_backwave.worker.runtime import Runtime
 type Progresses = Mapping[AttemptKey, tuple[Progress, str]]
 
 
+#: The outcomes that a job may have again and again.
+_PUT_OFF = (Snoozed, Released, Unroutable)
+
+
 class Attempts:
     """Feeds events to the driver, and carries out its commands or queues them for the poller.
 
@@ -75,7 +80,7 @@ class Attempts:
         self.restore_loggers = partial(Loggers().restore, self._started_names)
         self.slots = Slots(runtime.options.concurrency, finished=self._finished)
         self._unable: frozenset[str] = frozenset()  # as the driver was last told
-        self.too_many_overdue = False
+        self.too_many_overdue = self.worked = False
         self.left_running: tuple[Claimed, ...] = ()  # the jobs whose handlers had not ended at the exit
 
     def feed(self, event: Event) -> None:
@@ -90,6 +95,9 @@ class Attempts:
             if isinstance(event, Settled):
                 self._report_ends(event.verdicts)
             if isinstance(event, Finished):
+                self.worked = self.worked or not all(
+                    isinstance(each.outcome, _PUT_OFF) for each in event.reports
+                )
                 for report in event.reports:
                     if report.settled or self._overdue:
                         self._ended_without_settle(report)

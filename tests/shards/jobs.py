@@ -4,7 +4,7 @@ import os
 import threading
 from datetime import timedelta
 
-from django_backwave import current_shard, job, schedule
+from django_backwave import Snooze, current_shard, job, schedule
 from tests.app.models import Entry
 
 
@@ -47,6 +47,16 @@ def forward(*aliases):
 def fulfil(context, order):
     context.step("book", lambda: Entry.objects.create(key=f"booked:{order}").key, atomic=True)
     return context.receive("approved", timeout=timedelta(days=1))
+
+
+@job
+def touch(entry):
+    entry.save()
+
+
+@job
+def polls():
+    raise Snooze(1)
 
 
 @job

@@ -50,7 +50,7 @@ from django_backwave.testing import (
 )
 from tests.app.models import Entry
 from tests.bridge.support import payments  # noqa: F401
-from tests.shards.jobs import forward, fulfil, pay, tick, where
+from tests.shards.jobs import forward, fulfil, pay, tick, touch, where
 from tests.shards.support import ALIASES, SHARDED, entries, homes
 
 pytestmark = SHARDED
@@ -197,9 +197,62 @@ def test_a_job_is_not_called_missing_while_a_shard_is_away(shards, settings):
             where.get_result(str(new_id()))
 
 
+def test_a_callback_is_not_taken_for_another_shards_transaction():
+    made = []
+    transaction.on_commit(lambda: made.append(where.enqueue()), using="us")
+    with transaction.atomic(using="eu"), pytest.raises(ForeignTransaction), transaction.atomic(using="us"):
+        transaction.on_commit(where.enqueue, using="us")
+
+    assert [each.id for each in enqueued_jobs()] == [made[0].id]
+    assert made[0].database == "us"
+
+
+@pytest.mark.parametrize("usual", [None, "eu"])
+def test_a_router_names_the_shard_of_a_request(settings, usual):
+    class ByRequest:
+        shard = "us"
+
+        def db_for_write(self, model, **hints):
+            return current_shard() or self.shard
+
+    settings.BACKWAVE, settings.DATABASE_ROUTERS = {"SHARDS": ALIASES, "DATABASE": usual}, [ByRequest()]
+
+    assert [within(*each).database for each in ((), ("eu", "us"), ("asia",))] == ["us", "us", "asia"]
+    assert in_(usual or "default").enqueue().database == (usual or "default")
+    if usual is None:
+        ByRequest.shard = "other"
+        with pytest.raises(InvalidShard, match="got 'other'"):
+            where.enqueue()
+
+
+def test_an_instance_is_not_saved_over_another_shards_row():
+    entry = Entry.objects.using("eu").create(key="of eu")
+
+    with pytest.raises(InvalidShard, match="would write it to 'us'"):
+        touch.using(outbox="eu", database="us").enqueue(entry)
+    with pytest.raises(InvalidShard, match="add database="):
+        touch.using(outbox="eu").enqueue(entry)
+    touch.using(database="eu").enqueue(entry)
+    touch.enqueue(entry)  # there the router leaves it where it is
+    run_jobs()
+
+    assert [entries(alias) for alias in ("default", "eu", "us")] == [[], ["of eu"], []]
+
+
+def test_on_shard_is_no_decorator():
+    with pytest.raises(TypeError, match="no decorator"):
+        on_shard("eu")(entries)
+
+
 def test_an_operation_without_ids_needs_a_shard():
-    with pytest.raises(InvalidShard, match=r"pause\(\) works in one shard"):
-        operations.pause(queue="default")
+    for call in (
+        lambda: operations.pause(queue="default"),
+        lambda: schedules.put("digest", where, "@daily"),
+        lambda: schedules.remove("digest"),
+        lambda: send_event(fulfil, "approved", key="order:7"),
+    ):
+        with pytest.raises(InvalidShard, match="works in one shard, and none is named"):
+            call()
     with on_shard("us"):
         operations.pause(queue="default")
 
@@ -230,9 +283,9 @@ def stray(alias):
     Entry.objects.using(alias).create(key="stray")
 
 
-@pytest.mark.parametrize("alias", ["default", "us"])
-def test_an_atomic_job_may_not_write_to_another_shard(alias):
-    stray.using(database="eu").enqueue(alias)
+@pytest.mark.parametrize(("home", "alias"), [("eu", "default"), ("eu", "us"), ("default", "us")])
+def test_an_atomic_job_may_not_write_to_another_shard(home, alias):
+    stray.using(database=home).enqueue(alias)
 
     with pytest.raises(NotAtomic, match="current_shard"):
         run_jobs()
@@ -293,19 +346,19 @@ def declare(task, name):
 
 
 def test_a_declared_schedule_belongs_to_one_shard(clock):
-    declare(tick, "first")
+    declare(tick, "usual")
     declare(tick.using(database="asia"), "named")
     with pytest.raises(InvalidSchedule, match="'other' is no shard"):
         declare(tick.using(database="other"), "lost")
 
     made = [
         each
-        for name in ("first", "named")
+        for name in ("usual", "named")
         for each in run_schedules(name, until=timedelta(hours=3), run=True)
     ]
 
-    assert [each.database for each in made] == ["eu"] * 3 + ["asia"] * 3
-    assert [list(declarations.declared(alias)) for alias in ("default", "us")] == [[], []]
+    assert [each.database for each in made] == ["default"] * 3 + ["asia"] * 3
+    assert [list(declarations.declared(alias)) for alias in ("eu", "us")] == [[], []]
     assert schedules.pause("named")
     assert (schedules.why("named").database, schedules.run_now("named").database) == ("asia", "asia")
     assert Job.objects.using("us").count() == 0

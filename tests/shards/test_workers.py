@@ -18,7 +18,7 @@ from django_backwave.monitoring import health
 from tests import processes
 from tests.app.models import Entry
 from tests.processes import wait_until
-from tests.shards.jobs import forward, pay, tick, where, where_apart
+from tests.shards.jobs import forward, pay, polls, tick, where, where_apart
 from tests.shards.support import ALIASES, SHARDED, entries
 
 pytestmark = [*SHARDED, pytest.mark.process]
@@ -45,6 +45,7 @@ def pids(process, alias):
 
 def test_a_drain_follows_jobs_from_shard_to_shard_and_into_runners(shards):
     forward.using(database="asia").enqueue("us", "eu")
+    polls.using(database="africa").enqueue()  # it is due again in each round
     results = [
         where.enqueue(),
         where.using(database="us").enqueue(),
@@ -136,13 +137,13 @@ def test_each_occurrence_makes_one_job(shards, occurrences):
     with serving(shards, BACKWAVE_TEST_TICKS="1") as process:
         for alias in ALIASES:
             process.wait_for("action=worker_started", f"database={alias} ")
-        before = len(ticks("eu"))
-        wait_until(lambda: len(ticks("eu")) >= before + occurrences, what=process)
+        before = len(ticks("default"))
+        wait_until(lambda: len(ticks("default")) >= before + occurrences, what=process)
         process.send(signal.SIGTERM)
         assert process.wait() == 0
 
     made = [at for alias in ("default", *ALIASES) for at in ticks(alias)]
-    assert sorted(made) == sorted(set(ticks("eu")))
+    assert sorted(made) == sorted(set(ticks("default")))
 
 
 @on_a_server

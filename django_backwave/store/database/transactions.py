@@ -35,7 +35,7 @@ def in_transaction(connection: BaseDatabaseWrapper) -> bool:
 
 
 #: The code of Django's function that runs callbacks after a commit.
-CALLBACKS = BaseDatabaseWrapper.run_and_clear_commit_hooks.__code__
+_CALLBACKS = BaseDatabaseWrapper.run_and_clear_commit_hooks.__code__
 
 
 def follows_commit(connection: BaseDatabaseWrapper) -> bool:
@@ -43,7 +43,7 @@ def follows_commit(connection: BaseDatabaseWrapper) -> bool:
 
     The stack tells: the connection's own flag stays up after a callback that has failed.
     """
-    frames = (frame for frame, _ in walk_stack(None) if frame.f_code is CALLBACKS)
+    frames = (frame for frame, _ in walk_stack(None) if frame.f_code is _CALLBACKS)
     return any(frame.f_locals["self"] is connection for frame in frames)
 
 

@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.signals import connection_created
 
-from django_backwave import conf
+from django_backwave import conf, shards
 from django_backwave.conf import jobs_database
 from django_backwave.exceptions import NotAtomic
 from django_backwave.worker.database.connections import of_all_threads
@@ -35,7 +35,7 @@ class _Transaction:
         self.using, self.connection = using, connections[using]
         self.is_open = True
         # A router that doesn't ask for the current shard would send every shard's writes to the default.
-        self.others = (*conf.shards(), DEFAULT_DB_ALIAS) if using in conf.shards() else ()
+        self.others = (*conf.shards(), DEFAULT_DB_ALIAS) if shards.known(using) else ()
         self.refused: list[NotAtomic] = []
 
     def excludes(self, alias: str, sql: Any) -> bool:
