@@ -27,6 +27,7 @@ from benchmarks.measures import (
     recovery,
     request,
     runners,
+    shards,
     sqlite,
     steps,
 )
@@ -117,6 +118,11 @@ def of_mariadb(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -
     return floors.measure(site, cases, rounds=given.rounds)
 
 
+def of_shards(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+    """Measure django_backwave."""
+    return shards.measure(site, backlog=given.shard_jobs, rounds=given.rounds)
+
+
 def of_flat(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
     """Measure django_backwave."""
     sizes = flat.Sizes(given.flat_jobs, given.ready, given.finished, given.future, given.seconds)
@@ -150,6 +156,7 @@ MEASURES: Mapping[str, Measure] = {
     "steps": of_steps,
     "arrival": of_arrival,
     "mariadb": of_mariadb,
+    "shards": of_shards,
     "flat": of_flat,
     "sqlite": of_sqlite,
     "memory": of_memory,

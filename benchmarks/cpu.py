@@ -18,12 +18,12 @@ def seconds(pid: int) -> float:
     """
     while True:
         # A child that is reaped meanwhile moves into its parent's account, and would count twice or never.
-        children, ended = _children(pid), _of_ended_children(pid)
+        living, ended = children(pid), _of_ended_children(pid)
         total = _own(pid) + ended
-        for child in children:
+        for child in living:
             with suppress(OSError):
                 total += seconds(child)
-        if _of_ended_children(pid) == ended and children <= _children(pid):
+        if _of_ended_children(pid) == ended and living <= children(pid):
             return total
 
 
@@ -41,7 +41,8 @@ def _of_ended_children(pid: int) -> float:
     return sum(map(int, _stat(pid)[13:15])) / os.sysconf("SC_CLK_TCK")
 
 
-def _children(pid: int) -> set[int]:
+def children(pid: int) -> set[int]:
+    """Return the processes that this one has started and not yet reaped."""
     if not Path("/proc/thread-self/children").exists():
         raise RuntimeError("This kernel does not list the children of a process, so their time is unknown.")
     found: set[int] = set()

@@ -26,6 +26,7 @@ from benchmarks.measures import (
     recovery,
     request,
     runners,
+    shards,
     sqlite,
     steps,
 )
@@ -46,6 +47,7 @@ MODULES: dict[str, ModuleType] = {
     "steps": steps,
     "arrival": arrival,
     "mariadb": floors,
+    "shards": shards,
     "flat": flat,
     "sqlite": sqlite,
     "memory": memory,

@@ -328,6 +328,7 @@ BEGINNINGS = {
     "steps": ("steps, ",),
     "arrival": ("arrival, ",),
     "mariadb": ("MariaDB, ",),
+    "shards": (),
     "flat": ("drain with ",),
     "sqlite": ("drain on SQLite", "SQLite, "),
     "memory": ("peak memory", "growth "),
@@ -345,6 +346,7 @@ FIGURES = {
     "steps": of_steps,
     "arrival": of_arrival,
     "mariadb": of_mariadb,
+    "shards": lambda _: (),  # its own table has the ratios
     "flat": of_flat,
     "sqlite": of_sqlite,
     "memory": of_memory,

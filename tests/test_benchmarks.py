@@ -19,7 +19,7 @@ from benchmarks import __main__ as benchmarks
 from benchmarks import apps, calls, contestants, costs, cpu, environment, figures, options, report, targets
 from benchmarks.__main__ import MEASURES
 from benchmarks.client import Client, finish
-from benchmarks.measures import arrival, drain, enqueue, flat, floors, memory, pickup, steps
+from benchmarks.measures import arrival, drain, enqueue, flat, floors, memory, pickup, shards, steps
 from benchmarks.merge import merged, parts
 from benchmarks.paths import HERE, REQUIREMENTS
 from benchmarks.proxy import HOST, MysqlTally, PostgresTally, Proxy, Tally
@@ -517,6 +517,65 @@ def test_steps_are_told_for_each_step_and_wakings_and_sleepers_by_their_own_figu
     assert "| plain step | 5,000 | 200 | 100 | 1.04 | 0.50 × |" in steps.section(results)
     assert "| 0 sleepers | 0.10% | – | 0 |" in steps.section(results)
     assert {each.reached for each in targets.of_steps([{"case": "9 sleepers", "sleepers": 9}])} == {None}
+
+
+def lived(case: str, turn: int = 0, **changes: float | None) -> dict[str, object]:
+    job = {"client": 500.0, "workers": 100.0, "server": 400.0, "wal": 2500.0, "rows": 6.0}
+    return {"case": case, "round": turn, **job, "connections": 3.0, "memory": 50.0, "idle": 1.0, **changes}
+
+
+@pytest.mark.parametrize(
+    ("changes", "count", "connections"),
+    [
+        ({}, 10, 60),
+        ({"server": 401.0}, 11, 66),
+        ({"wal": 25_000.0}, 25, 75),  # the WAL binds, and each shard still has a worker
+        ({"workers": 101.0}, 10, 90),
+    ],
+)
+def test_shards_are_needed_for_cores_or_wal_whichever_binds(
+    changes: dict[str, float], count: int, connections: int
+) -> None:
+    needed = shards.needs(100_000, lived(shards.ONE) | changes)
+
+    assert (needed["shards"], needed["workers' connections"]) == (count, connections)
+
+
+def test_shards_are_told_beside_one_shard_which_alone_makes_the_arithmetic() -> None:
+    results = [
+        lived(shards.ONE),
+        lived("16 shards", client=700.0, wal=5000.0),
+        {"case": "4 shards", "round": 0},  # it failed
+    ]
+
+    measured, said, computed = shards.section(results).split("\n\n")
+
+    assert "| a job: enqueuing client, µs | – | 500 | – | 700 |" in measured
+    assert "| all processor time, of one shard's | – | 1.00 × | – | 1.20 × |" in measured
+    assert "| time of the client, of one shard's | – | 1.00 × | – | 1.40 × |" in measured
+    assert "| WAL, of one shard's | – | 1.00 × | – | 2.00 × |" in measured
+    assert said.startswith("**Arithmetic, not measured:**")
+    assert computed.splitlines()[2:] == [
+        "| 10,000 | 25 | 60,000 | 4.0 | 1.0 | 1 | 6 |",
+        "| 100,000 | 250 | 600,000 | 40.0 | 10.0 | 10 | 60 |",
+        "| 1,000,000 | 2,500 | 6,000,000 | 400.0 | 100.0 | 100 | 600 |",
+    ]
+
+
+def test_there_is_no_arithmetic_without_the_servers_time() -> None:
+    section = shards.section([lived(shards.ONE, server=None)])
+
+    assert "| all processor time, of one shard's | – | – | – | – |" in section
+    assert "Arithmetic" not in section
+
+
+def test_publishing_the_shards_keeps_every_other_section() -> None:
+    published = report.PAGE.read_text().partition(report.BEGIN)[2].partition(report.END)[0]
+    new = reported("2", shards=[lived(shards.ONE)])
+
+    before, after = parts(published)[1], parts(merged(published, new, report.TITLES))[1]
+
+    assert after == before | {"Shards": parts(new)[1]["Shards"]}
 
 
 def test_the_waits_of_arriving_jobs_are_in_milliseconds_and_never_below_nothing() -> None:

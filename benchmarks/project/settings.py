@@ -71,6 +71,10 @@ if "BENCH_BACKWAVE_NOTIFY" in os.environ:
     BACKWAVE = {"NOTIFY": os.environ["BENCH_BACKWAVE_NOTIFY"] == "1"}
 if "BENCH_CELERY_APP" in os.environ:
     BACKWAVE = {"CELERY_APP": os.environ["BENCH_CELERY_APP"]}
+if "BENCH_SHARDS" in os.environ:  # the URLs; the first is the usual database
+    others = os.environ["BENCH_SHARDS"].split()[1:]
+    DATABASES |= {f"shard_{number}": database(url) for number, url in enumerate(others, 2)}
+    BACKWAVE = {"SHARDS": list(DATABASES)}
 
 LOGGING = {
     "version": 1,
