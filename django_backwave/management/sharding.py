@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -44,7 +45,25 @@ def named(typed: Sequence[str] | str | None, *, returncode: int = 1) -> list[str
     return list(dict.fromkeys(found))
 
 
-class ShardedCommand(BaseCommand):
+def checked_databases() -> list[str] | None:
+    """Return ``databases`` for the system checks: none with shards, because one of them may be away.
+
+    Since Django 6.1, the checks of models connect to each MariaDB or MySQL alias unless they are told so.
+    """
+    with suppress(ImproperlyConfigured):  # the checks say so
+        return [] if conf.shards() else None
+    return None
+
+
+class ShardSafeCommand(BaseCommand):
+    """Starts although a shard is away."""
+
+    def check(self, *args: Any, **kwargs: Any) -> None:
+        """Run the system checks."""
+        super().check(*args, **{"databases": checked_databases()} | kwargs)
+
+
+class ShardedCommand(ShardSafeCommand):
     """Works on one database, or on each that ``--shard`` names; it then exits with the worst code."""
 
     #: The exit code if a database can't be used.

@@ -156,7 +156,9 @@ def test_the_others_start_and_restart_without_a_shard_and_it_is_served_when_it_i
         processes.command("backwave_worker", *arguments, **shards.environment) as process,
     ):
         process.wait_for("action=child_not_started", f"shard={LAST}")
-        assert where.using(database="eu").enqueue().wait(processes.PATIENCE) == "eu"
+        for handler in (where, where_apart):
+            assert handler.using(database="eu").enqueue().wait(processes.PATIENCE) == "eu"
+        assert run(shards, "backwave_prune", "--shard", "eu").code == 0
         os.kill(pids(process, "eu")[0], signal.SIGKILL)
         alive.unlink(missing_ok=True)
         wait_until(lambda: len(pids(process, "eu")) == 2 and alive.exists(), what=process)

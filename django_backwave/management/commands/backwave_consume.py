@@ -5,7 +5,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 from django.db import connections
 
 from django_backwave.amqp.broker import Broker, configured
@@ -25,6 +25,7 @@ from django_backwave.management.serving import (
     reloading,
     try_heartbeat_file,
 )
+from django_backwave.management.sharding import ShardSafeCommand
 from django_backwave.worker.processes import signals
 from django_backwave.worker.processes.ending import end_process
 
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
 START_AGAIN = 3
 
 
-class Command(BaseCommand):
+class Command(ShardSafeCommand):
     """Runs the handlers of ``@on_message`` until SIGTERM or SIGINT."""
 
     help = "Apply messages from RabbitMQ. SIGTERM or SIGINT shuts the consumer down cleanly."
