@@ -7,7 +7,7 @@ from traceback import walk_stack
 from typing import NoReturn
 from uuid import UUID
 
-from django.db import DatabaseError, InterfaceError, connections, router
+from django.db import DEFAULT_DB_ALIAS, DatabaseError, InterfaceError, connections, router
 from django.db.models import Model
 
 from django_backwave import conf, shards
@@ -114,15 +114,20 @@ def _just_committed() -> Iterator[str]:
 
 def refuse_foreign_rows(rows: Iterable[Model], using: str) -> None:
     """Raise InvalidShard for an instance that the handler would save over a row of its own shard."""
+    from django_backwave.store.database.aliases import address_of  # this module may load before the models
+
+    # Any other alias may be a replica, whose rows are rightly saved elsewhere.
+    writable = {*conf.job_databases(), DEFAULT_DB_ALIAS} - {using}
     for row in rows:
-        if (own := row._state.db) in conf.shards() and own != using:
-            with shards.in_database(using):
-                saved_to = router.db_for_write(type(row), instance=row)
-            if saved_to != own:
-                raise InvalidShard(
-                    f"This {row._meta.label} is from the shard {own!r}, but the job goes to {using!r}, where "
-                    f"save() would write it to {saved_to!r}. Pass its values, or enqueue in {own!r}."
-                )
+        if (own := row._state.db) is None or own not in writable:
+            continue
+        with shards.in_database(using):
+            saved_to = router.db_for_write(type(row), instance=row)
+        if {own, saved_to} & set(conf.shards()) and address_of(saved_to) != address_of(own):
+            raise InvalidShard(
+                f"This {row._meta.label} is from the database {own!r}, but the job goes to {using!r}, where "
+                f"save() would write it to {saved_to!r}. Pass its values, or enqueue in {own!r}."
+            )
 
 
 def searched() -> list[str]:

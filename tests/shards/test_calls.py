@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from datetime import timedelta
 
 import pytest
+from django.contrib.auth.models import User
 from django.core.checks import run_checks
 from django.db import OperationalError, connections, transaction
 from django.template import Context, Template
@@ -239,6 +240,19 @@ def test_an_instance_is_not_saved_over_another_shards_row():
     assert [entries(alias) for alias in ("default", "eu", "us")] == [[], ["of eu"], []]
 
 
+def test_an_instance_of_the_usual_database_is_not_saved_over_a_shards_row():
+    entry, user = Entry.objects.create(key="of default"), User.objects.create(username="ada")
+    Entry.objects.using("eu").create(pk=entry.pk, key="of eu")
+
+    with transaction.atomic(using="eu"):
+        with pytest.raises(InvalidShard, match=r"from the database 'default'.* would write it to 'eu'"):
+            touch.enqueue(entry)
+        shared = touch.enqueue(user)  # the router leaves users where they are
+    run_jobs()
+
+    assert (shared.wait(0), entries("eu"), User.objects.using("eu").count()) == (None, ["of eu"], 0)
+
+
 def test_on_shard_is_no_decorator():
     with pytest.raises(TypeError, match="no decorator"):
         on_shard("eu")(entries)
@@ -387,6 +401,16 @@ def test_the_checks_look_at_each_shard(settings, monkeypatch):
     assert "'eu' and 'us'" in told.pop("django_backwave.E015")
     assert "'asia'" in told.pop("django_backwave.E006")
     assert not told
+
+
+@pytest.mark.parametrize(("listed", "warned"), [(ALIASES, []), (["default", "eu"], ["default"])])
+def test_the_checks_warn_of_a_shard_with_a_transaction_in_each_request(settings, monkeypatch, listed, warned):
+    settings.BACKWAVE = {"SHARDS": listed}
+    monkeypatch.setitem(connections["default"].settings_dict, "ATOMIC_REQUESTS", True)
+
+    told = [each.msg for each in check_databases() if each.id == "django_backwave.W035"]
+
+    assert [text.split("'")[1] for text in told] == warned
 
 
 @pytest.mark.parametrize("given", ["eu", ["eu", "eu"], ["mars"], {"eu": 1}, None])
