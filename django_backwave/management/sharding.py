@@ -60,7 +60,8 @@ class ShardSafeCommand(BaseCommand):
 
     def check(self, *args: Any, **kwargs: Any) -> None:
         """Run the system checks."""
-        super().check(*args, **{"databases": checked_databases()} | kwargs)
+        kwargs.setdefault("databases", checked_databases())
+        super().check(*args, **kwargs)
 
 
 class ShardedCommand(ShardSafeCommand):
