@@ -12,4 +12,5 @@ if os.environ.get("SHOP_THEME"):
 DATABASES |= {f"shard{number}": dict(DATABASES["default"]) for number in range(1, 50)}
 DATABASES["empty"] = DATABASES["default"] | {"NAME": ":memory:"}
 BACKWAVE |= {"SHARDS": [alias for alias in DATABASES if alias != "default"]}
+SILENCED_SYSTEM_CHECKS = ["django_backwave.E015"]  # which notices just that
 ROOT_URLCONF = "tests.browser.sharded_urls"

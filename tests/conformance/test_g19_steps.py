@@ -165,6 +165,7 @@ def test_a_plain_step_is_one_statement_and_so_is_the_waking(plain, monkeypatch):
     counts = []
 
     def code(context):
+        context.step("mail:first", int)  # with mysqlclient, it also asks whether a transaction is open
         with CaptureQueriesContext(connection) as sent:
             for number in range(20):
                 context.step(f"mail:{number}", int)

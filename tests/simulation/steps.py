@@ -13,6 +13,7 @@ from unittest import mock
 
 from django.db import connections, transaction
 
+from django_backwave.client.notes import Notes
 from django_backwave.core.outcome import ErrorInfo, Failed, Released, Succeeded
 from django_backwave.core.protocol import Recounted
 from django_backwave.exceptions import StepFailed, Stopped, Suspended
@@ -97,7 +98,7 @@ class Handler:
     def __init__(self, process, execution, *, call, end, stopped):
         """``call`` makes a store call, ``end`` takes the outcome, ``stopped`` returns that of a stop."""
         self.process, self.execution, self.world = process, execution, process.world
-        self.worker, self.switch = process.name, execution.switch
+        self.worker, self.switch, self.notes = process.name, execution.switch, Notes()
         self._call, self._end, self._stopped = call, end, stopped
         self._oracles = self.world.step_oracles
         self._lines = script(execution.spec, self.world.streams)
