@@ -94,14 +94,6 @@ def targets(results: Mapping[str, Results]) -> list[Target]:
     return [target for name, results in results.items() for target in FIGURES[name](results)]
 
 
-def measure_of(figure: str) -> str:
-    """Return the measure that a figure is of. Raises ValueError if it begins as none of them does."""
-    for name, beginnings in BEGINNINGS.items():
-        if figure.startswith(beginnings):
-            return name
-    raise ValueError(f"No measure has the figure {figure!r}: add its first words to BEGINNINGS.")
-
-
 def of_drain(results: Results) -> Iterator[Target]:
     """Rates beside the others' and the limit."""
     rates = drain.medians(results)
@@ -314,25 +306,6 @@ FLAT_NAMES = {
     flat.FUTURE: "jobs due later at higher priorities",
     flat.QUEUES: f"{flat.QUEUE_NAMES} queues",
     flat.HELD: "an old snapshot held open",
-}
-#: The first words of each measure's figures, by which a published row is known.
-BEGINNINGS = {
-    "drain": ("drain, ",),
-    "enqueue": ("enqueue ",),
-    "pickup": ("pick-up",),
-    "request": ("request, ",),
-    "work": ("work, ",),
-    "features": ("features, ",),
-    "runners": ("runners, ",),
-    "celery": ("Celery's tasks, ",),
-    "steps": ("steps, ",),
-    "arrival": ("arrival, ",),
-    "mariadb": ("MariaDB, ",),
-    "shards": (),
-    "flat": ("drain with ",),
-    "sqlite": ("drain on SQLite", "SQLite, "),
-    "memory": ("peak memory", "growth "),
-    "recovery": ("a killed worker", "jobs longer than the lease"),
 }
 FIGURES = {
     "drain": of_drain,

@@ -575,7 +575,7 @@ def test_publishing_the_shards_keeps_every_other_section() -> None:
 
     before, after = parts(published)[1], parts(merged(published, new, report.TITLES))[1]
 
-    assert after == before | {"Shards": parts(new)[1]["Shards"]}
+    assert after == before | {"Shards": parts(new)[1]["Shards"], "Runs": after["Runs"]}
 
 
 def test_the_waits_of_arriving_jobs_are_in_milliseconds_and_never_below_nothing() -> None:
@@ -714,39 +714,25 @@ def reported(version: str, **results: list[dict[str, object]]) -> str:
     )
 
 
-def test_publishing_keeps_the_other_measures_with_their_targets_and_facts() -> None:
+def test_publishing_keeps_the_other_measures_with_their_facts_and_leaves_our_targets_out() -> None:
     ours = drained("django_backwave", 2, 9.0)
     taken = [{"case": "long", "lease": 3.0, "taken": 0}]
     first = reported("1", drain=[ours, drained("oban", 2, 1.0)], recovery=taken)
     second = reported("2", drain=[ours, drained("pgqueuer", 2, 1.0)], work=[])
 
-    both = merged(first, second, report.TITLES)
+    both = merged(merged("", first, report.TITLES), second, report.TITLES)
 
-    facts, sections = parts(both)
-    assert list(sections) == ["Reach", "Drain", "Work", "Recovery", "Contestants"]
+    sections = parts(both)[1]
+    assert "Reach" in parts(second)[1]
+    assert list(sections) == ["Drain", "Work", "Recovery", "Runs"]
     assert (sections["Drain"], sections["Recovery"]) == (
         parts(second)[1]["Drain"],
         parts(first)[1]["Recovery"],
     )
-    assert sections["Reach"].splitlines() == [
-        *parts(second)[1]["Reach"].splitlines(),
-        parts(first)[1]["Reach"].splitlines()[-1],
-    ]
-    assert [line for line in facts.splitlines() if line.startswith(("| sections", "| versions"))] == [
+    facts = sections["Runs"].splitlines()
+    assert [line for line in facts if line.startswith(("| sections", "| versions"))] == [
         *("| sections | Drain, Work |", "| versions | ours 2 |"),
         *("| sections | Recovery |", "| versions | ours 1 |"),
     ]
     assert merged(both, second, report.TITLES) == both
     assert "ours 1" not in merged(both, reported("3", recovery=taken), report.TITLES)
-    assert merged("", second, report.TITLES) == second
-
-
-def test_each_published_target_is_known_by_its_measure() -> None:
-    published = report.PAGE.read_text().partition(report.BEGIN)[2].partition(report.END)[0]
-    new = ("request", "work", "features", "steps", "arrival", "mariadb")
-
-    assert parts(merged(published, reported("2"), report.TITLES))[1]["Reach"] == parts(published)[1]["Reach"]
-    assert all(
-        targets.measure_of(each.figure) == name for name in new for each in targets.targets({name: []})
-    )
-    assert list(targets.BEGINNINGS) == list(options.MEASURES)

@@ -1,4 +1,4 @@
-"""Deploys, lists and turns with real workers. docs/benchmarks.md says how these print their figures."""
+"""Deploys, lists and turns with real workers. benchmarks/README.md says how these print figures."""
 
 import os
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Real workers under limits. docs/benchmarks.md says how these print its figures."""
+"""Real workers under limits. benchmarks/README.md says how these print figures."""
 
 import os
 import random
