@@ -1,0 +1,50 @@
+"""The queries that the manual gives for a deploy are run as they stand on the page."""
+
+import pytest
+from django.utils import timezone
+
+from django_backwave import JobState, job
+from django_backwave.models import Job
+from tests.docs.blocks import DOCS, blocks
+
+pytestmark = pytest.mark.django_db
+
+NAME = "shop.jobs.send_receipt"
+
+
+@job
+def anything(): ...
+
+
+def store(**columns):
+    if columns.get("state") == JobState.RUNNING:
+        columns |= {"worker": "a worker", "attempt": 1, "lease_expires_at": timezone.now()}
+    Job.objects.filter(pk=anything.enqueue().id).update(**columns)
+
+
+def answer(word):
+    """Run the query of schemas.md that has this word, and return the value of its last line."""
+    queries = [block.code for block in blocks(DOCS / "schemas.md") if ".exists()" in block.code]
+    [code] = [code for code in queries if word in code]
+    before, _, last = code.strip().rpartition("\n")
+    names = {}
+    exec(before, names)  # noqa: S102
+    return eval(last, names)  # noqa: S307
+
+
+@pytest.mark.parametrize("state", JobState, ids=lambda state: state.label)
+def test_a_handler_is_needed_while_a_job_of_its_name_is_unfinished(state):
+    store(name="shop.jobs.another")
+    store(name=NAME, state=state.value)
+
+    assert answer("state__in") == (not state.is_terminal)
+
+
+@pytest.mark.parametrize("state", JobState, ids=lambda state: state.label)
+def test_a_schema_is_needed_while_any_job_of_its_name_has_it(state):
+    store(name="shop.jobs.another", schema="receipt/1")
+    store(name=NAME, schema="receipt/2")
+    assert answer("schema=") is False
+
+    store(name=NAME, schema="receipt/1", state=state.value)
+    assert answer("schema=") is True
