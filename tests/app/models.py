@@ -17,6 +17,15 @@ class Entry(models.Model):
         return self.key
 
 
+class Account(models.Model):
+    """A balance, for the recipe of an atomic job."""
+
+    cents = models.IntegerField()
+
+    def __str__(self) -> str:
+        return str(self.cents)
+
+
 class Export(models.Model):
     """One row that points at the job which makes it, and outlives it."""
 

@@ -16,9 +16,8 @@ import pytest
 
 import django_backwave
 from django_backwave import Backoff, JobContext, Limit, amqp, job, operations, schedules, testing
-from django_backwave.amqp import receivers
 from django_backwave.amqp.outbound import Properties
-from django_backwave.client import declarations, discovery, jobs, registry
+from django_backwave.client import jobs, registry
 from django_backwave.client.options import EnqueueOptions, JobOptions
 from tests.docs.blocks import ROOT
 
@@ -84,16 +83,6 @@ def parameters(name):
         elif each.name != "self":
             names.append(f"*{each.name}" if each.kind is each.VAR_POSITIONAL else each.name)
     return names
-
-
-@pytest.fixture
-def empty_registries(monkeypatch):
-    """Start without the project's jobs, schedules and message handlers, and forget those of the example."""
-    discovery.discover_once()  # first, because a module registers its jobs only at its first import
-    monkeypatch.setattr(registry._registry, "_tasks", {})
-    monkeypatch.setattr(registry._registry, "_builtin", dict(registry._registry._builtin))
-    monkeypatch.setattr(declarations, "_declared", {})
-    monkeypatch.setattr(receivers, "_receivers", {})
 
 
 def shop(example):

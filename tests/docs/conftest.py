@@ -1,0 +1,16 @@
+"""Room for the jobs that examples define."""
+
+import pytest
+
+from django_backwave.amqp import receivers
+from django_backwave.client import declarations, discovery, registry
+
+
+@pytest.fixture
+def empty_registries(monkeypatch):
+    """Start without the project's jobs, schedules and message handlers, and forget those of the example."""
+    discovery.discover_once()  # first, because a module registers its jobs only at its first import
+    monkeypatch.setattr(registry._registry, "_tasks", {})
+    monkeypatch.setattr(registry._registry, "_builtin", dict(registry._registry._builtin))
+    monkeypatch.setattr(declarations, "_declared", {})
+    monkeypatch.setattr(receivers, "_receivers", {})

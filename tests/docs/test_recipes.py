@@ -1,0 +1,190 @@
+"""Each recipe is run as the page shows it, and does what its text says."""
+
+import re
+import subprocess
+import sys
+from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
+from unittest.mock import Mock, call
+
+import django
+import pytest
+from django.contrib.auth.models import User
+from django.core.mail import mail_admins, send_mail
+from django.db import transaction
+from django.db.models import F
+from django.http import HttpResponse
+from django.template import Context, Template
+from django.utils import timezone
+from django.views.decorators.csrf import csrf_exempt
+
+from django_backwave.testing import run_jobs, run_schedules, virtual_clock
+from tests.app.models import Account
+from tests.docs.blocks import DOCS, ROOT, blocks
+from tests.docs.test_quickstart import environment, run
+
+PAGE = DOCS / "recipes.md"
+IMPORTS, *CODE = (block.code for block in blocks(PAGE) if block.language == "python")
+RECIPES = dict(zip(re.findall(r"^## (.*)", PAGE.read_text(), re.MULTILINE), CODE, strict=True))
+
+#: What the page leaves out: Django's names, and the project's own.
+GIVEN = (User, Account, F, HttpResponse, csrf_exempt, mail_admins, send_mail, timedelta)
+CLIENTS = ("exports", "gateway", "payments", "reports", "requests", "save_row", "search", "verified_event")
+
+# The test project runs on Djangos with and without the setting MAILERS.
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.filterwarnings("ignore:.*MAILERS")]
+
+
+@pytest.fixture
+def recipe(empty_registries):
+    def exec_module(title):  # by this name `schedule()` knows an import
+        names = {"__name__": "shop.jobs", "transaction": transaction, "timezone": timezone}
+        names |= {each.__name__: each for each in GIVEN} | {name: Mock() for name in CLIENTS}
+        exec(IMPORTS + RECIPES[title], names)  # noqa: S102
+        return SimpleNamespace(**names)
+
+    return exec_module
+
+
+@pytest.mark.parametrize("title", RECIPES)
+def test_a_recipe_is_short_and_has_a_test(title):
+    assert len(RECIPES[title].splitlines()) <= 15
+    assert f"test_{re.sub(r'\W+', '_', title.lower())}" in globals()
+
+
+def test_mail_after_a_sign_up(recipe, mailoutbox):
+    recipe("Mail after a sign-up").sign_up("ada", "ada@example.com")
+    assert mailoutbox == []
+
+    run_jobs()
+
+    assert [(mail.to, mail.body) for mail in mailoutbox] == [(["ada@example.com"], "Hello ada!")]
+
+
+def test_charge_an_order_once(recipe):
+    shop = recipe("Charge an order once")
+    shop.gateway.charge.side_effect = [ConnectionError, "ch_1"]
+    results = [shop.charge.enqueue(7, 1999) for _ in range(2)]
+
+    run_jobs(until=timedelta(hours=1), raise_errors=False)
+
+    first, second = shop.gateway.charge.call_args_list
+    assert (first, [each.wait(0) for each in results]) == (second, ["ch_1", "ch_1"])
+
+
+def test_credit_an_account_exactly_once(recipe):
+    account = Account.objects.create(cents=100)
+    recipe("Credit an account exactly once").credit.enqueue(account.pk, 50)
+
+    run_jobs()
+
+    assert Account.objects.get().cents == 150
+
+
+def test_a_nightly_report(recipe):
+    shop = recipe("A nightly report")
+    with virtual_clock(datetime(2027, 3, 27, 12, tzinfo=UTC)):
+        run_schedules("shop.jobs.build_report", until=timedelta(days=2))
+        run_jobs()
+
+    assert shop.reports.build.call_args_list == [call("2027-03-28"), call("2027-03-29")]
+
+
+def test_an_api_with_a_rate_limit(recipe):
+    shop = recipe("An API with a rate limit")
+    refused = Mock(status_code=429, headers={"Retry-After": "120"})
+    shop.requests.put.side_effect = [refused, Mock(status_code=200), Mock(status_code=200)]
+    with virtual_clock():
+        shop.push_contact.enqueue(1)
+        run_jobs()
+        shop.push_contact.enqueue(2)
+
+        assert run_jobs(until=timedelta(seconds=110)) == []
+        assert [each.outcome for each in run_jobs(until=timedelta(seconds=20))] == ["succeeded"] * 2
+
+
+def test_a_batch_with_a_callback(recipe):
+    result = recipe("A batch with a callback").count_book(["one two", "three"])
+
+    run_jobs()
+
+    assert result.wait(0) == 3
+
+
+def test_debounce(recipe, monkeypatch):
+    shop = recipe("Debounce")
+    with virtual_clock() as clock:
+        monkeypatch.setattr(timezone, "now", lambda: clock.now)
+        for _ in range(3):
+            shop.product_changed(7)
+            assert run_jobs(until=timedelta(seconds=50)) == []
+        run_jobs(until=timedelta(seconds=11))
+        shop.product_changed(7)
+        run_jobs(until=timedelta(seconds=61))
+
+    assert shop.search.update.call_args_list == [call(7), call(7)]
+
+
+def test_a_progress_bar(recipe):
+    shop = recipe("A progress bar")
+    [template] = (block.code for block in blocks(PAGE) if block.language == "django")
+    result = shop.import_rows.enqueue(["a", "b"])
+
+    def shown():
+        return Template(template).render(Context({"result": result}))
+
+    assert 'data-state="waiting"' in shown()
+    run_jobs()
+    result.refresh()
+    assert 'data-state="succeeded"' in shown()
+    assert shop.save_row.call_args_list == [call("a"), call("b")]
+
+
+def test_a_webhook_that_comes_twice(recipe, rf):
+    shop = recipe("A webhook that comes twice")
+    shop.verified_event.return_value = {"id": "evt_1"}
+
+    assert [shop.webhook(rf.post("/")).status_code for _ in range(2)] == [204, 204]
+    run_jobs()
+
+    assert shop.payments.apply.call_args_list == [call({"id": "evt_1"})]
+
+
+def test_fair_turns_for_tenants(recipe):
+    shop = recipe("Fair turns for tenants")
+    for tenant in "aaaaab":
+        shop.export.enqueue(tenant, "orders")
+
+    run_jobs()
+
+    assert call("b", "orders") in shop.exports.write.call_args_list[:2]
+
+
+def test_an_alarm(recipe, settings, mailoutbox):
+    settings.ADMINS = ["ada@example.com" if django.VERSION >= (6, 0) else ("Ada", "ada@example.com")]
+    shop = recipe("An alarm")
+    shop.gateway.pay_out.side_effect = ConnectionError("no route")
+    shop.pay_out.enqueue(7)
+
+    run_jobs(until=timedelta(days=1), raise_errors=False)
+
+    [mail] = (each for each in mailoutbox if "shop.jobs.pay_out has failed for good" in each.subject)
+    assert (shop.gateway.pay_out.call_count, "no route" in mail.body) == (5, True)
+
+
+@pytest.mark.extra
+@pytest.mark.process
+def test_wagtail(tmp_path):
+    venv, site = tmp_path / "venv", tmp_path / "site"
+    subprocess.run([sys.executable, "-m", "venv", venv], check=True)
+    user = environment(venv / "bin") | {"PYTHONPATH": str(ROOT)}
+    run("python -m pip install wagtail cronsim && wagtail start mysite site", "", tmp_path, user)
+    with (site / "mysite" / "settings" / "base.py").open("a") as settings:
+        settings.write(RECIPES["Wagtail"])
+    add = "HomePage.objects.get().add_child(instance=HomePage(title='Zebra'))"
+    find = "print('found', len(HomePage.objects.search('zebra')))"
+
+    run("python manage.py migrate", "", site, user)
+    run(f'python manage.py shell -c "{add}; {find}"', "found 0", site, user)
+    run("python manage.py backwave_worker --drain", "outcome=succeeded", site, user)
+    run(f'python manage.py shell -c "{find}"', "found 1", site, user)
