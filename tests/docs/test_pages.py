@@ -91,8 +91,13 @@ def test_links_lead_somewhere(page: Path) -> None:
     assert broken == []
 
 
-def test_the_readme_rounds_the_published_rate() -> None:
-    [rounded] = re.findall(r"about ([\d,]+) empty jobs a second", (ROOT / "README.md").read_text())
+def test_the_readme_is_short() -> None:
+    assert len((ROOT / "README.md").read_text().splitlines()) < 130
+
+
+@pytest.mark.parametrize("page", [ROOT / "README.md", DOCS / "index.md"], ids=name_of)
+def test_a_first_page_rounds_the_published_rate(page: Path) -> None:
+    [rounded] = re.findall(r"about ([\d,]+) empty jobs a second", page.read_text())
     published = (DOCS / "benchmarks.md").read_text()
     [rate] = re.findall(r"^\| django_backwave \| [\d,]+ \| ([\d,]+) \| \d", published, re.MULTILINE)
 
