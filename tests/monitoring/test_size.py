@@ -1,4 +1,4 @@
-"""The overview of many jobs. BACKWAVE_TEST_FULL=1 gives the sizes and limits of docs/monitoring.md."""
+"""The overview of many jobs. BACKWAVE_TEST_FULL=1 gives the sizes and limits of docs/benchmarks.md."""
 
 import statistics
 import timeit

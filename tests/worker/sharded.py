@@ -1,4 +1,4 @@
-"""Settings of a worker whose router is told its shard, as docs/deploying.md has it."""
+"""Settings of a worker whose router is told its shard, as docs/scaling.md has it."""
 
 import os
 
