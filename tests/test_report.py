@@ -57,7 +57,7 @@ def problems(parts, *, full, **counts):
         "skipped": {},
         "chosen": 2,
     }
-    run["conformance"] = {"server": "", "passed": {}, "skipped": {}, "reasons": {}}
+    run["conformance"] = {"passed": {}, "reasons": {}}
     return set(report.problems("sqlite", dict.fromkeys(parts, run | {"extra": 2} | counts), full=full))
 
 

@@ -6,7 +6,6 @@ import re
 from pathlib import Path
 
 import pytest
-from django.db import connection
 
 from tests.conformance.capabilities import lacking, reason
 from tests.databases import chosen
@@ -42,22 +41,3 @@ def named_for(stem: str) -> str:
     """Return the guarantee that a file is named for: G4 for `test_g04_fence`, else its word."""
     numbered = re.match(r"test_g(\d\d)_", stem)
     return f"G{int(numbered[1])}" if numbered else stem.removeprefix("test_")
-
-
-@pytest.fixture(autouse=True)
-def _server(record_property, request) -> None:
-    """Tell the report which server was really met."""
-    request.getfixturevalue("django_db_setup")
-    with request.getfixturevalue("django_db_blocker").unblock():
-        record_property("server", server())
-
-
-def server() -> str:
-    """Return the database and its version, as far as it matters."""
-    if connection.vendor == "postgresql":
-        return f"PostgreSQL {connection.pg_version // 10_000}"
-    connection.ensure_connection()
-    if connection.vendor == "mysql":
-        name = "MariaDB" if connection.mysql_is_mariadb else "MySQL"
-        return f"{name} {'.'.join(map(str, connection.mysql_version[:2]))}"
-    return f"SQLite {'.'.join(map(str, connection.Database.sqlite_version_info[:2]))}"

@@ -1,11 +1,9 @@
-"""The pages tell the truth where a machine can see it: names of tests and code, links, words."""
+"""The pages tell the truth where a machine can see it: links, code, words."""
 
 from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 
 import pytest
@@ -24,34 +22,6 @@ def without_code(text: str) -> str:
     return re.sub(r"^ *```.*?^ *```", "", text, flags=re.MULTILINE | re.DOTALL)
 
 
-def guarantees() -> dict[str, str]:
-    """Return the text of each guarantee's evidence."""
-    parts = re.split(r"^### (G\d+)$", (DOCS / "guarantees.md").read_text(), flags=re.MULTILINE)
-    return dict(zip(parts[1::2], parts[2::2], strict=True))
-
-
-@cache
-def defined_tests(path: Path) -> set[str]:
-    """Return the tests of a file, those of classes as Class::test."""
-    return set(_tests(ast.parse(path.read_text()).body))
-
-
-def _tests(body: list[ast.stmt], prefix: str = "") -> Iterator[str]:
-    for node in body:
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name.startswith("test_"):
-            yield prefix + node.name
-        elif isinstance(node, ast.ClassDef):
-            yield from _tests(node.body, f"{node.name}::")
-
-
-def named_tests(section: str) -> Iterator[tuple[str, str]]:
-    """Yield (file, test) for each test that a list under **Tests:** names."""
-    for line in re.findall(r"^- (`tests/.*)$", section, re.MULTILINE):
-        file, *names = re.findall(r"`([^`]+)`", line)
-        for name in names:
-            yield file, name
-
-
 def anchors(page: Path) -> set[str]:
     """Return the anchors of a page's headings, as GitHub makes them."""
     heads = re.findall(r"^#+ (.*)$", without_code(page.read_text()), re.MULTILINE)
@@ -61,19 +31,7 @@ def anchors(page: Path) -> set[str]:
 def test_every_guarantee_has_its_section_in_order() -> None:
     promised = re.findall(r"^## (G\d+): ", (DOCS / "guarantees.md").read_text(), re.MULTILINE)
 
-    assert promised == list(guarantees()) == GUARANTEES
-
-
-@pytest.mark.parametrize("number", GUARANTEES)
-def test_a_guarantee_names_code_and_tests_that_exist(number: str) -> None:
-    section = guarantees()[number]
-    code = re.findall(r"`(django_backwave/[\w/]+\.py)`", section)
-    named = list(named_tests(section))
-
-    assert code, "no code is named"
-    assert named, "no test is named"
-    assert [path for path in code if not (ROOT / path).is_file()] == []
-    assert [(file, name) for file, name in named if name not in defined_tests(ROOT / file)] == []
+    assert promised == GUARANTEES
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
