@@ -3,7 +3,7 @@
 import re
 import subprocess
 import sys
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from types import SimpleNamespace
 from unittest.mock import Mock, call
 
@@ -18,6 +18,7 @@ from django.template import Context, Template
 from django.utils import timezone
 from django.views.decorators.csrf import csrf_exempt
 
+from django_backwave import JobState, schedules
 from django_backwave.testing import run_jobs, run_schedules, virtual_clock
 from tests.app.models import Account
 from tests.docs.blocks import DOCS, ROOT, blocks
@@ -27,8 +28,13 @@ PAGE = DOCS / "recipes.md"
 IMPORTS, *CODE = (block.code for block in blocks(PAGE) if block.language == "python")
 RECIPES = dict(zip(re.findall(r"^## (.*)", PAGE.read_text(), re.MULTILINE), CODE, strict=True))
 
+
+class CardDeclined(Exception):
+    pass
+
+
 #: What the page leaves out: Django's names, and the project's own.
-GIVEN = (User, Account, F, HttpResponse, csrf_exempt, mail_admins, send_mail, timedelta)
+GIVEN = (User, Account, CardDeclined, F, HttpResponse, csrf_exempt, date, mail_admins, send_mail, timedelta)
 CLIENTS = ("exports", "gateway", "payments", "reports", "requests", "save_row", "search", "verified_event")
 
 # The test project runs on Djangos with and without the setting MAILERS.
@@ -72,6 +78,17 @@ def test_charge_an_order_once(recipe):
     assert (first, [each.wait(0) for each in results]) == (second, ["ch_1", "ch_1"])
 
 
+def test_a_declined_payment_is_not_repeated_and_the_next_one_is_charged(recipe):
+    shop = recipe("Charge an order once")
+    shop.gateway.charge.side_effect = [CardDeclined, "ch_2"]
+    for payment_id in (1, 1, 2, 2):
+        result = shop.charge.enqueue(payment_id, 1999)
+        run_jobs(until=timedelta(hours=1))
+
+    declined, paid = (each.kwargs["idempotency_key"] for each in shop.gateway.charge.call_args_list)
+    assert (declined != paid, result.wait(0)) == (True, "ch_2")
+
+
 def test_credit_an_account_exactly_once(recipe):
     account = Account.objects.create(cents=100)
     recipe("Credit an account exactly once").credit.enqueue(account.pk, 50)
@@ -87,7 +104,19 @@ def test_a_nightly_report(recipe):
         run_schedules("shop.jobs.build_report", until=timedelta(days=2))
         run_jobs()
 
-    assert shop.reports.build.call_args_list == [call("2027-03-28"), call("2027-03-29")]
+    assert shop.reports.build.call_args_list == [call(date(2027, 3, 27)), call(date(2027, 3, 28))]
+
+
+def test_run_now_shares_the_key_of_that_night(recipe):
+    shop, name = recipe("A nightly report"), "shop.jobs.build_report"
+    with virtual_clock(datetime(2027, 3, 1, 12, tzinfo=UTC)):
+        run_schedules(name, until=timedelta(days=1), run=True)
+        assert not schedules.run_now(name).created
+        run_schedules(name, until=timedelta(hours=12), run=True)
+        assert schedules.run_now(name).created  # at 1:00 in Berlin
+        run_schedules(name, until=timedelta(hours=12), run=True)
+
+    assert shop.reports.build.call_args_list == [call(date(2027, 3, 1)), call(date(2027, 3, 2))]
 
 
 def test_an_api_with_a_rate_limit(recipe):
@@ -109,6 +138,16 @@ def test_a_batch_with_a_callback(recipe):
     run_jobs()
 
     assert result.wait(0) == 3
+
+
+def test_a_dead_lettered_part_holds_the_callback(recipe):
+    result = recipe("A batch with a callback").count_book(["one two", None])
+
+    run_jobs(until=timedelta(days=1), raise_errors=False)
+
+    result.refresh()
+    assert result.state is JobState.WAITING
+    assert result.parents().counts() == {JobState.SUCCEEDED: 1, JobState.DEAD_LETTERED: 1}
 
 
 def test_debounce(recipe, monkeypatch):
