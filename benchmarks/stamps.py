@@ -89,7 +89,8 @@ class Recorder:
         if not self._passed:
             self._wait()
         WORD.pack_into(self._memory, STAMPS + WORD.size * number, time.monotonic_ns())
-        WORD.pack_into(self._memory, self._slot, next(self._runs))
+        with self._lock:  # or a thread that was held up would write an old count over a newer one
+            WORD.pack_into(self._memory, self._slot, next(self._runs))
 
     def _wait(self) -> None:
         """Take a slot of one's own, and wait until the gate opens; an event loop is blocked, on purpose."""

@@ -116,7 +116,8 @@ def work(place: Place, links: Sequence[Connection], jobs: int) -> tuple[dict[str
             link.execute(SHOW)
             last = count + turn * (jobs // count - 1)  # each shard's first job has run
             if not wait_for(partial(is_drained, link, stamps, last), drain.PATIENCE, running):
-                raise TimeoutError(f"Shard {turn} was not drained; {stamps.done()} ran.\n{running.tail()}")
+                left = f"{stamps.done()} of {last} ran, {total([link], BACKWAVE_UNFINISHED)} are unfinished"
+                raise TimeoutError(f"Shard {turn} was not drained: {left}.\n{running.tail()}")
         after, seconds = drain.spent(place, running), time.monotonic() - began
         wal = total(links[:1], WAL) - wal
         time.sleep(CALM)
