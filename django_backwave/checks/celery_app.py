@@ -1,6 +1,6 @@
 """What in a Celery app would fail or behave differently with ``backwave://``. This module imports Celery."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from importlib import import_module
 from typing import Any
 
@@ -127,7 +127,7 @@ def _differences(app: Any) -> Iterator[tuple[str, Iterable[str], str, str]]:
         "With acks_late a task runs again even if only its own process died, up to 9 starts",
         "Nothing is to do if these tasks are safe to repeat: silence this.",
     )
-    routes = _routes(app)
+    routes = project.static_routes()
     prioritized = tasks(lambda task: task.priority) + [
         name for name in routes if routes[name].get("priority")
     ]
@@ -137,14 +137,9 @@ def _differences(app: Any) -> Iterator[tuple[str, Iterable[str], str, str]]:
         "A higher priority goes first, as on RabbitMQ and unlike on Redis, for",
         'Set BACKWAVE["CELERY_LOW_FIRST"] to True if your broker was Redis, and to False if not.',
     )
-    routed = [getattr(task, "queue", None) for task in app.tasks.values()]
-    routed += [route.get("queue") for route in routes.values()]
-    declared = {app.conf.task_default_queue} | {
-        getattr(each, "name", each) for each in app.conf.task_queues or ()
-    }
     yield (
         "django_backwave.W028",
-        {str(getattr(each, "name", each)) for each in routed if each} - declared,
+        project.routed_queues() - project.declared_queues(),
         "A worker without -Q serves every queue, and so also these, which celery worker left alone",
         "Give each worker -Q or -X. Then silence this.",
     )
@@ -205,19 +200,6 @@ def _is_foreign(function: Any) -> bool:
 
 def _name(thing: Any) -> str:
     return f"{thing.__module__}.{thing.__qualname__}" if hasattr(thing, "__qualname__") else str(thing)
-
-
-def _routes(app: Any) -> dict[str, Mapping[str, Any]]:
-    """Return the routes that are written out. A router function can't be asked without a call."""
-    given = app.conf.task_routes
-    tables = [
-        each for each in (given if isinstance(given, list | tuple) else [given]) if isinstance(each, Mapping)
-    ]
-    return {
-        str(name): route if isinstance(route, Mapping) else {"queue": route}
-        for table in tables
-        for name, route in table.items()
-    }
 
 
 def _of_the_pool(pool: str, limited: list[str]) -> Iterator[str]:

@@ -63,6 +63,15 @@ def discover_if_possible() -> None:
         discover_once()
 
 
+def celery_queues() -> set[str]:
+    """Return the queues that the Celery app names, or none if discovery fails."""
+    if conf.has_celery():
+        with suppress(ImportError):
+            discover_once()
+            return set(import_module(CELERY).queues())
+    return set()
+
+
 def _modules() -> list[str]:
     further = conf.value("MODULES")
     if isinstance(further, str):

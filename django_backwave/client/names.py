@@ -22,6 +22,7 @@ def known_queues(using: str) -> set[str]:
         *(queue for worker in workers for queue in without_lists(worker.queues or ())),
         *bridge.QUEUES,
         *(task.queue_name for task in registry.tasks()),
+        *discovery.celery_queues(),
         *(queue for alias in task_backends.settings.values() for queue in alias.get("QUEUES") or ()),
     }
 

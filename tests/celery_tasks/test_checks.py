@@ -1,6 +1,7 @@
 """The list of differences that `manage.py check` gives, the beat entries, and the worker's flags."""
 
 import os
+import re
 import sys
 from unittest import mock
 
@@ -14,7 +15,9 @@ from kombu.common import Broadcast
 
 from django_backwave import Limit, audience
 from django_backwave.checks import check_celery, check_handlers
-from django_backwave.client import declarations, limits, registry
+from django_backwave.client import declarations, discovery, limits, registry
+from django_backwave.client.names import known_queues
+from django_backwave.management.arguments import looked_up
 
 BEAT = "django_backwave.contrib.celery.beat"
 
@@ -56,6 +59,7 @@ def test_a_plain_project_has_nothing_to_read(app):
         ("accept_content", ["pickle"], "W023", "pickle"),
         ("task_routes", {"shop.*": {"priority": 3}}, "W027", "shop.*"),
         ("task_routes", {"shop.*": {"queue": "heavy"}}, "W028", "heavy"),
+        ("task_routes", ([("shop.*", {"queue": "heavy"})],), "W028", "heavy"),
         ("worker_pool", "gevent", "W029", "50 threads"),
         ("worker_send_task_events", True, "W030", "worker_send_task_events"),
         ("task_queues", [Queue("celery", queue_arguments={"x-message-ttl": 5})], "W030", "x-message-ttl"),
@@ -65,6 +69,44 @@ def test_a_setting_is_named(app, setting, value, id, name):
     app.conf[setting] = value
 
     assert name in found()[id]
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(
+    ("setting", "value"),
+    [
+        ("task_default_queue", "heavy"),
+        ("task_queues", [Queue("heavy")]),
+        ("task_queues", {"heavy": {"routing_key": "heavy"}}),
+        ("task_routes", {"shop.*": {"queue": "heavy"}}),
+        ("task_routes", {"shop.*": {"queue": Queue("heavy")}}),
+        ("task_routes", ["shop.routers.route", {"shop.*": "heavy"}, {"shop.*": "shadowed"}]),
+        ("task_routes", ([(re.compile(r"shop\..*"), {"queue": "heavy"})],)),
+    ],
+)
+def test_a_queue_of_the_settings_is_known(app, caplog, setting, value):
+    app.conf[setting] = value
+
+    assert looked_up(["heavy"], "default") == ("heavy",)
+    assert caplog.messages == []
+
+
+@pytest.mark.django_db
+def test_only_a_misspelt_queue_gets_a_warning(app, caplog):
+    app.task(send, name="send", shared=False).queue = "heavy"  # as an option, Celery 5.7 warns of it
+    app.amqp.queues.select_add("haevy")  # as -Q does
+
+    looked_up(["celery,heavy,haevy"], "default")
+
+    assert caplog.messages == ["action=unknown_name kind=queue value=haevy: did you mean 'heavy'?"]
+
+
+@pytest.mark.django_db
+def test_queues_are_known_without_an_app_that_fails(tasks, settings):
+    settings.BACKWAVE = {"CELERY_APP": "no_such_project"}
+
+    with mock.patch.object(discovery, "_done_for", None):
+        assert "news" not in known_queues("default")
 
 
 @pytest.mark.parametrize(

@@ -29,3 +29,8 @@ def register() -> None:
         )
     if conf.value("CELERY_BEAT"):
         from django_backwave.contrib.celery import beat  # noqa: F401 - importing declares the schedules
+
+
+def queues() -> set[str]:
+    """Return the queues that the app's settings and tasks name."""
+    return project.declared_queues() | project.routed_queues()

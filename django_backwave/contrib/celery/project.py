@@ -1,7 +1,7 @@
 """The project's Celery app, and its settings as a worker's flags have changed them."""
 
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from typing import Any
 
@@ -13,6 +13,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from django_backwave import conf
 from django_backwave.contrib.celery import private
+from django_backwave.core.typed import text_in
 
 #: The pools whose tasks share a process.
 THREAD_POOLS = ("threads", "gevent", "eventlet")
@@ -53,6 +54,36 @@ def queue_of(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options:
         if queue := app().amqp.router.route(given, name, args, kwargs, task).get("queue"):
             return str(queue.name)
     return str(app().conf.task_default_queue)
+
+
+def static_routes() -> dict[str, Mapping[str, Any]]:
+    """Return the routes that are written out. A router function can't be asked without a call."""
+    given = app().conf.task_routes
+    routers = given if isinstance(given, list | tuple) else [given]
+    # Backwards, because the first router with a route wins. A table is a dict or a list of pairs.
+    tables = [dict(each) for each in reversed(routers) if isinstance(each, Mapping | list | tuple)]
+    return {
+        str(name): route if isinstance(route, Mapping) else {"queue": route}
+        for table in tables
+        for name, route in table.items()
+    }
+
+
+def declared_queues() -> set[str]:
+    """Return the default queue and ``task_queues``. ``app.amqp.queues`` would have whatever ``-Q`` names."""
+    return _names([app().conf.task_default_queue, *(app().conf.task_queues or ())])
+
+
+def routed_queues() -> set[str]:
+    """Return the queues that static routes and the tasks themselves name."""
+    routed = [route.get("queue") for route in static_routes().values()]
+    return _names([*routed, *(getattr(task, "queue", None) for task in app().tasks.values())])
+
+
+def _names(queues: Iterable[Any]) -> set[str]:
+    return {
+        text_in(each if isinstance(each, str) else getattr(each, "name", each)) for each in queues if each
+    }
 
 
 def uses_threads() -> bool:
