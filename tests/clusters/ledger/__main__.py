@@ -1,0 +1,10 @@
+"""`python -m tests.clusters.ledger module.function '[arguments]'` calls it, and prints its result as JSON."""
+
+import json
+import sys
+
+import django
+from django.utils.module_loading import import_string
+
+django.setup()
+json.dump(import_string(f"{__package__}.{sys.argv[1]}")(*json.loads(sys.argv[2])), sys.stdout)
