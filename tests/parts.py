@@ -44,6 +44,7 @@ WHERE = {
         "celery_tasks/test_checks.py",
         "celery_tasks/test_tracking.py",
         "chaos/test_checker.py",
+        "clusters",
         "commands/test_manifest.py",
         "core",
         "docs",

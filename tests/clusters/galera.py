@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import getpass
 import re
-import shutil
 import signal
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
@@ -14,7 +12,6 @@ from tests.clusters.machines import new_port, program
 from tests.clusters.proxied import Proxied, ask
 
 CONFIGURATION = """[mariadbd]
-user={user}
 datadir={folder}/data
 socket={folder}/socket
 bind-address=127.0.0.1
@@ -36,16 +33,16 @@ wsrep_provider_options="gmcast.listen_addr=tcp://{address};ist.recv_addr=127.0.0
 
 
 class Galera(Proxied):
-    """The nodes start from copies of one folder, so none ever needs a state transfer with rsync."""
+    """The nodes start from copies of one folder, so a node that joins gets only what it has missed."""
 
     def __init__(self, folder: Path) -> None:
-        super().__init__(folder)
+        super().__init__(folder, unprivileged=True)  # Galera's script for joining fails as root
         self._server = program("mariadbd", "mariadb-server and galera-4")
         members = [f"127.0.0.1:{new_port()}" for _ in NODES]
         for node, machine in enumerate(self.machines):
             ports = {"port": self.ports[node], "copies": new_port(), "changes": new_port()}
             names = {"node": node, "address": members[node], "members": ",".join(members)}
-            text = CONFIGURATION.format(user=getpass.getuser(), folder=machine.folder, **ports, **names)
+            text = CONFIGURATION.format(folder=machine.folder, **ports, **names)
             machine.write("my.cnf", text)
 
     def several_writers(self) -> AbstractContextManager[None]:
@@ -60,7 +57,7 @@ class Galera(Proxied):
         self._boot(0, "--wsrep-new-cluster")
         first.end(signal.SIGTERM)
         for machine in others:
-            shutil.copytree(first.data, machine.data)
+            machine.run("cp", "-a", first.data, machine.data)
         self._boot(0, "--wsrep-new-cluster")
         self._boot(1)
         self._boot(2)

@@ -62,8 +62,8 @@ class Proxied(Cluster):
 
     database = "mysql"
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder)
+    def __init__(self, folder: Path, *, unprivileged: bool = False) -> None:
+        super().__init__(folder, unprivileged=unprivileged)
         self._proxy, self._port = Machine(folder / "proxy"), new_port()
         self._haproxy, self._client = program("haproxy", "haproxy"), program("mariadb", "mariadb-client")
 

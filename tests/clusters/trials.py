@@ -21,11 +21,11 @@ from tests.clusters.verdict import faults, longest_pause
 from tests.databases import SERVER_URLS, parse_url
 from tests.processes import wait_until
 
-CLUSTERS = {"patroni": Patroni, "galera": Galera, "group": Group}
+CLUSTERS = {"patroni": Patroni, "galera": Galera, "mysql": Group}
 ORDERS, LONGEST_PAUSE = 300, 60
 
 on_all = pytest.mark.parametrize("cluster", CLUSTERS, indirect=True)
-where_all_nodes_can_write = pytest.mark.parametrize("cluster", ["galera", "group"], indirect=True)
+where_all_nodes_can_write = pytest.mark.parametrize("cluster", ["galera", "mysql"], indirect=True)
 
 
 @pytest.fixture
@@ -87,6 +87,7 @@ def test_failover(cluster, project):
     print(f"\n{len(rows['orders'])} orders, longest pause {pause:.0f} s, logged {dict(logged)}")
     assert len(rows["orders"]) >= ORDERS
     assert project.notes("refused"), "no customer has met the failover"
+    assert len(rows["keys"]) == ORDERS // 3
     assert len(rows["occurrences"]) > pause
     assert pause < LONGEST_PAUSE
 

@@ -37,8 +37,8 @@ def edit(ref: str, queue: str = "default") -> None:
 
 def rows() -> dict[str, list]:
     """Wait until the orders' jobs have ended, and return what the verdict needs."""
-    ticks = Job.objects.filter(name=jobs.tick.name)
-    others = Job.objects.exclude(name=jobs.tick.name)
+    ticks = Job.objects.filter(name__endswith=".tick")
+    others = Job.objects.exclude(name__endswith=".tick")
     left = others.filter(finished_at=None)
     wait_until(lambda: not left.exists(), deadline=300, what=lambda: list(left.values_list("name", "state")))
     return {
@@ -46,7 +46,7 @@ def rows() -> dict[str, list]:
         "versions": list(Order.objects.values_list("ref", "version")),
         "entries": list(Entry.objects.values_list("ref", "kind")),
         "not succeeded": list(others.exclude(state=JobState.SUCCEEDED).values_list("name", "state")),
-        "keys": list(Job.objects.filter(name=jobs.keyed.name).values_list("key", flat=True)),
+        "keys": list(Job.objects.filter(name__endswith=".keyed").values_list("key", flat=True)),
         "occurrences": [str(payload) for payload in ticks.values_list("payload", flat=True)],
     }
 

@@ -1,0 +1,18 @@
+"""The page on clusters shows the configuration that the trials run."""
+
+from tests.clusters.patroni import FAILOVER
+from tests.clusters.proxied import CHECK, PROXY
+from tests.docs.blocks import DOCS
+
+PAGE = (DOCS / "scaling.md").read_text()
+
+
+def test_the_page_shows_the_proxy_that_is_tested():
+    nodes = [f"db{number}:3306" for number in (1, 2, 3)]
+
+    assert PROXY.format(address="127.0.0.1:3306", check="/etc/haproxy/check", nodes=nodes) in PAGE
+    assert CHECK.format(client="mariadb --defaults-file=/etc/haproxy/login.cnf") in PAGE
+
+
+def test_the_page_shows_the_settings_of_patroni_that_are_tested():
+    assert ", ".join(f"`{name}: {str(value).lower()}`" for name, value in FAILOVER.items()) in PAGE
