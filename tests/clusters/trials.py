@@ -99,7 +99,7 @@ def test_one_writer_gets_no_warning(cluster, project):
 
         told = [project.writers() for _ in range(20)]
 
-        assert told == [["note"] if isinstance(cluster, Galera) else []] * 20
+        assert told == [["note" if isinstance(cluster, Galera) else "ok"]] * 20
         assert not worker.said("action=several_writers")
 
 
