@@ -16,7 +16,7 @@ from tests.databases import parse_url
 
 #: What `docs/scaling.md` shows, but for the addresses. A node without a quorum refuses to read a table.
 CHECK = """#!/bin/sh
-[ "$({client} -h "$HAPROXY_SERVER_ADDR" -P "$HAPROXY_SERVER_PORT" \\
+[ "$(mariadb --defaults-file={login} -h "$HAPROXY_SERVER_ADDR" -P "$HAPROXY_SERVER_PORT" \\
     -Nse 'SELECT @@read_only FROM mysql.user LIMIT 1')" = 0 ]
 """
 PROXY = """global
@@ -29,6 +29,7 @@ listen writer
     timeout server 1h
     timeout check 15s
     option external-check
+    external-check path /usr/bin:/bin
     external-check command {check}
     stick-table type ip size 1
     stick on dst
@@ -65,7 +66,8 @@ class Proxied(Cluster):
     def __init__(self, folder: Path, *, unprivileged: bool = False) -> None:
         super().__init__(folder, unprivileged=unprivileged)
         self._proxy, self._port = Machine(folder / "proxy"), new_port()
-        self._haproxy, self._client = program("haproxy", "haproxy"), program("mariadb", "mariadb-client")
+        self._haproxy = program("haproxy", "haproxy")
+        program("mariadb", "mariadb-client", "/usr/bin", "/bin")
 
     @abstractmethod
     def several_writers(self) -> AbstractContextManager[None]:
@@ -81,8 +83,8 @@ class Proxied(Cluster):
 
     def start(self) -> None:
         self._start_nodes()
-        client = f"{self._client} --no-defaults --connect-timeout=10 -u root"
-        check = self._proxy.write("check", CHECK.format(client=client))
+        login = self._proxy.write("login.cnf", "[client]\nuser=root\n")
+        check = self._proxy.write("check", CHECK.format(login=login))
         nodes = [f"127.0.0.1:{port}" for port in self.ports]
         text = PROXY.format(address=f"127.0.0.1:{self._port}", check=check, nodes=nodes)
         text += f"global\n    stats socket {self._proxy.folder / 'stats'}\n"

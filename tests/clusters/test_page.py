@@ -11,7 +11,7 @@ def test_the_page_shows_the_proxy_that_is_tested():
     nodes = [f"db{number}:3306" for number in (1, 2, 3)]
 
     assert PROXY.format(address="127.0.0.1:3306", check="/etc/haproxy/check", nodes=nodes) in PAGE
-    assert CHECK.format(client="mariadb --defaults-file=/etc/haproxy/login.cnf") in PAGE
+    assert CHECK.format(login="/etc/haproxy/login.cnf") in PAGE
 
 
 def test_the_page_shows_the_settings_of_patroni_that_are_tested():
