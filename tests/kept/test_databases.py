@@ -9,7 +9,7 @@ import pytest
 from django.core.management import call_command
 from django.db import connection, transaction
 
-from django_backwave import JobState, first_time, operations, why
+from django_backwave import JobState, first_time, operations, send_event, why
 from django_backwave.models import Job, Mark, Outgoing
 from django_backwave.models.readable import is_sound
 from django_backwave.monitoring.doctor import examine
@@ -17,15 +17,16 @@ from django_backwave.store.doctor import Limits, Severity
 from django_backwave.testing import run_jobs, run_schedules, virtual_clock
 from tests.docs.blocks import DOCS, blocks
 from tests.kept import rows, story
-from tests.kept.handlers import step
+from tests.kept.handlers import process, step
 
 #: The last migration of each release.
-SCHEMAS = {"0.1.0": "0009", "0.2.0": "0016"}
+SCHEMAS = {"0.1.0": "0009", "0.2.0": "0016", "0.3.0": "0024"}
 
 #: Just after the last rows of the story, and so before the lease of its running job is over.
 STOPPED = {
     "0.1.0": datetime(2026, 3, 1, 10, 20, 1, tzinfo=UTC),
     "0.2.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
+    "0.3.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
 }
 
 #: The jobs that do not succeed in the end, by label.
@@ -74,6 +75,8 @@ def test_a_released_database_is_migrated_and_its_work_goes_on(release):
         if release != "0.1.0":
             with transaction.atomic():
                 assert not first_time("bank", "payment-7")
+        if has_steps := release not in ("0.1.0", "0.2.0"):
+            send_event(labelled()["waits"].pk, "approved", {"by": "ben"})
 
         runs = run_jobs(until=story.HOUR * 0.6, raise_errors=False)
         assert labelled()["paused"].job_state is JobState.READY
@@ -89,6 +92,10 @@ def test_a_released_database_is_migrated_and_its_work_goes_on(release):
             "succeeded",
         ]
         assert Mark.objects.get(job=jobs["failed once"]).attempt == 1  # its effect was not repeated
+        if has_steps:
+            outputs = [process.get_result(str(jobs[label].pk)).output for label in ("waits", "has its event")]
+            assert outputs == [{"by": "ben"}, {"by": "anna"}]
+            assert Mark.objects.get(job=jobs["waits"], name="/charge").attempt == 1
         if release != "0.1.0":
             newer_work_went_on(runs, clock)
 

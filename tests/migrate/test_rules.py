@@ -13,7 +13,7 @@ import django_backwave
 from tests.migrate.support import NAMES
 
 #: The last migration of each release.
-RELEASES = {"0.1.0": "0009_unfinished_key_index", "0.2.0": "0016_bridge"}
+RELEASES = {"0.1.0": "0009_unfinished_key_index", "0.2.0": "0016_bridge", "0.3.0": "0024_steps"}
 
 CHANGELOG = (Path(__file__).parents[2] / "CHANGELOG.md").read_text()
 
