@@ -427,7 +427,10 @@ WORDINGS = {
             "Workers have handed it back for %(time)s, because its name, schema or arguments did not fit, or "
             "because it got no runner."
         ),
-        _("Its cause says which. Deploy code that accepts it before %(until)s, or it is quarantined."),
+        _(
+            "Its cause says which. Deploy code that accepts it before %(until)s, or it is quarantined. "
+            "After the deploy it runs at its next try, or at once with Run now."
+        ),
         act=True,
     ),
     "no-route/runner": Wording(
@@ -464,6 +467,13 @@ WORDINGS = {
     "slots-busy": Wording(
         _("Every slot of the workers that could take it is busy (%(slots)s in all)."),
         _("To start it sooner, add workers."),
+    ),
+    "slots-busy/by": Wording(
+        _(
+            "Every slot of the workers that could take it is busy (%(slots)s in all). The job %(job)s "
+            "(%(name)s) has run longest, for %(time)s."
+        ),
+        _("To start it sooner, add workers. If that job hangs, pause its name and restart its worker."),
     ),
     "slot-kept": Wording(
         _(

@@ -6,7 +6,7 @@ from functools import partial
 
 from django_backwave.client import registry
 from django_backwave.monitoring import rules
-from django_backwave.monitoring.findings import Concern
+from django_backwave.monitoring.findings import Concern, ask_why
 from django_backwave.store.doctor import Limits, Result, Severity, steps
 from django_backwave.store.doctor.examine import Group, answers, groups
 from django_backwave.store.doctor.results import Unavailable
@@ -70,6 +70,7 @@ def _check(check: str, figures: Figures, elsewhere: Sequence[Figures], limits: L
         return list(rules.beyond(rules.found(of, its), _thresholds(limits)))
 
     found = concerns(figures)
+    ask = ask_why(found)
     for other in (each for each in elsewhere if not (each.failed or each.absent)):
         theirs = other.read(partial(concerns, other)) or []
         found += [each._replace(text=f"{other.using}: {each.text}") for each in theirs]
@@ -81,5 +82,5 @@ def _check(check: str, figures: Figures, elsewhere: Sequence[Figures], limits: L
             check=check,
             severity=Severity.ERROR if check in ERRORS else Severity.WARNING,
             text=" ".join(dict.fromkeys(each.text for each in named)) + more,
-            remedy=" ".join(dict.fromkeys(each.remedy for each in named)).strip(),
+            remedy=" ".join([*dict.fromkeys(each.remedy for each in named), ask]).strip(),
         )

@@ -1,9 +1,9 @@
 """What each rule of ``rules.py`` finds in the figures."""
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -57,6 +57,12 @@ class Concern(NamedTuple):
     def problem(self) -> str:
         """The sentence for a program that has set a threshold."""
         return self.brief or self.text
+
+
+def ask_why(concerns: Iterable[Concern]) -> str:
+    """Return a sentence with a job for each of the first concerns: in a shell there is no list of jobs."""
+    jobs = dict.fromkeys(str(job) for each in islice(concerns, why.MOST_NAMED) if (job := each.example()))
+    return _("Ask backwave_why about %(jobs)s.") % {"jobs": ", ".join(jobs)} if jobs else ""
 
 
 def _of(said: Reason, value: float = math.inf, model: str = "", **others: Any) -> Concern:

@@ -316,6 +316,19 @@ def test_slots_are_busy_only_if_those_of_every_able_worker_are():
     assert codes(first) == ["any-moment"]
 
 
+def test_busy_slots_name_the_job_that_has_run_longest_in_them():
+    serve()
+    serve(STRANGER, queues=["other"])
+    recent, hanging, elsewhere = claimed(), claimed(), claimed(worker=STRANGER)
+    for job, ago in ((recent, 1), (hanging, 90), (elsewhere, 500)):
+        Job.objects.filter(pk=job.job_id).update(started_at=after(-ago))
+
+    [busy] = reasons(ready())
+
+    assert busy.values == {"slots": 2, "job": str(hanging.job_id), "name": hanging.name, "seconds": 90}
+    assert f"{hanging.job_id} ({hanging.name}) has run longest, for 1 min 30 s" in busy.text
+
+
 def test_a_job_without_a_row():
     job = cancelled("ana")
     Job.objects.all().delete()

@@ -15,7 +15,7 @@ from django_backwave.management.database import other_databases, usable_database
 from django_backwave.management.sharding import ShardedCommand
 from django_backwave.management.status import numbers
 from django_backwave.monitoring import rules
-from django_backwave.monitoring.findings import Concern
+from django_backwave.monitoring.findings import Concern, ask_why
 from django_backwave.reasons import reason, visible
 from django_backwave.store.reads.figures import Bounds, Figures
 from django_backwave.store.reads.messages import Stuck, stuck_reason
@@ -71,10 +71,12 @@ class Command(AnsweringCommand, ShardedCommand):
         """Read and judge one database."""
         thresholds, bounds = rules.thresholds_of(options), _bounds(options)
         figures = Figures(usable_database(options["database"]), bounds, is_main=True)
-        found, (problems, warnings) = numbers(figures), _verdicts(figures, thresholds)
+        found, (beyond, others) = numbers(figures), _verdicts(figures, thresholds)
+        problems, warnings = _texts(beyond, others)
         for using in other_databases(options["database"]):
             other, away = Figures(using, bounds), ["The database does not answer."]
-            theirs = other.read(partial(_verdicts, other, thresholds))
+            verdicts = other.read(partial(_verdicts, other, thresholds))
+            theirs = verdicts and _texts(*verdicts)
             if theirs is None and not other.absent:
                 theirs = (away, []) if thresholds else ([], away)
             for ours, texts in zip((problems, warnings), theirs or (), strict=False):
@@ -83,6 +85,8 @@ class Command(AnsweringCommand, ShardedCommand):
             problems = [f"{figures.using}: {text}" for text in problems]
         if not options["json"]:
             self._show(found, warnings, problems)
+            if (beyond or others) and (ask := figures.read(partial(ask_why, [*beyond, *others]))):
+                self.stdout.write(ask)
         return int(bool(problems)), found | {"warnings": warnings, "problems": problems}
 
     def _show(self, found: dict[str, Any], warnings: list[str], problems: list[str]) -> None:
@@ -119,13 +123,17 @@ def _bounds(options: dict[str, Any]) -> Bounds:
     return Bounds(due=most, later=most, waiting=ALL, dead=dead, names=names)
 
 
-def _verdicts(figures: Figures, thresholds: rules.Thresholds) -> tuple[list[str], list[str]]:
+def _verdicts(figures: Figures, thresholds: rules.Thresholds) -> tuple[list[Concern], list[Concern]]:
     """Return the problems, and what else needs attention. Jobs that are paused or due later count here."""
     found = list(rules.found(figures, dict.fromkeys([*rules.asked(thresholds), *rules.asked(_WARNINGS)])))
     problems = list(rules.beyond(found, thresholds, excuse=False))
     told = {id(each) for each in problems}
     others = [each for each in found if id(each) not in told and _is_warning(each)]
-    return _once(each.problem for each in _worst(problems)), _once(each.text for each in others)
+    return _worst(problems), others
+
+
+def _texts(problems: list[Concern], others: list[Concern]) -> tuple[list[str], list[str]]:
+    return _once(each.problem for each in problems), _once(each.text for each in others)
 
 
 def _is_warning(concern: Concern) -> bool:

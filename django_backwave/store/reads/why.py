@@ -30,6 +30,7 @@ from django_backwave.instants import to_utc
 from django_backwave.models import Attempt, Job, Lease, Pause, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
+from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.reasons import Answer, Reason, for_celery, reason
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
@@ -369,11 +370,20 @@ class _Inquiry:
         if (holder := lock_holder(self.job.pk, using=self.using)) is not None:
             yield reason("locked/by" if holder.pid else "locked", **holder._asdict())
 
+    def _slots_busy(self, leases: LeaseQuerySet) -> Reason:
+        slots = sum(each.concurrency for each in self._able)
+        started = leases.filter(worker__in=[each.name for each in self._able], started_at__isnull=False)
+        longest = started.order_by(by_instant("started_at")).only("name", "started_at").readable()
+        for job in longest[:1]:
+            seconds = self._since(job.started_at)
+            return reason("slots-busy/by", slots=slots, job=str(job.pk), name=job.name, seconds=seconds)
+        return reason("slots-busy", slots=slots)
+
     def _turn(self) -> Iterator[Reason]:
         leases = Lease.objects.using(self.using).live(self.at).order_by(by_instant("lease_expires_at"))
         held = Counter(leases.only("worker").readable().values_list("worker", flat=True)[:MOST_COUNTED])
         if busy := not any(each.free_slots(held[each.name]) for each in self._able):
-            yield reason("slots-busy", slots=sum(each.concurrency for each in self._able))
+            yield self._slots_busy(leases)
             yield from verdicts.unleased(self._able)[:MOST_NAMED]
         ahead = queues.ahead_of(self.job, most=MOST_COUNTED, at=self.at, using=self.using)
         seconds = seconds_between(self.job.due_at, self.at)
