@@ -11,7 +11,7 @@ from typing import NamedTuple
 from uuid import UUID
 
 from django.db import OperationalError, connections
-from django.db.models import Exists, Func, IntegerField, OuterRef, Q, QuerySet, Subquery
+from django.db.models import Exists, F, Func, IntegerField, OuterRef, Q, QuerySet, Subquery
 from django.db.models.lookups import Exact
 
 from django_backwave.core.keys import Standing
@@ -21,6 +21,7 @@ from django_backwave.models import Attempt, Job, Key
 from django_backwave.store.database import compiled
 from django_backwave.store.database.compiled import Statement, loading, selecting
 from django_backwave.store.database.locking import NOBODY, Moved, skip_locked, undone_if_moved, waiting
+from django_backwave.store.database.writers import compares_writes
 from django_backwave.store.tags import any_tag
 
 #: Keys or jobs per statement.
@@ -129,12 +130,23 @@ def hold(job_ids: Collection[UUID], using: str, *, savepoint: bool) -> bool:
 
 def _hold_these(job_ids: Sequence[UUID], using: str, savepoint: bool) -> bool:
     if connections[using].vendor == "mysql":
-        return _hold_asking(job_ids, using)
+        if (held := _hold_asking(job_ids, using)) and compares_writes(using):
+            _write_unchanged(job_ids, using)
+        return held
     with undone_if_moved(using, savepoint=savepoint):
         if len(_lock_pending(job_ids, how=waiting, using=using)) < len(job_ids):
             raise Moved
         return True
     return False
+
+
+def _write_unchanged(job_ids: Sequence[UUID], using: str) -> None:
+    """Make a claim on another node conflict with our transaction: our lock doesn't reach that node.
+
+    An UPDATE that changes nothing is not replicated, so change a column and change it back.
+    """
+    for step in (1, -1):
+        Job.objects.using(using).filter(pk__in=job_ids).update(failures=F("failures") + step)
 
 
 def _pending(job_ids: Collection[UUID], using: str) -> QuerySet[Job]:

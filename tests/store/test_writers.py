@@ -7,12 +7,15 @@ import pytest
 from django.db import OperationalError, connection
 from django.test.utils import CaptureQueriesContext
 
+from django_backwave.models import Job
+from django_backwave.store import generations
 from django_backwave.store.database import writers
 from django_backwave.store.doctor import Limits, Severity
 from django_backwave.store.doctor import writers as doctor
 from django_backwave.store.doctor.examine import Group, answers
 from django_backwave.worker import clock
 from django_backwave.worker.chores import SWEEP
+from tests.api.handlers import send_receipt
 from tests.worker import support
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -56,6 +59,26 @@ def test_a_single_server_is_asked_once_at_most():
         assert list(doctor.check_writers(using="default")) == []
 
     assert len(sent) == (connection.vendor == "mysql")
+
+
+@pytest.mark.skipif(connection.vendor != "mysql", reason="Galera and groups are MariaDB's and MySQL's")
+def test_on_a_cluster_a_key_writes_the_job_that_it_returns_and_leaves_it_as_it_was(monkeypatch):
+    def rows_written_by_a_duplicate():
+        with connection.cursor() as cursor:
+            cursor.execute("SHOW SESSION STATUS LIKE 'Handler_update'")
+            before = int(cursor.fetchone()[1])
+            assert not send_receipt.using(key="7").enqueue(7).created
+            cursor.execute("SHOW SESSION STATUS LIKE 'Handler_update'")
+            return int(cursor.fetchone()[1]) - before
+
+    send_receipt.using(key="7").enqueue(7)
+    row = Job.objects.values().get()
+    assert not writers.compares_writes("default")
+    alone = rows_written_by_a_duplicate()
+    monkeypatch.setattr(generations, "compares_writes", lambda _: True)
+
+    assert rows_written_by_a_duplicate() == alone + 2
+    assert Job.objects.values().get() == row
 
 
 @pytest.mark.parametrize(

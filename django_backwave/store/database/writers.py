@@ -3,7 +3,9 @@
 Row locks don't reach across nodes, and the store relies on them. ``SHOW`` needs no privilege.
 """
 
+from contextlib import closing
 from enum import Enum, auto
+from functools import cache
 from typing import NamedTuple
 
 from django.db import connections
@@ -46,6 +48,16 @@ def cluster_of(using: str) -> Cluster | None:
     if found.get("group_replication_group_name") and found["group_replication_single_primary_mode"] == "OFF":
         return Cluster.MULTI_PRIMARY_GROUP
     return Cluster.GALERA if found.get("wsrep_on") == "ON" else None
+
+
+@cache
+def compares_writes(using: str) -> bool:
+    """Whether a server is a node of Galera or of a group, where only rows that are written conflict."""
+    connection = connections[using]
+    # Not among Django's logged queries, or a user's count of them would depend on which test comes first.
+    with connection.wrap_database_errors, closing(connection.create_cursor()) as cursor:
+        cursor.execute("SHOW GLOBAL VARIABLES WHERE Variable_name IN (%s, %s)", _VARIABLES[:2])
+        return any(value not in ("OFF", "", None) for _, value in cursor.fetchall())
 
 
 def commits(using: str) -> Commits | None:
