@@ -29,6 +29,8 @@ PARTS = [
     "core",
     "kept",
     "monitoring",
+    "shards",
+    "steps",
     "store",
     "why",
     "worker",

@@ -1,6 +1,6 @@
 """A job whose code and options a test can change while it waits, as a deploy does."""
 
-import asyncio
+import inspect
 from collections import Counter
 from datetime import timedelta
 
@@ -44,7 +44,7 @@ class Scene:
     def start(self, code, *, until=None, limit=None, **options):
         """Enqueue a job with this code, and run it."""
         self.deploy(code)
-        self.result = (aflow if asyncio.iscoroutinefunction(code) else flow).using(**options).enqueue()
+        self.result = (aflow if inspect.iscoroutinefunction(code) else flow).using(**options).enqueue()
         return self.run(until, limit=limit)
 
     def run(self, until=None, **options):

@@ -1,6 +1,7 @@
 """What a handler with steps sees, and how its attempts end."""
 
 import asyncio
+import inspect
 import logging
 import threading
 from contextlib import contextmanager, suppress
@@ -532,7 +533,7 @@ def test_a_wrong_step_dead_letters_and_says_why(scene, code, told):
         with suppress(Exception):
             code(context)
 
-    runs = scene.start(code if asyncio.iscoroutinefunction(code) else swallowing)
+    runs = scene.start(code if inspect.iscoroutinefunction(code) else swallowing)
 
     assert (scene.end[0], type(runs[-1].error), booked()) == ("dead-lettered", InvalidStep, [])
     assert told in str(runs[-1].error)

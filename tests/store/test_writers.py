@@ -61,7 +61,7 @@ def test_a_single_server_is_asked_once_at_most():
     assert len(sent) == (connection.vendor == "mysql")
 
 
-@pytest.mark.skipif(connection.vendor != "mysql", reason="Galera and groups are MariaDB's and MySQL's")
+@pytest.mark.only_on("mysql")
 def test_on_a_cluster_a_key_writes_the_job_that_it_returns_and_leaves_it_as_it_was(monkeypatch):
     def rows_written_by_a_duplicate():
         with connection.cursor() as cursor:
