@@ -4,12 +4,14 @@ It reads no arguments, causes or messages, so everybody who may see a job may se
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import cached_property, partial
 from itertools import chain
+from operator import attrgetter
+from typing import Any
 from uuid import UUID
 
 from django.db import OperationalError
@@ -30,7 +32,6 @@ from django_backwave.instants import to_utc
 from django_backwave.models import Attempt, Job, Lease, Pause, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
-from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.reasons import Answer, Reason, for_celery, reason
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
@@ -370,18 +371,20 @@ class _Inquiry:
         if (holder := lock_holder(self.job.pk, using=self.using)) is not None:
             yield reason("locked/by" if holder.pid else "locked", **holder._asdict())
 
-    def _slots_busy(self, leases: LeaseQuerySet) -> Reason:
-        slots = sum(each.concurrency for each in self._able)
-        started = leases.filter(worker__in=[each.name for each in self._able], started_at__isnull=False)
-        longest = started.order_by(by_instant("started_at")).only("name", "started_at").readable()
-        for job in longest[:1]:
-            seconds = self._since(job.started_at)
-            return reason("slots-busy/by", slots=slots, job=str(job.pk), name=job.name, seconds=seconds)
-        return reason("slots-busy", slots=slots)
+    def _slots_busy(self, leases: Sequence[Any]) -> Reason:
+        slots, able = sum(each.concurrency for each in self._able), {each.name for each in self._able}
+        started = [each for each in leases if each.worker in able and each.started_at is not None]
+        if not started:
+            return reason("slots-busy", slots=slots)
+        job = min(started, key=attrgetter("started_at"))
+        seconds = self._since(job.started_at)
+        return reason("slots-busy/by", slots=slots, job=str(job.id), name=job.name, seconds=seconds)
 
     def _turn(self) -> Iterator[Reason]:
-        leases = Lease.objects.using(self.using).live(self.at).order_by(by_instant("lease_expires_at"))
-        held = Counter(leases.only("worker").readable().values_list("worker", flat=True)[:MOST_COUNTED])
+        live = Lease.objects.using(self.using).live(self.at).order_by(by_instant("lease_expires_at"))
+        columns = ("id", "worker", "name", "started_at")
+        leases = list(live.only(*columns).readable().values_list(*columns, named=True)[:MOST_COUNTED])
+        held = Counter(each.worker for each in leases)
         if busy := not any(each.free_slots(held[each.name]) for each in self._able):
             yield self._slots_busy(leases)
             yield from verdicts.unleased(self._able)[:MOST_NAMED]
