@@ -40,7 +40,9 @@ class Shards:
         """The last shard refuses everybody."""
         with ExitStack() as stack:
             if self.proxy is None:
-                holder = stack.enter_context(closing(sqlite3.connect(self.changes[ALIASES[-1]]["NAME"], 60)))
+                holder = stack.enter_context(
+                    closing(sqlite3.connect(self.changes[ALIASES[-1]]["NAME"], timeout=60))
+                )
                 holder.execute("BEGIN IMMEDIATE")
             else:
                 connections[ALIASES[-1]].close()

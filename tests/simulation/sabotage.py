@@ -307,7 +307,7 @@ SABOTAGES = [
     Sabotage(
         "a worker never ends",
         ("exit",),
-        _replaced(driver.Driver, "_over", lambda *_, **__: False),
+        _replaced(driver.Driver, "_may_exit", lambda *_, **__: False),
         first=(2, 2),
     ),
     Sabotage(

@@ -36,7 +36,7 @@ def flag_nobody(ids, latches, *, using, real=shut._flag_some):
 @pytest.mark.parametrize(
     ("oracle", "target", "broken"),
     [
-        ("latch", "unblock._free", free_all),
+        ("latch", "unblock.free", free_all),
         ("latch", "shut.for_requeued", lambda *_, **__: None),
         ("latch", "shut.call_back", lambda *_, **__: None),
         ("liveness", "shut._flag_some", flag_nobody),
