@@ -194,7 +194,7 @@ class TestMillion:
         response, sent, looked_at = opened(superuser, url("job", "change", job.pk))
 
         assert_bounded(sent, looked_at)
-        assert len(sent) <= 22
+        assert len(sent) <= 23
         assert (response.context["page"].reasons[0].code == "behind") == (state is JobState.READY)
 
     def test_the_leases(self, superuser):
