@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import socket
 import subprocess
 import sys
@@ -349,21 +350,34 @@ def test_what_is_installed_comes_from_the_ordinary_index_and_only_django_absurd_
     assert [line.partition("==")[0] for line in lines if "==" in line] == [steps.RIVAL.name]
 
 
+def imported_by(path: Path) -> set[str]:
+    return {
+        name.partition(".")[0]
+        for node in ast.walk(ast.parse(path.read_text()))
+        for name in (
+            [alias.name for alias in node.names]
+            if isinstance(node, ast.Import)
+            else [node.module or ""]
+            if isinstance(node, ast.ImportFrom)
+            else []
+        )
+    }
+
+
+HARNESS = [*HERE.glob("*.py"), *(HERE / "measures").glob("*.py")]
+
+
 def test_the_harness_needs_none_of_the_rivals() -> None:
     foreign = {"asyncpg", "celery", "chancy", "django", "dramatiq", "oban", "pgqueuer", "procrastinate"}
-    for path in [*HERE.glob("*.py"), *(HERE / "measures").glob("*.py")]:
-        imported = {
-            name.partition(".")[0]
-            for node in ast.walk(ast.parse(path.read_text()))
-            for name in (
-                [alias.name for alias in node.names]
-                if isinstance(node, ast.Import)
-                else [node.module or ""]
-                if isinstance(node, ast.ImportFrom)
-                else []
-            )
-        }
-        assert imported & foreign == set(), path.name
+    for path in HARNESS:
+        assert imported_by(path) & foreign == set(), path.name
+
+
+def test_the_environment_that_draws_the_charts_can_import_the_harness() -> None:
+    listed = re.findall(r"^[\w-]+", REQUIREMENTS.read_text().lower(), re.MULTILINE)
+    known = {*listed, *sys.stdlib_module_names, "benchmarks"}
+    for path in HARNESS:
+        assert imported_by(path) - known == set(), path.name
 
 
 def test_stamps_are_seen_from_outside_once_the_gate_is_open(tmp_path: Path) -> None:
