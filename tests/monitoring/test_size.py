@@ -72,7 +72,9 @@ def test_the_overview_of_many_jobs(superuser, django_assert_max_num_queries):
     serve(now=None)
     with django_assert_max_num_queries(110):
         assert "data-cut" not in superuser.get(PAGE).text
+    slowest = 0.0
     for address in (PAGE, f"{PAGE}?span=week", "/backwave/metrics") if FULL else ():
         seconds = statistics.median(timeit.repeat(lambda at=address: superuser.get(at), number=1, repeat=9))
         print(f"\n{rows:,} jobs, {address}: {seconds * 1000:.0f} ms")  # noqa: T201
-        assert seconds < limit
+        slowest = max(slowest, seconds)
+    assert slowest < limit
