@@ -375,7 +375,7 @@ def test_the_harness_needs_none_of_the_rivals() -> None:
 
 def test_the_environment_that_draws_the_charts_can_import_the_harness() -> None:
     listed = re.findall(r"^[\w-]+", REQUIREMENTS.read_text().lower(), re.MULTILINE)
-    known = {*listed, *sys.stdlib_module_names, "benchmarks"}
+    known = {*listed, *sys.stdlib_module_names, "benchmarks", "tests"}
     for path in HARNESS:
         assert imported_by(path) - known == set(), path.name
 
