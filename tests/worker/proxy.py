@@ -122,7 +122,8 @@ class Proxy:
                     self._flowing.wait()
                 else:
                     sink.sendall(data)
-        _close(sink)
+        if source not in self._frozen:  # a hang-up doesn't pass either
+            _close(sink)
 
     def _spawn(self, target) -> None:
         thread = threading.Thread(target=target, daemon=True)
