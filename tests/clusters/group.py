@@ -14,6 +14,8 @@ from tests.clusters.machines import program
 from tests.clusters.proxied import Proxied, ask, execute
 
 # The communication stack MYSQL talks over the SQL port, which is bound to loopback.
+# With several writers, each numbers its rows in steps of 7 from its server id. If two ids differed by a
+# multiple of 7, rows that are inserted at the same time would collide, and the group would refuse the commit.
 CONFIGURATION = """[mysqld]
 user={user}
 datadir={folder}/data
@@ -22,7 +24,7 @@ bind-address=127.0.0.1
 report_host=127.0.0.1
 port={port}
 mysqlx=OFF
-server_id={port}
+server_id={number}
 gtid_mode=ON
 enforce_gtid_consistency=ON
 innodb_flush_log_at_trx_commit=2
@@ -52,9 +54,9 @@ class Group(Proxied):
         super().__init__(folder)
         self._server = program("mysqld", "conda-forge's mysql-server", Path(sys.prefix, "mysql", "bin"))
         members = ",".join(f"127.0.0.1:{port}" for port in self.ports)
-        for port, machine in zip(self.ports, self.machines, strict=True):
+        for node, port, machine in zip(NODES, self.ports, self.machines, strict=True):
             text = CONFIGURATION.format(
-                user=getpass.getuser(), folder=machine.folder, port=port, members=members
+                user=getpass.getuser(), folder=machine.folder, port=port, number=node + 1, members=members
             )
             machine.write("my.cnf", text)
 
