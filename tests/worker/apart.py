@@ -93,10 +93,16 @@ def sleep_deaf_in_c():
 
 
 def feed_programs():
-    """Each leaves a file when its input ends, as a loader would commit."""
-    command = ["sh", "-c", f"read line; : > '{FOLDER}/loaded'"]
-    _loaders = [subprocess.Popen(command, stdin=subprocess.PIPE, process_group=each) for each in (None, 0)]
-    wait_in_recv()
+    """Each leaves a file when its input ends, as a loader would commit. They ignore SIGHUP, as with nohup."""
+    loader = ["sh", "-c", f"trap '' HUP; read line; : > '{FOLDER}/loaded'"]
+    code = "import subprocess as s, sys; s.Popen(sys.argv[1:], stdin=s.PIPE, process_group=0).wait()"
+    feeder = [sys.executable, "-IS", "-c", code, *loader]
+    started = [
+        subprocess.Popen(command, stdin=subprocess.PIPE, process_group=group)
+        for command, group in [(loader, None), *[(loader, 0), (feeder, 0)] * 4]
+    ]
+    started[-1].wait()
+    (FOLDER / "loaded").touch()
 
 
 def keep_the_lock():

@@ -133,6 +133,7 @@ def test_a_kill_lets_neither_the_handler_nor_its_programs_take_half_the_work_for
             enqueue("stuck", "plain", "sleep_deaf_in_c", timeout_seconds=0.5),
         ]
         assert [attempt(each).outcome for each in jobs] == ["timed_out"] * 3
+        assert "feed_programs" in attempt(jobs[1]).traceback
 
     assert (entries(), (tmp_path / "loaded").exists()) == ([], False)
 

@@ -18,7 +18,7 @@ from django_backwave import __version__
 from django_backwave.worker import clock
 from django_backwave.worker.processes import memory
 from django_backwave.worker.processes.child import own_command_line
-from django_backwave.worker.runners import shared
+from django_backwave.worker.runners import programs, shared
 from django_backwave.worker.runners.messages import Channel, Message
 
 #: The environment variable that makes a process a runner. It holds the ``Inheritance``.
@@ -175,9 +175,14 @@ class Runner:
     def ask_for_stack(self) -> None:
         """Before a kill, make it write where it is, and wait for that. This needs no interpreter lock."""
         self.page.doom()
-        self._freeze_programs()
         before = last = self._stack_size()
-        self._process.send_signal(STACK_SIGNAL)
+        if programs.freeze(self.pid):
+            self._process.send_signal(STACK_SIGNAL)
+        else:  # that signal ends the runner, which would wake them
+            self._process.send_signal(signal.SIGSTOP)  # the handler must not see its programs end
+            programs.kill(self.pid)
+            self._process.send_signal(STACK_SIGNAL)
+            self._process.send_signal(signal.SIGCONT)
         end = clock.monotonic() + STACK_WITHIN
         while clock.monotonic() < end and not self.has_ended:
             time.sleep(0.01)
@@ -192,11 +197,10 @@ class Runner:
 
     def kill(self) -> None:
         """Kill it and its programs, and wait for its end. Its messages stay readable."""
-        programs = self._freeze_programs()
-        with suppress(ProcessLookupError, PermissionError):  # macOS says the latter of zombies
-            os.killpg(self.pid, signal.SIGKILL)
-        _send(signal.SIGKILL, programs)
-        self.kill_programs()  # what it has started meanwhile
+        programs.signal_group(self.pid, signal.SIGSTOP)  # the handler must not see its programs end
+        programs.kill(self.pid)
+        programs.signal_group(self.pid, signal.SIGKILL)
+        programs.kill(self.pid)  # what it has started meanwhile
         self._process.wait()
         end = clock.monotonic() + 1.0
         with suppress(ChildProcessError):  # there are none, unless the worker is PID 1 and inherits orphans
@@ -204,43 +208,12 @@ class Runner:
                 if not os.waitpid(-self.pid, os.WNOHANG)[0]:
                     time.sleep(0.005)
 
-    def kill_programs(self) -> None:
-        """On Linux, kill the other processes of its session. Some leave its group, as timeout(1) does."""
-        _send(signal.SIGKILL, self._freeze_programs())
-
-    def _freeze_programs(self) -> set[int]:
-        """Stop them, and return their ids. One that saw a pipe close would take half its input for all."""
-        frozen: set[int] = set()
-        for _ in range(10):  # they may have forked meanwhile
-            if not (found := _session(self.pid) - frozen - {self.pid}):
-                break
-            _send(signal.SIGSTOP, found)
-            frozen |= found
-        return frozen
-
     def close(self) -> None:
         """Close the worker's files for a runner that was killed."""
         self._files.close()
 
     def _stack_size(self) -> int:
         return os.fstat(self._stack.fileno()).st_size
-
-
-def _send(number: signal.Signals, pids: set[int]) -> None:
-    for pid in pids:
-        with suppress(ProcessLookupError, PermissionError):
-            os.kill(pid, number)
-
-
-def _session(leader: int) -> set[int]:
-    """Return the processes of a session. Only Linux lists them."""
-    found = set()
-    with suppress(OSError):
-        for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
-            with suppress(OSError):
-                if os.getsid(pid) == leader:
-                    found.add(pid)
-    return found
 
 
 def _nameless_file() -> IO[bytes]:

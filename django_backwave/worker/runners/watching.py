@@ -27,7 +27,7 @@ from django_backwave.store.atomic import turn
 from django_backwave.worker import clock
 from django_backwave.worker.database import connections, sessions
 from django_backwave.worker.processes.memory import MEGABYTE
-from django_backwave.worker.runners import messages
+from django_backwave.worker.runners import messages, programs
 from django_backwave.worker.runners.pool import NoRunner, RunnerPool
 from django_backwave.worker.runners.runner import BEGIN_WITHIN, KILL_AFTER, START_WITHIN, Runner
 from django_backwave.worker.running.execution import Execution, NotItsTurn, describe, storable
@@ -181,7 +181,7 @@ class WatchingExecution(Execution):
         # A handler that stops on request leaves its programs running, and they would overlap the retry.
         stopped = self.switch.reason is not None
         if stopped:
-            runner.kill_programs()
+            programs.kill(runner.pid)
         (self._pool.dismiss if stopped or self._end.spoiled else self._pool.give_back)(runner)
         return self._report_of(self._end)
 

@@ -1,0 +1,77 @@
+"""Kill the programs that a runner has started.
+
+All are stopped first: one that saw a pipe close would take half its input for all. The kernel wakes a stopped
+process group when its parent dies, with a SIGHUP that it may ignore. So a group is killed before its parent.
+"""
+
+import os
+import signal
+from contextlib import suppress
+from pathlib import Path
+
+
+def kill(runner: int) -> None:
+    """On Linux, kill the other processes of a runner's session. Some leave its group, as timeout(1) does."""
+    frozen = _freeze(runner)
+    for group in _groups_before_their_parents(frozen):
+        if group != runner:
+            signal_group(group, signal.SIGKILL)
+    _send(signal.SIGKILL, frozen)
+
+
+def freeze(runner: int) -> bool:
+    """Stop them, and return whether they will stay stopped if the runner dies: all are in its group."""
+    return all(group == runner for group in _groups_before_their_parents(_freeze(runner)))
+
+
+def signal_group(group: int, number: signal.Signals) -> None:
+    """Send a signal to a process group, unless it is gone."""
+    with suppress(ProcessLookupError, PermissionError):  # macOS says the latter of zombies
+        os.killpg(group, number)
+
+
+def _freeze(runner: int) -> set[int]:
+    frozen: set[int] = set()
+    for _ in range(10):  # they may have forked meanwhile
+        if not (found := _session(runner) - frozen - {runner}):
+            break
+        _send(signal.SIGSTOP, found)
+        frozen |= found
+    return frozen
+
+
+def _groups_before_their_parents(pids: set[int]) -> list[int]:
+    groups: set[int] = set()
+    started_by: dict[int, int] = {}
+    for pid in pids:
+        with suppress(OSError):
+            _state, parent, group = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[:3]
+            groups.add(int(group))
+            if int(parent) in pids and (above := os.getpgid(int(parent))) != int(group):
+                started_by[int(group)] = above
+
+    def depth(group: int) -> int:
+        passed = set()
+        while group in started_by and group not in passed:
+            passed.add(group)
+            group = started_by[group]
+        return len(passed)
+
+    return sorted(groups, key=depth, reverse=True)
+
+
+def _send(number: signal.Signals, pids: set[int]) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, number)
+
+
+def _session(leader: int) -> set[int]:
+    """Return the processes of a session. Only Linux lists them."""
+    found = set()
+    with suppress(OSError):
+        for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+            with suppress(OSError):
+                if os.getsid(pid) == leader:
+                    found.add(pid)
+    return found
