@@ -1,0 +1,99 @@
+"""An operation on many jobs says which filter may be why it has matched nothing."""
+
+import pytest
+
+from django_backwave import GiveUp, JobState, job, operations
+from django_backwave.models import Job
+from django_backwave.testing import run_jobs
+
+pytestmark = pytest.mark.django_db
+
+
+class CardDeclined(Exception):
+    pass
+
+
+@job(max_attempts=1)
+def charge(gives_up):
+    if gives_up:
+        raise GiveUp("No use in another try, nor in a Refund") from CardDeclined("stolen")
+    raise ConnectionError
+
+
+@pytest.fixture(autouse=True)
+def _dead_letters(caplog):
+    for gives_up in (True, False):
+        charge.using(tags=["urgent", "batch-1", ("customer", "1007")]).enqueue(gives_up)
+    run_jobs(raise_errors=False)
+    Job.objects.update(lane="payments/shop:17")
+
+
+def warnings(caplog):
+    return [each.getMessage() for each in caplog.records if each.name == "django_backwave.names"]
+
+
+@pytest.mark.parametrize("operation", [operations.requeue_matching, operations.discard_matching])
+@pytest.mark.parametrize(
+    ("kind", "typed", "value", "meant"),
+    [
+        ("error", "ConectionError", "ConectionError", "ConnectionError"),
+        ("error", "requests.ConnectionError", "requests.ConnectionError", "ConnectionError"),
+        ("error", "CardDeclined", "CardDeclined", "GiveUp"),
+        ("error", f"{__name__}.CardDeclined", f"{__name__}.CardDeclined", "GiveUp"),
+        ("error", "Refund", "Refund", None),
+        ("tag", "urgnet", "urgnet", "urgent"),
+        ("tag", ("custmer", "1007"), "custmer=1007", "customer=1007"),
+        ("lane", "paymnets", "paymnets", "payments"),
+        ("lane", "paymnets/shop:17", "paymnets/shop:17", "payments/shop:17"),
+        ("lane", "payments/Shop:17", "payments/Shop:17", "payments/shop:17"),
+        ("lane", "payments/17", "payments/17", "payments/shop:17"),
+        # These are near, but somebody else's.
+        ("tag", ("customer", "1008"), "customer=1008", None),
+        ("tag", "batch-2", "batch-2", None),
+        ("lane", "payments/shop:18", "payments/shop:18", None),
+        ("lane", "payments/7", "payments/7", None),
+    ],
+)
+def test_an_unknown_value_gets_a_warning(caplog, operation, kind, typed, value, meant):
+    assert not operation(**{kind: typed}).counts
+
+    advice = f"did you mean {meant!r}?" if meant else "check the spelling"
+    assert warnings(caplog) == [f"action=unknown_name kind={kind} value={value}: {advice}"]
+
+
+def test_a_cancel_warns_of_each_unknown_value(caplog):
+    operations.cancel_matching(queue="defualt", tag="urgnet", lane="paymnets")
+
+    assert [line.split()[1] for line in warnings(caplog)] == ["kind=queue", "kind=tag", "kind=lane"]
+
+
+@pytest.mark.parametrize(
+    ("operation", "state", "meant"),
+    [
+        (operations.requeue_matching, JobState.SUCCEEDED, "DEAD_LETTERED"),
+        (operations.cancel_matching, JobState.DEAD_LETTERED, "READY"),
+    ],
+)
+def test_a_state_that_can_never_match_gets_a_warning(caplog, operation, state, meant):
+    assert not operation(state=state).counts
+
+    assert warnings(caplog) == [f"action=unknown_name kind=state value={state.name}: did you mean {meant!r}?"]
+
+
+@pytest.mark.parametrize(
+    "right",
+    [
+        {"error": "GiveUp"},
+        {"error": "builtins.ConnectionError"},
+        {"tag": "urgent"},
+        {"tag": ("customer", "1007")},
+        {"lane": "payments"},
+        {"lane": "payments/shop:17"},
+        {"state": JobState.DEAD_LETTERED},
+    ],
+)
+def test_a_right_value_gets_none_even_when_all_is_done(caplog, right):
+    assert operations.requeue_matching(**right).counts
+    assert not operations.requeue_matching(**right).counts
+
+    assert warnings(caplog) == []
