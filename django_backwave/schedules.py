@@ -86,6 +86,7 @@ def put(
     from django_backwave.store.database import clock
     from django_backwave.store.operate import schedules as store
 
+    using = placement.for_name("schedules.put()")
     with naming(name):
         made = checked(
             Schedule(
@@ -97,10 +98,10 @@ def put(
                 occurrence=occurrence,
                 overlap=overlap,
                 catch_up=catch_up,
-            )
+            ),
+            using=using,
         )
     _log_doubts(made.name, made.rule)
-    using = placement.for_name("schedules.put()")
     changed = store.put(made.to_row(clock.read(using)), actor=actor, using=using)
     if changed and (warning := repeated_key(made)):
         _logger.warning("action=schedule_key_repeats schedule=%s: %s", made.id, warning)
@@ -306,6 +307,6 @@ def _registered(task: AnyTask | str) -> BackWaveTask:
     if changed := [option for option in PER_ENQUEUE if getattr(given, option) != getattr(known, option)]:
         raise InvalidSchedule(
             f"A stored schedule uses the job's own options, but using() has changed {', '.join(changed)}. "
-            "Set them in @job."
+            + ("Name its shard with on_shard()." if changed == ["database"] else "Set them in @job.")
         )
     return known

@@ -14,6 +14,7 @@ import pytest
 from django.contrib import admin
 from django.contrib.admin.models import LogEntry
 from django.contrib.admin.sites import all_sites
+from django.contrib.admin.utils import quote
 from django.contrib.auth.models import Group, User
 from django.db import connections
 from django.http import StreamingHttpResponse
@@ -21,7 +22,7 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from django.urls import include, path, reverse
 
-from django_backwave import conf, current_shard
+from django_backwave import conf, current_shard, on_shard, schedules
 from django_backwave.admin import JobAdmin, databases, shards
 from django_backwave.core.bridge import DELIVER
 from django_backwave.core.outcome import ErrorInfo, Failed
@@ -30,7 +31,10 @@ from django_backwave.ids import new_id
 from django_backwave.models import Job, Limit, Pause
 from django_backwave.store.database import silence
 from tests.admin.conftest import staff, told
+from tests.admin.test_schedules import opened
+from tests.app.models import Entry
 from tests.factories import NOW, claimed, ready, report, row, send
+from tests.shards.jobs import touch
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
 
@@ -70,6 +74,18 @@ class FollowsTheShard:
         return current_shard() or "default"
 
     db_for_write = db_for_read
+
+
+def test_a_schedules_form_takes_no_instance_of_another_shard(superuser, mount, settings):
+    mount()
+    settings.DATABASE_ROUTERS = ["tests.shards.jobs.Router"]
+    with on_shard("other"):
+        schedules.put("touch", touch, "@daily", args=[Entry.objects.create(key="there")])
+    address = f"{OTHER}schedule/{quote('stored:touch')}/edit/"
+
+    page = superuser.post(address, opened(superuser, address) | {"args": '[{"$row": ["app.Entry", 1]}]'})
+
+    assert "would write it to 'other'" in unescape(page.text)
 
 
 def test_every_page_reads_only_its_database_and_links_stay_there(superuser, mount):

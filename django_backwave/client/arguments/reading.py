@@ -14,6 +14,8 @@ from django_backwave.client.payload import shown
 from django_backwave.exceptions import InvalidArguments
 
 if TYPE_CHECKING:
+    from django.db.models import Model
+
     from django_backwave.client.jobs import BackWaveTask
 
 _COLLECTIONS = {tag: kind for kind, tag in COLLECTIONS.items()}
@@ -25,6 +27,11 @@ def rebuilt(task: BackWaveTask, call: Call, row_for: Callable[[Reference], Any] 
         return call
     reader = _Reader(task, row_for)
     return Call(reader.value(call.args), reader.value(call.kwargs))
+
+
+def rows_in(task: BackWaveTask, call: Call) -> list[Model]:
+    """Return the instances in a call, without a query. Raises InvalidArguments."""
+    return [each.unread() for each in Arguments(task, call).references]
 
 
 class Arguments:

@@ -51,7 +51,6 @@ class Encoded(NamedTuple):
     text: str
     call: Call
     had_tags: bool
-    rows: Sequence[Reference]
 
 
 def encode_call(
@@ -71,7 +70,7 @@ def encode_call(
     text = payload.text_of(
         call.stored(), f"The payload of {task.module_path}", "MAX_PAYLOAD", InvalidJob, most
     )
-    return Encoded(text, call, writer.had_tags, writer.rows)
+    return Encoded(text, call, writer.had_tags)
 
 
 class _TooLarge(Exception):
@@ -79,12 +78,11 @@ class _TooLarge(Exception):
 
 
 class _Writer:
-    __slots__ = ("_left", "_most", "_task", "had_tags", "rows", "typed")
+    __slots__ = ("_left", "_most", "_task", "had_tags", "typed")
 
     def __init__(self, task: BackWaveTask, most: int) -> None:
         self._task, self._most, self._left = task, most, most * _ROOM
         self.typed = self.had_tags = False
-        self.rows: list[Reference] = []
 
     def argument(self, place: int | str | None, value: Any) -> Any:
         """Return an argument as JSON with tags. ``place`` is its position or name, None for a name itself."""
@@ -149,8 +147,7 @@ class _Writer:
             # Equal sets get equal text, whatever the process's hash seed is.
             return COLLECTIONS[kind], items if kind is tuple else sorted(items, key=encode_json)
         if isinstance(value, Model):
-            self.rows.append(Reference.to(value))
-            return ROW, self._exact(self.rows[-1].content(), depth)
+            return ROW, self._exact(Reference.to(value).content(), depth)
         self._expect_declared(value)
         if isinstance(value, Enum):
             return ENUM, self._exact([kind.__qualname__, objects.member_content(value)], depth)
