@@ -61,7 +61,7 @@ def send_event(
         key = None if key is None else check_key(key, "key of send_event()")
     except InvalidJob as error:
         raise InvalidEvent(str(error)) from None
-    using = using or (placement.for_name("send_event() with a key") if key is not None else _database_of(job))
+    using = using or (_database_of(job) if key is None else _database_of_key(job))
     try:
         enqueue.refuse_foreign_transaction(using)
     except ForeignTransaction:
@@ -110,6 +110,12 @@ def _by_key(task: object, key: str, name: str, using: str) -> Job | None:
 
 def _database_of(job: object) -> str:
     return placement.of_job(_id_of(job), getattr(job, "database", None)) or placement.for_write()
+
+
+def _database_of_key(task: object) -> str:
+    if isinstance(task, BackWaveTask) and task.database is not None:
+        return placement.for_enqueue(task)
+    return placement.for_name("send_event() with a key")
 
 
 def _id_of(job: object) -> UUID:
