@@ -75,6 +75,7 @@ if "BENCH_SHARDS" in os.environ:  # the URLs; the first is the usual database
     others = os.environ["BENCH_SHARDS"].split()[1:]
     DATABASES |= {f"shard_{number}": database(url) for number, url in enumerate(others, 2)}
     BACKWAVE = {"SHARDS": list(DATABASES)}
+    SILENCED_SYSTEM_CHECKS = ["django_backwave.W036"]  # only jobs are sharded
 
 LOGGING = {
     "version": 1,
