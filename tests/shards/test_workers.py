@@ -59,6 +59,13 @@ def test_a_drain_follows_jobs_from_shard_to_shard_and_into_runners(shards):
     assert [entries(alias) for alias in ALIASES] == [["hop:0"], ["hop:1"], ["hop:2"], []]
 
 
+def test_a_worker_says_that_it_serves_one_shard_unless_it_was_told_to(shards):
+    plain, told = (run(shards, "backwave_worker", "--drain", *more) for more in ((), ("--shard", "default")))
+
+    assert plain.said("WARNING", "action=one_shard", "database=default", "--shard all")
+    assert (told.code, told.said("action=one_shard")) == (0, [])
+
+
 @contextmanager
 def killing(process):
     """Kill a child every two seconds, each shard's in turn."""
