@@ -25,9 +25,9 @@ def current_shard() -> str | None:
 
 
 def on_shard(alias: str) -> AbstractContextManager[None]:
-    """Enqueue, read and operate jobs in one shard within a block, also in a coroutine.
+    """Choose the shard for enqueues, names and keys within a block, also in a coroutine.
 
-    Raises InvalidShard for an alias that has no jobs.
+    A job's id is still found in any shard. Raises InvalidShard for an alias that has no jobs.
 
     Args:
         alias: An alias in ``BACKWAVE["SHARDS"]``, or that of the usual database.

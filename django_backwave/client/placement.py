@@ -71,8 +71,8 @@ def for_operation(using: str | None, what: str) -> str:
 
 def _refuse_unnamed(what: str) -> NoReturn:
     raise InvalidShard(
-        f"{what} works in one shard, and none is named. Call it inside with on_shard({conf.shards()[0]!r}), "
-        f"or on_shard({conf.usual_database()!r}); for all shards, in a loop."
+        f"{what} works in one shard, and none is named. Call it inside `with on_shard(alias):`, for one or "
+        f"each of {', '.join(map(repr, conf.job_databases()))}."
     )
 
 

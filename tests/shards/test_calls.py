@@ -126,7 +126,7 @@ def test_what_is_no_shard_is_refused_by_name():
             call()
     with pytest.raises(InvalidJob, match="alias of DATABASES, got 'mars'"):
         in_("mars")
-    with pytest.raises(InvalidJob):
+    with pytest.raises(InvalidJob, match="in another shard"):
         in_("us").using(after=in_("eu").enqueue()).enqueue()
 
 
@@ -253,6 +253,34 @@ def test_an_instance_of_the_usual_database_is_not_saved_over_a_shards_row():
     assert (shared.wait(0), entries("eu"), User.objects.using("eu").count()) == (None, ["of eu"], 0)
 
 
+def test_stored_arguments_are_not_saved_over_another_shards_row():
+    result = touch.using(database="eu").enqueue(Entry.objects.using("eu").create(key="of eu"))
+    result.refresh()
+
+    for call in (
+        lambda: touch.using(database="us").enqueue(*result.args),
+        lambda: touch.using(database="us").prepare(entry={"nested": result.args}),
+        lambda: enqueue_many(touch.using(database="us"), [(result.args, {})]),
+    ):
+        with pytest.raises(InvalidShard, match="would write it to 'us'"):
+            call()
+    assert touch.using(database="eu").enqueue(*result.args).database == "eu"
+
+
+def test_a_schedules_instance_is_not_saved_over_another_shards_row():
+    entry = Entry.objects.using("eu").create(key="of eu")
+
+    with on_shard("us"), pytest.raises(InvalidSchedule, match="would write it to 'us'"):
+        schedules.put("stored", touch, "@daily", args=[entry])
+    with pytest.raises(InvalidSchedule, match="would write it to 'us'"):
+        declare(touch.using(database="us"), "declared", args=[entry], occurrence=None)
+    with on_shard("eu"):
+        with pytest.raises(InvalidSchedule, match="Name its shard with on_shard"):
+            schedules.put("stored", touch.using(database="eu"), "@daily", args=[entry])
+        assert schedules.put("stored", touch, "@daily", args=[entry])
+    assert declare(touch.using(database="eu"), "declared", args=[entry], occurrence=None).shard == "eu"
+
+
 def test_on_shard_is_no_decorator():
     with pytest.raises(TypeError, match="no decorator"):
         on_shard("eu")(entries)
@@ -353,10 +381,34 @@ def test_steps_events_and_waits_work_in_each_shard(clock):
     assert [entries(alias) for alias in ALIASES] == [["booked:7"]] * 4
 
 
-def declare(task, name):
+def test_an_event_with_a_key_goes_to_the_shard_that_its_task_names():
+    results = [fulfil.using(database=alias).enqueue(7) for alias in ("eu", "us")]
+    with on_shard("us"):
+        assert send_event(fulfil.using(database="eu"), "approved", "for eu", key="order:7")
+    assert send_event(fulfil.using(database="us"), "approved", "for us", key="order:7")
+    run_jobs()
+
+    assert [each.wait(0) for each in results] == ["for eu", "for us"]
+
+
+def test_the_assertions_see_a_job_in_a_shards_outbox():
+    with transaction.atomic(using="eu"):
+        result = tick.using(outbox="eu", database="us", priority=3).enqueue("noon")
+
+    for _ in ("in the outbox", "delivered"):
+        assert assert_enqueued(tick.using(database="us", priority=3), "noon").id == result.id
+        with pytest.raises(AssertionError, match="waits to run"):
+            assert_not_enqueued(tick)
+        assert_not_enqueued(tick, "dusk")
+        assert [(each.args, each.database) for each in enqueued_jobs()] == [(["noon"], "us")]
+        assert (enqueued_jobs(where), enqueued_jobs(queue="mail")) == ([], [])
+        run_jobs(queue="outbox")
+
+
+def declare(task, name, occurrence="at", **options):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(declarations, "_origin", lambda: declarations.Origin("tests", name, at_startup=True))
-        return schedule(task, timedelta(hours=1), occurrence="at", name=name)
+        return schedule(task, timedelta(hours=1), occurrence=occurrence, name=name, **options)
 
 
 def test_a_declared_schedule_belongs_to_one_shard(clock):
@@ -411,6 +463,47 @@ def test_the_checks_warn_of_a_shard_with_a_transaction_in_each_request(settings,
     told = [each.msg for each in check_databases() if each.id == "django_backwave.W035"]
 
     assert [text.split("'")[1] for text in told] == warned
+
+
+class OnlyJobs:
+    def db_for_write(self, model, **hints):
+        return current_shard() if model._meta.app_label == "django_backwave" else None
+
+    db_for_read = db_for_write
+
+
+class OnlyWrites:
+    def db_for_write(self, model, **hints):
+        return current_shard()
+
+
+class NeedsRequest:
+    def db_for_write(self, model, **hints):
+        raise LookupError("no request")
+
+
+class ReadsFromReplica(OnlyWrites):
+    def db_for_read(self, model, **hints):
+        return "other"
+
+
+@pytest.mark.parametrize(
+    ("routers", "warned"),
+    [
+        ([], True),
+        ([OnlyJobs()], True),
+        ([OnlyWrites()], True),
+        ([NeedsRequest()], True),
+        ([ReadsFromReplica()], False),
+        (["tests.shards.jobs.Router"], False),
+    ],
+)
+def test_the_checks_warn_if_handlers_would_miss_their_shards_rows(settings, routers, warned):
+    settings.BACKWAVE, settings.DATABASE_ROUTERS = {"SHARDS": ["default", "eu", "us"]}, routers
+
+    told = [each.msg for each in check_databases() if each.id == "django_backwave.W036"]
+
+    assert ["'eu', 'us'." in text for text in told] == [True] * warned
 
 
 @pytest.mark.parametrize("given", ["eu", ["eu", "eu"], ["mars"], {"eu": 1}, None])

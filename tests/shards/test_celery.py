@@ -1,6 +1,7 @@
 """Celery's tasks on shards."""
 
 import pytest
+from asgiref.sync import async_to_sync
 from django.db import connection, transaction
 
 from django_backwave import job, on_shard, why
@@ -29,6 +30,18 @@ def test_a_task_follows_the_transaction_and_its_chain_stays_in_that_shard(projec
 
     assert why(chain.parent.id).database == "us"
     assert ([run.result.database for run in run_jobs()], chain.result) == (["us", "us"], 7)
+
+
+def test_a_block_around_the_transaction_names_the_shard_for_a_coroutine_and_a_callback(project):
+    async def sends():
+        project.add.delay(1, 1)
+
+    with on_shard("eu"):
+        async_to_sync(sends)()
+        with transaction.atomic():
+            project.add.delay_on_commit(2, 2)
+
+    assert [each.database for each in enqueued_jobs()] == ["eu", "eu"]
 
 
 def test_revoke_and_purge_reach_every_shard(project):

@@ -8,6 +8,7 @@ from uuid import UUID
 
 from django.db.models import QuerySet
 
+from django_backwave import conf
 from django_backwave.core.latches import BLOCKING, BY_HAND, HOLD, IfFailed, Parent, cancels, opens
 from django_backwave.core.states import (
     CANCELLED,
@@ -105,9 +106,10 @@ def _read_parents(name: str, parents: Sequence[Parent], using: str) -> tuple[dic
     states |= _remembered([parent for parent in parents if parent.id not in states], using)
     for parent in parents:
         if parent.id not in states:
+            elsewhere = "is in another shard, or " if conf.shards() else ""
             raise InvalidJob(
                 f"{name} can't come after the job {parent.id}, which the database {using!r} does not "
-                "have: it was pruned, rolled back, or not committed yet. Leave it out of after."
+                f"have: it {elsewhere}was pruned, rolled back, or not committed yet. Leave it out of after."
             )
     return {parent.id: states[parent.id] for parent in parents}, key_ids
 
