@@ -35,9 +35,9 @@ def fail(monkeypatch):
 
 
 @pytest.mark.parametrize("by_id", [True, False])
-def test_an_old_generation_runs_after_a_newer_one(fail, by_id):
+def test_an_old_generation_runs_after_a_newer_one_with_a_warning(fail, caplog, by_id):
     old = fail(10)
-    publish.enqueue(20)
+    new = publish.enqueue(20)
     run_jobs()
 
     if by_id:
@@ -47,12 +47,14 @@ def test_an_old_generation_runs_after_a_newer_one(fail, by_id):
     run_jobs()
 
     assert prices == [20, 10]
+    assert f"action=old_generation job={old.id} newest={new.id}:" in caplog.text
 
 
-def test_of_generations_that_are_requeued_together_only_the_newest_runs(fail):
+def test_of_generations_that_are_requeued_together_only_the_newest_runs(fail, caplog):
     fail(10), fail(20)
 
     operations.requeue_matching(error="ConnectionError")
     run_jobs()
 
     assert prices == [20]
+    assert "old_generation job=" not in caplog.text

@@ -23,7 +23,7 @@ from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import waiting
 from django_backwave.store.ends import DISCARDED, cancelling
 from django_backwave.store.latches import rows, shut
-from django_backwave.store.operate import locks
+from django_backwave.store.operate import locks, outdated
 
 _REQUEUEABLE = tuple(state.value for state in REQUEUEABLE)
 
@@ -125,6 +125,7 @@ def requeue(
         record("requeue", done, actor=actor, at=at, using=using)
         if done:
             notify.wake({notify.ANYWHERE}, using=using)
+        outdated.warn(done, using=using)
     return results
 
 
