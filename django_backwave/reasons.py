@@ -227,6 +227,9 @@ WORDINGS = {
     "worker-silent": Wording(
         _("Its worker %(worker)s was last seen %(time)s ago, and its lease lasts until %(until)s.")
     ),
+    "worker-silent/gone": Wording(
+        _("Its worker %(worker)s has exited or never reported. Its lease lasts until %(until)s.")
+    ),
     "stopping": Wording(
         _("It was asked to stop %(time)s ago, and is still running."),
         _("If its handler ignores the request, stop the worker %(worker)s."),
@@ -530,6 +533,11 @@ WORDINGS = {
     "no-schedule": Wording(
         _("No schedule named %(name)s is declared in this code or stored in the database %(database)s."),
         _("Check the name with manage.py backwave_status."),
+        act=True,
+    ),
+    "no-schedule/shards": Wording(
+        _("The database %(database)s has no schedule named %(name)s, and no other shard was searched."),
+        _("Find it with manage.py backwave_status --shard all, and ask again with --database for its shard."),
         act=True,
     ),
     "schedule-paused": Wording(

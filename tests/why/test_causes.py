@@ -22,6 +22,7 @@ from django_backwave.reasons import WORDINGS
 from django_backwave.store import expire, steps
 from django_backwave.store.database import clock
 from django_backwave.store.enqueue import insert_children
+from django_backwave.store.heartbeat import withdraw
 from django_backwave.store.reads import why as reading
 from tests.api import handlers
 from tests.factories import (
@@ -264,6 +265,20 @@ def test_a_running_job():
     assert [(each.code, each.act) for each in reasons(job, after(60))] == [("lease-lapsed", True)]
     serve(STRANGER, now=after(60))
     assert [(each.code, each.act) for each in reasons(job, after(60))] == [("lease-lapsed", False)]
+
+
+@pytest.mark.parametrize("columns", [{}, {"started_at": NOW}, {"cancel_requested_at": NOW}])
+def test_a_job_whose_worker_has_exited_waits_for_the_end_of_its_lease(columns):
+    serve()
+    job = claimed()
+    Job.objects.update(**columns)
+    withdraw(WORKER, using="default")
+
+    [said] = reasons(job, after(9))
+
+    assert (said.code, said.until, said.act) == ("worker-silent", after(60), False)
+    assert said.values == {"worker": WORKER, "seconds": None}
+    assert said.text.startswith("Its worker host:1:a has exited or never reported. Its lease lasts until ")
 
 
 @pytest.mark.parametrize(

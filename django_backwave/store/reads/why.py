@@ -295,7 +295,9 @@ class _Inquiry:
     def _running(self) -> Reason:
         job = self.job
         row = monitor.workers_named([job.worker], using=self.using).get(job.worker)
-        if row and (silence := seconds_between(row.seen_at, self.at)) >= monitor.SILENCE:
+        if row is None:  # a worker deletes its row when it exits, even if a handler hangs
+            return reason("worker-silent/gone", until=job.lease_expires_at, worker=job.worker, seconds=None)
+        if (silence := seconds_between(row.seen_at, self.at)) >= monitor.SILENCE:
             return reason("worker-silent", until=job.lease_expires_at, worker=job.worker, seconds=silence)
         if job.cancel_requested_at is not None:
             return reason("stopping", worker=job.worker, seconds=self._since(job.cancel_requested_at))
