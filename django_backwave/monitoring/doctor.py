@@ -42,8 +42,21 @@ def examine(
     )
     judged = [Group((check,), partial(_check, check, figures, elsewhere, limits)) for check in CHECKS]
     judged.append(Group(("undeclared-steps",), partial(_check_steps, known, limits, using)))
-    all_groups = groups(known, judged, limits, using, now)
+    all_groups = list(groups(known, judged, limits, using, now))
+    if elsewhere:  # after the rules, whose reads find it out
+        all_groups.append(Group(("other-databases",), partial(_check_others, elsewhere)))
     return [result for group in all_groups for result in answers(group, limits, using)]
+
+
+def _check_others(elsewhere: Sequence[Figures]) -> Iterator[Result]:
+    if away := [each.using for each in elsewhere if each.failed]:
+        yield Result(
+            check="other-databases",
+            severity=Severity.WARNING,
+            text=" ".join(f"{using}: The database does not answer." for using in away),
+            remedy="The other checks may miss the jobs there. See to the server and the way to it; "
+            f"backwave_doctor --database {away[0]} shows the error.",
+        )
 
 
 def _check_steps(known: Collection[str] | None, limits: Limits, using: str) -> Iterator[Result]:
@@ -70,17 +83,17 @@ def _check(check: str, figures: Figures, elsewhere: Sequence[Figures], limits: L
         return list(rules.beyond(rules.found(of, its), _thresholds(limits)))
 
     found = concerns(figures)
-    ask = ask_why(found)
+    asks = [ask_why(found)]
     for other in (each for each in elsewhere if not (each.failed or each.absent)):
         theirs = other.read(partial(concerns, other)) or []
         found += [each._replace(text=f"{other.using}: {each.text}") for each in theirs]
-        if other.failed:
-            found.append(Concern(f"{other.using}: The database does not answer.", ""))
+        if theirs:
+            asks.append(other.read(partial(ask_why, theirs, other.using)) or "")
     if named := found[:MOST_NAMED]:
         more = " backwave_status lists the others." if named != found else ""
         yield Result(
             check=check,
             severity=Severity.ERROR if check in ERRORS else Severity.WARNING,
             text=" ".join(dict.fromkeys(each.text for each in named)) + more,
-            remedy=" ".join([*dict.fromkeys(each.remedy for each in named), ask]).strip(),
+            remedy=" ".join(filter(None, [*dict.fromkeys(each.remedy for each in named), *asks])),
         )

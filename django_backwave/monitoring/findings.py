@@ -59,10 +59,15 @@ class Concern(NamedTuple):
         return self.brief or self.text
 
 
-def ask_why(concerns: Iterable[Concern]) -> str:
-    """Return a sentence with a job for each of the first concerns: in a shell there is no list of jobs."""
+def ask_why(concerns: Iterable[Concern], database: str | None = None) -> str:
+    """Return a sentence with a job for each of the first concerns: in a shell there is no list of jobs.
+
+    ``database``: where the jobs are, if that is not the database which the command was asked about.
+    """
+    command = f"backwave_why --database {database}" if database else "backwave_why"
     jobs = dict.fromkeys(str(job) for each in islice(concerns, why.MOST_NAMED) if (job := each.example()))
-    return _("Ask backwave_why about %(jobs)s.") % {"jobs": ", ".join(jobs)} if jobs else ""
+    text = _("Ask %(command)s about %(jobs)s.")
+    return text % {"command": command, "jobs": ", ".join(jobs)} if jobs else ""
 
 
 def _of(said: Reason, value: float = math.inf, model: str = "", **others: Any) -> Concern:
@@ -80,12 +85,13 @@ def given_up(figures: Figures) -> Iterator[Concern]:
     """The dead-lettered and quarantined jobs of each queue."""
     remedy = _("Requeue them, or discard them. The admin's overview lists them by job and error.")
     if any(counts.more for counts in figures.dead.values()):
-        yield Concern("There are too many dead-lettered and quarantined jobs to count.", remedy)
+        text = "There are too many dead-lettered and quarantined jobs to count."
+        yield Concern(text, remedy, example=figures.last_dead)
         return
     for queue in sorted({queue for counts in figures.dead.values() for queue in counts.by_queue}):
         count = sum(figures.dead_in(queue, state).value for state in GIVEN_UP)
         text = f"Queue {visible(queue)}: jobs dead-lettered or quarantined: {count:,}."
-        yield Concern(text, remedy, count, queue=queue)
+        yield Concern(text, remedy, count, example=partial(figures.last_dead, queue), queue=queue)
 
 
 def held(figures: Figures) -> Iterator[Concern]:

@@ -564,7 +564,7 @@ def test_every_tool_says_what_it_should(name, superuser, clock, request):
         assert alarms(superuser, None) == (set(), set(), [])
 
 
-@pytest.mark.parametrize("name", ["not taken", "after a dead job"])
+@pytest.mark.parametrize("name", ["not taken", "after a dead job", "dead-lettered", "quarantined"])
 @pytest.mark.parametrize("command", ["status", "doctor"])
 def test_a_command_names_a_job_to_ask_about(command, name, clock, request):
     scene = Scene(clock, request)
@@ -574,7 +574,8 @@ def test_a_command_names_a_job_to_ask_about(command, name, clock, request):
     job = WAYS[name].make(scene)
     scene.announce()
 
-    assert f"Ask backwave_why about {job.id}." in " ".join(run(command, "--max-dead=0")[1].split())
+    for options in ([], ["--max-dead=0"]):
+        assert re.search(rf"Ask backwave_why about [^.]*{job.id}", run(command, *options)[1])
 
 
 def test_every_rule_has_a_row_here_and_in_the_docs():

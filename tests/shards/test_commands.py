@@ -5,7 +5,10 @@ import json
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.utils import timezone
 
+from django_backwave import on_shard, schedules
+from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.shards.jobs import where
@@ -51,6 +54,39 @@ def test_a_shard_that_is_away_keeps_no_other_from_its_turn(shards):
         code, text, errors = call("backwave_doctor", "--shard", "africa,eu")
 
     assert (code, errors.startswith("africa: "), "== eu\n" in text) == (3, True, True)
+
+
+@pytest.mark.only_on("postgres", "mysql")
+def test_a_shard_that_is_away_is_an_outage_and_nothing_else(shards):
+    away = "africa: The database does not answer."
+    assert "ok: other-databases" in call("backwave_doctor", "--verbosity", "2")[1]
+    with shards.last_away():
+        code, text, _ = call("backwave_doctor", "--json")
+        plain, alarm = call("backwave_status"), call("backwave_status", "--max-due-age", "60")
+
+    [found] = [each for each in json.loads(text)["checks"] if "africa" in each["text"]]
+    assert (code, found["check"], found["text"]) == (1, "other-databases", away)
+    assert "backwave_doctor --database africa" in found["remedy"]
+    assert (plain[0], away in plain[1], alarm[0], away in alarm[2]) == (0, True, 1, True)
+
+
+@pytest.mark.parametrize("command", [["backwave_status", "--max-dead", "0"], ["backwave_doctor"]])
+def test_a_dead_letter_of_a_shard_is_named(command):
+    result = where.using(database="us").enqueue()
+    Job.objects.using("us").update(state=JobState.DEAD_LETTERED.value, finished_at=timezone.now())
+
+    assert f"Ask backwave_why --database us about {result.id}." in call(*command)[1]
+
+
+def test_why_says_how_to_ask_about_a_schedule_of_another_shard():
+    with on_shard("us"):
+        schedules.put("digest", where, "@daily")
+
+    text = call("backwave_why", "--schedule", "digest")[1]
+
+    assert ("--shard all" in text, "--database" in text) == (True, True)
+    assert "digest" in call("backwave_status", "--shard", "all")[1].partition("== us")[2]
+    assert "next time" in call("backwave_why", "--schedule", "digest", "--database", "us")[1]
 
 
 def test_a_prune_says_where_it_has_pruned():

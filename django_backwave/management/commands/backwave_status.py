@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any
 
 from django.core.management.base import CommandParser
@@ -73,10 +74,14 @@ class Command(AnsweringCommand, ShardedCommand):
         figures = Figures(usable_database(options["database"]), bounds, is_main=True)
         found, (beyond, others) = numbers(figures), _verdicts(figures, thresholds)
         problems, warnings = _texts(beyond, others)
+        # The table counts dead jobs without a warning, so one of them is named in any case.
+        asks = [(figures, partial(ask_why, chain(beyond, others, rules.found(figures, ["given-up"]))))]
         for using in other_databases(options["database"]):
             other, away = Figures(using, bounds), ["The database does not answer."]
             verdicts = other.read(partial(_verdicts, other, thresholds))
             theirs = verdicts and _texts(*verdicts)
+            if verdicts and any(verdicts):
+                asks.append((other, partial(ask_why, chain(*verdicts), using)))
             if theirs is None and not other.absent:
                 theirs = (away, []) if thresholds else ([], away)
             for ours, texts in zip((problems, warnings), theirs or (), strict=False):
@@ -85,8 +90,8 @@ class Command(AnsweringCommand, ShardedCommand):
             problems = [f"{figures.using}: {text}" for text in problems]
         if not options["json"]:
             self._show(found, warnings, problems)
-            if (beyond or others) and (ask := figures.read(partial(ask_why, [*beyond, *others]))):
-                self.stdout.write(ask)
+            for text in filter(None, (where.read(ask) for where, ask in asks)):
+                self.stdout.write(text)
         return int(bool(problems)), found | {"warnings": warnings, "problems": problems}
 
     def _show(self, found: dict[str, Any], warnings: list[str], problems: list[str]) -> None:

@@ -368,5 +368,14 @@ class Figures:
         """Return one number of ``dead``."""
         return self.dead[state].of(queue)
 
+    def last_dead(self, queue: str | None = None) -> UUID | None:
+        """Return the newest dead-lettered job, or else quarantined one, of a queue or of all."""
+        for state, counts in self.dead.items():
+            # Only where ``dead`` has found one, so that this reads no further.
+            if counts.by_queue.get(queue) if queue is not None else counts.by_queue:
+                jobs = self._ended(state) if queue is None else self._ended(state).filter(queue=queue)
+                return jobs.values_list("pk", flat=True).first()
+        return None
+
     def _ended(self, state: JobState) -> Readable[Job]:
         return Job.objects.using(self.using).filter(state=state.value).order_by("-finished_at")
