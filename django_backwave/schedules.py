@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Any
 
-from django_backwave import shards
+from django_backwave import conf, shards
 from django_backwave.client import discovery, placement
 from django_backwave.client.declarations import declared_rules, declaring, find, shard_of
 from django_backwave.client.lookup import backend_for
@@ -28,7 +28,6 @@ from django_backwave.client.schedules import (
     task_to_schedule,
 )
 from django_backwave.compat import AnyTask
-from django_backwave.conf import jobs_database
 from django_backwave.core.schedules import STORED, Rule
 from django_backwave.core.typed import text_in
 from django_backwave.exceptions import InvalidSchedule, ScheduleNotFound
@@ -273,13 +272,14 @@ def why(name: str, *, using: str | None = None) -> ScheduleAnswer:
     from django_backwave.store.reads.schedules import Survey
     from django_backwave.store.reads.why import collecting
 
-    using = using or shard_of(name) or jobs_database()
+    using = using or shard_of(name) or conf.jobs_database()
     survey = Survey(declared_rules(using), using=using)
     with collecting(using) as found:
         try:
             found += survey.reasons(find(name, survey))
         except ScheduleNotFound:
-            found.append(reason("no-schedule", name=name, database=using))
+            wording = "no-schedule/shards" if conf.shards() else "no-schedule"
+            found.append(reason(wording, name=name, database=using))
     # The job in the way may repeat what was said of the schedule, such as that no worker is alive.
     reasons = {each.text: each for each in found}
     return ScheduleAnswer(name=name, database=using, at=survey.at, reasons=tuple(reasons.values()))

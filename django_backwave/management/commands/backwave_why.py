@@ -1,7 +1,7 @@
 """``manage.py backwave_why``: says why a job does not run."""
 
 import json
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
@@ -9,11 +9,11 @@ from django.core.serializers.json import DjangoJSONEncoder
 from django.db import DatabaseError
 from django.utils.connection import ConnectionDoesNotExist
 
-from django_backwave import conf, schedules
+from django_backwave import schedules
 from django_backwave.client.why import why
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.database import usable_database
-from django_backwave.reasons import Answer, ScheduleAnswer, reason, visible
+from django_backwave.reasons import Answer, ScheduleAnswer, visible
 
 
 class Command(AnsweringCommand):
@@ -35,7 +35,7 @@ class Command(AnsweringCommand):
         if (job is None) == (name is None):
             raise CommandError("Give either a job's ID or --schedule NAME.", returncode=2)
         try:
-            answer = why(job, using=using) if name is None else _of_schedule(name, using)
+            answer = why(job, using=using) if name is None else schedules.why(name, using=using)
         except ValueError as error:
             raise CommandError(str(error), returncode=2) from None
         except (DatabaseError, ConnectionDoesNotExist):
@@ -44,14 +44,6 @@ class Command(AnsweringCommand):
         self.stdout.write(_json(answer) if options["json"] else _text(answer))
         if answer.act:
             raise SystemExit(1)
-
-
-def _of_schedule(name: str, using: str | None) -> ScheduleAnswer:
-    answer = schedules.why(name, using=using)
-    if conf.shards() and [each.code for each in answer.reasons] == ["no-schedule"]:
-        # Several shards may store a schedule of this name, so the operator has to say which is meant.
-        return replace(answer, reasons=(reason("no-schedule/shards", name=name, database=answer.database),))
-    return answer
 
 
 def _json(answer: Answer | ScheduleAnswer) -> str:
@@ -65,8 +57,8 @@ def _text(answer: Answer | ScheduleAnswer) -> str:
     lines = []
     if isinstance(answer, Answer) and answer.state is not None:
         lines.append(f"{visible(answer.name or '')}: {answer.state.label}")
-    for number, each in enumerate(answer.reasons):
-        lines.append(f"Also: {each.text}" if number else each.text)
-        if each.remedy:
-            lines.append(f"    {each.remedy}")
+    for number, reason in enumerate(answer.reasons):
+        lines.append(f"Also: {reason.text}" if number else reason.text)
+        if reason.remedy:
+            lines.append(f"    {reason.remedy}")
     return "\n".join(lines)
