@@ -59,7 +59,7 @@ def test_long_backlogs_on_both_sides_hide_nothing(monkeypatch, where, due_in):
 @pytest.mark.parametrize(("due_in", "counts"), [(-29, True), (-30, False)])
 def test_a_job_that_waits_for_its_limit_is_no_longer_unroutable(where, due_in, counts):
     pk = job(due_in, 100, lane="a/", **where)
-    serve()
+    serve("w")
 
     assert bool(found()) is counts
     assert ("no-route" in codes(Job.objects.get(pk=pk))) is counts
