@@ -18,7 +18,7 @@ from django_backwave.client.lookup import OURS
 from django_backwave.client.prepared import PreparedEnqueue, of_plain
 from django_backwave.client.receipts import Enqueuing
 from django_backwave.compat import AnyTask
-from django_backwave.conf import usual_database
+from django_backwave.conf import job_databases, usual_database
 from django_backwave.core.bridge import DELIVER, OUTBOX, snooze_after
 from django_backwave.core.keys import Call, OnConflict
 from django_backwave.core.latches import Parent
@@ -92,6 +92,11 @@ def deliver(context: JobContext, text: str) -> str:
     """Enqueue the job in the jobs' database, and return its id there."""
     prepared = PreparedEnqueue.loads(text)
     home = prepared.database or usual_database()
+    if home not in job_databases():  # not given up at once: a deploy may be bringing the shard
+        raise LookupError(
+            f'The job is for {home!r}, which is not in BACKWAVE["SHARDS"], so no worker would run it. List '
+            "that shard again, or cancel this delivery and enqueue the job in another."
+        )
     _wait_for_parents(prepared, context.database)
     try:
         with unless_silent(home):  # or deliveries would take all slots of this shard's worker

@@ -358,6 +358,21 @@ def test_the_outbox_leads_from_one_shard_to_another():
     assert forward.get_result(result.id).database == "us"
 
 
+def test_nothing_is_written_to_a_shard_that_was_removed(settings, clock):
+    prepared, result = in_("us").prepare(), in_("us").using(outbox="eu").enqueue()
+    settings.BACKWAVE = {"SHARDS": ["eu"]}
+
+    with pytest.raises(InvalidShard, match="got 'us'"):
+        prepared.enqueue()
+    with pytest.raises(LookupError, match="'us', which is not in BACKWAVE"):
+        run_jobs()
+    assert not Job.objects.using("us").exists()
+
+    settings.BACKWAVE = {"SHARDS": ALIASES}
+    run_jobs(until=timedelta(hours=1))
+    assert result.wait(0) == "us"
+
+
 def test_steps_events_and_waits_work_in_each_shard(clock):
     results = [fulfil.using(database=alias).enqueue(7) for alias in ALIASES]
     run_jobs(until=timedelta(hours=1))
