@@ -286,8 +286,12 @@ def why(name: str, *, using: str | None = None) -> ScheduleAnswer:
 
 
 def _found(name: str) -> tuple[Status, str]:
-    """Return a schedule and its database. Raises ScheduleNotFound."""
-    using = shard_of(name) or placement.for_write()
+    """Return a schedule to change, and its database. Raises ScheduleNotFound or ForeignTransaction."""
+    from django_backwave.store.operate import foreign
+
+    if using := shard_of(name):
+        foreign.refuse([using])
+    using = using or placement.for_write()
     with shards.in_database(using):
         return find(name), using
 

@@ -3,12 +3,13 @@
 import pytest
 from django.db import transaction
 
-from django_backwave import JobState, operations
+from django_backwave import JobState, on_shard, operations, schedules
 from django_backwave.exceptions import ForeignTransaction
 from django_backwave.models import Job
 from django_backwave.testing import enqueued_jobs
-from tests.shards.jobs import where
+from tests.shards.jobs import tick, where
 from tests.shards.support import ALIASES, SHARDED
+from tests.shards.test_calls import declare
 
 pytestmark = SHARDED
 
@@ -35,6 +36,19 @@ def test_transactions_on_all_of_their_shards_take_the_operation_back():
         transaction.set_rollback(True, using="us")
 
     assert len(enqueued_jobs()) == 2
+
+
+def test_a_result_and_a_declared_schedule_are_not_changed_outside_the_transaction():
+    result = where.using(database="us").enqueue()
+    declare(tick.using(database="us"), "hourly")
+
+    for call in (result.cancel, result.requeue, result.discard, lambda: schedules.pause("hourly")):
+        with transaction.atomic(using="eu"), pytest.raises(ForeignTransaction, match="than 'us'"):
+            call()
+
+    assert len(enqueued_jobs()) == 1
+    with transaction.atomic(), on_shard("us"):  # as the admin does, perhaps under ATOMIC_REQUESTS
+        assert schedules.pause("hourly")
 
 
 def test_a_callback_may_operate_on_other_shards():

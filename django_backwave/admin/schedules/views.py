@@ -11,7 +11,7 @@ from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import path
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave import schedules
+from django_backwave import schedules, shards
 from django_backwave.admin import display, page
 from django_backwave.admin.base import VIEW_PAYLOAD, ReadOnlyAdmin
 from django_backwave.admin.links import address, back_or
@@ -187,7 +187,9 @@ class ScheduleAdmin(ReadOnlyAdmin):
         """Act on POST. A GET, as after a new login, only shows the schedule."""
         if request.method == "POST":
             act, changed, unchanged = _BUTTONS[verb]
-            if act(status.row.id, actor=actor_of(request)):
+            with shards.in_database(shards.known(jobs_database())):  # named, as for the other operations
+                has_changed = act(status.row.id, actor=actor_of(request))
+            if has_changed:
                 messages.success(request, changed % {"name": status.row.name})
             else:
                 messages.warning(request, unchanged % {"name": status.row.name})

@@ -13,7 +13,7 @@ def refuse(aliases: Iterable[str]) -> None:
             refuse_foreign_transaction(alias)
         except ForeignTransaction:
             raise ForeignTransaction(
-                f"A transaction is open on another database than {alias!r}, so the change of the jobs there "
-                "would be committed even if yours rolls back. Nothing was changed. Call this after the "
-                f"transaction, or open transaction.atomic(using={alias!r}) as well."
+                f"A transaction is open on another database than {alias!r}, so the change there would be "
+                "committed even if yours rolls back. Nothing was changed. Call this after the transaction, "
+                f"or open transaction.atomic(using={alias!r}) as well."
             ) from None
