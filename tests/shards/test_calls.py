@@ -505,20 +505,21 @@ class ReadsFromReplica(OnlyWrites):
 @pytest.mark.parametrize(
     ("routers", "warned"),
     [
-        ([], True),
-        ([OnlyJobs()], True),
-        ([OnlyWrites()], True),
-        ([NeedsRequest()], True),
-        ([ReadsFromReplica()], False),
-        (["tests.shards.jobs.Router"], False),
+        ([], ["W036"]),
+        ([OnlyJobs()], ["W036"]),
+        ([OnlyWrites()], ["W036"]),
+        ([NeedsRequest()], ["W036"]),
+        (["tests.shards.jobs.Router"], ["W037"]),
+        (["tests.shards.jobs.Router", OnlyJobs()], []),
+        ([ReadsFromReplica()], []),
     ],
 )
 def test_the_checks_warn_if_handlers_would_miss_their_shards_rows(settings, routers, warned):
     settings.BACKWAVE, settings.DATABASE_ROUTERS = {"SHARDS": ["default", "eu", "us"]}, routers
 
-    told = [each.msg for each in check_databases() if each.id == "django_backwave.W036"]
+    told = [each.id[-4:] for each in check_databases() if "router" in each.msg]
 
-    assert ["'eu', 'us'." in text for text in told] == [True] * warned
+    assert told == warned
 
 
 @pytest.mark.parametrize("given", ["eu", ["eu", "eu"], ["mars"], {"eu": 1}, None])
