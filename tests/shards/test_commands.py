@@ -36,6 +36,7 @@ def test_the_status_has_each_shard_and_the_worst_exit_code():
     assert [alias for alias, its in found.items() if its["problems"]] == ["us"]
     assert call("backwave_status", "--shard", " eu, asia", "--max-due", "0")[0] == 0
     assert call("backwave_status", "--max-due", "0")[2].startswith("us: ")
+    assert call("backwave_status")[1].startswith("The tables are of 'default'; --shard all")
 
 
 def test_the_doctor_examines_each_shard():

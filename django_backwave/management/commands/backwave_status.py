@@ -7,6 +7,7 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 
+from django_backwave import conf
 from django_backwave.core.tally import DIFFERENT
 from django_backwave.core.typed import without_lists
 from django_backwave.durations import duration
@@ -89,10 +90,15 @@ class Command(AnsweringCommand, ShardedCommand):
         if options["shards"]:  # they go to standard error, without the shard's heading
             problems = [f"{figures.using}: {text}" for text in problems]
         if not options["json"]:
+            self._name_shard(options["database"])
             self._show(found, warnings, problems)
             for text in filter(None, (where.read(ask) for where, ask in asks)):
                 self.stdout.write(text)
         return int(bool(problems)), found | {"warnings": warnings, "problems": problems}
+
+    def _name_shard(self, given: str | None) -> None:
+        if conf.shards() and not given:
+            self.stdout.write(f"The tables are of {conf.jobs_database()!r}; --shard all shows every shard.")
 
     def _show(self, found: dict[str, Any], warnings: list[str], problems: list[str]) -> None:
         rows = [[_cell(queue, column) for column in _COLUMNS] for queue in found["queues"]]
