@@ -34,9 +34,9 @@ def known_names(using: str) -> set[str]:
     return {*registry.served_names(), *(name for worker in workers for name in worker.names)}
 
 
-def warn_if_unknown(name: Name, kind: str) -> str:
-    """Log a warning about an unknown queue or job name, and return the name."""
+def warn_if_unknown(name: Name, kind: str, advice: str = "check the spelling") -> str:
+    """Log a warning about an unknown queue, job name or filter, and return the name."""
     if not name.known:
-        advice = f"did you mean {name.nearest!r}?" if name.nearest else "check the spelling"
+        advice = f"did you mean {name.nearest!r}?" if name.nearest else advice
         logger.warning("action=unknown_name kind=%s value=%s: %s", kind, name.text, advice)
     return name.text

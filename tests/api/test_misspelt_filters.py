@@ -68,16 +68,25 @@ def test_a_cancel_warns_of_each_unknown_value(caplog):
 
 
 @pytest.mark.parametrize(
-    ("operation", "state", "meant"),
+    ("operation", "state", "advice"),
     [
-        (operations.requeue_matching, JobState.SUCCEEDED, "DEAD_LETTERED"),
-        (operations.cancel_matching, JobState.DEAD_LETTERED, "READY"),
+        (operations.requeue_matching, JobState.SUCCEEDED, "can be requeued"),
+        (operations.cancel_matching, JobState.DEAD_LETTERED, "discard_matching()"),
     ],
 )
-def test_a_state_that_can_never_match_gets_a_warning(caplog, operation, state, meant):
+def test_a_state_that_can_never_match_gets_a_warning(caplog, operation, state, advice):
     assert not operation(state=state).counts
 
-    assert warnings(caplog) == [f"action=unknown_name kind=state value={state.name}: did you mean {meant!r}?"]
+    [line] = warnings(caplog)
+    assert line.startswith(f"action=unknown_name kind=state value={state.name}: ")
+    assert advice in line
+
+
+def test_no_slices_do_not_say_that_all_is_done():
+    nothing = operations.requeue_matching(state=JobState.DEAD_LETTERED, slices=0)
+
+    assert (nothing.counts, nothing.before is None) == ({}, False)
+    assert operations.requeue_matching(state=JobState.DEAD_LETTERED, before=nothing.before).counts
 
 
 @pytest.mark.parametrize(
