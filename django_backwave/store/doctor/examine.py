@@ -126,7 +126,8 @@ def _bounded(using: str, seconds: float) -> Iterator[None]:
     if connection.in_atomic_block:
         yield
     elif connection.vendor == "sqlite":
-        with _bounded_sqlite(connection, seconds):
+        # Django's introspection opens a transaction, which waits for the write lock.
+        with time_limit(seconds, using), _bounded_sqlite(connection, seconds):
             yield
     else:
         with time_limit(seconds, using), connection.cursor() as cursor:
