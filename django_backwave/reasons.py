@@ -215,6 +215,10 @@ WORDINGS = {
         _("It cannot be requeued while the job %(job)s, which has the same key, is unfinished."),
         _("Wait for that job, or cancel it."),
     ),
+    "key-newer": Wording(
+        _("The newer job %(job)s has the same key, and a requeue would run the old arguments after it."),
+        _("If they are stale, discard this job instead."),
+    ),
     # Running.
     "lease-lapsed": Wording(
         _("The lease of its worker %(worker)s ran out %(time)s ago, so the next sweep ends this attempt.")

@@ -500,7 +500,8 @@ WAYS = {
 
 #: Causes that are no way to wait: the job has ended or is missing, or the cause lasts for a moment.
 NO_WAIT = {
-    *("succeeded", "cancelled", "discarded", "expired", "after-cancelled", "barrier", "key-busy"),
+    *("succeeded", "cancelled", "discarded", "expired", "after-cancelled", "barrier"),
+    *("key-busy", "key-newer"),
     *(
         "no-row",
         "operated",

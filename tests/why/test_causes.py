@@ -241,6 +241,18 @@ def test_a_newer_generation_blocks_the_requeue():
     assert [each.code for each in why(old).reasons] == ["cancelled"]
 
 
+def test_a_dead_letter_tells_of_a_newer_job_of_its_key():
+    task = handlers.echo.using(key="k", unique_for="unfinished")
+    old = task.enqueue()
+    Job.objects.update(state=JobState.DEAD_LETTERED.value, finished_at=NOW)
+    assert [each.code for each in why(old).reasons] == ["given-up"]
+
+    new = task.enqueue()
+    new.cancel()
+    _, newer = why(old).reasons
+    assert (newer.code, newer.values) == ("key-newer", {"job": new.id})
+
+
 def test_a_job_that_waits_for_its_runner():
     serve()
     job = claimed()

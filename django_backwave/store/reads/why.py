@@ -24,12 +24,12 @@ from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.latches import Side
 from django_backwave.core.outcome import EXPIRED_CAUSE, HELD_BACK_CAUSE, NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE
 from django_backwave.core.policy import UNROUTABLE_CAP
-from django_backwave.core.states import FAILURES, PENDING, AttemptOutcome, JobState
+from django_backwave.core.states import FAILURES, GIVEN_UP, PENDING, AttemptOutcome, JobState
 from django_backwave.core.steps import Kind, word_of
 from django_backwave.durations import seconds_between
 from django_backwave.ids import made_at
 from django_backwave.instants import to_utc
-from django_backwave.models import Attempt, Job, Lease, Pause, Worker
+from django_backwave.models import Attempt, Job, Key, Lease, Pause, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
 from django_backwave.reasons import Answer, Reason, for_celery, reason
@@ -223,6 +223,13 @@ class _Inquiry:
             other = generations.unfinished(job.queue, job.key, using=self.using)
             if other is not None and other.pk != job.pk:  # it may just have been requeued itself
                 yield reason("key-busy", job=str(other.pk))
+            elif job.state in GIVEN_UP and (newest := self._newest_of_key()) not in (None, job.pk):
+                yield reason("key-newer", job=str(newest))
+
+    def _newest_of_key(self) -> UUID | None:
+        """The key's row tells even after that job has been pruned."""
+        keys = Key.objects.using(self.using).filter(pk=Key.id_of(self.job.queue, self.job.key or ""))
+        return keys.values_list("job_id", flat=True).first()
 
     def _discarded(self) -> Reason:
         actions = monitor.actions_on(self.job.pk, using=self.using)
