@@ -37,9 +37,10 @@ def main_of(site: AdminSite) -> AdminSite:
 
 
 def with_own_site() -> list[str]:
-    """Return the shards, and the other databases that the main admin doesn't show."""
+    """Return the databases that the main admin may not show. With shards it follows the request's router."""
     with outside():
-        return list(dict.fromkeys([*conf.shards(), *watched()[1:]]))
+        usual = [conf.usual_database()] if conf.shards() else []
+        return list(dict.fromkeys([*conf.shards(), *watched()[1:], *usual]))
 
 
 def sites(site: AdminSite) -> dict[str, str]:
@@ -48,6 +49,8 @@ def sites(site: AdminSite) -> dict[str, str]:
     with outside():
         found = {conf.jobs_database(): main.name}
     for alias in with_own_site():
+        if alias in found and alias not in conf.shards():
+            continue
         # Not by current_app, which falls back to another site.
         with suppress(NoReverseMatch):
             reverse(f"{site_name(main, alias)}:index")

@@ -31,7 +31,7 @@ from django_backwave.ids import new_id
 from django_backwave.models import Job, Limit, Pause
 from django_backwave.store.database import silence
 from tests.admin.conftest import staff, told
-from tests.admin.test_schedules import opened
+from tests.admin.test_schedules import opened, save
 from tests.app.models import Entry
 from tests.factories import NOW, claimed, ready, report, row, send
 from tests.shards.jobs import touch
@@ -86,6 +86,38 @@ def test_a_schedules_form_takes_no_instance_of_another_shard(superuser, mount, s
     page = superuser.post(address, opened(superuser, address) | {"args": '[{"$row": ["app.Entry", 1]}]'})
 
     assert "would write it to 'other'" in unescape(page.text)
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_schedules_are_operated_although_another_database_has_the_requests_transaction(
+    superuser, mount, monkeypatch
+):
+    mount()
+    with on_shard("other"):
+        schedules.put("touch", touch, "@daily", args=[7])
+    monkeypatch.setitem(connections["default"].settings_dict, "ATOMIC_REQUESTS", True)
+    address = f"{OTHER}schedule/{quote('stored:touch')}/"
+
+    superuser.post(f"{address}run_now/")
+    form = opened(superuser, f"{address}edit/") | {"when": "@hourly"}
+    edited = save(superuser, f"{address}edit/", form, follow=True)
+    deleted = superuser.post(f"{address}delete/", follow=True)
+
+    assert Job.objects.using("other").count() == 1
+    assert (told(edited)[-1], told(deleted)) == ("The schedule is saved.", ["The schedule touch is deleted."])
+
+
+def test_the_usual_database_has_a_site_while_the_router_names_a_shard(superuser, mount, settings):
+    class ByRequest:
+        def db_for_write(self, model, **hints):
+            return "other" if model._meta.app_label == "django_backwave" else None
+
+    mount()
+    job, settings.DATABASE_ROUTERS = ready(), [ByRequest()]
+    usual = "/admin-jobs/default/django_backwave/job/"
+
+    assert f'href="{usual}"' in superuser.get(f"{MAIN}job/").text
+    assert str(job.pk) in superuser.get(usual).text
 
 
 def test_every_page_reads_only_its_database_and_links_stay_there(superuser, mount):

@@ -1,12 +1,14 @@
 """Lists schedules, shows one, and carries out its forms and buttons."""
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
 from django.contrib import admin, messages
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied, ValidationError
+from django.db import connections, transaction
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import path
 from django.utils.translation import gettext_lazy as _
@@ -59,6 +61,12 @@ _BUTTONS: dict[str, tuple[Callable[..., bool], Any, Any]] = {
 }
 
 
+def _beside_the_request(request: HttpRequest) -> AbstractContextManager[object]:
+    """Open the jobs' transaction too: a write is refused if only another database has ATOMIC_REQUESTS."""
+    has_one = any(each.in_atomic_block for each in connections.all(initialized_only=True))
+    return transaction.atomic(jobs_database()) if has_one and request.method == "POST" else nullcontext()
+
+
 @admin.register(Schedule)
 class ScheduleAdmin(ReadOnlyAdmin):
     """Has views of its own, because a declared schedule may have no row yet."""
@@ -93,7 +101,8 @@ class ScheduleAdmin(ReadOnlyAdmin):
         if not (self.has_view_permission(request) and request.user.has_perms(needs)):
             raise PermissionDenied
         try:
-            return view(request, find(unquote(object_id))) if object_id else view(request)
+            with _beside_the_request(request):
+                return view(request, find(unquote(object_id))) if object_id else view(request)
         except (InvalidJob, ScheduleNotFound) as error:
             # The text of a key function's error may quote the arguments.
             secret = isinstance(error, InvalidJob) and not request.user.has_perm(VIEW_PAYLOAD)
