@@ -217,7 +217,7 @@ WORDINGS = {
     ),
     "key-newer": Wording(
         _("The newer job %(job)s has the same key, and a requeue would run the old arguments after it."),
-        _("If they are stale, discard this job instead."),
+        _("If they are stale, discard this job instead. That cancels the jobs that wait for it."),
     ),
     # Running.
     "lease-lapsed": Wording(
