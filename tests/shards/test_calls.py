@@ -267,7 +267,7 @@ def test_stored_arguments_are_not_saved_over_another_shards_row():
     assert touch.using(database="eu").enqueue(*result.args).database == "eu"
 
 
-def test_a_schedules_instance_is_not_saved_over_another_shards_row():
+def test_a_schedules_instance_is_not_saved_over_another_shards_row(clock):
     entry = Entry.objects.using("eu").create(key="of eu")
 
     with on_shard("us"), pytest.raises(InvalidSchedule, match="would write it to 'us'"):

@@ -38,7 +38,7 @@ def test_transactions_on_all_of_their_shards_take_the_operation_back():
     assert len(enqueued_jobs()) == 2
 
 
-def test_a_result_and_a_declared_schedule_are_not_changed_outside_the_transaction():
+def test_a_result_and_a_declared_schedule_are_not_changed_outside_the_transaction(clock):
     result = where.using(database="us").enqueue()
     declare(tick.using(database="us"), "hourly")
 
