@@ -208,13 +208,18 @@ def test_a_step_inside_an_iterator_is_recorded(tmp_path):
 def test_an_atomic_step_that_an_iterator_keeps_from_beginning_counts_as_a_failure(tmp_path):
     Entry.objects.bulk_create(Entry(key=key) for key in "abcd")
     with worker():
-        job = enqueue("books_from_an_iterator", tmp_path)
-        reached(tmp_path, "a")
-        support.wait_for_renewal(job)
-        (tmp_path / "go a").touch()
-        wait_until(Attempt.objects.filter(number=1).exists)
+        for folder in (tmp_path / str(number) for number in range(5)):
+            folder.mkdir()
+            job = enqueue("books_from_an_iterator", folder)
+            reached(folder, "a")
+            support.wait_for_renewal(job)
+            (folder / "go a").touch()
+            attempts = Attempt.objects.filter(job_id=job.pk, number=1)
+            wait_until(attempts.exists)
+            # If somebody writes at that moment, SQLite only says "busy", and the job is rightly put off.
+            if (first := attempts.get()).outcome != "released":
+                break
 
-    first = Attempt.objects.get(number=1)
     assert (first.outcome, "loop over list(queryset)" in first.message) == ("failed", True)
 
 
