@@ -2,11 +2,13 @@
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from django.conf import settings
 from django.core.management.base import CommandError
-from django.utils.autoreload import run_with_reloader
+from django.utils.autoreload import autoreload_started, run_with_reloader
 
 from django_backwave.worker.processes import memory
 
@@ -63,7 +65,24 @@ def reloading(run: Callable[[], None], stop: Callable[[], None]) -> None:
             # The reloader goes by the error to watch the broken file, and discovery's own names none.
             raise error.__cause__ or error from None
 
+    autoreload_started.connect(_survive_imports)
     try:
         run_with_reloader(watched)
     finally:
         stop()
+
+
+def _survive_imports(sender: Any, **_: Any) -> None:
+    """Make Django's reloader list its files again if a module leaves ``sys.modules`` while it does so.
+
+    An import that fails in another thread does that, and the reloader would end with KeyError.
+    """
+    watched_files = sender.watched_files
+
+    def listed(*args: Any, **kwargs: Any) -> list[Path]:
+        for _ in range(5):
+            with suppress(KeyError):
+                return list(watched_files(*args, **kwargs))
+        return list(watched_files(*args, **kwargs))
+
+    sender.watched_files = listed
