@@ -461,6 +461,42 @@ def test_a_requeue_is_refused_while_another_generation_is_unfinished(superuser):
     assert everything() == before
 
 
+def requeue_one(client, job):
+    return press(client, job, "requeue")
+
+
+def requeue_selected(client, job):
+    return run_selected(client, job, action="requeue_selected")
+
+
+def requeue_all(client, _job):
+    return client.post(url("job", "matching_requeue") + "?queue=default", follow=True)
+
+
+@pytest.mark.parametrize("requeue", [requeue_one, requeue_selected, requeue_all])
+@pytest.mark.parametrize("is_old", [True, False])
+def test_a_requeue_warns_of_an_old_generation(superuser, requeue, is_old):
+    job = generation(state=JobState.DEAD_LETTERED)
+    if is_old:
+        generation()
+
+    warnings = [each for each in told(requeue(superuser, job)) if "old arguments" in each]
+
+    assert row(job).state == JobState.READY
+    assert [url("job", "change", job.pk) in each for each in warnings] == [True] * is_old
+
+
+def test_the_warning_counts_all_old_generations_and_names_a_few(superuser):
+    for key in "abcdefg":
+        generation(key, state=JobState.DEAD_LETTERED)
+        generation(key)
+
+    warning, counts = told(requeue_all(superuser, None))
+
+    assert (warning[:19], warning.count("<a "), counts) == ("7 requeued jobs run", 5, "7 requeued")
+    assert "and others, which the log names as action=old_generation." in warning
+
+
 def test_of_several_generations_that_match_one_is_requeued(superuser):
     jobs = [generation(state=JobState.CANCELLED) for _ in range(3)]
 
