@@ -71,6 +71,15 @@ def test_a_shard_that_is_away_is_an_outage_and_nothing_else(shards):
     assert (plain[0], away in plain[1], alarm[0], away in alarm[2]) == (0, True, 1, True)
 
 
+@pytest.mark.only_on("postgres", "mysql")
+def test_the_doctor_names_a_silent_shard(shards):
+    with shards.last_silent():
+        code, text, _ = call("backwave_doctor", "--json", "--timeout", "1")
+
+    found = [each["check"] for each in json.loads(text)["checks"] if "africa" in each["text"]]
+    assert (code, found) == (1, ["other-databases"])
+
+
 @pytest.mark.parametrize("command", [["backwave_status", "--max-dead", "0"], ["backwave_doctor"]])
 def test_a_dead_letter_of_a_shard_is_named(command):
     result = where.using(database="us").enqueue()
