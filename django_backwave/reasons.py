@@ -419,6 +419,15 @@ WORDINGS = {
         act=True,
         operation="resume",
     ),
+    "database-locked": Wording(
+        _("A transaction has held SQLite's write lock for at least %(time)s, which keeps all workers out."),
+        _(
+            "More workers won't help. End the process that holds it, such as a frozen worker, which ps "
+            "shows as stopped (kill -9), or a shell with an open transaction. An atomic job holds the lock "
+            "too, until it ends."
+        ),
+        act=True,
+    ),
     "no-worker": Wording(_("No worker is alive."), _START, act=True),
     "queue-unserved": Wording(
         _("No live worker serves the queue %(queue)s."),

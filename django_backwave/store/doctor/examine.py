@@ -64,7 +64,7 @@ def groups(
     )
     yield Group(("silent-workers",), partial(workers.check_silent, limits, using=using, now=now))
     yield Group(("dead-rows",), partial(server.check_dead_rows, limits, using=using))
-    yield Group(("open-transactions",), partial(server.check_transactions, limits, using=using, now=now))
+    yield Group(("open-transactions",), partial(server.check_transactions, limits, using=using))
     yield Group(("clock",), partial(server.check_clock, limits, using=using))
     yield Group(("notify-queue",), partial(server.check_notifications, limits, using=using))
     yield Group(("standbys",), partial(server.check_standbys, using=using))

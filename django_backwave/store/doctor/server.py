@@ -1,18 +1,15 @@
 """Checks of the server: dead rows, old transactions, its clock, notifications and standbys."""
 
 from collections.abc import Iterator, Sequence
-from datetime import datetime
 from typing import Any
 
-from django.db import OperationalError, connections
+from django.db import connections
 
 from django_backwave.models import Job
+from django_backwave.reasons import reason
 from django_backwave.store.database import clock, notify
-from django_backwave.store.database.errors import lock_timed_out
-from django_backwave.store.database.locking import patience
-from django_backwave.store.database.transactions import is_pending
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable, counted
-from django_backwave.store.reads import monitor
+from django_backwave.store.reads.locks import write_lock_lasts
 
 _DEAD_ROWS = "SELECT n_dead_tup, n_live_tup FROM pg_stat_user_tables WHERE relid = %s::regclass"
 
@@ -84,11 +81,11 @@ def _undo_history(limits: Limits, using: str) -> Iterator[Result]:
         )
 
 
-def check_transactions(limits: Limits, *, using: str, now: datetime | None) -> Iterator[Result]:
+def check_transactions(limits: Limits, *, using: str) -> Iterator[Result]:
     """Report a transaction that is open for so long that dead rows gather behind it."""
     vendor = connections[using].vendor
     if vendor == "sqlite":
-        yield _write_lock(limits, using, now)
+        yield _write_lock(limits.timeout, using)
         return
     row = _row(using, _TRANSACTIONS if vendor == "postgresql" else _INNODB_TRANSACTIONS)
     oldest, *hidden = row or (None,)
@@ -105,32 +102,11 @@ def check_transactions(limits: Limits, *, using: str, now: datetime | None) -> I
         )
 
 
-def _write_lock(limits: Limits, using: str, now: datetime | None) -> Result:
-    # A live worker has written lately, so a lock is then at most somebody's usual work.
-    if monitor.live_workers(using=using, now=now) or not _stays_locked(limits.timeout, using):
+def _write_lock(seconds: float, using: str) -> Result:
+    if not write_lock_lasts(seconds, using=using):
         raise Unavailable("SQLite does not report other connections' transactions")
-    return Result(
-        check="open-transactions",
-        severity=Severity.WARNING,
-        text=f"No worker is alive, and the database stayed locked for writing for {limits.timeout:g} s.",
-        remedy="More workers won't help. End the process that holds the lock, such as a frozen worker "
-        "(kill -9) or a shell with an open transaction.",
-    )
-
-
-def _stays_locked(seconds: float, using: str) -> bool:
-    """Try SQLite's write lock, and give it back at once: nothing else tells whether somebody has it."""
-    if is_pending(connections[using]):
-        return False
-    try:
-        with patience(seconds, using), connections[using].cursor() as cursor:
-            try:
-                cursor.execute("BEGIN IMMEDIATE")
-            finally:
-                connections[using].rollback()
-    except OperationalError as error:
-        return lock_timed_out(error)  # otherwise the file may be read-only
-    return False
+    said = reason("database-locked", seconds=seconds)
+    return Result(check="open-transactions", severity=Severity.WARNING, text=said.text, remedy=said.remedy)
 
 
 def check_clock(limits: Limits, *, using: str) -> Iterator[Result]:

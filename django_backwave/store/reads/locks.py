@@ -1,4 +1,4 @@
-"""Finds a lasting lock of another transaction on a job's row. Call it inside ``time_limit``."""
+"""Finds another transaction's lasting lock on a job's row or on all of SQLite. Call it in ``time_limit``."""
 
 from typing import NamedTuple
 from uuid import UUID
@@ -7,7 +7,14 @@ from django.db import OperationalError, connections
 
 from django_backwave.models import Job
 from django_backwave.store.database.errors import in_doubt, lock_timed_out, took_too_long
-from django_backwave.store.database.locking import has_row_locks, is_postgres, skip_locked, waiting, writing
+from django_backwave.store.database.locking import (
+    has_row_locks,
+    is_postgres,
+    patience,
+    skip_locked,
+    waiting,
+    writing,
+)
 from django_backwave.store.database.transactions import is_pending
 
 #: A lock that is younger than this many seconds is a worker at its usual work.
@@ -68,3 +75,22 @@ def _mysql(job_id: UUID, using: str) -> Holder | None:
         if in_doubt(error):  # otherwise this user or server may only read
             raise
     return None
+
+
+def write_lock_lasts(seconds: float, *, using: str) -> bool:
+    """Whether one transaction keeps SQLite's write lock for so long; False on other databases.
+
+    Only a trial tells. If that gets the lock, it gives it back at once.
+    """
+    connection = connections[using]
+    if connection.vendor != "sqlite" or is_pending(connection):
+        return False
+    with patience(seconds, using), connection.cursor() as cursor:
+        before = cursor.execute("PRAGMA data_version").fetchone()
+        try:
+            cursor.execute("BEGIN IMMEDIATE")
+        except OperationalError as error:
+            # Another error may mean a read-only file, and a commit means that writers only take turns.
+            return lock_timed_out(error) and cursor.execute("PRAGMA data_version").fetchone() == before
+        connection.rollback()
+    return False

@@ -24,17 +24,18 @@ from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.latches import Side
 from django_backwave.core.outcome import EXPIRED_CAUSE, HELD_BACK_CAUSE, NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE
 from django_backwave.core.policy import UNROUTABLE_CAP
-from django_backwave.core.states import FAILURES, GIVEN_UP, PENDING, AttemptOutcome, JobState
+from django_backwave.core.states import FAILURES, GIVEN_UP, PENDING, UNFINISHED, AttemptOutcome, JobState
 from django_backwave.core.steps import Kind, word_of
 from django_backwave.durations import seconds_between
 from django_backwave.ids import made_at
 from django_backwave.instants import to_utc
-from django_backwave.models import Attempt, Job, Key, Lease, Pause, Worker
+from django_backwave.models import Attempt, Job, Lease, Pause, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
 from django_backwave.reasons import Answer, Reason, for_celery, reason
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
+from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.database.timeouts import time_limit
 from django_backwave.store.reads import (
     discarded,
@@ -42,6 +43,7 @@ from django_backwave.store.reads import (
     lane_waits,
     latches,
     limits,
+    locks,
     messages,
     monitor,
     outbox,
@@ -51,7 +53,6 @@ from django_backwave.store.reads import (
 )
 from django_backwave.store.reads.failures import error_of
 from django_backwave.store.reads.lane_waits import Cause
-from django_backwave.store.reads.locks import lock_holder
 
 #: Seconds that one statement may take.
 TIME_LIMIT = 2.0
@@ -70,6 +71,8 @@ def explain(job_id: UUID, *, using: str, now: datetime | None = None) -> Answer:
     with collecting(using) as found:
         job = rows.defer("cause", *JSON_COLUMNS).readable().first()
         if job is not None and job.state in STATE_LABELS:
+            if job.state in UNFINISHED:
+                found += locked_out(at, using=using)
             found += reasons_of(job, at, using=using)
         else:
             job = None
@@ -94,6 +97,14 @@ def collecting(using: str) -> Iterator[list[Reason]]:
 def reasons_of(job: Job, at: datetime, *, using: str) -> Iterable[Reason]:
     """Return the reasons of a job whose row has been read."""
     return _Inquiry(job, at, using).reasons()
+
+
+def locked_out(at: datetime, *, using: str) -> Iterator[Reason]:
+    """Yield the reason why no worker is alive, and a new one would not help, if it is SQLite's write lock."""
+    # A live worker has written lately, so a lock is then most likely somebody's usual work.
+    is_deserted = not has_row_locks(using) and not monitor.live_workers(using=using, now=at)
+    if is_deserted and locks.write_lock_lasts(TIME_LIMIT, using=using):
+        yield reason("database-locked", seconds=TIME_LIMIT)
 
 
 def paused(pause: Pause, at: datetime) -> Reason:
@@ -223,13 +234,8 @@ class _Inquiry:
             other = generations.unfinished(job.queue, job.key, using=self.using)
             if other is not None and other.pk != job.pk:  # it may just have been requeued itself
                 yield reason("key-busy", job=str(other.pk))
-            elif job.state in GIVEN_UP and (newest := self._newest_of_key()) not in (None, job.pk):
-                yield reason("key-newer", job=str(newest))
-
-    def _newest_of_key(self) -> UUID | None:
-        """The key's row tells even after that job has been pruned."""
-        keys = Key.objects.using(self.using).filter(pk=Key.id_of(self.job.queue, self.job.key or ""))
-        return keys.values_list("job_id", flat=True).first()
+            elif job.state in GIVEN_UP and (newest := generations.outdated([job.pk], using=self.using)):
+                yield reason("key-newer", job=str(newest[job.pk]))
 
     def _discarded(self) -> Reason:
         actions = monitor.actions_on(self.job.pk, using=self.using)
@@ -377,7 +383,7 @@ class _Inquiry:
             yield reason("spent")
 
     def _locked(self) -> Iterator[Reason]:
-        if (holder := lock_holder(self.job.pk, using=self.using)) is not None:
+        if (holder := locks.lock_holder(self.job.pk, using=self.using)) is not None:
             yield reason("locked/by" if holder.pid else "locked", **holder._asdict())
 
     def _slots_busy(self, leases: Sequence[Any]) -> Reason:
