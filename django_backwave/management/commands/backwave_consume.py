@@ -17,12 +17,11 @@ from django_backwave.client.payload import shown
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.management.arguments import seconds, whole
 from django_backwave.management.database import usable_database
+from django_backwave.management.reloader import RELOAD_PATIENCE, reloading
 from django_backwave.management.serving import (
     MOST_MEGABYTES,
-    RELOAD_PATIENCE,
     enough_memory,
     log_to_console,
-    reloading,
     try_heartbeat_file,
 )
 from django_backwave.management.sharding import ShardSafeCommand

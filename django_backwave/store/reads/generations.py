@@ -1,13 +1,11 @@
-"""Reads keys and their generations for operators, always by an index."""
+"""Reads keys and their generations for the admin, always by an index."""
 
 from collections.abc import Iterable
-from itertools import batched
 from uuid import UUID
 
 from django_backwave.core.states import UNFINISHED
 from django_backwave.models import Job, Key, Operation
 from django_backwave.models.readable import Readable
-from django_backwave.store.keys import BATCH
 
 #: No column here may hold a secret.
 _SHOWN = (
@@ -45,18 +43,6 @@ def unfinished(queue: str, key: str, *, using: str) -> Job | None:
     """Return the newest unfinished generation of a key."""
     found = list(_jobs(queue, key, using).filter(state__in=UNFINISHED).readable()[:1])
     return next(iter(found), None)
-
-
-def outdated(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, UUID]:
-    """Return the newest generation of the key, for each of these jobs that is an older one."""
-    found: dict[UUID, UUID] = {}
-    for batch in batched(job_ids, BATCH):
-        jobs = Job.objects.using(using).filter(pk__in=batch, key__isnull=False)
-        keys = {pk: Key.id_of(queue, key or "") for pk, queue, key in jobs.values_list("pk", "queue", "key")}
-        # The key's row tells even after the newer job has been pruned.
-        newest = dict(Key.objects.using(using).filter(pk__in=keys.values()).values_list("pk", "job_id"))
-        found |= {pk: newest[key_id] for pk, key_id in keys.items() if newest.get(key_id, pk) != pk}
-    return found
 
 
 def _jobs(queue: str, key: str, using: str) -> Readable[Job]:
