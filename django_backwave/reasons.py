@@ -422,9 +422,9 @@ WORDINGS = {
     "database-locked": Wording(
         _("A transaction has held SQLite's write lock for at least %(time)s, which keeps all workers out."),
         _(
-            "More workers won't help. End the process that holds it, such as a frozen worker, which ps "
-            "shows as stopped (kill -9), or a shell with an open transaction. An atomic job holds the lock "
-            "too, until it ends."
+            "Unless that is an atomic job at work, see to it first: end the frozen worker, which ps shows "
+            "as stopped (kill -9), or the shell with an open transaction. fuser lists who has the file open. "
+            "Workers that wait for the lock seem dead, and then go on by themselves."
         ),
         act=True,
     ),

@@ -13,7 +13,7 @@ from django_backwave.admin.display import short_id
 from django_backwave.admin.links import address, linked
 from django_backwave.conf import jobs_database
 from django_backwave.core.actions import RequeueResult
-from django_backwave.store.reads import generations
+from django_backwave.store.operate import outdated
 
 #: The most jobs that the warning links to. The log names all of them.
 MOST_NAMED = 5
@@ -22,7 +22,7 @@ MOST_NAMED = 5
 def warn(request: HttpRequest, results: Mapping[UUID, object], *, site: str) -> None:
     """Name those of an operation's jobs that it has requeued with arguments that may be stale."""
     requeued = [job_id for job_id, result in results.items() if result is RequeueResult.REQUEUED]
-    old = sorted(generations.outdated(requeued, using=jobs_database()))
+    old = sorted(outdated.among(requeued, using=jobs_database()))
     if not old:
         return
     text = ngettext(

@@ -8,6 +8,7 @@ from django.db import connections
 from django_backwave.models import Job
 from django_backwave.reasons import reason
 from django_backwave.store.database import clock, notify
+from django_backwave.store.database.transactions import is_pending
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable, counted
 from django_backwave.store.reads.locks import write_lock_lasts
 
@@ -85,7 +86,7 @@ def check_transactions(limits: Limits, *, using: str) -> Iterator[Result]:
     """Report a transaction that is open for so long that dead rows gather behind it."""
     vendor = connections[using].vendor
     if vendor == "sqlite":
-        yield _write_lock(limits.timeout, using)
+        yield from _write_lock(limits.timeout, using)
         return
     row = _row(using, _TRANSACTIONS if vendor == "postgresql" else _INNODB_TRANSACTIONS)
     oldest, *hidden = row or (None,)
@@ -102,11 +103,12 @@ def check_transactions(limits: Limits, *, using: str) -> Iterator[Result]:
         )
 
 
-def _write_lock(seconds: float, using: str) -> Result:
-    if not write_lock_lasts(seconds, using=using):
-        raise Unavailable("SQLite does not report other connections' transactions")
-    said = reason("database-locked", seconds=seconds)
-    return Result(check="open-transactions", severity=Severity.WARNING, text=said.text, remedy=said.remedy)
+def _write_lock(seconds: float, using: str) -> Iterator[Result]:
+    if is_pending(connections[using]):
+        raise Unavailable("SQLite's write lock cannot be tried inside a transaction")
+    if write_lock_lasts(seconds, using=using):
+        said = reason("database-locked", seconds=seconds)
+        yield Result(check="open-transactions", severity=Severity.WARNING, text=said.text, remedy=said.remedy)
 
 
 def check_clock(limits: Limits, *, using: str) -> Iterator[Result]:

@@ -4,17 +4,31 @@ They are not refused, because each generation of a key may just as well be work 
 """
 
 from collections.abc import Iterable
+from itertools import batched
 from uuid import UUID
 
 from django_backwave.logs import get_logger
-from django_backwave.store.reads import generations
+from django_backwave.models import Job, Key
+from django_backwave.store.keys import BATCH
 
 logger = get_logger("store")
 
 
+def among(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, UUID]:
+    """Return the newest generation of the key, for each of these jobs that is an older one."""
+    found: dict[UUID, UUID] = {}
+    for batch in batched(job_ids, BATCH):
+        jobs = Job.objects.using(using).filter(pk__in=batch, key__isnull=False)
+        keys = {pk: Key.id_of(queue, key or "") for pk, queue, key in jobs.values_list("pk", "queue", "key")}
+        # The key's row tells even after the newer job has been pruned.
+        newest = dict(Key.objects.using(using).filter(pk__in=keys.values()).values_list("pk", "job_id"))
+        found |= {pk: newest[key_id] for pk, key_id in keys.items() if newest.get(key_id, pk) != pk}
+    return found
+
+
 def warn(job_ids: Iterable[UUID], *, using: str) -> None:
     """Log a warning for each of these jobs that is not the last generation of its key."""
-    for job_id, newest in generations.outdated(job_ids, using=using).items():
+    for job_id, newest in among(job_ids, using=using).items():
         logger.warning(
             "action=old_generation job=%s newest=%s: the requeued job runs with its old arguments, "
             "after a newer job of its key. Cancel it if they are stale.",

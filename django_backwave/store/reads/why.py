@@ -37,6 +37,7 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.database.timeouts import time_limit
+from django_backwave.store.operate import outdated
 from django_backwave.store.reads import (
     discarded,
     generations,
@@ -71,9 +72,9 @@ def explain(job_id: UUID, *, using: str, now: datetime | None = None) -> Answer:
     with collecting(using) as found:
         job = rows.defer("cause", *JSON_COLUMNS).readable().first()
         if job is not None and job.state in STATE_LABELS:
-            if job.state in UNFINISHED:
-                found += locked_out(at, using=using)
-            found += reasons_of(job, at, using=using)
+            inquiry = _Inquiry(job, at, using)
+            found += inquiry.locked_out()
+            found += inquiry.reasons()
         else:
             job = None
             found += [reason("unreadable")] if rows.exists() else _missing(job_id, at, using)
@@ -99,11 +100,9 @@ def reasons_of(job: Job, at: datetime, *, using: str) -> Iterable[Reason]:
     return _Inquiry(job, at, using).reasons()
 
 
-def locked_out(at: datetime, *, using: str) -> Iterator[Reason]:
-    """Yield the reason why no worker is alive, and a new one would not help, if it is SQLite's write lock."""
-    # A live worker has written lately, so a lock is then most likely somebody's usual work.
-    is_deserted = not has_row_locks(using) and not monitor.live_workers(using=using, now=at)
-    if is_deserted and locks.write_lock_lasts(TIME_LIMIT, using=using):
+def write_lock(*, using: str) -> Iterator[Reason]:
+    """Yield a reason if SQLite's write lock keeps workers out, so that starting one would not help."""
+    if locks.write_lock_lasts(TIME_LIMIT, using=using):
         yield reason("database-locked", seconds=TIME_LIMIT)
 
 
@@ -150,6 +149,11 @@ class _Inquiry:
     def __init__(self, job: Job, at: datetime, using: str) -> None:
         self.job, self.at, self.using = job, at, using
         self._is_celery = job.schema == celery.SCHEMA
+
+    def locked_out(self) -> Iterator[Reason]:
+        """Name the lock before "no worker is alive". Beside a live worker it is mostly usual work."""
+        if self.job.state in UNFINISHED and not has_row_locks(self.using) and not self._workers:
+            yield from write_lock(using=self.using)
 
     def reasons(self) -> Iterable[Reason]:
         job = self.job
@@ -234,7 +238,7 @@ class _Inquiry:
             other = generations.unfinished(job.queue, job.key, using=self.using)
             if other is not None and other.pk != job.pk:  # it may just have been requeued itself
                 yield reason("key-busy", job=str(other.pk))
-            elif job.state in GIVEN_UP and (newest := generations.outdated([job.pk], using=self.using)):
+            elif job.state in GIVEN_UP and (newest := outdated.among([job.pk], using=self.using)):
                 yield reason("key-newer", job=str(newest[job.pk]))
 
     def _discarded(self) -> Reason:
@@ -407,6 +411,8 @@ class _Inquiry:
         seconds = seconds_between(self.job.due_at, self.at)
         if ahead.value:
             yield reason("behind/many" if ahead.more else "behind", count=ahead.value, at_least=ahead.more)
+        elif not busy and (lock := next(write_lock(using=self.using), None)):
+            yield replace(lock, act=seconds >= SOON)
         elif not busy and seconds < SOON and not ahead.more:
             yield reason("any-moment")
         elif not busy:
