@@ -11,7 +11,7 @@ from django_backwave import schedules
 from django_backwave.store.reads import why
 from tests.admin.conftest import VIEWS, staff, url
 from tests.api import handlers
-from tests.factories import after, lapsed, ready, row, second_connection
+from tests.factories import after, claimed, lapsed, ready, row, second_connection
 from tests.why.support import codes, reasons, serve
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
@@ -67,6 +67,16 @@ def test_beside_a_live_worker_it_asks_to_act_only_once_the_job_is_overdue():
     assert (at_once.code, at_once.act) == ("database-locked", False)
     assert (overdue.code, overdue.act) == ("database-locked", True)
     assert codes(job) == ["any-moment"]
+
+
+def test_full_slots_and_a_backlog_do_not_hide_it():
+    claimed(), ready()
+    job = ready(run_after=after(1))
+    serve(concurrency=1)
+    assert codes(job, after(2)) == ["slots-busy", "behind"]
+
+    with locked():
+        assert codes(job, after(2)) == ["database-locked"]
 
 
 def test_a_command_that_cannot_even_read_names_the_remedy(tmp_path):

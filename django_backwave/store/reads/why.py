@@ -151,7 +151,7 @@ class _Inquiry:
         self._is_celery = job.schema == celery.SCHEMA
 
     def locked_out(self) -> Iterator[Reason]:
-        """Name the lock before "no worker is alive". Beside a live worker it is mostly usual work."""
+        """Name the lock before "no worker is alive". Beside a live worker, ``_ready`` looks for it."""
         if self.job.state in UNFINISHED and not has_row_locks(self.using) and not self._workers:
             yield from write_lock(using=self.using)
 
@@ -329,7 +329,11 @@ class _Inquiry:
         obstacle = None
         for obstacle in chain(self._time(), self._pauses(), self._route(), self._spent(), self._locked()):
             yield obstacle
-        if obstacle is None:
+        if obstacle is not None:
+            return
+        if lock := next(write_lock(using=self.using), None):
+            yield replace(lock, act=seconds_between(self.job.due_at, self.at) >= SOON)
+        else:
             yield from self._turn()
 
     def _time(self) -> Iterator[Reason]:
@@ -411,8 +415,6 @@ class _Inquiry:
         seconds = seconds_between(self.job.due_at, self.at)
         if ahead.value:
             yield reason("behind/many" if ahead.more else "behind", count=ahead.value, at_least=ahead.more)
-        elif not busy and (lock := next(write_lock(using=self.using), None)):
-            yield replace(lock, act=seconds >= SOON)
         elif not busy and seconds < SOON and not ahead.more:
             yield reason("any-moment")
         elif not busy:
