@@ -17,7 +17,7 @@ from django_backwave.client.payload import shown
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.management.arguments import seconds, whole
 from django_backwave.management.database import usable_database
-from django_backwave.management.reloader import RELOAD_PATIENCE, reloading
+from django_backwave.management.reloader import RELOAD_PATIENCE, START_AGAIN, reloading
 from django_backwave.management.serving import (
     MOST_MEGABYTES,
     enough_memory,
@@ -30,9 +30,6 @@ from django_backwave.worker.processes.ending import end_process
 
 if TYPE_CHECKING:
     from django_backwave.worker.consuming.consumer import Consumer
-
-#: The exit code at which Django's reloader starts the process again.
-START_AGAIN = 3
 
 
 class Command(ShardSafeCommand):

@@ -232,7 +232,8 @@ class Supervisor:
         how += seat.label
         if is_broken or (self._drain and not begun):
             # If one child can't start, none can, and a drain can't wait for a fix.
-            logger.critical("action=child_not_started %s: it is not tried again", how)
+            until = "" if self._parent is None else " until the code changes"
+            logger.critical("action=child_not_started %s: it is not tried again%s", how, until)
             self._code = max(1, code)
             seat.closed, seat.drained = True, False
             if is_broken:
