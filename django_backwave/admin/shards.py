@@ -3,7 +3,6 @@
 The database is in the address and not in the session, so a second tab can't act on the wrong one.
 """
 
-import shlex
 from collections.abc import Iterator
 from copy import copy
 from functools import wraps
@@ -15,20 +14,16 @@ from django.contrib.auth.decorators import login_not_required
 from django.core.exceptions import PermissionDenied
 from django.db import DatabaseError, InterfaceError, connections
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.template.response import SimpleTemplateResponse, TemplateResponse
+from django.template.response import SimpleTemplateResponse
 from django.urls import URLResolver, include, path, re_path, reverse
 from django.utils.translation import gettext as _
 from django.views.decorators.csrf import csrf_exempt
 
-from django_backwave.admin import databases
+from django_backwave.admin import databases, unavailable
 from django_backwave.admin.routing import outside, working_on
-from django_backwave.logs import get_logger
-from django_backwave.store.database.errors import one_line
 from django_backwave.store.database.silence import unless_silent
 
 __all__ = ["urls"]
-
-logger = get_logger("monitoring")
 
 _APP = "django_backwave"
 
@@ -140,14 +135,7 @@ class DatabaseSite(admin.AdminSite):
             yield chunk
 
     def _unavailable(self, request: HttpRequest, error: Exception) -> HttpResponse:
-        line = "action=admin_unavailable database=%s error=%s: %s"
-        logger.warning(line, self.alias, type(error).__name__, one_line(error), exc_info=error)
-        title = _("The database %(database)s is not available") % {"database": self.alias}
-        context = self.each_context(request) | {"title": title, "database": self.alias}
-        context["argument"] = shlex.quote(self.alias)
-        page = TemplateResponse(
-            request, "admin/django_backwave/unavailable.html", context, status=503
-        ).render()
+        page = unavailable.page(request, self, self.alias, error)
         connection = connections[self.alias]
         if connection.settings_dict["ATOMIC_REQUESTS"] and connection.in_atomic_block:
             connection.set_rollback(True)  # as the error would have done

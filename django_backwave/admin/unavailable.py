@@ -1,0 +1,50 @@
+"""The page that takes the place of a server error when the database is away or locked."""
+
+import shlex
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+from django.contrib.admin import AdminSite
+from django.db import OperationalError, connections
+from django.http import HttpRequest, HttpResponse
+from django.template.response import TemplateResponse
+from django.utils.translation import gettext as _
+
+from django_backwave.conf import jobs_database
+from django_backwave.logs import get_logger
+from django_backwave.store.database.errors import lock_timed_out, one_line
+
+logger = get_logger("monitoring")
+
+
+def page(request: HttpRequest, site: AdminSite, alias: str, error: Exception) -> HttpResponse:
+    """Log a database's error, and return the page that tells of it."""
+    line = "action=admin_unavailable database=%s error=%s: %s"
+    logger.warning(line, alias, type(error).__name__, one_line(error), exc_info=error)
+    request.current_app = site.name
+    context = site.each_context(request) | {
+        "title": _("The database %(database)s is not available") % {"database": alias},
+        "database": alias,
+        "argument": shlex.quote(alias),
+        "is_locked": lock_timed_out(error),
+    }
+    return TemplateResponse(request, "admin/django_backwave/unavailable.html", context, status=503).render()
+
+
+def if_locked(view: Callable[..., Any], site: AdminSite) -> Callable[..., Any]:
+    """Make a view answer with that page if it gives up waiting for a lock."""
+
+    @wraps(view)
+    def answering(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return view(request, *args, **kwargs)
+        except OperationalError as error:
+            # Under ATOMIC_REQUESTS the error must go on, to roll the request's transactions back.
+            if not lock_timed_out(error) or any(
+                each.in_atomic_block for each in connections.all(initialized_only=True)
+            ):
+                raise
+            return page(request, site, jobs_database(), error)
+
+    return answering
