@@ -1,4 +1,4 @@
-"""The page that asks before jobs are discarded or run again."""
+"""The page that asks before jobs are discarded or run again, or old generations are requeued."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from django.utils.translation import ngettext
 
 from django_backwave.admin import display, rows
 from django_backwave.admin.links import address, linked
-from django_backwave.admin.operations import DISCARD, RUN_AGAIN, Operation
+from django_backwave.admin.operations import DISCARD, REQUEUE, RUN_AGAIN, Operation
+from django_backwave.admin.table import Table
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import MOST_PARENTS, NOTE_LENGTH
 from django_backwave.core.states import GIVEN_UP, TERMINAL
@@ -41,6 +42,7 @@ def page(
     *,
     back: str,
     hidden: Collection[tuple[str, Any]] = (),
+    old: Table | None = None,
 ) -> HttpResponse:
     """Show the jobs and what will happen. The form goes to the same address, with ``hidden`` values."""
     count = len(job_ids)
@@ -51,6 +53,10 @@ def page(
             "counts as given up, and Requeue all leaves it alone."
         )
         warning, button = _children(job_ids), _("Discard")
+    elif operation is REQUEUE:
+        title = ngettext("Requeue %(count)d job?", "Requeue %(count)d jobs?", count)
+        effect = _("Dead-lettered, quarantined and cancelled jobs become due now, but only one for each key.")
+        warning, button = "", _("Requeue")
     else:
         title = ngettext("Run %(count)d job again?", "Run %(count)d jobs again?", count)
         effect = _("The work of a finished job with a key is enqueued as a new generation, due now.")
@@ -68,6 +74,7 @@ def page(
         button=button,
         jobs=table(request, model_admin, job_ids),
         longest_note=NOTE_LENGTH if operation is DISCARD else None,
+        old=old,
         hidden=hidden,
         back=back,
     )

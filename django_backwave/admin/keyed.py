@@ -43,6 +43,7 @@ class KeyPart:
     rows: list[Row]
     all_url: str
     busy: str
+    is_outdated: bool
     may_run_again: bool
 
 
@@ -67,6 +68,7 @@ def key_part(job: Job, *, now: datetime, may_run: bool, site: str, using: str) -
         rows=[_row(each, job, now, site) for each in there[:MOST]],
         all_url=every if len(there) > MOST else "",
         busy=_busy(job, unfinished),
+        is_outdated=_is_outdated(job, row, there),
         may_run_again=may_run and unfinished is None and job.state in _TERMINAL,
     )
 
@@ -94,6 +96,13 @@ def remembered(key: Key, now: datetime) -> Any:
     if seconds_between(now, key.forget_at) <= 0:
         return _("as long as one of its jobs exists")
     return display.instant_and_relative(key.forget_at, now)
+
+
+def _is_outdated(job: Job, row: Key | None, there: Sequence[Job]) -> bool:
+    """Whether an unfinished job comes after its key's newest, as one that was requeued may."""
+    if row is None or row.job_id == job.pk or job.state in _TERMINAL:
+        return False
+    return all(each.state in _TERMINAL for each in there if each.pk == row.job_id)
 
 
 def _busy(job: Job, unfinished: Job | None) -> str:

@@ -1,39 +1,74 @@
-"""Warns the admin's user of requeued jobs whose key has a newer generation."""
+"""Shows, before a requeue, the jobs whose key has a newer generation."""
 
-from collections.abc import Mapping
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
-from django.contrib import messages
 from django.http import HttpRequest
-from django.utils.html import format_html, format_html_join
+from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave.admin.display import short_id
+from django_backwave.admin import display, rows
 from django_backwave.admin.links import address, linked
+from django_backwave.admin.table import TEXT, Table
 from django_backwave.conf import jobs_database
-from django_backwave.core.actions import RequeueResult
 from django_backwave.store.operate import outdated
+from django_backwave.store.reads import generations
 
-#: The most jobs that the warning links to. The log names all of them.
-MOST_NAMED = 5
+if TYPE_CHECKING:
+    from django_backwave.admin.jobs import JobAdmin
+
+#: The most rows. The link to the list has all their ids, and servers limit the length of an address.
+MOST = 50
 
 
-def warn(request: HttpRequest, results: Mapping[UUID, object], *, site: str) -> None:
-    """Name those of an operation's jobs that it has requeued with arguments that may be stale."""
-    requeued = [job_id for job_id, result in results.items() if result is RequeueResult.REQUEUED]
-    old = sorted(outdated.among(requeued, using=jobs_database()))
-    if not old:
-        return
-    text = ngettext(
-        "{count} requeued job runs with its old arguments after a newer job of its key: {jobs}. If they are "
-        "stale, cancel it. If it has started, enqueue the current work again.",
-        "{count} requeued jobs run with their old arguments after newer jobs of their keys: {jobs}. Cancel "
-        "those that are stale. Where one has started, enqueue the current work again.",
-        len(old),
+def table(request: HttpRequest, model_admin: JobAdmin, job_ids: Collection[UUID]) -> Table | None:
+    """Return those of the jobs that are old generations, or None.
+
+    Also those whose newest is requeued with them: it may have run by the time that a later slice takes them.
+    """
+    using, site = jobs_database(), model_admin.admin_site.name
+    newest = outdated.among(job_ids, using=using)
+    if not newest:
+        return None
+    shown = sorted(newest, reverse=True)[: min(MOST, model_admin.list_per_page)]
+    visible: Any = model_admin.get_queryset(request)
+    jobs = list(visible.filter(pk__in=shown).defer(*model_admin.list_defer).readable().order_by("-pk"))
+    details = model_admin.details(request, jobs)
+    newer_ids = visible.filter(pk__in=[newest[pk] for pk in shown]).values_list("pk", flat=True)
+    newer = {
+        pk: format_html("{} {}", _link(pk, site), display.state_badge(job))
+        for pk, job in generations.states_of(newer_ids, using=using).items()
+    }
+    title = ngettext(
+        "%(count)s job is older than its key's newest job",
+        "%(count)s jobs are older than their keys' newest jobs",
+        len(newest),
     )
-    links: list[str] = [linked(address("job_change", pk, site=site), short_id(pk)) for pk in old[:MOST_NAMED]]
-    if len(old) > MOST_NAMED:
-        links.append(_("and others, which the log names as action=old_generation"))
-    jobs = format_html_join(", ", "{}", zip(links))
-    messages.warning(request, format_html(text, count=f"{len(old):,}", jobs=jobs))
+    in_list = address("job_changelist", site=site, query={"q": " ".join(map(str, shown))})
+    text = _(
+        "A requeue skips such a job while another of its key is unfinished. Otherwise it runs with its old "
+        "arguments, and may undo the newer job's work. To discard stale ones first, {open}."
+    )
+    return Table(
+        title % {"count": f"{len(newest):,}"},
+        {_("Job"): TEXT, _("Name"): TEXT, _("Newest job of its key"): TEXT},
+        [
+            (_link(job.pk, site), rows.name_cell(job, details[job.pk]), newer.get(newest[job.pk], _("gone")))
+            for job in jobs
+        ],
+        more=format_html(text, open=linked(in_list, _opening(len(shown), len(newest)))),
+    )
+
+
+def _link(job_id: UUID, site: str) -> str:
+    return linked(address("job_change", job_id, site=site), display.short_id(job_id))
+
+
+def _opening(shown: int, of: int) -> str:
+    if shown == of:
+        return _("open them in the list")
+    return _("open these %(count)d in the list, and come back for the next") % {"count": shown}

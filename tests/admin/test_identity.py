@@ -359,7 +359,7 @@ def test_the_list_runs_them_again_and_counts(superuser):
 
     assert told(response) == [
         "2 run again as new generations, 1 without a key (requeue it, or enqueue the work again), "
-        "1 whose key has an unfinished generation, 1 not found"
+        "1 skipped because its key has an unfinished generation, 1 not found"
     ]
     assert sorted(Job.objects.filter(generation=2).values_list("key", flat=True)) == ["a", "b"]
     assert LogEntry.objects.count() == 2
@@ -454,47 +454,69 @@ def test_a_requeue_is_refused_while_another_generation_is_unfinished(superuser):
         "cancel it first."
     ]
     assert told(run_selected(superuser, old, action="requeue_selected")) == [
-        "1 whose key has an unfinished generation"
+        "1 skipped because its key has an unfinished generation"
     ]
     matching = superuser.post(url("job", "matching_requeue") + "?queue=default", follow=True)
-    assert told(matching) == ["1 whose key has an unfinished generation"]
+    assert told(matching) == ["1 skipped because its key has an unfinished generation"]
     assert everything() == before
 
 
-def requeue_one(client, job):
-    return press(client, job, "requeue")
+def ask_for_selected(client, *jobs):
+    ticked = {"action": "requeue_selected", "_selected_action": [job.pk for job in jobs]}
+    return client.post(url("job", "changelist"), ticked, follow=True)
 
 
-def requeue_selected(client, job):
-    return run_selected(client, job, action="requeue_selected")
+def ask_for_all(client, *_jobs):
+    return client.get(url("job", "matching_requeue") + "?queue=default")
 
 
-def requeue_all(client, _job):
-    return client.post(url("job", "matching_requeue") + "?queue=default", follow=True)
+def warning_of(response):
+    return response.text.partition('id="bw-old"')[2].partition("</section>")[0]
 
 
-@pytest.mark.parametrize("requeue", [requeue_one, requeue_selected, requeue_all])
-@pytest.mark.parametrize("is_old", [True, False])
-def test_a_requeue_warns_of_an_old_generation(superuser, requeue, is_old):
-    job = generation(state=JobState.DEAD_LETTERED)
-    if is_old:
-        generation()
+@pytest.mark.parametrize("ask", [ask_for_selected, ask_for_all])
+def test_old_generations_are_shown_before_they_are_requeued(superuser, ask):
+    old, newer = generation(state=JobState.DEAD_LETTERED), generation()
+    only = generation("other", state=JobState.DEAD_LETTERED)
 
-    warnings = [each for each in told(requeue(superuser, job)) if "old arguments" in each]
+    warning = warning_of(ask(superuser, old, only))
 
-    assert row(job).state == JobState.READY
-    assert [url("job", "change", job.pk) in each for each in warnings] == [True] * is_old
+    assert "1 job is older than its key" in warning
+    assert [url("job", "change", job.pk) in warning for job in (old, newer, only)] == [True, True, False]
+    assert "succeeded" in warning.lower()
+    assert {row(old).state, row(only).state} == {JobState.DEAD_LETTERED}
 
 
-def test_the_warning_counts_all_old_generations_and_names_a_few(superuser):
-    for key in "abcdefg":
-        generation(key, state=JobState.DEAD_LETTERED)
-        generation(key)
+@pytest.mark.parametrize("ask", [ask_for_selected, ask_for_all])
+def test_there_is_no_warning_of_a_key_s_newest_job(superuser, ask):
+    generation()
+    newest = generation(state=JobState.DEAD_LETTERED)
 
-    warning, counts = told(requeue_all(superuser, None))
+    assert warning_of(ask(superuser, newest)) == ""
+    assert row(newest).state == (JobState.READY if ask is ask_for_selected else JobState.DEAD_LETTERED)
 
-    assert (warning[:19], warning.count("<a "), counts) == ("7 requeued jobs run", 5, "7 requeued")
-    assert "and others, which the log names as action=old_generation." in warning
+
+def test_a_confirmed_old_generation_is_requeued_and_its_page_keeps_the_warning(superuser):
+    old, newer = generation(state=JobState.DEAD_LETTERED), generation()
+    asked = ask_for_selected(superuser, old)
+    form = dict(re.findall(r'<input type="hidden" name="(.*?)" value="(.*?)">', asked.text))
+
+    assert told(superuser.post(url("job", "changelist"), form, follow=True)) == ["1 requeued"]
+
+    assert "this one has its old arguments" in page_of(superuser, old)[1]
+    assert "this one has its old arguments" not in page_of(superuser, newer)[1]
+
+
+def test_the_warning_counts_all_old_generations_and_leads_to_those_that_it_shows(superuser, monkeypatch):
+    monkeypatch.setattr("django_backwave.admin.outdated.MOST", 2)
+    old = [generation(key, state=JobState.DEAD_LETTERED) for key in "abc"]
+    Job.objects.filter(pk__in=[generation(key).pk for key in "abc"]).delete()
+
+    warning = warning_of(ask_for_all(superuser))
+    [link] = re.findall(r'href="([^"]*)">open these 2 in the list', warning)
+
+    assert ("3 jobs are older" in warning, warning.count(">gone<")) == (True, 2)
+    assert {job.pk for job in superuser.get(link).context["cl"].result_list} == {job.pk for job in old[1:]}
 
 
 def test_of_several_generations_that_match_one_is_requeued(superuser):
@@ -502,7 +524,7 @@ def test_of_several_generations_that_match_one_is_requeued(superuser):
 
     response = superuser.post(url("job", "matching_requeue") + "?queue=default", follow=True)
 
-    assert told(response) == ["1 requeued, 2 whose keys have an unfinished generation"]
+    assert told(response) == ["1 requeued, 2 skipped because their keys have an unfinished generation"]
     assert [row(job).state for job in jobs] == [JobState.CANCELLED, JobState.CANCELLED, JobState.READY]
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from enum import Enum
 from functools import partial
-from itertools import batched
+from itertools import batched, islice
 from typing import cast
 from uuid import UUID
 
@@ -184,6 +184,18 @@ def count(matching: Q, *, using: str) -> Count:
 def count_requeueable(matching: Q, *, state: JobState | None = None, using: str) -> Count:
     """Count the jobs that match and may be requeued, as far as the bounds let it."""
     return _count(matching & ~DISCARDED, _ended_windows(_only(state, REQUEUEABLE), None, using))
+
+
+def keyed_requeueable(matching: Q, *, state: JobState | None = None, using: str) -> list[UUID]:
+    """Return the jobs with a key that match and may be requeued, within the bounds of a count."""
+    found: list[UUID] = []
+    for parts, _ in islice(_ended_windows(_only(state, REQUEUEABLE), None, using), MOST_WINDOWS):
+        for part in parts:
+            keyed = cast("Readable[Job]", part.filter(matching & ~DISCARDED, key__isnull=False))
+            found += keyed.only("pk").readable().values_list("pk", flat=True)[: MOST_COUNTED - len(found)]
+        if len(found) == MOST_COUNTED:
+            break
+    return found
 
 
 def count_discardable(matching: Q, *, state: JobState | None = None, using: str) -> Count:
