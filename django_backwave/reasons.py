@@ -108,6 +108,7 @@ class Wording(NamedTuple):
 
 
 _REQUEUE = _("Requeue it if the work is still wanted.")
+_DISCARD_STALE = _("If they are stale, discard this job instead. That cancels the jobs that wait for it.")
 _RUN_NOW = _("To start it at once, use Run now.")
 _START = _("Start a worker: manage.py backwave_worker")
 _SOONER = _("To start it sooner, add workers or raise its priority.")
@@ -216,8 +217,12 @@ WORDINGS = {
         _("Wait for that job, or cancel it."),
     ),
     "key-newer": Wording(
-        _("The newer job %(job)s has the same key, and a requeue would run the old arguments after it."),
-        _("If they are stale, discard this job instead. That cancels the jobs that wait for it."),
+        _("The newer job %(job)s (%(state)s) has its key. A requeue would run the old arguments after it."),
+        _DISCARD_STALE,
+    ),
+    "key-newer/gone": Wording(
+        _("The newer job %(job)s (pruned) had its key. A requeue would run the old arguments after it."),
+        _DISCARD_STALE,
     ),
     # Running.
     "lease-lapsed": Wording(
@@ -424,7 +429,7 @@ WORDINGS = {
         _(
             "Unless that is an atomic job at work, see to it first: end the frozen worker, which ps shows "
             "as stopped (kill -9), or the shell with an open transaction. fuser lists who has the file open. "
-            "Workers that wait for the lock seem dead, and then go on by themselves."
+            "Workers that wait for the lock seem dead, and go on by themselves afterwards. Then look again."
         ),
         act=True,
     ),

@@ -17,6 +17,7 @@ from django_backwave.store.reads.queues import Number
 
 #: The worst first.
 WORDS = {
+    "locked": gettext_lazy("locked"),
     "given-up": gettext_lazy("given up"),
     "held": gettext_lazy("held"),
     "failing": gettext_lazy("failing"),

@@ -20,7 +20,7 @@ from django_backwave.core.tally import Span
 from django_backwave.durations import seconds_between
 from django_backwave.models import Job
 from django_backwave.reasons import Reason, reason, visible
-from django_backwave.store.reads import children, limits, tally, verdicts, why
+from django_backwave.store.reads import children, limits, locks, tally, verdicts, why
 from django_backwave.store.reads.failures import failed_with, is_class_name
 from django_backwave.store.reads.figures import MOST_READ, Figures
 from django_backwave.store.reads.lane_waits import Cause, Wait
@@ -186,6 +186,13 @@ def _waiting_job(figures: Figures, queue: str | None, name: str | None = None) -
     return next(
         (job.id for job in jobs if (job.name == name if name else job.name not in figures.paused.names)), None
     )
+
+
+def write_lock(figures: Figures) -> Iterator[Concern]:
+    """That SQLite's write lock keeps workers out. A healthy atomic job ends before they all seem dead."""
+    if not figures.workers and (figures.is_main or figures.heads) and figures.is_locked:
+        said = reason("database-locked", seconds=locks.BRIEF)
+        yield Concern(f"{said.text} {said.remedy}", "")  # the status and the health check show no remedies
 
 
 def no_worker(figures: Figures) -> Iterator[Concern]:

@@ -34,6 +34,7 @@ class Rule(NamedTuple):
 
 #: By the name that the metric ``backwave_needs_attention`` has for each.
 RULES = {
+    "database-locked": Rule("locked", "no_worker", None, findings.write_lock),
     "given-up": Rule("given-up", "max_dead", "dead-letters", findings.given_up),
     "held": Rule("held", "max_dead", "held-children", findings.held),
     "failing": Rule("failing", "notice", None, findings.failing),

@@ -582,7 +582,9 @@ def test_a_command_names_a_job_to_ask_about(command, name, clock, request):
 def test_every_rule_has_a_row_here_and_in_the_docs():
     documented = {name: row for names, row in table("Rule").items() for name in re.findall("`(.*?)`", names)}
 
-    assert {rule for way in WAYS.values() for rule in way.rules.split()} == RULES.keys() - {"many-due"}
+    elsewhere = {"many-due", "database-locked"}  # the second needs another connection: test_write_lock.py
+
+    assert {rule for way in WAYS.values() for rule in way.rules.split()} == RULES.keys() - elsewhere
     assert list(documented) == list(RULES)
     for name, rule in RULES.items():
         assert rule.threshold in ("notice", "no_worker") or rule.threshold in documented[name][1].replace(

@@ -238,7 +238,8 @@ def test_a_newer_generation_blocks_the_requeue():
     assert (busy.code, busy.values) == ("key-busy", {"job": new.id})
 
     new.cancel()
-    assert [each.code for each in why(old).reasons] == ["cancelled"]
+    assert [each.code for each in why(old).reasons] == ["cancelled", "key-newer"]
+    assert why(old).reasons[1].remedy == ""  # only a dead letter can be discarded
 
 
 def test_a_dead_letter_tells_of_a_newer_job_of_its_key():
@@ -250,7 +251,11 @@ def test_a_dead_letter_tells_of_a_newer_job_of_its_key():
     new = task.enqueue()
     new.cancel()
     _, newer = why(old).reasons
-    assert (newer.code, newer.values) == ("key-newer", {"job": new.id})
+    assert (newer.code, newer.values) == ("key-newer", {"job": new.id, "state": "cancelled"})
+
+    Job.objects.filter(pk=new.id).delete()
+    _, newer = why(old).reasons
+    assert (newer.values, "(pruned)" in newer.text) == ({"job": new.id, "state": None}, True)
 
 
 def test_a_job_that_waits_for_its_runner():

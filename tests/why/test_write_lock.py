@@ -1,18 +1,27 @@
 """SQLite's one write lock: while somebody keeps it, starting a worker doesn't help."""
 
+import json
+import re
 import sqlite3
 from contextlib import closing, contextmanager
 
 import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection, connections, transaction
+from django.test import Client
 
 from django_backwave import schedules
-from django_backwave.store.reads import why
+from django_backwave import why as why_not
+from django_backwave.store.database.locking import patience
+from django_backwave.store.reads import locks, why
 from tests.admin.conftest import VIEWS, staff, url
 from tests.api import handlers
 from tests.factories import after, claimed, lapsed, ready, row, second_connection
+from tests.latches.support import one
+from tests.limits.handlers import single
+from tests.monitoring.support import BEARER, PAGE, TOKEN, forget, scrape
 from tests.why.support import codes, reasons, serve
+from tests.why.test_schedules import run
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
 
@@ -20,6 +29,7 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqli
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
     monkeypatch.setattr(why, "TIME_LIMIT", 0.05)
+    monkeypatch.setattr(locks, "BRIEF", 0.05)
 
 
 @contextmanager
@@ -32,14 +42,15 @@ def locked():
             cursor.execute("ROLLBACK")
 
 
-def test_the_lock_comes_before_the_advice_to_start_a_worker():
+def test_the_lock_takes_the_place_of_the_advice_to_start_a_worker():
     job, gone = ready(), row(lapsed())
     assert codes(job) == ["no-worker"]
 
     with locked():  # so asking has kept no lock
         assert codes(job) == ["database-locked", "no-worker"]
         assert codes(gone) == ["database-locked", "lease-lapsed"]
-        assert "see to it first" in reasons(job)[0].remedy
+        for lock, other in (reasons(job), reasons(gone)):
+            assert (lock.act, "see to it first" in lock.remedy, other.remedy) == (True, True, "")
 
     assert codes(job) == ["no-worker"]
 
@@ -62,8 +73,13 @@ def test_beside_a_live_worker_it_asks_to_act_only_once_the_job_is_overdue():
 
     with locked():
         [at_once], [overdue] = reasons(job), reasons(job, after(20))
-        assert codes(later) == ["later"]
+        lock, wait = reasons(later)
 
+    assert (lock.code, lock.act, wait.remedy) == (
+        "database-locked",
+        False,
+        "To start it at once, use Run now.",
+    )
     assert (at_once.code, at_once.act) == ("database-locked", False)
     assert (overdue.code, overdue.act) == ("database-locked", True)
     assert codes(job) == ["any-moment"]
@@ -76,7 +92,65 @@ def test_full_slots_and_a_backlog_do_not_hide_it():
     assert codes(job, after(2)) == ["slots-busy", "behind"]
 
     with locked():
-        assert codes(job, after(2)) == ["database-locked"]
+        lock, *others = reasons(job, after(2))
+
+    assert lock.code == "database-locked"
+    assert [(each.code, each.remedy) for each in others] == [("slots-busy", ""), ("behind", "")]
+
+
+def test_beside_a_live_worker_it_is_named_for_all_that_is_unfinished():
+    schedules.put("digest", handlers.echo, "@daily")
+    running, parent, limited, done = claimed(), one(), single.enqueue("a"), one()
+    child = one(after=[parent])
+    done.cancel()
+    serve()
+
+    with locked():
+        first = [why_not(each).reasons[0].code for each in (running.job_id, limited.id, child.id, done.id)]
+        assert schedules.why("digest").reasons[0].code == "database-locked"
+
+    assert first == ["database-locked"] * 3 + ["cancelled"]
+
+
+def test_monitoring_names_it_first_once_no_worker_is_alive(settings):
+    settings.BACKWAVE = {"METRICS_TOKEN": TOKEN}
+    viewer = staff("viewer", *VIEWS)
+    one()
+
+    def said():
+        forget()
+        health = Client().get("/backwave/health", headers=BEARER).text
+        return [
+            re.findall('<li data-word="(.*?)">', viewer.get(PAGE).text)[:1] == ["locked"],
+            "write lock" in "".join(json.loads(run("status", "--json")[1])["warnings"][:1]),
+            "write lock" in "".join(health.splitlines()[1:2]),
+            bool(scrape()["needs_attention default database-locked"]),
+        ]
+
+    assert said() == [False] * 4
+    with locked():
+        assert said() == [True] * 4
+        assert run("doctor", "--timeout=0.05")[1].startswith("warning: open-transactions:")
+    serve(now=None)
+    with locked():  # as by a healthy atomic job
+        assert said() == [False] * 4
+
+
+@pytest.mark.parametrize(
+    "page",
+    [("job", "cancel", "ID"), ("job", "matching_cancel"), ("pause", "pause")],
+    ids=lambda page: page[1],
+)
+def test_an_operation_in_the_admin_says_that_it_met_a_lock(page):
+    job, operator = ready(), staff("operator", *VIEWS, "cancel_job", "operate_job", "view_pause")
+    address = url(*(job.pk if each == "ID" else each for each in page))
+
+    with locked(), patience(0.05, "default"):
+        response = operator.post(address, {"kind": "queue", "target": "default"})
+
+    assert response.status_code == 503
+    assert "Another transaction has kept a lock" in response.text
+    assert codes(job) == ["no-worker"]
 
 
 def test_a_command_that_cannot_even_read_names_the_remedy(tmp_path):

@@ -51,6 +51,8 @@ def groups(
         finished = [rows.finished_rows(state, limits, using=using) for state in sorted(TERMINAL)]
         return running() + ready() + [row for each in finished for row in each]
 
+    # First, because a lock may be the cause of all that the others find.
+    yield Group(("open-transactions",), partial(server.check_transactions, limits, using=using))
     yield Group(("migrations",), partial(schema.check_migrations, using=using))
     yield Group(("schema",), partial(schema.check_schema, using=using))
     yield Group(("unreadable-rows",), partial(rows.check_readable, limits, using=using))
@@ -64,7 +66,6 @@ def groups(
     )
     yield Group(("silent-workers",), partial(workers.check_silent, limits, using=using, now=now))
     yield Group(("dead-rows",), partial(server.check_dead_rows, limits, using=using))
-    yield Group(("open-transactions",), partial(server.check_transactions, limits, using=using))
     yield Group(("clock",), partial(server.check_clock, limits, using=using))
     yield Group(("notify-queue",), partial(server.check_notifications, limits, using=using))
     yield Group(("standbys",), partial(server.check_standbys, using=using))

@@ -33,7 +33,16 @@ from django_backwave.store.latches.rows import AFTER_OTHERS
 from django_backwave.store.limits.lanes import queues_with_waiting
 from django_backwave.store.operate.pause import Pauses, pauses
 from django_backwave.store.pending import ready_jobs, waiting_jobs
-from django_backwave.store.reads import backlog, children, lane_waits, messages, monitor, tally, unroutable
+from django_backwave.store.reads import (
+    backlog,
+    children,
+    lane_waits,
+    locks,
+    messages,
+    monitor,
+    tally,
+    unroutable,
+)
 from django_backwave.store.reads.backlog import Backlog, Counts
 from django_backwave.store.reads.failures import last_error_path
 from django_backwave.store.reads.lane_waits import Wait
@@ -111,6 +120,11 @@ class Figures:
     def workers(self) -> list[Worker]:
         """The live workers."""
         return monitor.live_workers(using=self.using, now=self.at)
+
+    @cached_property
+    def is_locked(self) -> bool:
+        """Whether a transaction keeps SQLite's write lock. Finding that out takes a second if it does."""
+        return locks.write_lock_lasts(locks.BRIEF, using=self.using)
 
     @cached_property
     def leases(self) -> QuerySet[Lease]:

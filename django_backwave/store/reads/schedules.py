@@ -191,7 +191,6 @@ class Survey:
         if row.paused_at:
             yield status.pause()
         if not self._workers and status.condition is not Condition.RETIRED:
-            yield from why.write_lock(using=self._using)
             yield reason("no-worker")
         elif not status.served:
             yield status.unserved()

@@ -35,7 +35,6 @@ from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
 from django_backwave.reasons import Answer, Reason, for_celery, reason
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
-from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.database.timeouts import time_limit
 from django_backwave.store.operate import outdated
 from django_backwave.store.reads import (
@@ -64,6 +63,15 @@ SOON = 15.0
 #: The most jobs that are counted, and the most workers or actions that are named.
 MOST_COUNTED, MOST_NAMED = 10_000, 5
 
+#: Under SQLite's write lock, these reasons are false.
+_NOTHING_HOLDS_IT = {"any-moment", "not-known"}
+
+#: These stay true, but their remedy does not help: it is to start or add workers.
+_FOR_LACK_OF_WORKERS = {
+    *("no-worker", "queue-unserved", "lease-lapsed", "slots-busy", "behind", "late", "after-untold"),
+    *("schedule-unserved", "schedule-late"),
+}
+
 
 def explain(job_id: UUID, *, using: str, now: datetime | None = None) -> Answer:
     """Return at least one reason. After a time-out the answer has those that were found before it."""
@@ -72,9 +80,9 @@ def explain(job_id: UUID, *, using: str, now: datetime | None = None) -> Answer:
     with collecting(using) as found:
         job = rows.defer("cause", *JSON_COLUMNS).readable().first()
         if job is not None and job.state in STATE_LABELS:
-            inquiry = _Inquiry(job, at, using)
-            found += inquiry.locked_out()
-            found += inquiry.reasons()
+            found += reasons_of(job, at, using=using)
+            if job.state in UNFINISHED:
+                found[:] = with_write_lock(found, at, using=using)
         else:
             job = None
             found += [reason("unreadable")] if rows.exists() else _missing(job_id, at, using)
@@ -100,10 +108,21 @@ def reasons_of(job: Job, at: datetime, *, using: str) -> Iterable[Reason]:
     return _Inquiry(job, at, using).reasons()
 
 
-def write_lock(*, using: str) -> Iterator[Reason]:
-    """Yield a reason if SQLite's write lock keeps workers out, so that starting one would not help."""
-    if locks.write_lock_lasts(TIME_LIMIT, using=using):
-        yield reason("database-locked", seconds=TIME_LIMIT)
+def with_write_lock(found: list[Reason], at: datetime, *, using: str) -> list[Reason]:
+    """Put SQLite's write lock before the reasons, if it lasts, and take back the advice that it makes wrong.
+
+    While workers count as alive, the holder may be a healthy atomic job, so the lock alone is no alarm.
+    """
+    if not locks.write_lock_lasts(TIME_LIMIT, using=using):
+        return found
+    is_overdue = any(each.act for each in found if each.code in _NOTHING_HOLDS_IT)
+    act = is_overdue or not monitor.live_workers(using=using, now=at)
+    others = (
+        replace(each, remedy="") if each.code in _FOR_LACK_OF_WORKERS else each
+        for each in found
+        if each.code not in _NOTHING_HOLDS_IT
+    )
+    return [replace(reason("database-locked", seconds=TIME_LIMIT), act=act), *others]
 
 
 def paused(pause: Pause, at: datetime) -> Reason:
@@ -149,11 +168,6 @@ class _Inquiry:
     def __init__(self, job: Job, at: datetime, using: str) -> None:
         self.job, self.at, self.using = job, at, using
         self._is_celery = job.schema == celery.SCHEMA
-
-    def locked_out(self) -> Iterator[Reason]:
-        """Name the lock before "no worker is alive". Beside a live worker, ``_ready`` looks for it."""
-        if self.job.state in UNFINISHED and not has_row_locks(self.using) and not self._workers:
-            yield from write_lock(using=self.using)
 
     def reasons(self) -> Iterable[Reason]:
         job = self.job
@@ -238,8 +252,14 @@ class _Inquiry:
             other = generations.unfinished(job.queue, job.key, using=self.using)
             if other is not None and other.pk != job.pk:  # it may just have been requeued itself
                 yield reason("key-busy", job=str(other.pk))
-            elif job.state in GIVEN_UP and (newest := outdated.among([job.pk], using=self.using)):
-                yield reason("key-newer", job=str(newest[job.pk]))
+            elif newest := outdated.among([job.pk], using=self.using).get(job.pk):
+                yield self._newer(newest)
+
+    def _newer(self, newest: UUID) -> Reason:
+        other = generations.states_of([newest], using=self.using).get(newest)
+        state = other.job_state.label if other and other.state in STATE_LABELS else None
+        said = reason("key-newer" if state else "key-newer/gone", job=str(newest), state=state)
+        return said if self.job.state in GIVEN_UP else replace(said, remedy="")  # no other can be discarded
 
     def _discarded(self) -> Reason:
         actions = monitor.actions_on(self.job.pk, using=self.using)
@@ -329,11 +349,7 @@ class _Inquiry:
         obstacle = None
         for obstacle in chain(self._time(), self._pauses(), self._route(), self._spent(), self._locked()):
             yield obstacle
-        if obstacle is not None:
-            return
-        if lock := next(write_lock(using=self.using), None):
-            yield replace(lock, act=seconds_between(self.job.due_at, self.at) >= SOON)
-        else:
+        if obstacle is None:
             yield from self._turn()
 
     def _time(self) -> Iterator[Reason]:
