@@ -4,11 +4,13 @@ import os
 import signal
 import subprocess
 import sys
+import sysconfig
 import time
 import traceback
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -31,10 +33,11 @@ def reloading(run: Callable[[], None], stop: Callable[[], None]) -> None:
         raise CommandError("--reload is for development: it needs DEBUG = True.")
 
     def watched() -> None:
+        started = time.time()
         try:
             run()
         except Exception as error:
-            _start_again_when_mended(error)
+            _start_again_when_mended(error, started)
 
     autoreload.autoreload_started.connect(_survive_imports)
     try:
@@ -58,51 +61,50 @@ def _restart_until_stopped() -> None:
         environment.setdefault("PYTHONUNBUFFERED", "1")
     with suppress(KeyboardInterrupt):
         while True:
-            code = _Code()  # not afterwards, which would miss a mend during the failed start
+            started = time.time()
             status = subprocess.call(arguments, env=environment, close_fds=False)  # noqa: S603
             if status == 1:
-                code.wait_for_change()
+                _wait_for_change(started)
             elif status != START_AGAIN:
                 sys.exit(status)
 
 
-def _start_again_when_mended(error: Exception) -> NoReturn:
+def _start_again_when_mended(error: Exception, started: float) -> NoReturn:
     """Show an error and wait. Django would watch only the imported modules and the one at fault."""
     cause = error.__cause__ if isinstance(error, ImportError) and error.__cause__ else error
     files = [frame.filename for frame in traceback.extract_tb(cause.__traceback__)]
     if isinstance(cause, SyntaxError) and cause.filename:
         files.append(cause.filename)
-    code = _Code(*files)
     if isinstance(cause, CommandError):
         sys.stderr.write(f"CommandError: {cause}\n")
     else:
         traceback.print_exception(cause)
-    code.wait_for_change()
+    _wait_for_change(started, *files)
     end_process(START_AGAIN)
 
 
-class _Code:
-    """This process's modules and those beside them, as they are now: a missing one may be at fault."""
+def _wait_for_change(started: float, *further: str) -> None:
+    """Return when the project's code has changed, at once if that happened during the failed start."""
+    installed = [Path(sysconfig.get_path(name)).resolve() for name in ("stdlib", "purelib", "platlib")]
+    files = [*_listed(autoreload.iter_all_python_module_files), *map(Path, further)]
+    folders = {file.resolve().parent for file in files if file.is_absolute()}
+    own = [folder for folder in folders if not any(map(folder.is_relative_to, installed))]
+    before, now = _times_in(own), time.time()
+    if any(started < changed <= now for changed in before.values()):
+        return
+    sys.stderr.write("Stopped by an error. Waiting for the code to change.\n")
+    while _times_in(own) == before:
+        time.sleep(autoreload.StatReloader.SLEEP_TIME)
 
-    def __init__(self, *further: str) -> None:
-        files = [*_listed(autoreload.iter_all_python_module_files), *map(Path, further)]
-        self._folders = {file.parent for file in files if file.is_absolute()}
-        self._times = self._read()
 
-    def wait_for_change(self) -> None:
-        """Return when a module has been changed, added or removed."""
-        if self._read() == self._times:
-            sys.stderr.write("Stopped by an error. Waiting for the code to change.\n")
-        while self._read() == self._times:
-            time.sleep(autoreload.StatReloader.SLEEP_TIME)
-
-    def _read(self) -> dict[Path, float]:
-        times = {}
-        for folder in self._folders:
-            for file in (*folder.glob("*.py"), *folder.glob("*/__init__.py")):
-                with suppress(OSError):
-                    times[file] = file.stat().st_mtime
-        return times
+def _times_in(folders: Iterable[Path]) -> dict[Path, float]:
+    """Return when modules were changed, also those that nobody has imported: one of them may be missing."""
+    times = {}
+    for folder, pattern in product(folders, ("*.py", "*/*.py", "*/*/*.py")):
+        for file in folder.glob(pattern):
+            with suppress(OSError):
+                times[file] = file.stat().st_mtime
+    return times
 
 
 def _survive_imports(sender: Any, **_: Any) -> None:
