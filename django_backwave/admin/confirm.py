@@ -10,10 +10,9 @@ from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave.admin import display, rows
+from django_backwave.admin import display, outdated, rows
 from django_backwave.admin.links import address, linked
 from django_backwave.admin.operations import DISCARD, REQUEUE, RUN_AGAIN, Operation
-from django_backwave.admin.table import Table
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import MOST_PARENTS, NOTE_LENGTH
 from django_backwave.core.states import GIVEN_UP, TERMINAL
@@ -42,10 +41,14 @@ def page(
     *,
     back: str,
     hidden: Collection[tuple[str, Any]] = (),
-    old: Table | None = None,
-) -> HttpResponse:
-    """Show the jobs and what will happen. The form goes to the same address, with ``hidden`` values."""
-    count = len(job_ids)
+) -> HttpResponse | None:
+    """Show the jobs and what will happen. The form goes to the same address, with ``hidden`` values.
+
+    Return None if there is nothing to ask, as of a requeue without old generations.
+    """
+    count, old = len(job_ids), outdated.of_ticked(request, model_admin, operation, job_ids)
+    if operation is REQUEUE and not old:
+        return None
     if operation is DISCARD:
         title = ngettext("Discard %(count)d job?", "Discard %(count)d jobs?", count)
         effect = _(
@@ -75,6 +78,7 @@ def page(
         jobs=table(request, model_admin, job_ids),
         longest_note=NOTE_LENGTH if operation is DISCARD else None,
         old=old,
+        verb=operation.verb,
         hidden=hidden,
         back=back,
     )

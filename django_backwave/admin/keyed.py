@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
@@ -43,7 +44,8 @@ class KeyPart:
     rows: list[Row]
     all_url: str
     busy: str
-    is_outdated: bool
+    has_newer: bool
+    runs_after_newer: bool
     may_run_again: bool
 
 
@@ -54,6 +56,7 @@ def key_part(job: Job, *, now: datetime, may_run: bool, site: str, using: str) -
     row = generations.row(job.queue, job.key, using=using)
     there = generations.listed(job.queue, job.key, limit=MOST + 1, using=using)
     unfinished = generations.unfinished(job.queue, job.key, using=using)
+    newer = row.job_id if row and row.job_id != job.pk else None
     every = list_address(job.queue, job.key, site)
     facts: Facts = [
         (_("Key"), linked(every, format_html("<code>{}</code>", job.key))),
@@ -68,7 +71,8 @@ def key_part(job: Job, *, now: datetime, may_run: bool, site: str, using: str) -
         rows=[_row(each, job, now, site) for each in there[:MOST]],
         all_url=every if len(there) > MOST else "",
         busy=_busy(job, unfinished),
-        is_outdated=_is_outdated(job, row, there),
+        has_newer=newer is not None,
+        runs_after_newer=newer is not None and job.state not in _TERMINAL and _has_ended(newer, there),
         may_run_again=may_run and unfinished is None and job.state in _TERMINAL,
     )
 
@@ -98,11 +102,9 @@ def remembered(key: Key, now: datetime) -> Any:
     return display.instant_and_relative(key.forget_at, now)
 
 
-def _is_outdated(job: Job, row: Key | None, there: Sequence[Job]) -> bool:
-    """Whether an unfinished job comes after its key's newest, as one that was requeued may."""
-    if row is None or row.job_id == job.pk or job.state in _TERMINAL:
-        return False
-    return all(each.state in _TERMINAL for each in there if each.pk == row.job_id)
+def _has_ended(job_id: UUID, there: Sequence[Job]) -> bool:
+    """A generation that is not there has been pruned, and so has ended too."""
+    return all(each.state in _TERMINAL for each in there if each.pk == job_id)
 
 
 def _busy(job: Job, unfinished: Job | None) -> str:

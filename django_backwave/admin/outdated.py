@@ -1,28 +1,47 @@
-"""Shows, before a requeue, the jobs whose key has a newer generation."""
+"""Shows the jobs whose key has a newer generation, before they are requeued or run again."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from heapq import nlargest
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
+from django.db.models import Q
 from django.http import HttpRequest
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave.admin import display, rows
+from django_backwave.admin import display, keyed, rows
 from django_backwave.admin.links import address, linked
+from django_backwave.admin.operations import REQUEUE, RUN_AGAIN, Operation
 from django_backwave.admin.table import TEXT, Table
 from django_backwave.conf import jobs_database
+from django_backwave.core.states import TERMINAL
+from django_backwave.durations import NOTHING
+from django_backwave.models import Job
+from django_backwave.store.ends import DISCARDED
 from django_backwave.store.operate import outdated
+from django_backwave.store.operate.matching import REQUEUEABLES
 from django_backwave.store.reads import generations
 
 if TYPE_CHECKING:
     from django_backwave.admin.jobs import JobAdmin
 
-#: The most rows. The link to the list has all their ids, and servers limit the length of an address.
-MOST = 50
+#: The most rows of the table.
+MOST = 10
+
+
+def of_ticked(
+    request: HttpRequest, model_admin: JobAdmin, operation: Operation, job_ids: Collection[UUID]
+) -> Table | None:
+    """Return the table for those of the jobs that an operation would run again."""
+    if operation not in (REQUEUE, RUN_AGAIN):
+        return None
+    taken = REQUEUEABLES & ~DISCARDED if operation is REQUEUE else Q(state__in=TERMINAL)
+    jobs = model_admin.get_queryset(request).filter(taken, pk__in=job_ids, key__isnull=False)
+    return table(request, model_admin, list(jobs.order_by().values_list("pk", flat=True)))
 
 
 def table(request: HttpRequest, model_admin: JobAdmin, job_ids: Collection[UUID]) -> Table | None:
@@ -34,11 +53,11 @@ def table(request: HttpRequest, model_admin: JobAdmin, job_ids: Collection[UUID]
     newest = outdated.among(job_ids, using=using)
     if not newest:
         return None
-    shown = sorted(newest, reverse=True)[: min(MOST, model_admin.list_per_page)]
     visible: Any = model_admin.get_queryset(request)
-    jobs = list(visible.filter(pk__in=shown).defer(*model_admin.list_defer).readable().order_by("-pk"))
+    shown = visible.filter(pk__in=nlargest(MOST, newest)).defer(*model_admin.list_defer)
+    jobs = list(shown.readable().order_by("-pk"))
     details = model_admin.details(request, jobs)
-    newer_ids = visible.filter(pk__in=[newest[pk] for pk in shown]).values_list("pk", flat=True)
+    newer_ids = visible.filter(pk__in=[newest[job.pk] for job in jobs]).values_list("pk", flat=True)
     newer = {
         pk: format_html("{} {}", _link(pk, site), display.state_badge(job))
         for pk, job in generations.states_of(newer_ids, using=using).items()
@@ -48,19 +67,18 @@ def table(request: HttpRequest, model_admin: JobAdmin, job_ids: Collection[UUID]
         "%(count)s jobs are older than their keys' newest jobs",
         len(newest),
     )
-    in_list = address("job_changelist", site=site, query={"q": " ".join(map(str, shown))})
-    text = _(
-        "A requeue skips such a job while another of its key is unfinished. Otherwise it runs with its old "
-        "arguments, and may undo the newer job's work. To discard stale ones first, {open}."
-    )
     return Table(
         title % {"count": f"{len(newest):,}"},
         {_("Job"): TEXT, _("Name"): TEXT, _("Newest job of its key"): TEXT},
         [
-            (_link(job.pk, site), rows.name_cell(job, details[job.pk]), newer.get(newest[job.pk], _("gone")))
+            (
+                _link(job.pk, site),
+                rows.name_cell(job, details[job.pk]),
+                newer.get(newest[job.pk]) or _pruned(job),
+            )
             for job in jobs
         ],
-        more=format_html(text, open=linked(in_list, _opening(len(shown), len(newest)))),
+        more=_("These are the latest %(count)d.") % {"count": MOST} if len(newest) > MOST else "",
     )
 
 
@@ -68,7 +86,7 @@ def _link(job_id: UUID, site: str) -> str:
     return linked(address("job_change", job_id, site=site), display.short_id(job_id))
 
 
-def _opening(shown: int, of: int) -> str:
-    if shown == of:
-        return _("open them in the list")
-    return _("open these %(count)d in the list, and come back for the next") % {"count": shown}
+def _pruned(job: Job) -> str:
+    """Return how the newest job of a key ended, if it was pruned. Otherwise the user may not see it."""
+    row = generations.row(job.queue, job.key or "", using=jobs_database())
+    return keyed.pruned(row) if row and row.settled_as is not None else NOTHING

@@ -23,11 +23,17 @@ def page(request: HttpRequest, site: AdminSite, alias: str, error: Exception) ->
     line = "action=admin_unavailable database=%s error=%s: %s"
     logger.warning(line, alias, type(error).__name__, one_line(error), exc_info=error)
     request.current_app = site.name
+    is_locked = lock_timed_out(error)
+    title = (
+        _("The database %(database)s is locked")
+        if is_locked
+        else _("The database %(database)s is not available")
+    )
     context = site.each_context(request) | {
-        "title": _("The database %(database)s is not available") % {"database": alias},
+        "title": title % {"database": alias},
         "database": alias,
         "argument": shlex.quote(alias),
-        "is_locked": lock_timed_out(error),
+        "is_locked": is_locked,
     }
     return TemplateResponse(request, "admin/django_backwave/unavailable.html", context, status=503).render()
 

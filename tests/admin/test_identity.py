@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from urllib.parse import urlencode
 
 import pytest
 from django.contrib.admin.models import LogEntry
@@ -496,27 +497,78 @@ def test_there_is_no_warning_of_a_key_s_newest_job(superuser, ask):
     assert row(newest).state == (JobState.READY if ask is ask_for_selected else JobState.DEAD_LETTERED)
 
 
-def test_a_confirmed_old_generation_is_requeued_and_its_page_keeps_the_warning(superuser):
-    old, newer = generation(state=JobState.DEAD_LETTERED), generation()
-    asked = ask_for_selected(superuser, old)
-    form = dict(re.findall(r'<input type="hidden" name="(.*?)" value="(.*?)">', asked.text))
+def submit(client, page, *, untick=False):
+    """Send the form with a requeue's button, as a browser would."""
+    [form] = [each for each in re.findall("<form.*?</form>", page.text, re.S) if ">Requeue" in each]
+    fields = re.findall(r'type="hidden" name="(.*?)" value="(.*?)"', form)
+    ticked = [] if untick else [(name, "on") for name in re.findall(r'name="(\w+)" checked', form)]
+    action = re.match(r'<form method="post" action="(.*?)"', form)
+    address = action[1] if action else page.wsgi_request.get_full_path()
+    body = urlencode(fields + ticked)
+    return client.post(address, body, content_type="application/x-www-form-urlencoded", follow=True)
 
-    assert told(superuser.post(url("job", "changelist"), form, follow=True)) == ["1 requeued"]
 
+@pytest.mark.parametrize("ask", [ask_for_selected, ask_for_all])
+@pytest.mark.parametrize("state", [JobState.DEAD_LETTERED, JobState.CANCELLED])
+def test_old_generations_are_left_out_unless_the_operator_wants_them(superuser, ask, state):
+    old, newer, only = generation(state=state), generation(), generation("other", state=state)
+
+    assert told(submit(superuser, ask(superuser, old, only))) == [
+        "1 requeued, 1 left out because its key has a newer job"
+    ]
+    assert (row(old).state, row(only).state) == (state, JobState.READY)
+
+    assert told(submit(superuser, ask(superuser, old), untick=True)) == ["1 requeued"]
     assert "this one has its old arguments" in page_of(superuser, old)[1]
     assert "this one has its old arguments" not in page_of(superuser, newer)[1]
 
 
-def test_the_warning_counts_all_old_generations_and_leads_to_those_that_it_shows(superuser, monkeypatch):
+def open_page(client, job):
+    return client.get(url("job", "change", job.pk))
+
+
+@pytest.mark.parametrize("ask", [open_page, ask_for_all])
+def test_a_page_from_before_the_newer_job_does_not_requeue_the_old_one(superuser, ask):
+    old = generation(state=JobState.DEAD_LETTERED)
+    page = ask(superuser, old)
+    generation()
+
+    assert "key has a newer job" in told(submit(superuser, page))[0]
+    assert row(old).state == JobState.DEAD_LETTERED
+
+    submit(superuser, ask(superuser, old), untick=True)
+    assert row(old).state == JobState.READY
+
+
+def test_the_choice_to_leave_them_out_holds_for_every_slice(superuser, monkeypatch):
+    monkeypatch.setattr("django_backwave.admin.matching.LOOKS", 0)
+    generation(state=JobState.DEAD_LETTERED), generation()
+
+    page = submit(superuser, ask_for_all(superuser))
+
+    assert "Not done yet" in page.text
+    assert '<input type="hidden" name="spare_outdated"' in page.text
+
+
+def test_run_again_warns_of_an_old_generation_too(superuser):
+    old, newest = generation(), generation()
+
+    warnings = [warning_of(superuser.get(url("job", "run_again", job.pk))) for job in (old, newest)]
+
+    assert [url("job", "change", newest.pk) in each for each in warnings] == [True, False]
+
+
+def test_the_warning_counts_all_old_generations_and_says_how_a_pruned_job_ended(superuser, monkeypatch):
     monkeypatch.setattr("django_backwave.admin.outdated.MOST", 2)
-    old = [generation(key, state=JobState.DEAD_LETTERED) for key in "abc"]
-    Job.objects.filter(pk__in=[generation(key).pk for key in "abc"]).delete()
+    for key in "abc":
+        generation(key, state=JobState.DEAD_LETTERED)
+        Job.objects.filter(pk=generation(key).pk).delete()
+    Key.objects.update(settled_as=JobState.SUCCEEDED.value)
 
     warning = warning_of(ask_for_all(superuser))
-    [link] = re.findall(r'href="([^"]*)">open these 2 in the list', warning)
 
-    assert ("3 jobs are older" in warning, warning.count(">gone<")) == (True, 2)
-    assert {job.pk for job in superuser.get(link).context["cl"].result_list} == {job.pk for job in old[1:]}
+    assert "3 jobs are older" in warning
+    assert (warning.count("pruned"), warning.count(">succeeded<")) == (2, 2)
 
 
 def test_of_several_generations_that_match_one_is_requeued(superuser):

@@ -73,6 +73,7 @@ def requeue(
     *,
     reset_failures: bool = True,
     spare_discarded: bool = False,
+    spare_outdated: bool = False,
     matching: Q | None = None,
     actor: str = "",
     using: str,
@@ -96,7 +97,9 @@ def requeue(
         at = clock.instant(using, now)
         discarded = Job.objects.using(using).filter(DISCARDED, pk__in=states if spare_discarded else ())
         spared = set(discarded.values_list("pk", flat=True))
-        going = states.keys() - busy - never - spared
+        newest = outdated.among((pk for pk, state in states.items() if state in _REQUEUEABLE), using=using)
+        old = newest.keys() if spare_outdated else set()
+        going = states.keys() - busy - never - spared - old
         Job.objects.using(using).filter(pk__in=going, state__in=_REQUEUEABLE).update(
             **({"failures": 0} if reset_failures else {}),
             cancel_requested_at=None,
@@ -117,6 +120,7 @@ def requeue(
             shut.call_back(requeued, children, using=using)
         failpoint("requeue: rows written")
         results = {job_id: _requeue_result(state, job_id in busy) for job_id, state in states.items()}
+        results |= dict.fromkeys(old, RequeueResult.OUTDATED)
         results |= dict.fromkeys(spared, RequeueResult.DISCARDED)
         results |= dict.fromkeys(never, RequeueResult.NOT_REQUEUEABLE)
         done = {
@@ -125,7 +129,7 @@ def requeue(
         record("requeue", done, actor=actor, at=at, using=using)
         if done:
             notify.wake({notify.ANYWHERE}, using=using)
-        outdated.warn(done, using=using)
+        outdated.warn({pk: newest[pk] for pk in done if pk in newest})
     return results
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from enum import Enum
 from functools import partial
-from itertools import batched, islice
+from itertools import batched
 from typing import cast
 from uuid import UUID
 
@@ -53,6 +53,7 @@ class Count:
     number: int
     exact: bool
     examples: tuple[UUID, ...] = field(default=(), compare=False)
+    keyed: tuple[UUID, ...] = field(default=(), compare=False)  # those with a key, if that was asked for
 
 
 def cancel_step(matching: Q, *, before: UUID | None = None, actor: str = "", using: str) -> Step:
@@ -66,11 +67,12 @@ def requeue_step(
     state: JobState | None = None,
     before: UUID | None = None,
     reset_failures: bool = True,
+    spare_outdated: bool = False,
     actor: str = "",
     using: str,
 ) -> Step:
     """Requeue a slice of the jobs that match and may be requeued. ``state``: look only at this one."""
-    requeue = partial(actions.requeue, reset_failures=reset_failures)
+    requeue = partial(actions.requeue, reset_failures=reset_failures, spare_outdated=spare_outdated)
     matching &= ~DISCARDED
     if before is not None and before.version is not None:  # a job's id, as release 0.1 returned
         return _step(requeue, matching & REQUEUEABLES, before, actor=actor, using=using)
@@ -183,19 +185,9 @@ def count(matching: Q, *, using: str) -> Count:
 
 def count_requeueable(matching: Q, *, state: JobState | None = None, using: str) -> Count:
     """Count the jobs that match and may be requeued, as far as the bounds let it."""
-    return _count(matching & ~DISCARDED, _ended_windows(_only(state, REQUEUEABLE), None, using))
-
-
-def keyed_requeueable(matching: Q, *, state: JobState | None = None, using: str) -> list[UUID]:
-    """Return the jobs with a key that match and may be requeued, within the bounds of a count."""
-    found: list[UUID] = []
-    for parts, _ in islice(_ended_windows(_only(state, REQUEUEABLE), None, using), MOST_WINDOWS):
-        for part in parts:
-            keyed = cast("Readable[Job]", part.filter(matching & ~DISCARDED, key__isnull=False))
-            found += keyed.only("pk").readable().values_list("pk", flat=True)[: MOST_COUNTED - len(found)]
-        if len(found) == MOST_COUNTED:
-            break
-    return found
+    return _count(
+        matching & ~DISCARDED, _ended_windows(_only(state, REQUEUEABLE), None, using), with_keyed=True
+    )
 
 
 def count_discardable(matching: Q, *, state: JobState | None = None, using: str) -> Count:
@@ -203,20 +195,28 @@ def count_discardable(matching: Q, *, state: JobState | None = None, using: str)
     return _count(matching, _ended_windows(_only(state, GIVEN_UP), None, using))
 
 
-def _count(matching: Q, windows: Iterator[tuple[list[QuerySet[Job]], object]]) -> Count:
-    number, examples = 0, list[UUID]()
+def _count(
+    matching: Q, windows: Iterator[tuple[list[QuerySet[Job]], object]], *, with_keyed: bool = False
+) -> Count:
+    number, examples, keyed = 0, list[UUID](), list[UUID]()
+
+    def so_far(*, exact: bool) -> Count:
+        return Count(
+            number=min(number, MOST_COUNTED), exact=exact, examples=tuple(examples), keyed=tuple(keyed)
+        )
+
     for seen, (parts, end) in enumerate(windows, start=1):
         for part in (part.filter(matching) for part in parts):
             found = part[: MOST_COUNTED + 1 - number].count()
-            if found and len(examples) < EXAMPLES:
-                sound = cast("Readable[Job]", part).only("pk").readable()
-                examples += sound.values_list("pk", flat=True)[: min(found, EXAMPLES - len(examples))]
+            ids = cast("Readable[Job]", part).only("pk").readable().values_list("pk", flat=True)
+            examples += ids[: min(found, EXAMPLES - len(examples))]  # an empty slice costs no query
+            keyed += ids.filter(key__isnull=False)[: found if with_keyed else 0]
             number += found
             if number > MOST_COUNTED:
-                return Count(number=MOST_COUNTED, exact=False, examples=tuple(examples))
+                return so_far(exact=False)
         if seen == MOST_WINDOWS and end is not None:
-            return Count(number=number, exact=False, examples=tuple(examples))
-    return Count(number=number, exact=True, examples=tuple(examples))
+            return so_far(exact=False)
+    return so_far(exact=True)
 
 
 def _step(

@@ -1,9 +1,9 @@
 """Warns of requeued jobs whose key has a newer generation: their old arguments may undo its work.
 
-They are not refused, because each generation of a key may just as well be work of its own.
+They are refused only on request, because each generation of a key may just as well be work of its own.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from itertools import batched
 from uuid import UUID
 
@@ -26,9 +26,9 @@ def among(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, UUID]:
     return found
 
 
-def warn(job_ids: Iterable[UUID], *, using: str) -> None:
-    """Log a warning for each of these jobs that is not the last generation of its key."""
-    for job_id, newest in among(job_ids, using=using).items():
+def warn(requeued: Mapping[UUID, UUID]) -> None:
+    """Log a warning for each of these old generations, which are given with their keys' newest."""
+    for job_id, newest in requeued.items():
         logger.warning(
             "action=old_generation job=%s newest=%s: the requeued job runs with its old arguments, "
             "after a newer job of its key. Cancel it if they are stale.",
