@@ -82,6 +82,13 @@ def for_celery(said: Reason) -> Reason:
     return replace(said, remedy=str(_CELERY_REMEDIES.get(said.code, said.remedy)))
 
 
+def for_sqlite(said: Reason) -> Reason:
+    """Return a reason whose advice to add workers says when that does not help."""
+    if said.code not in ("behind", "late"):
+        return said
+    return replace(said, remedy=f"{said.remedy} {_ONE_WRITER}")
+
+
 def visible(text: str) -> str:
     """Quote a name whose spaces would not be seen, or whose control characters a terminal would obey."""
     return text if text == text.strip() and text.isprintable() else repr(text)
@@ -108,10 +115,10 @@ class Wording(NamedTuple):
 
 
 _REQUEUE = _("Requeue it if the work is still wanted.")
-_DISCARD_STALE = _("If they are stale, discard this job instead. That cancels the jobs that wait for it.")
 _RUN_NOW = _("To start it at once, use Run now.")
 _START = _("Start a worker: manage.py backwave_worker")
 _SOONER = _("To start it sooner, add workers or raise its priority.")
+_ONE_WRITER = _("On SQLite, atomic jobs run one at a time, however many workers there are.")
 _GONE = _("It was pruned, its transaction was rolled back or is still open, or it is in another database.")
 _DEPLOY = _(
     "Deploy the code that defines it, or keep the former name in aliases=. If it has process=True, look for "
@@ -217,12 +224,8 @@ WORDINGS = {
         _("Wait for that job, or cancel it."),
     ),
     "key-newer": Wording(
-        _("The newer job %(job)s (%(state)s) has its key. A requeue would run the old arguments after it."),
-        _DISCARD_STALE,
-    ),
-    "key-newer/gone": Wording(
-        _("The newer job %(job)s (pruned) had its key. A requeue would run the old arguments after it."),
-        _DISCARD_STALE,
+        _("Its key's newest job is %(job)s (%(state)s). Running this one again repeats the old arguments."),
+        _("If they are stale, discard this job instead. That cancels the jobs that wait for it."),
     ),
     # Running.
     "lease-lapsed": Wording(
@@ -427,11 +430,15 @@ WORDINGS = {
     "database-locked": Wording(
         _("A transaction has held SQLite's write lock for at least %(time)s, which keeps all workers out."),
         _(
-            "Unless that is an atomic job at work, see to it first: end the frozen worker, which ps shows "
-            "as stopped (kill -9), or the shell with an open transaction. fuser lists who has the file open. "
-            "Workers that wait for the lock seem dead, and go on by themselves afterwards. Then look again."
+            "See to it first. On Linux, lslocks lists its process with the mode WRITE. Unless that runs a "
+            "long atomic job, end it: a frozen worker with kill -9, or a shell's transaction. The other "
+            "workers only seem dead, and go on by themselves."
         ),
         act=True,
+    ),
+    "database-locked/brief": Wording(
+        _("A transaction has held SQLite's write lock for at least %(time)s, and workers wait for it."),
+        _("An atomic job does that while it runs. If nothing moves, ask again in 30 seconds."),
     ),
     "no-worker": Wording(_("No worker is alive."), _START, act=True),
     "queue-unserved": Wording(

@@ -270,7 +270,7 @@ def why(name: str, *, using: str | None = None) -> ScheduleAnswer:
         'schedule-paused'
     """
     from django_backwave.store.reads.schedules import Survey
-    from django_backwave.store.reads.why import collecting, with_write_lock
+    from django_backwave.store.reads.why import collecting, on_sqlite
 
     using = using or shard_of(name) or conf.jobs_database()
     survey = Survey(declared_rules(using), using=using)
@@ -281,7 +281,7 @@ def why(name: str, *, using: str | None = None) -> ScheduleAnswer:
             wording = "no-schedule/shards" if conf.shards() else "no-schedule"
             found.append(reason(wording, name=name, database=using))
         else:
-            found[:] = with_write_lock(found, survey.at, using=using)
+            found[:] = on_sqlite(found, survey.at, using=using)
     # The job in the way may repeat what was said of the schedule, such as that no worker is alive.
     reasons = {each.text: each for each in found}
     return ScheduleAnswer(name=name, database=using, at=survey.at, reasons=tuple(reasons.values()))

@@ -1,12 +1,14 @@
 """The doctor's answers: the store's own checks, and the rules' verdicts under the doctor's thresholds."""
 
 from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
 
 from django_backwave.client import registry
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import Concern, ask_why
+from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.doctor import Limits, Result, Severity, steps
 from django_backwave.store.doctor.examine import Group, answers, groups
 from django_backwave.store.doctor.results import Unavailable
@@ -17,6 +19,12 @@ from django_backwave.store.reads.why import MOST_NAMED
 
 #: The checks that find what this package never writes itself.
 ERRORS = {"stranded-children"}
+
+#: The checks that SQLite's write lock sets off by keeping workers out.
+_FOR_LACK_OF_WORKERS = {
+    *("late-jobs", "lapsed-leases", "untold-children", "unserved-queues", "unserved-lanes"),
+    *("schedules", "silent-workers"),
+}
 
 CHECKS = tuple(dict.fromkeys(rule.check for rule in rules.RULES.values() if rule.check))
 
@@ -45,7 +53,20 @@ def examine(
     all_groups = list(groups(known, judged, limits, using, now))
     if elsewhere:  # after the rules, whose reads find it out
         all_groups.append(Group(("other-databases",), partial(_check_others, elsewhere)))
-    return [result for group in all_groups for result in answers(group, limits, using)]
+    results = [result for group in all_groups for result in answers(group, limits, using)]
+    return results if has_row_locks(using) else _after_write_lock(results)
+
+
+def _after_write_lock(results: list[Result]) -> list[Result]:
+    """If SQLite's write lock keeps workers out, take back the advice to start them."""
+    if not any(each.check == "open-transactions" and each.severity is Severity.WARNING for each in results):
+        return results
+    return [
+        replace(each, remedy="See to open-transactions first.")
+        if each.remedy and each.check in _FOR_LACK_OF_WORKERS
+        else each
+        for each in results
+    ]
 
 
 def _check_others(elsewhere: Sequence[Figures]) -> Iterator[Result]:

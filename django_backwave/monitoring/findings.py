@@ -19,7 +19,8 @@ from django_backwave.core.states import GIVEN_UP
 from django_backwave.core.tally import Span
 from django_backwave.durations import seconds_between
 from django_backwave.models import Job
-from django_backwave.reasons import Reason, reason, visible
+from django_backwave.reasons import Reason, for_sqlite, reason, visible
+from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.reads import children, limits, locks, tally, verdicts, why
 from django_backwave.store.reads.failures import failed_with, is_class_name
 from django_backwave.store.reads.figures import MOST_READ, Figures
@@ -156,18 +157,21 @@ def late(figures: Figures) -> Iterator[Concern]:
     """The wait of each queue's oldest due job, and of an older one that is paused."""
     for queue, age in sorted(figures.ages.items(), key=lambda item: -item[1]):
         in_lane = [each for each in figures.lane_waits if (each.queue, each.age) == (queue, age)]
-        yield _late(queue, age)._replace(
+        yield _late(figures, queue, age)._replace(
             query={"state": "waiting" if in_lane else "ready", "queue": queue},
             example=_the(in_lane[0].job_id) if in_lane else partial(_waiting_job, figures, queue),
         )
     for queue, age in figures.ages_with_paused.items():
         if age > figures.ages.get(queue, -1):
-            yield _late(queue, age)._replace(excused=True)
+            yield _late(figures, queue, age)._replace(excused=True)
 
 
-def _late(queue: str, age: float) -> Concern:
+def _late(figures: Figures, queue: str, age: float) -> Concern:
     brief = f"Queue {visible(queue)}: a job has been due for {age:.0f} s."
-    return _of(reason("late", queue=queue, seconds=age), age, "job", queue=queue, brief=brief)
+    said = reason("late", queue=queue, seconds=age)
+    return _of(
+        said if has_row_locks(figures.using) else for_sqlite(said), age, "job", queue=queue, brief=brief
+    )
 
 
 def many_due(figures: Figures) -> Iterator[Concern]:
@@ -189,7 +193,7 @@ def _waiting_job(figures: Figures, queue: str | None, name: str | None = None) -
 
 
 def write_lock(figures: Figures) -> Iterator[Concern]:
-    """That SQLite's write lock keeps workers out. A healthy atomic job ends before they all seem dead."""
+    """That SQLite's write lock keeps workers out. While one is alive, it is likely an atomic job's."""
     if not figures.workers and (figures.is_main or figures.heads) and figures.is_locked:
         said = reason("database-locked", seconds=locks.BRIEF)
         yield Concern(f"{said.text} {said.remedy}", "")  # the status and the health check show no remedies

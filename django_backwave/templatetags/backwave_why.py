@@ -17,7 +17,9 @@ def with_links(context: template.RequestContext, text: str, reason: Reason) -> S
     from django_backwave.admin.links import address, linked  # Django loads this module also without the admin
 
     request = context.request
-    is_gone = reason.code == "after-lost" or reason.values.get("state", "") is None
+    is_gone = (
+        reason.code == "after-lost" or reason.values.get("pruned") or reason.values.get("state", "") is None
+    )
     ids = {reason.values.get("child"), None if is_gone else reason.values.get("job")}
     if not request.user.has_perm("django_backwave.view_job"):
         ids = set()

@@ -17,7 +17,7 @@ from django_backwave.core.outcome import NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE, Sno
 from django_backwave.core.states import JobState
 from django_backwave.core.steps import Step
 from django_backwave.ids import made_at
-from django_backwave.models import Job
+from django_backwave.models import Job, Key
 from django_backwave.reasons import WORDINGS
 from django_backwave.store import expire, steps
 from django_backwave.store.database import clock
@@ -251,11 +251,12 @@ def test_a_dead_letter_tells_of_a_newer_job_of_its_key():
     new = task.enqueue()
     new.cancel()
     _, newer = why(old).reasons
-    assert (newer.code, newer.values) == ("key-newer", {"job": new.id, "state": "cancelled"})
+    assert (newer.code, newer.values) == ("key-newer", {"job": new.id, "state": "cancelled", "pruned": False})
 
     Job.objects.filter(pk=new.id).delete()
+    Key.objects.update(settled_as=JobState.SUCCEEDED.value)
     _, newer = why(old).reasons
-    assert (newer.values, "(pruned)" in newer.text) == ({"job": new.id, "state": None}, True)
+    assert newer.values == {"job": new.id, "state": "succeeded", "pruned": True}
 
 
 def test_a_job_that_waits_for_its_runner():

@@ -50,7 +50,7 @@ def test_the_lock_takes_the_place_of_the_advice_to_start_a_worker():
         assert codes(job) == ["database-locked", "no-worker"]
         assert codes(gone) == ["database-locked", "lease-lapsed"]
         for lock, other in (reasons(job), reasons(gone)):
-            assert (lock.act, "see to it first" in lock.remedy, other.remedy) == (True, True, "")
+            assert (lock.act, "See to it first" in lock.remedy, other.remedy) == (True, True, "")
 
     assert codes(job) == ["no-worker"]
 
@@ -73,7 +73,7 @@ def test_beside_a_live_worker_it_asks_to_act_only_once_the_job_is_overdue():
 
     with locked():
         [at_once], [overdue] = reasons(job), reasons(job, after(20))
-        lock, wait = reasons(later)
+        wait, lock = reasons(later)
 
     assert (lock.code, lock.act, wait.remedy) == (
         "database-locked",
@@ -90,11 +90,12 @@ def test_full_slots_and_a_backlog_do_not_hide_it():
     job = ready(run_after=after(1))
     serve(concurrency=1)
     assert codes(job, after(2)) == ["slots-busy", "behind"]
+    assert "atomic jobs run one at a time" in reasons(job, after(2))[1].remedy
 
     with locked():
-        lock, *others = reasons(job, after(2))
+        *others, lock = reasons(job, after(2))
 
-    assert lock.code == "database-locked"
+    assert (lock.code, "kill" in lock.remedy) == ("database-locked", False)
     assert [(each.code, each.remedy) for each in others] == [("slots-busy", ""), ("behind", "")]
 
 
@@ -103,13 +104,13 @@ def test_beside_a_live_worker_it_is_named_for_all_that_is_unfinished():
     running, parent, limited, done = claimed(), one(), single.enqueue("a"), one()
     child = one(after=[parent])
     done.cancel()
-    serve()
+    serve(now=None)
 
     with locked():
-        first = [why_not(each).reasons[0].code for each in (running.job_id, limited.id, child.id, done.id)]
-        assert schedules.why("digest").reasons[0].code == "database-locked"
+        last = [why_not(each).reasons[-1].code for each in (running.job_id, limited.id, child.id, done.id)]
+        assert schedules.why("digest").reasons[-1].code == "database-locked"
 
-    assert first == ["database-locked"] * 3 + ["cancelled"]
+    assert last == ["database-locked"] * 3 + ["cancelled"]
 
 
 def test_monitoring_names_it_first_once_no_worker_is_alive(settings):
@@ -130,7 +131,9 @@ def test_monitoring_names_it_first_once_no_worker_is_alive(settings):
     assert said() == [False] * 4
     with locked():
         assert said() == [True] * 4
-        assert run("doctor", "--timeout=0.05")[1].startswith("warning: open-transactions:")
+        first, *others = run("doctor", "--timeout=0.05", "--max-due-age=0")[1].splitlines()
+    assert first.startswith("warning: open-transactions:")
+    assert [line.endswith("open-transactions first.") for line in others if "late-jobs" in line] == [True]
     serve(now=None)
     with locked():  # as by a healthy atomic job
         assert said() == [False] * 4

@@ -52,7 +52,7 @@ def groups(
         return running() + ready() + [row for each in finished for row in each]
 
     # First, because a lock may be the cause of all that the others find.
-    yield Group(("open-transactions",), partial(server.check_transactions, limits, using=using))
+    yield Group(("open-transactions",), partial(server.check_transactions, limits, using=using, now=now))
     yield Group(("migrations",), partial(schema.check_migrations, using=using))
     yield Group(("schema",), partial(schema.check_schema, using=using))
     yield Group(("unreadable-rows",), partial(rows.check_readable, limits, using=using))

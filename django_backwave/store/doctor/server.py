@@ -1,15 +1,16 @@
 """Checks of the server: dead rows, old transactions, its clock, notifications and standbys."""
 
 from collections.abc import Iterator, Sequence
+from datetime import datetime
 from typing import Any
 
 from django.db import connections
 
 from django_backwave.models import Job
-from django_backwave.reasons import reason
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.transactions import is_pending
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable, counted
+from django_backwave.store.reads import why
 from django_backwave.store.reads.locks import write_lock_lasts
 
 _DEAD_ROWS = "SELECT n_dead_tup, n_live_tup FROM pg_stat_user_tables WHERE relid = %s::regclass"
@@ -82,11 +83,11 @@ def _undo_history(limits: Limits, using: str) -> Iterator[Result]:
         )
 
 
-def check_transactions(limits: Limits, *, using: str) -> Iterator[Result]:
+def check_transactions(limits: Limits, *, using: str, now: datetime | None = None) -> Iterator[Result]:
     """Report a transaction that is open for so long that dead rows gather behind it."""
     vendor = connections[using].vendor
     if vendor == "sqlite":
-        yield from _write_lock(limits.timeout, using)
+        yield from _write_lock(limits.timeout, using, now)
         return
     row = _row(using, _TRANSACTIONS if vendor == "postgresql" else _INNODB_TRANSACTIONS)
     oldest, *hidden = row or (None,)
@@ -103,12 +104,13 @@ def check_transactions(limits: Limits, *, using: str) -> Iterator[Result]:
         )
 
 
-def _write_lock(seconds: float, using: str) -> Iterator[Result]:
+def _write_lock(seconds: float, using: str, now: datetime | None) -> Iterator[Result]:
     if is_pending(connections[using]):
         raise Unavailable("SQLite's write lock cannot be tried inside a transaction")
     if write_lock_lasts(seconds, using=using):
-        said = reason("database-locked", seconds=seconds)
-        yield Result(check="open-transactions", severity=Severity.WARNING, text=said.text, remedy=said.remedy)
+        said = why.write_lock(seconds, now, using=using)
+        severity = Severity.WARNING if said.act else Severity.NOTE
+        yield Result(check="open-transactions", severity=severity, text=said.text, remedy=said.remedy)
 
 
 def check_clock(limits: Limits, *, using: str) -> Iterator[Result]:

@@ -29,14 +29,14 @@ from django_backwave.core.steps import Kind, word_of
 from django_backwave.durations import seconds_between
 from django_backwave.ids import made_at
 from django_backwave.instants import to_utc
-from django_backwave.models import Attempt, Job, Lease, Pause, Worker
+from django_backwave.models import Attempt, Job, Key, Lease, Pause, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
-from django_backwave.reasons import Answer, Reason, for_celery, reason
+from django_backwave.reasons import Answer, Reason, for_celery, for_sqlite, reason
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
+from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.database.timeouts import time_limit
-from django_backwave.store.operate import outdated
 from django_backwave.store.reads import (
     discarded,
     generations,
@@ -82,7 +82,7 @@ def explain(job_id: UUID, *, using: str, now: datetime | None = None) -> Answer:
         if job is not None and job.state in STATE_LABELS:
             found += reasons_of(job, at, using=using)
             if job.state in UNFINISHED:
-                found[:] = with_write_lock(found, at, using=using)
+                found[:] = on_sqlite(found, at, using=using)
         else:
             job = None
             found += [reason("unreadable")] if rows.exists() else _missing(job_id, at, using)
@@ -108,21 +108,27 @@ def reasons_of(job: Job, at: datetime, *, using: str) -> Iterable[Reason]:
     return _Inquiry(job, at, using).reasons()
 
 
-def with_write_lock(found: list[Reason], at: datetime, *, using: str) -> list[Reason]:
-    """Put SQLite's write lock before the reasons, if it lasts, and take back the advice that it makes wrong.
-
-    While workers count as alive, the holder may be a healthy atomic job, so the lock alone is no alarm.
-    """
-    if not locks.write_lock_lasts(TIME_LIMIT, using=using):
+def on_sqlite(found: list[Reason], at: datetime, *, using: str) -> list[Reason]:
+    """On SQLite, add the write lock if it lasts, and correct the advice to add workers."""
+    if has_row_locks(using):
         return found
-    is_overdue = any(each.act for each in found if each.code in _NOTHING_HOLDS_IT)
-    act = is_overdue or not monitor.live_workers(using=using, now=at)
-    others = (
+    if not locks.write_lock_lasts(TIME_LIMIT, using=using):
+        return [for_sqlite(each) for each in found]
+    others = [
         replace(each, remedy="") if each.code in _FOR_LACK_OF_WORKERS else each
         for each in found
         if each.code not in _NOTHING_HOLDS_IT
-    )
-    return [replace(reason("database-locked", seconds=TIME_LIMIT), act=act), *others]
+    ]
+    lock = write_lock(TIME_LIMIT, at, using=using)
+    if lock.act:
+        return [lock, *others]
+    return [*others, replace(lock, act=any(each.act for each in found if each.code in _NOTHING_HOLDS_IT))]
+
+
+def write_lock(seconds: float, at: datetime | None, *, using: str) -> Reason:
+    """Return the reason for a lock that was found. While workers are alive, it is likely an atomic job's."""
+    is_brief = monitor.live_workers(using=using, now=at)
+    return reason("database-locked/brief" if is_brief else "database-locked", seconds=seconds)
 
 
 def paused(pause: Pause, at: datetime) -> Reason:
@@ -252,13 +258,14 @@ class _Inquiry:
             other = generations.unfinished(job.queue, job.key, using=self.using)
             if other is not None and other.pk != job.pk:  # it may just have been requeued itself
                 yield reason("key-busy", job=str(other.pk))
-            elif newest := outdated.among([job.pk], using=self.using).get(job.pk):
-                yield self._newer(newest)
+            elif (key := generations.row(job.queue, job.key, using=self.using)) and key.job_id != job.pk:
+                yield self._newer(key)
 
-    def _newer(self, newest: UUID) -> Reason:
-        other = generations.states_of([newest], using=self.using).get(newest)
-        state = other.job_state.label if other and other.state in STATE_LABELS else None
-        said = reason("key-newer" if state else "key-newer/gone", job=str(newest), state=state)
+    def _newer(self, key: Key) -> Reason:
+        other = generations.states_of([key.job_id], using=self.using).get(key.job_id)
+        state = other.state if other else key.settled_as
+        label = JobState(state).label if state is not None and state in STATE_LABELS else None
+        said = reason("key-newer", job=str(key.job_id), state=label, pruned=other is None)
         return said if self.job.state in GIVEN_UP else replace(said, remedy="")  # no other can be discarded
 
     def _discarded(self) -> Reason:
