@@ -84,7 +84,7 @@ def for_celery(said: Reason) -> Reason:
 
 def for_sqlite(said: Reason) -> Reason:
     """Return a reason whose advice to add workers says when that does not help."""
-    if said.code not in ("behind", "late"):
+    if said.code not in ("slots-busy", "behind", "late"):
         return said
     return replace(said, remedy=f"{said.remedy} {_ONE_WRITER}")
 
@@ -118,7 +118,7 @@ _REQUEUE = _("Requeue it if the work is still wanted.")
 _RUN_NOW = _("To start it at once, use Run now.")
 _START = _("Start a worker: manage.py backwave_worker")
 _SOONER = _("To start it sooner, add workers or raise its priority.")
-_ONE_WRITER = _("On SQLite, atomic jobs run one at a time, however many workers there are.")
+_ONE_WRITER = _("On SQLite, more workers don't help atomic jobs.")
 _GONE = _("It was pruned, its transaction was rolled back or is still open, or it is in another database.")
 _DEPLOY = _(
     "Deploy the code that defines it, or keep the former name in aliases=. If it has process=True, look for "
@@ -267,7 +267,7 @@ WORDINGS = {
             "It comes after %(count)s jobs that have failed. The first is %(name)s, which is %(state)s.",
             "count",
         ),
-        _("Requeue the job %(job)s, and this one follows by itself. To start without it, use Run now."),
+        _("See the job %(job)s: if you requeue it, this one follows. Otherwise use Run now, or cancel."),
         act=True,
     ),
     "after-dead/far": Wording(
@@ -428,7 +428,7 @@ WORDINGS = {
         operation="resume",
     ),
     "database-locked": Wording(
-        _("A transaction has held SQLite's write lock for at least %(time)s, which keeps all workers out."),
+        _("A transaction holds SQLite's write lock, which keeps all workers out."),
         _(
             "See to it first. On Linux, lslocks lists its process with the mode WRITE. Unless that runs a "
             "long atomic job, end it: a frozen worker with kill -9, or a shell's transaction. The other "

@@ -10,9 +10,10 @@ from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave.admin import display, outdated, rows
+from django_backwave.admin import display, rows
 from django_backwave.admin.links import address, linked
 from django_backwave.admin.operations import DISCARD, REQUEUE, RUN_AGAIN, Operation
+from django_backwave.admin.table import Table
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import MOST_PARENTS, NOTE_LENGTH
 from django_backwave.core.states import GIVEN_UP, TERMINAL
@@ -41,14 +42,13 @@ def page(
     *,
     back: str,
     hidden: Collection[tuple[str, Any]] = (),
-) -> HttpResponse | None:
+    old: Table | None = None,
+) -> HttpResponse:
     """Show the jobs and what will happen. The form goes to the same address, with ``hidden`` values.
 
-    Return None if there is nothing to ask, as of a requeue without old generations.
+    ``old``: those of them whose key has a newer job.
     """
-    count, old = len(job_ids), outdated.of_ticked(request, model_admin, operation, job_ids)
-    if operation is REQUEUE and not old:
-        return None
+    count = len(job_ids)
     if operation is DISCARD:
         title = ngettext("Discard %(count)d job?", "Discard %(count)d jobs?", count)
         effect = _(
@@ -58,7 +58,10 @@ def page(
         warning, button = _children(job_ids), _("Discard")
     elif operation is REQUEUE:
         title = ngettext("Requeue %(count)d job?", "Requeue %(count)d jobs?", count)
-        effect = _("Dead-lettered, quarantined and cancelled jobs become due now, but only one for each key.")
+        effect = _(
+            "Dead-lettered, quarantined and cancelled jobs become due now, unless another job of their key "
+            "is unfinished."
+        )
         warning, button = "", _("Requeue")
     else:
         title = ngettext("Run %(count)d job again?", "Run %(count)d jobs again?", count)

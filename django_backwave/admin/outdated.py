@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 MOST = 10
 
 
-def of_ticked(
+def for_operation(
     request: HttpRequest, model_admin: JobAdmin, operation: Operation, job_ids: Collection[UUID]
 ) -> Table | None:
     """Return the table for those of the jobs that an operation would run again."""

@@ -47,9 +47,8 @@ def if_locked(view: Callable[..., Any], site: AdminSite) -> Callable[..., Any]:
             return view(request, *args, **kwargs)
         except OperationalError as error:
             # Under ATOMIC_REQUESTS the error must go on, to roll the request's transactions back.
-            if not lock_timed_out(error) or any(
-                each.in_atomic_block for each in connections.all(initialized_only=True)
-            ):
+            in_transaction = any(each.in_atomic_block for each in connections.all(initialized_only=True))
+            if in_transaction or not lock_timed_out(error):
                 raise
             return page(request, site, jobs_database(), error)
 

@@ -19,6 +19,7 @@ from django_backwave.store import keys
 from django_backwave.store.operate import actions
 from tests.admin.conftest import SECRETS, VIEWS, staff, told, uncapped_counts, url
 from tests.factories import LEASE, NOW, WORKER, after, claim, contents, ready, row
+from tests.latches.support import one
 from tests.store.test_again import keyed as generation
 
 pytestmark = pytest.mark.django_db
@@ -521,6 +522,19 @@ def test_old_generations_are_left_out_unless_the_operator_wants_them(superuser, 
     assert told(submit(superuser, ask(superuser, old), untick=True)) == ["1 requeued"]
     assert "this one has its old arguments" in page_of(superuser, old)[1]
     assert "this one has its old arguments" not in page_of(superuser, newer)[1]
+
+
+def test_the_child_of_a_job_that_is_left_out_waits_for_it_as_the_page_says(superuser):
+    old = generation(state=JobState.DEAD_LETTERED)
+    child = one(after=[str(old.pk)], queue_name="default")
+    child.cancel()
+    generation()
+
+    page = ask_for_all(superuser)
+    submit(superuser, page)
+
+    assert "children that are requeued then wait for them" in page.text
+    assert (row(old).state, Job.objects.get(pk=child.id).state) == (JobState.DEAD_LETTERED, JobState.WAITING)
 
 
 def open_page(client, job):

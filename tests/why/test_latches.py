@@ -34,7 +34,7 @@ def test_a_child_names_what_holds_it(clock):
 
     finish(second, FATAL)
     assert seen(child) == ["after-dead", "after", "held-children"]
-    assert f"Requeue the job {second.id}" in run("why", child.id)[1]
+    assert f"See the job {second.id}: if you requeue it" in run("why", child.id)[1]
     assert "waits for a failed job." in run("status")[1]
     assert sum(queue["held"] for queue in json.loads(run("status", "--json")[1])["queues"]) == 1
 

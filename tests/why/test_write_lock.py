@@ -90,7 +90,7 @@ def test_full_slots_and_a_backlog_do_not_hide_it():
     job = ready(run_after=after(1))
     serve(concurrency=1)
     assert codes(job, after(2)) == ["slots-busy", "behind"]
-    assert "atomic jobs run one at a time" in reasons(job, after(2))[1].remedy
+    assert all("don't help atomic jobs" in each.remedy for each in reasons(job, after(2)))
 
     with locked():
         *others, lock = reasons(job, after(2))
