@@ -73,6 +73,7 @@ def test_a_shard_that_is_away_is_an_outage_and_nothing_else(shards):
 
 @pytest.mark.only_on("postgres", "mysql")
 def test_the_doctor_names_a_silent_shard(shards):
+    call("backwave_status")  # the shard has only just answered
     with shards.last_silent():
         code, text, _ = call("backwave_doctor", "--json", "--timeout", "1")
 
