@@ -84,9 +84,12 @@ def for_celery(said: Reason) -> Reason:
 
 def for_sqlite(said: Reason) -> Reason:
     """Return a reason whose advice to add workers says when that does not help."""
-    if said.code not in ("slots-busy", "behind", "late"):
-        return said
-    return replace(said, remedy=f"{said.remedy} {_ONE_WRITER}")
+    return replace(said, remedy=f"{said.remedy} {_ONE_WRITER}") if said.code in _ADD_WORKERS else said
+
+
+def for_write_lock(said: Reason) -> Reason:
+    """Return a reason without its advice to start or add workers, which would only wait for the lock."""
+    return replace(said, remedy="") if said.code in _START_WORKERS | _ADD_WORKERS else said
 
 
 def visible(text: str) -> str:
@@ -124,6 +127,13 @@ _DEPLOY = _(
     "Deploy the code that defines it, or keep the former name in aliases=. If it has process=True, look for "
     "action=runner_not_started in the workers' logs."
 )
+
+#: The codes whose remedy is to add workers, and those whose remedy is to start one or see to it.
+_ADD_WORKERS = {"slots-busy", "behind", "late"}
+_START_WORKERS = {
+    *("no-worker", "queue-unserved", "lease-lapsed", "after-untold"),
+    *("schedule-unserved", "schedule-late"),
+}
 
 _CELERY_REMEDIES = {
     "no-row": _(

@@ -8,7 +8,7 @@ from functools import partial
 from django_backwave.client import registry
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import Concern, ask_why
-from django_backwave.store.database.locking import has_row_locks
+from django_backwave.reasons import reason
 from django_backwave.store.doctor import Limits, Result, Severity, steps
 from django_backwave.store.doctor.examine import Group, answers, groups
 from django_backwave.store.doctor.results import Unavailable
@@ -19,12 +19,6 @@ from django_backwave.store.reads.why import MOST_NAMED
 
 #: The checks that find what this package never writes itself.
 ERRORS = {"stranded-children"}
-
-#: The checks that SQLite's write lock sets off by keeping workers out.
-_FOR_LACK_OF_WORKERS = {
-    *("late-jobs", "lapsed-leases", "untold-children", "unserved-queues", "unserved-lanes"),
-    *("schedules", "silent-workers"),
-}
 
 CHECKS = tuple(dict.fromkeys(rule.check for rule in rules.RULES.values() if rule.check))
 
@@ -54,16 +48,18 @@ def examine(
     if elsewhere:  # after the rules, whose reads find it out
         all_groups.append(Group(("other-databases",), partial(_check_others, elsewhere)))
     results = [result for group in all_groups for result in answers(group, limits, using)]
-    return results if has_row_locks(using) else _after_write_lock(results)
+    return _after_write_lock(results)
 
 
 def _after_write_lock(results: list[Result]) -> list[Result]:
-    """If SQLite's write lock keeps workers out, take back the advice to start them."""
-    if not any(each.check == "open-transactions" and each.severity is Severity.WARNING for each in results):
+    """If SQLite's write lock keeps workers out, say that it comes first: it sets off other warnings."""
+    locked = reason("database-locked").text
+    lock = next((each for each in results if each.text == locked), None)
+    if lock is None:
         return results
     return [
-        replace(each, remedy="See to open-transactions first.")
-        if each.remedy and each.check in _FOR_LACK_OF_WORKERS
+        replace(each, remedy=f"See to {lock.check} first. If this remains: {each.remedy}")
+        if each is not lock and each.severity is Severity.WARNING and each.remedy
         else each
         for each in results
     ]

@@ -7,12 +7,14 @@ from contextlib import closing, contextmanager
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection, connections, transaction
+from django.db import OperationalError, connection, connections, transaction
 from django.test import Client
 
-from django_backwave import schedules
+from django_backwave import operations, schedules
 from django_backwave import why as why_not
+from django_backwave.monitoring.doctor import examine
 from django_backwave.store.database.locking import patience
+from django_backwave.store.doctor import Limits, server
 from django_backwave.store.reads import locks, why
 from tests.admin.conftest import VIEWS, staff, url
 from tests.api import handlers
@@ -133,10 +135,35 @@ def test_monitoring_names_it_first_once_no_worker_is_alive(settings):
         assert said() == [True] * 4
         first, *others = run("doctor", "--timeout=0.05", "--max-due-age=0")[1].splitlines()
     assert first.startswith("warning: open-transactions:")
-    assert [line.endswith("open-transactions first.") for line in others if "late-jobs" in line] == [True]
+    assert ["See to open-transactions first." in line for line in others if "late-jobs" in line] == [True]
     serve(now=None)
     with locked():  # as by a healthy atomic job
         assert said() == [False] * 4
+
+
+def test_the_doctor_puts_it_before_other_remedies_and_hides_none():
+    operations.pause(queue="default")
+
+    def remedy():
+        results = examine(known=None, limits=Limits(timeout=0.05, pause_age=0), using="default")
+        return next(each.remedy for each in results if each.check == "pauses")
+
+    assert remedy() == "Resume the queue."
+    with locked():
+        assert remedy() == "See to open-transactions first. If this remains: Resume the queue."
+
+
+def test_the_doctor_does_not_take_a_failed_try_of_the_lock_for_the_lock(monkeypatch):
+    def fail(seconds, using):
+        raise OperationalError("disk I/O error")
+
+    operations.pause(queue="default")
+    monkeypatch.setattr(server, "write_lock_lasts", fail)
+
+    results = examine(known=None, limits=Limits(pause_age=0), using="default")
+
+    assert results[0].text == "could not be made: disk I/O error."
+    assert [each.remedy for each in results if each.check == "pauses"] == ["Resume the queue."]
 
 
 @pytest.mark.parametrize(

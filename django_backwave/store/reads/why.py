@@ -32,7 +32,7 @@ from django_backwave.instants import to_utc
 from django_backwave.models import Attempt, Job, Key, Lease, Pause, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
-from django_backwave.reasons import Answer, Reason, for_celery, for_sqlite, reason
+from django_backwave.reasons import Answer, Reason, for_celery, for_sqlite, for_write_lock, reason
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
 from django_backwave.store.database.locking import has_row_locks
@@ -65,12 +65,6 @@ MOST_COUNTED, MOST_NAMED = 10_000, 5
 
 #: Under SQLite's write lock, these reasons are false.
 _NOTHING_HOLDS_IT = {"any-moment", "not-known"}
-
-#: These stay true, but their remedy does not help: it is to start or add workers.
-_FOR_LACK_OF_WORKERS = {
-    *("no-worker", "queue-unserved", "lease-lapsed", "slots-busy", "behind", "late", "after-untold"),
-    *("schedule-unserved", "schedule-late"),
-}
 
 
 def explain(job_id: UUID, *, using: str, now: datetime | None = None) -> Answer:
@@ -114,11 +108,7 @@ def on_sqlite(found: list[Reason], at: datetime, *, using: str) -> list[Reason]:
         return found
     if not locks.write_lock_lasts(TIME_LIMIT, using=using):
         return [for_sqlite(each) for each in found]
-    others = [
-        replace(each, remedy="") if each.code in _FOR_LACK_OF_WORKERS else each
-        for each in found
-        if each.code not in _NOTHING_HOLDS_IT
-    ]
+    others = [for_write_lock(each) for each in found if each.code not in _NOTHING_HOLDS_IT]
     lock = write_lock(TIME_LIMIT, at, using=using)
     if lock.act:
         return [lock, *others]
