@@ -10,8 +10,8 @@ from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave.admin import display, rows
-from django_backwave.admin.links import address, linked
+from django_backwave.admin import rows
+from django_backwave.admin.links import job_link
 from django_backwave.admin.operations import DISCARD, REQUEUE, RUN_AGAIN, Operation
 from django_backwave.admin.table import Table
 from django_backwave.conf import jobs_database
@@ -107,7 +107,7 @@ def table(request: HttpRequest, model_admin: JobAdmin, job_ids: Collection[UUID]
     details, site = model_admin.details(request, jobs), model_admin.admin_site.name
     return [
         (
-            linked(address("job_change", job.pk, site=site), display.short_id(job.pk)),
+            job_link(job.pk, site),
             rows.name_cell(job, details[job.pk]),
             rows.state_cell(job, details[job.pk]),
         )

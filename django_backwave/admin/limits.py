@@ -15,7 +15,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.admin import databases, display
 from django_backwave.admin.base import ReadOnlyAdmin
-from django_backwave.admin.links import address, linked
+from django_backwave.admin.links import address, job_link, linked
 from django_backwave.admin.numbers import FractionField, WholeField
 from django_backwave.admin.operations import OPERATE, actor_of
 from django_backwave.admin.table import TEXT, Table
@@ -190,7 +190,7 @@ class LimitAdmin(ReadOnlyAdmin):
         jobs = visible.only("name", "lane", "queue", "worker", "due_at", "started_at").readable().in_bulk(ids)
         rows = [
             (
-                linked(address("job_change", job.pk, site=site.name), display.short_id(job.pk)),
+                job_link(job.pk, site.name),
                 display.name_and_queue(job),
                 (job.lane or "").removesuffix("/"),
                 display.two_lines(

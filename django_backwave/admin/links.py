@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from typing import Any
+from uuid import UUID
 
 from django.contrib.admin.utils import quote
 from django.http import HttpRequest, QueryDict
@@ -9,6 +10,8 @@ from django.urls import NoReverseMatch, reverse
 from django.utils.html import format_html
 from django.utils.http import url_has_allowed_host_and_scheme
 from django.utils.safestring import SafeString
+
+from django_backwave.admin.display import short_id
 
 
 def address(page: str, *keys: Any, site: str, query: QueryDict | Mapping[str, Any] | None = None) -> str:
@@ -23,6 +26,11 @@ def address(page: str, *keys: Any, site: str, query: QueryDict | Mapping[str, An
 def linked(url: str, text: Any) -> SafeString:
     """Return a text that leads to an address, if there is one."""
     return format_html('<a href="{}">{}</a>', url, text) if url else format_html("{}", text)
+
+
+def job_link(job_id: UUID, site: str) -> SafeString:
+    """Return a job's short id, which leads to its page."""
+    return linked(address("job_change", job_id, site=site), short_id(job_id))
 
 
 def back_or(request: HttpRequest, default: str) -> str:

@@ -14,7 +14,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_backwave.admin import display, keyed, rows
-from django_backwave.admin.links import address, linked
+from django_backwave.admin.links import job_link
 from django_backwave.admin.operations import REQUEUE, RUN_AGAIN, Operation
 from django_backwave.admin.table import TEXT, Table
 from django_backwave.conf import jobs_database
@@ -59,7 +59,7 @@ def table(request: HttpRequest, model_admin: JobAdmin, job_ids: Collection[UUID]
     details = model_admin.details(request, jobs)
     newer_ids = visible.filter(pk__in=[newest[job.pk] for job in jobs]).values_list("pk", flat=True)
     newer = {
-        pk: format_html("{} {}", _link(pk, site), display.state_badge(job))
+        pk: format_html("{} {}", job_link(pk, site), display.state_badge(job))
         for pk, job in generations.states_of(newer_ids, using=using).items()
     }
     title = ngettext(
@@ -72,7 +72,7 @@ def table(request: HttpRequest, model_admin: JobAdmin, job_ids: Collection[UUID]
         {_("Job"): TEXT, _("Name"): TEXT, _("Newest job of its key"): TEXT},
         [
             (
-                _link(job.pk, site),
+                job_link(job.pk, site),
                 rows.name_cell(job, details[job.pk]),
                 newer.get(newest[job.pk]) or _pruned(job),
             )
@@ -80,10 +80,6 @@ def table(request: HttpRequest, model_admin: JobAdmin, job_ids: Collection[UUID]
         ],
         more=_("These are the latest %(count)d.") % {"count": MOST} if len(newest) > MOST else "",
     )
-
-
-def _link(job_id: UUID, site: str) -> str:
-    return linked(address("job_change", job_id, site=site), display.short_id(job_id))
 
 
 def _pruned(job: Job) -> str:
