@@ -37,6 +37,14 @@ def test_a_running_worker_follows_put_and_remove(clock):
     assert made() == ["01 13:00", "01 14:00"]
 
 
+def test_putting_it_again_replaces_the_former_name_of_its_job():
+    put()
+    Schedule.objects.update(job_name="former")
+
+    assert put()
+    assert Schedule.objects.get().job_name == "tick"
+
+
 def test_the_same_definition_writes_and_locks_nothing():
     put("@hourly")
 
