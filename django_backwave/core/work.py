@@ -187,6 +187,11 @@ class AttemptKey(tuple[int, int]):
         return UUID(int=self[0])
 
     @property
+    def job_hex(self) -> str:
+        """The job's id as 32 digits, which every database takes for a UUID."""
+        return f"{self[0]:032x}"
+
+    @property
     def attempt(self) -> int:
         """The number of the attempt."""
         return self[1]

@@ -47,30 +47,26 @@ def put(
     key: AttemptKey,
     name: str,
     *,
-    done: bool = False,
-    result: str | None = None,
-    kind: str | None = None,
-    error: str | None = None,
-    begun_at: datetime | None = None,
-    until: datetime | None = None,
     overwrite: bool = True,
     unless_cancelled: bool = False,
     worker: str,
     using: str,
     now: datetime | None = None,
+    **given: Any,
 ) -> bool:
-    """Write a mark, and return whether the fence let it through. ``result`` is JSON text.
+    """Write a mark, and return whether the fence let it through.
 
+    ``given`` may have ``done``, and the mark's columns: ``result`` as JSON text. The others stay as they are.
     A mark that is done stays as it is. Without ``overwrite`` so does any other, and then this returns False.
     """
     connection = connections[using]
     if clock.is_virtual() or connection.vendor == "sqlite":
         now = clock.read(using, now)
-    instants = {"begun_at": begun_at, "until": until, "now": now}
-    values = {name: at and _INSTANT.get_db_prep_value(at, connection) for name, at in instants.items()}
-    values |= {"id": Job._meta.pk.get_db_prep_value(key.job_id, connection), "attempt": key.attempt}
-    values |= {"worker": worker, "name": name, "done": done, "result": result, "kind": kind, "error": error}
-    sql = _put_sql(connection.vendor, now is None, overwrite, unless_cancelled)
+    values = {**given, "id": key.job_hex, "attempt": key.attempt, "worker": worker, "name": name, "now": now}
+    for column in ("begun_at", "until", "now"):
+        if values.get(column):
+            values[column] = _INSTANT.get_db_prep_value(values[column], connection)
+    sql = _put_sql(connection.vendor, now is None, overwrite, unless_cancelled, tuple(given))
     if connection.vendor == "postgresql":
         return bool(plans.write("mark", sql, values, using=using))
     with connection.cursor() as cursor:
@@ -79,16 +75,19 @@ def put(
 
 
 @cache
-def _put_sql(vendor: str, is_real: bool, overwrite: bool, unless_cancelled: bool) -> str:
+def _put_sql(
+    vendor: str, is_real: bool, overwrite: bool, unless_cancelled: bool, given: tuple[str, ...]
+) -> str:
     marks, is_mysql = Mark._meta.db_table, vendor == "mysql"
     cast = "::timestamptz" if vendor == "postgresql" else ""
     instant = f"%(now)s{cast}" if not is_real else "UTC_TIMESTAMP(6)" if is_mysql else "clock_timestamp()"
-    # ``done_at`` comes last, because MySQL assigns from left to right.
-    changing = {name: f"%({name})s" for name in ("kind", "result", "error")} | {
-        "until": f"%(until)s{cast}",
-        "attempt": "j.attempt",
-        "done_at": f"CASE WHEN %(done)s THEN {instant} END",
+    begun_at = f"COALESCE(%(begun_at)s{cast}, {instant})" if "begun_at" in given else instant
+    changing = {
+        each: f"%({each})s{cast * (each == 'until')}" for each in given if each not in ("begun_at", "done")
     }
+    changing["attempt"] = "j.attempt"
+    if "done" in given:  # last, because MySQL assigns from left to right
+        changing["done_at"] = f"CASE WHEN %(done)s THEN {instant} END"
     again = ", ".join(
         f"{f'{marks}.' * is_mysql}{column} = CASE WHEN {marks}.done_at IS NULL "
         f"THEN {value if is_mysql else f'EXCLUDED.{column}'} ELSE {marks}.{column} END"
@@ -102,7 +101,7 @@ def _put_sql(vendor: str, is_real: bool, overwrite: bool, unless_cancelled: bool
     return f"""
         INSERT {"IGNORE" * (is_mysql and not overwrite)} INTO {marks}
                (job_id, name, begun_at, {", ".join(changing)})
-        SELECT j.id, %(name)s, COALESCE(%(begun_at)s{cast}, {instant}), {", ".join(changing.values())}
+        SELECT j.id, %(name)s, {begun_at}, {", ".join(changing.values())}
           FROM {Job._meta.db_table} j
          WHERE {fence.guard_of_one(instant)} {"AND j.cancel_requested_at IS NULL" * unless_cancelled}
         {lock} {conflict}"""

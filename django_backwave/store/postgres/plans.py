@@ -19,6 +19,7 @@ from django.db import DatabaseError, connections, transaction
 
 from django_backwave.store.database.errors import sqlstate
 from django_backwave.store.database.transactions import is_pending, is_pooled
+from django_backwave.store.postgres import libpq
 
 #: In a connection's settings: whether plans may be kept on it.
 KEPT = "BACKWAVE_KEEPS_PLANS"
@@ -38,9 +39,6 @@ NO_SCANS = "SET LOCAL enable_seqscan = off; "
 #: Errors after which no plans are kept: an unknown or duplicate name (a pooler), a changed result type (a
 #: migration), and a missing or untyped parameter (server-side binding).
 _PLAN_ERRORS = frozenset({"26000", "42P05", "0A000", "42P02", "42P18"})
-
-#: libpq's status of a connection without a transaction.
-_IDLE = 0
 
 _PARAMETER = re.compile(r"%\((\w+)\)s")
 
@@ -82,13 +80,19 @@ def write(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> int:
 
     That session has the project's settings, so each call forbids table scans for itself.
     """
-    connection = connections[using]
+    connection, statement = connections[using], _statement(what, sql, NO_SCANS)
+    names = None if is_pending(connection) else _names_of(connection, _may_prepare)
+    if names and statement.name in names and libpq.can_write(connection):
+        try:
+            return libpq.write(connection, statement.execute, map(values.get, statement.parameters))
+        except DatabaseError as error:
+            if sqlstate(error) not in _PLAN_ERRORS:  # the cursor meets those again, and does without the plan
+                raise
     with connection.cursor() as cursor:
-        names = None if is_pending(connection) else _names_of(connection, _may_prepare)
         if names is None:
             cursor.execute(sql, values)
         else:
-            _execute(cursor, _statement(what, sql, NO_SCANS), sql, values, names)
+            _execute(cursor, statement, sql, values, names)
             if cursor.statusmessage == "SET":  # psycopg 3 shows the first result, psycopg2 the last
                 cursor.nextset()
         return int(cursor.rowcount)
@@ -102,11 +106,12 @@ def _may_prepare(connection: Any) -> bool:
 
 def _is_first(connection: Any) -> bool:
     """Whether the open block has sent nothing yet: the driver sends BEGIN with the first statement."""
-    return connection.connection is not None and connection.connection.info.transaction_status == _IDLE
+    return connection.connection is not None and connection.connection.info.transaction_status == libpq.IDLE
 
 
 def _names_of(connection: Any, keeps_plans: Callable[[Any], bool]) -> set[str] | None:
-    connection.ensure_connection()
+    if connection.connection is None:
+        connection.ensure_connection()
     raw = connection.connection
     if raw not in _names:
         _names[raw] = set() if keeps_plans(connection) else None
