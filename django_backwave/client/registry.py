@@ -85,15 +85,16 @@ tasks = _registry.tasks
 
 def binds(task: AnyTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
     """Return why these arguments do not fit the task's function, or None if they do."""
-    context = (None,) if task.takes_context else ()
-    if not kwargs:
-        least, most = _arity(task.func)
-        if least <= len(context) + len(args) <= most:
-            return None  # most calls are of this kind, and binding them costs more than all the rest
+    return _misfit(task.func, bool(task.takes_context) + len(args), tuple(kwargs))
+
+
+@lru_cache(maxsize=1024)  # binding a call costs more than all else that is done for its job
+def _misfit(func: Callable[..., Any], by_position: int, by_name: tuple[str, ...]) -> str | None:
+    args, kwargs = (None,) * by_position, dict.fromkeys(by_name)
     try:
-        _signature(task.func).bind(*context, *args, **kwargs)
+        _signature(func).bind(*args, **kwargs)
     except TypeError as error:
-        return None if _fits_wrapper(task.func, (*context, *args), kwargs) else str(error)
+        return None if _fits_wrapper(func, args, kwargs) else str(error)
     return None
 
 
@@ -150,21 +151,6 @@ else:
 
 # For each job these are asked, and `inspect` takes longer for each than we for all the rest.
 _is_coroutine_function = lru_cache(maxsize=512)(inspect.iscoroutinefunction)
-
-
-@lru_cache(maxsize=512)
-def _arity(func: Callable[..., Any]) -> tuple[int, float]:
-    """Return how many arguments by position fit without any by name: at least, and at most."""
-    least, most = 0, 0.0
-    for parameter in _signature(func).parameters.values():
-        required = parameter.default is parameter.empty
-        if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD):
-            least, most = least + required, most + 1
-        elif parameter.kind is parameter.VAR_POSITIONAL:
-            most = float("inf")
-        elif parameter.kind is parameter.KEYWORD_ONLY and required:
-            return 1, 0  # none fit
-    return least, most
 
 
 @lru_cache(maxsize=512)
