@@ -52,7 +52,9 @@ def for_enqueue(task: object) -> str:
 
 def for_write() -> str:
     """Return the shard that the caller is working on, else the jobs' database."""
-    return (_implied() if conf.shards() else None) or _home()
+    if not conf.shards():
+        return conf.named_database() or conf.usual_database()
+    return _implied() or _home()
 
 
 def for_name(what: str) -> str:

@@ -1,5 +1,6 @@
 """The job: one unit of work, one row, one id for its whole life."""
 
+from operator import itemgetter
 from typing import Any
 
 from django.db import models
@@ -148,10 +149,12 @@ class Job(models.Model):
     @staticmethod
     def values_of(job: NewJob, at: Any) -> dict[str, Any]:
         """Return the values of a new job's row."""
-        return {
-            name: EncodedJSON(value) if name in JSON_COLUMNS and value is not None else value
-            for name, [value] in work.columns([job], at).items()
-        }
+        columns = work.columns([job], at)
+        values = dict(zip(columns, map(itemgetter(0), columns.values()), strict=True))
+        for name in JSON_COLUMNS:
+            if values.get(name) is not None:
+                values[name] = EncodedJSON(values[name])
+        return values
 
     @staticmethod
     def as_stored(column: str) -> Any:
