@@ -1,5 +1,9 @@
-"""Keeps the timers and signal handlers that one job leaves behind from hitting the next."""
+"""Keeps the timers and signal handlers that one job leaves behind from hitting the next.
 
+It runs after each job, so it calls ``_signal``: ``signal`` adds enums, which take twenty times as long.
+"""
+
+import _signal  # type: ignore[import-not-found]
 import faulthandler
 import signal
 
@@ -14,7 +18,7 @@ def die_with_stack(stack: int) -> None:
     The signal interrupts system calls. If the handler went on, its C code could take that for their end.
     """
     faulthandler.unregister(STACK_SIGNAL)  # or it would not notice that its handler was replaced
-    signal.signal(STACK_SIGNAL, signal.SIG_DFL)
+    _signal.signal(STACK_SIGNAL, _signal.SIG_DFL)
     faulthandler.register(STACK_SIGNAL, stack, all_threads=False, chain=True)
 
 
@@ -25,10 +29,10 @@ class SignalState:
         """``stack``: the descriptor to which the stack is written at a crash, or when the worker asks."""
         self._stack = stack
         self._timers = [timer for timer in _TIMERS if not signal.getitimer(timer)[0]]  # a profiler's stay
-        handlers = {number: signal.getsignal(number) for number in signal.valid_signals() - {STACK_SIGNAL}}
+        handlers = {number: _signal.getsignal(number) for number in _signal.valid_signals() - {STACK_SIGNAL}}
         # None is a handler that was not set from Python, and can't be set again.
         self._handlers = {number: handler for number, handler in handlers.items() if handler is not None}
-        self._mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+        self._mask = _signal.pthread_sigmask(signal.SIG_BLOCK, ())
         self.restore()
 
     def stop_timers(self) -> None:
@@ -39,11 +43,12 @@ class SignalState:
     def restore(self) -> None:
         """Put all of it back."""
         self.stop_timers()
-        for number in signal.sigpending() - self._mask:
+        for number in _signal.sigpending() - self._mask:
             signal.signal(number, signal.SIG_IGN)  # drops a signal that the handler has kept blocked
-        for number, handler in self._handlers.items():
-            if signal.getsignal(number) is not handler:
-                signal.signal(number, handler)
+        if [*map(_signal.getsignal, self._handlers)] != [*self._handlers.values()]:
+            for number, handler in self._handlers.items():
+                if _signal.getsignal(number) is not handler:
+                    _signal.signal(number, handler)
         die_with_stack(self._stack)
         faulthandler.enable(self._stack, all_threads=False)
-        signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
+        _signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
