@@ -43,6 +43,7 @@ from django_backwave.store.database.locking import has_row_locks
 from django_backwave.worker import clock
 from django_backwave.worker.database.trouble import Failover
 from django_backwave.worker.loggers import Loggers
+from django_backwave.worker.runners import batches
 from django_backwave.worker.runners.pool import RunnerPool
 from django_backwave.worker.runners.watching import WatchingExecution
 from django_backwave.worker.running.execution import Execution
@@ -79,6 +80,7 @@ class Attempts:
         self._overdue: dict[AttemptKey, Execution] = {}  # reported as timed out, but still running
         self.restore_loggers = partial(Loggers().restore, self._started_names)
         self.slots = Slots(runtime.options.concurrency, finished=self._finished)
+        self._run_batch = partial(batches.run, self.slots)
         self._unable: frozenset[str] = frozenset()  # as the driver was last told
         self.too_many_overdue = self.worked = False
         self.left_running: tuple[Claimed, ...] = ()  # the jobs whose handlers had not ended at the exit
@@ -239,7 +241,7 @@ class Attempts:
             job = self._with_default_time_out(job, task)
         start_matters = runtime.reporter.hears_starts or job.timeout_seconds is not None
         kind = (
-            partial(WatchingExecution, task, self.runners, self._is_paused)
+            partial(WatchingExecution, task, self.runners, self._run_batch, self._is_paused)
             if task and task.process
             else Execution
         )
@@ -262,7 +264,7 @@ class Attempts:
     def _with_default_time_out(self, job: Claimed, task: BackWaveTask) -> Claimed:
         """Add the time-out that only the job's task can tell, and that its row lacks."""
         if task.is_celery:  # Celery's worker has limits of its own, for all tasks
-            return job._replace(timeout_seconds=task.timeout)
+            return job if task.timeout is None else job._replace(timeout_seconds=task.timeout)
         if task.atomic and self._one_writer:
             # On SQLite its transaction blocks all heartbeats, so the other jobs would lose their leases.
             return job._replace(timeout_seconds=(job.lease_seconds or self._runtime.options.lease) / 2)

@@ -94,7 +94,7 @@ def test_hundreds_of_kills_leave_no_file_open_and_no_zombie():
 
 
 def test_a_fork_of_a_launcher_script_is_no_runner(monkeypatch):
-    monkeypatch.setenv(runner.VARIABLE, f"{runner.__version__} {os.getppid() + 1} 3 4 5 6")
+    monkeypatch.setenv(runner.VARIABLE, f"{runner.__version__} {os.getppid() + 1} 3 4 5 6 7")
 
     with pytest.raises(SystemExit, match="not its worker's own child"):
         runner.Inheritance.take()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,7 +14,7 @@ from django_backwave.core.outcome import NOTHING, SLOW_RUNNER_CAUSE, Released, U
 from django_backwave.core.states import JobState
 from django_backwave.worker import clock
 from django_backwave.worker.database import sessions
-from django_backwave.worker.runners import messages, pool
+from django_backwave.worker.runners import batches, messages, pool
 from django_backwave.worker.runners.pool import Lifetime, RunnerPool
 from django_backwave.worker.runners.runner import Launch
 from django_backwave.worker.runners.watching import WatchingExecution
@@ -47,7 +49,7 @@ class StandIn:
         self._machine, self._messages = machine, [messages.Ready()]
         self._hangs = machine.start == "hangs"
         self.has_ended = self.is_gone = machine.start == "fails"
-        self.page = self.channel = self
+        self.page = self.channel = self.permits = self
 
     def receive(self, _timeout=None):
         if self._hangs:
@@ -61,18 +63,9 @@ class StandIn:
 
     def send(self, _order):
         self.is_gone = self._machine.kills_at_job
-        end = messages.Ended(
-            outcome=NOTHING,
-            settled=False,
-            tags=(),
-            error_tracked=False,
-            spoiled=False,
-            step=None,
-            step_errors=(),
-        )
         if not self.is_gone:
             self.started_at = max(self._machine.now, math.nextafter(self.started_at, math.inf))
-        self._messages.append(end)
+            self._messages.append(messages.Ended(self.started_at, self.started_at))
 
     def how_it_ended(self, **_):
         return "died of signal SIGKILL, perhaps because the system ran out of memory"
@@ -106,7 +99,10 @@ def new_pool(**lifetime):
 def new_execution(runners, *, paused=False, **changes):
     switch = StopSwitch(lease_ends=math.inf, clock=clock.monotonic)
     arguments = claimed(name=apart.job_name, **changes), "worker", switch, clock.monotonic()
-    return WatchingExecution(apart, runners, lambda _: paused, *arguments, using="default", completed=print)
+    alone = partial(batches.run, Mock(reserve=Mock(return_value=[])))
+    return WatchingExecution(
+        apart, runners, alone, lambda _: paused, *arguments, using="default", completed=print
+    )
 
 
 def run(runners, **changes):

@@ -17,8 +17,8 @@ from django_backwave.core import celery
 from django_backwave.core.outcome import Failed, Outcome, Succeeded, TimedOut, Unroutable, decide
 from django_backwave.core.protocol import Report, StopReason
 from django_backwave.core.states import GIVEN_UP
+from django_backwave.core.work import Claimed
 from django_backwave.store.database.transactions import when_committed
-from django_backwave.worker import clock
 from django_backwave.worker.reporter import as_given_up
 from django_backwave.worker.runners import messages
 from django_backwave.worker.runners.shared import MirroredSwitch, SharedPage
@@ -34,24 +34,27 @@ class InsideExecution(Execution):
 
     def __init__(
         self,
+        job: Claimed,
+        claimed_at: float,
         order: messages.Run,
         *,
         channel: messages.Channel,
         page: SharedPage,
         stop_timers: Callable[[], None],
+        around: tuple[hooks.Hook, ...],
     ) -> None:
         super().__init__(
-            order.job,
+            job,
             order.worker,
             MirroredSwitch(page),
-            order.claimed_at,
+            claimed_at,
             using=order.using,
             marks_using=order.marks_using,
             completed=lambda _: self._send(messages.Completed()),
             recounted=lambda _, failures: self._send(messages.Recounted(failures)),
             began=self._share_start,
             on_progress=self._share_progress,
-            around=hooks.around(),
+            around=around,
         )
         self._channel = channel
         self._page = page
@@ -75,6 +78,14 @@ class InsideExecution(Execution):
         forget_variables(self.error)
         return bool(given_up.send_robust(None, job=as_given_up(self, decision)))
 
+    @property
+    def ends_its_batch(self) -> bool:
+        """Whether the worker has to see to something before the next job starts.
+
+        That is the progress, which the next job would overwrite, or a stopped handler's programs.
+        """
+        return self.notes.news is not None or self.switch.reason is not None
+
     def before_mark(self) -> None:
         """Record no step of a handler that is about to be killed."""
         forks.exit_if_forked(self._pid)
@@ -85,7 +96,7 @@ class InsideExecution(Execution):
             return Unroutable(f"{self.job.name} has become a coroutine function. Restart the worker")
         call = super()._route(task, on_loop=on_loop)
         if isinstance(call, BoundCall):
-            return call._replace(function=partial(self._then_stop_timers, call.function))
+            return BoundCall(call.task, partial(self._then_stop_timers, call.function))
         return call
 
     def _then_stop_timers(self, function: Callable[[], Any]) -> Any:
@@ -124,7 +135,7 @@ class InsideExecution(Execution):
         self._send(messages.Committed())
 
     def _share_start(self, _: Execution) -> None:
-        self._page.started_at = clock.monotonic()
+        self._page.started_at = self.started_at or 0.0
 
     def _share_progress(self) -> None:
         if (progress := self.notes.news) is not None and self.ended_at is None:

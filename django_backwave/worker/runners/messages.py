@@ -1,32 +1,37 @@
 """The messages between a worker and its runner, and the socket that carries them.
 
 Both ends are this package, in the same version, and nobody else has the socket. So the messages are pickled.
-The two that each job needs are tuples, which pickle several times as fast as dataclasses.
+Each class in a pickle costs an import on both sides, so the two that most jobs need are sent without any.
 """
 
+import os
 import pickle
 import select
 import socket
 import struct
 import threading
 from dataclasses import dataclass
-from typing import NamedTuple
+from datetime import datetime
+from typing import Any, NamedTuple
+from uuid import UUID
 
-from django_backwave.core.outcome import Outcome, Succeeded
+from django_backwave.core.outcome import NOTHING, Outcome, Succeeded
 from django_backwave.core.work import Claimed
 from django_backwave.worker.database.sessions import Route
 
 
 class Run(NamedTuple):
-    """The worker's only message: run this attempt. The first fields are those of ``Execution``."""
+    """The worker's only message: run the first of these attempts, and each further one that has a permit.
 
-    job: Claimed
+    Each job comes with the time of its claim. The monotonic clock is the same in all processes of a machine.
+    """
+
+    jobs: list[tuple[Claimed, float]]
     worker: str
-    claimed_at: float  # the monotonic clock is the same in all processes of a machine
     using: str
     marks_using: str
-    route: Route  # of ``marks_using``
     doubted_at: float  # older connections may lead to a server that has been replaced
+    route: Route  # of ``marks_using``
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,15 +69,17 @@ class Recounted:
 
 
 class Ended(NamedTuple):
-    """The attempt is over. The first fields are those of ``Report``."""
+    """The attempt is over. The defaults are those of a handler that has returned None."""
 
-    outcome: Outcome
-    settled: bool
-    tags: tuple[tuple[str, str], ...]
-    error_tracked: bool  # the runner has sent ``given_up`` with the real exception
-    spoiled: bool  # the runner must not get another job
-    step: str | None  # in which the attempt has ended
-    step_errors: tuple[str, ...]
+    started_at: float | None
+    ended_at: float
+    outcome: Outcome = NOTHING
+    settled: bool = False
+    tags: tuple[tuple[str, str], ...] = ()
+    error_tracked: bool = False  # the runner has sent ``given_up`` with the real exception
+    spoiled: bool = False  # the runner must not get another job
+    step: str | None = None  # in which the attempt has ended
+    step_errors: tuple[str, ...] = ()
 
 
 type Message = Run | Ready | Committing | RolledBack | Committed | Completed | Recounted | Ended
@@ -100,9 +107,15 @@ class Channel:
 
     def send(self, message: Message) -> None:
         """Send a message. Raises OSError."""
-        data = pickle.dumps(message)
+        data = pickle.dumps(_packed(message))
+        data = _LENGTH.pack(len(data)) + data
         with self._sending:
-            self._end.sendall(_LENGTH.pack(len(data)) + data)
+            try:  # a socket with a time-out would first ask whether there is room
+                sent = os.write(self._end.fileno(), data)
+            except BlockingIOError:
+                sent = 0
+            if sent < len(data):
+                self._end.sendall(memoryview(data)[sent:])
 
     def receive(self, timeout: float | None) -> Message | None:
         """Return the next message; None if the socket is closed, or silent for ``timeout`` seconds."""
@@ -110,7 +123,7 @@ class Channel:
             if self.closed or not self._readable.poll(None if timeout is None else timeout * 1000):
                 break
             try:
-                data = self._end.recv(_CHUNK)
+                data = os.read(self._end.fileno(), _CHUNK)
             except ConnectionError:  # the other side has died, with a message unread
                 data = b""
             self._received += data
@@ -130,5 +143,35 @@ class Channel:
             return None
         data = self._received[_LENGTH.size : end]
         del self._received[:end]
-        message: Message = pickle.loads(data)  # noqa: S301 - from our own process
-        return message
+        return _unpacked(pickle.loads(data))  # noqa: S301 - from our own process
+
+
+_USUAL_END = tuple(Ended._field_defaults.values())
+
+#: Where a job has its instants.
+_INSTANTS = slice(Claimed._fields.index("due_at"), Claimed._fields.index("claimed_at") + 1)
+
+
+def _packed(message: Message) -> Any:
+    """Return a ``Run`` as a list, a usual ``Ended`` as a tuple, and any other message as it is."""
+    if type(message) is Run:
+        return [[(_packed_job(job), at) for job, at in message.jobs], *message[1:-1], tuple(message.route)]
+    return message[:2] if type(message) is Ended and message[2:] == _USUAL_END else message
+
+
+def _unpacked(packed: Any) -> Message:
+    if type(packed) is list:
+        jobs, *rest, route = packed
+        return Run._make(([(_unpacked_job(job), at) for job, at in jobs], *rest, Route._make(route)))
+    return Ended(*packed) if type(packed) is tuple else packed
+
+
+def _packed_job(job: Claimed) -> list[Any]:
+    fields: list[Any] = [job.job_id.int, *job[1:]]
+    fields[_INSTANTS] = map(datetime.isoformat, fields[_INSTANTS])
+    return fields
+
+
+def _unpacked_job(fields: list[Any]) -> Claimed:
+    fields[0], fields[_INSTANTS] = UUID(int=fields[0]), map(datetime.fromisoformat, fields[_INSTANTS])
+    return Claimed._make(fields)

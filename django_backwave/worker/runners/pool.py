@@ -123,6 +123,11 @@ class RunnerPool:
         with self._lock:
             self._idle[runner] = clock.monotonic()
 
+    def most_followers(self, runner: Runner) -> float:
+        """Return how many jobs may follow a runner's next one without a look at its lifetime."""
+        jobs, size, _ = self._lifetime
+        return jobs - runner.jobs - 1 if runner.jobs and size == math.inf else 0
+
     def dismiss(self, runner: Runner) -> None:
         """Ask a runner without a job to end. ``tidy`` sees to the rest."""
         runner.ask_to_end()

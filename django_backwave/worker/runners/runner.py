@@ -20,6 +20,7 @@ from django_backwave.worker.processes import memory
 from django_backwave.worker.processes.child import own_command_line
 from django_backwave.worker.runners import programs, shared
 from django_backwave.worker.runners.messages import Channel, Message
+from django_backwave.worker.runners.permits import Permits
 
 #: The environment variable that makes a process a runner. It holds the ``Inheritance``.
 VARIABLE = "BACKWAVE_RUNNER"
@@ -74,6 +75,7 @@ class Inheritance(NamedTuple):
     page: int
     stack: int
     tether: int
+    permits: int
 
     @classmethod
     def take(cls) -> Self | None:
@@ -98,7 +100,7 @@ class Inheritance(NamedTuple):
     @property
     def descriptors(self) -> tuple[int, ...]:
         """The files that stay open in the runner."""
-        return self.channel, self.page, self.stack, self.tether
+        return self.channel, self.page, self.stack, self.tether, self.permits
 
 
 class Runner:
@@ -119,9 +121,10 @@ class Runner:
             tether, held = os.pipe()
             theirs.callback(os.close, tether)
             ours.callback(os.close, held)
-            given = Inheritance(
-                __version__, os.getpid(), far.fileno(), page.fileno(), self._stack.fileno(), tether
-            )
+            self.permits = Permits(near)
+            ours.callback(self.permits.close)
+            files = far.fileno(), page.fileno(), self._stack.fileno(), tether, self.permits.descriptor
+            given = Inheritance(__version__, os.getpid(), *files)
             self._process = subprocess.Popen(  # noqa: S603 - our own command line
                 launch.command,
                 env={**launch.environment, VARIABLE: " ".join(map(str, given))},

@@ -15,11 +15,12 @@ from django_backwave.client.backend import BackWaveBackend
 from django_backwave.core.outcome import Failed, Released
 from django_backwave.signals import runner_started, runner_stopping
 from django_backwave.store.database.timeouts import end_statements_with_client
+from django_backwave.worker import clock
 from django_backwave.worker.database import pools, sessions
 from django_backwave.worker.database.connections import Hygiene, doubt_older, doubted_at, separate_at_forks
 from django_backwave.worker.loggers import Loggers
 from django_backwave.worker.processes import memory, signals
-from django_backwave.worker.runners import messages
+from django_backwave.worker.runners import messages, permits
 from django_backwave.worker.runners.guard import Guard
 from django_backwave.worker.runners.inside import InsideExecution
 from django_backwave.worker.runners.runner import Inheritance
@@ -69,8 +70,10 @@ class _Loop:
         self._loggers = loggers
         self._page = SharedPage(inheritance.page)
         self._signals = SignalState(inheritance.stack)
+        self._permits = inheritance.permits
         self._pid = os.getpid()
         self._hygiene = Hygiene()
+        self._around = hooks.around()
         self._context = base_context()
         self._directory: str | None = None
         with suppress(OSError):  # a deploy has deleted it
@@ -79,33 +82,53 @@ class _Loop:
     def run(self) -> None:
         self._channel.send(messages.Ready())
         while isinstance(order := self._channel.receive(None), messages.Run):
-            self._channel.send(self._attempt(order))
+            sessions.remember(order.marks_using, order.route)
+            if order.doubted_at > doubted_at():
+                doubt_older(order.doubted_at)
+            self._run_batch(order)
 
-    def _attempt(self, order: messages.Run) -> messages.Ended:
-        sessions.remember(order.marks_using, order.route)
-        if order.doubted_at > doubted_at():
-            doubt_older(order.doubted_at)
-        execution = InsideExecution(
-            order, channel=self._channel, page=self._page, stop_timers=self._signals.stop_timers
-        )
+    def _run_batch(self, order: messages.Run) -> None:
+        for job, claimed_at in order.jobs:
+            execution = InsideExecution(
+                job,
+                claimed_at,
+                order,
+                channel=self._channel,
+                page=self._page,
+                stop_timers=self._signals.stop_timers,
+                around=self._around,
+            )
+            end = self._attempt(execution)
+            # Before the report, after which the worker may give out the permits of its next batch.
+            goes_on = not (end.spoiled or execution.ends_its_batch) and permits.take(self._permits)
+            if not goes_on and len(order.jobs) > 1:
+                permits.take_no_more(self._permits)
+            execution.switch.detach()
+            self._channel.send(end)
+            if not goes_on:
+                return
+
+    def _attempt(self, execution: InsideExecution) -> messages.Ended:
+        name = execution.job.name
         self._guard.switch = execution.switch
         # Each job gets a copy, so that its language and time zone don't reach the next.
         context = self._context.copy()
         report = context.run(execution.run if self._hygiene.before() else execution.put_off)
-        leftovers.clear(order.job.name)  # hooks and on_commit functions run after the handler
+        leftovers.clear(name)  # hooks and on_commit functions run after the handler
         forks.exit_if_forked(self._pid)
         self._signals.restore()
         if self._directory is not None:
             with suppress(OSError):
                 os.chdir(self._directory)
         in_vain = isinstance(report.outcome, Failed | Released)
-        self._hygiene.after(failed_on=order.using if in_vain else None)
-        self._loggers.restore(lambda: [order.job.name])
+        self._hygiene.after(failed_on=execution.using if in_vain else None)
+        self._loggers.restore(lambda: [name])
         error_tracked = context.run(execution.track_error, report)
         self._guard.switch = None
-        execution.switch.detach()
         execution.error = None  # its traceback holds all that the handler held
         return messages.Ended(
+            started_at=execution.started_at,
+            ended_at=clock.monotonic(),
             outcome=report.outcome,
             settled=report.settled,
             tags=report.tags,

@@ -9,6 +9,7 @@ import json
 import mmap
 import struct
 import zlib
+from itertools import compress
 
 from django_backwave.client.context import StopSwitch
 from django_backwave.client.notes import Progress
@@ -25,7 +26,7 @@ _LEASE_ENDS, _REASONS = slice(0, 8), slice(8, 8 + len(StopReason))
 _LEAVING, _DOOMED, _SAFE, _STARTED_AT, _PROGRESS = 22, 23, 24, slice(32, 40), 40
 _INSTANT = struct.Struct("d")
 _HEAD = struct.Struct("II")  # the length of a progress, and its checksum
-_ALL_REASONS = tuple(StopReason)
+_ALL_REASONS, _NO_REASONS = tuple(StopReason), bytes(len(StopReason))
 
 
 class SharedPage:
@@ -42,15 +43,17 @@ class SharedPage:
     def write_stop(self, switch: StopSwitch) -> None:
         """Copy the state of the worker's switch."""
         self._memory[_LEASE_ENDS] = _INSTANT.pack(switch.lease_ends)
-        self._memory[_REASONS] = bytes(map(switch.was_requested, _ALL_REASONS))
+        self._memory[_REASONS] = (
+            bytes(map(switch.was_requested, _ALL_REASONS)) if switch.any_requested else _NO_REASONS
+        )
         self._memory[_LEAVING] = switch.leaving
 
     def read_stop(self, switch: StopSwitch) -> None:
         """Bring the runner's switch up to date."""
         switch.extend(_INSTANT.unpack(self._memory[_LEASE_ENDS])[0])
         switch.leaving = bool(self._memory[_LEAVING])
-        for reason, requested in zip(_ALL_REASONS, self._memory[_REASONS], strict=True):
-            if requested:
+        if (requested := self._memory[_REASONS]) != _NO_REASONS:
+            for reason in compress(_ALL_REASONS, requested):
                 switch.request_stop(reason)
 
     def doom(self) -> None:

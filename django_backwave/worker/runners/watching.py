@@ -1,7 +1,7 @@
 """An attempt in a runner, as the worker sees it: the slot's thread watches, and kills if it has to."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -46,7 +46,7 @@ PACE_HAND_BACKS = 5
 SLOW_START = 3.0
 
 
-class _Death(NamedTuple):
+class Death(NamedTuple):
     """Why a runner has ended during an attempt, or is to be killed."""
 
     how: str  # continues "its runner ..."
@@ -60,6 +60,7 @@ class WatchingExecution(Execution):
         self,
         task: BackWaveTask,
         pool: RunnerPool,
+        run_batch: Callable[["WatchingExecution", Runner, float], Report],
         is_paused: Callable[[Claimed], bool],
         *args: Any,
         **kwargs: Any,
@@ -69,6 +70,7 @@ class WatchingExecution(Execution):
         self.notes = Notes(on_progress=self.on_progress)
         self._task = task
         self._pool = pool
+        self._run_batch = run_batch
         self._is_paused = is_paused
         self._limit = None if task.max_memory is None else task.max_memory * MEGABYTE
         self._progress: Progress | None = None  # the last that was read from the runner
@@ -97,7 +99,10 @@ class WatchingExecution(Execution):
             self.request_stop(StopReason.SHUTDOWN)
 
     def run(self) -> Report:
-        """Run the attempt in a runner, unless it is to stop before it starts. Raises nothing."""
+        """Run the attempt in a runner, unless it is to stop before it starts. Raises nothing.
+
+        If others follow it in a batch, the report may be one of theirs: see ``batches.run``.
+        """
         self.taken_at = clock.monotonic()
         try:
             runner = self._take_runner() if self._is_wanted() else None
@@ -120,7 +125,7 @@ class WatchingExecution(Execution):
             try:
                 with self._turn:
                     self._take_turn()
-                    return self._run_in(runner)
+                    return self._run_batch(self, runner, self._pool.most_followers(runner))
             except NotItsTurn:
                 outcome = Released()
             except Stopped:
@@ -167,13 +172,64 @@ class WatchingExecution(Execution):
         if self._task.atomic:
             self._turn.enter_context(turn(self.using, self._waits_to_begin))
 
-    def _run_in(self, runner: Runner) -> Report:
+    @property
+    def can_batch(self) -> bool:
+        """Whether the attempt may run for a moment while the worker doesn't look."""
+        return self._limit is None and not self._task.atomic and self.job.may_prefetch
+
+    def send(self, runner: Runner, followers: Sequence[Execution]) -> Death | None:
+        """Send the batch that begins with this attempt, or return why the runner has to go."""
+        self._earlier_start, self._sent_at = runner.page.started_at, clock.monotonic()
+        runner.jobs += 1
+        runner.page.write_stop(self.switch)
+        marks_using = self.marks_using or self.using
         try:
-            self._send_job(runner)
-            death = self._watch(runner)
-        except Exception as error:  # it doesn't read, or its handler has written to the socket
-            how = runner.how_it_ended() if runner.is_gone else f"broke its socket ({error!r}), and was killed"
-            death = _Death(how)
+            runner.channel.send(
+                messages.Run(
+                    jobs=[(each.job, each.claimed_at) for each in (self, *followers)],
+                    worker=self.worker,
+                    using=self.using,
+                    marks_using=marks_using,
+                    doubted_at=connections.doubted_at(),
+                    route=sessions.route_of(marks_using),
+                )
+            )
+        except Exception as error:
+            return _broken(runner, error)
+        return None
+
+    def follow(self, earlier: "WatchingExecution", runner: Runner) -> None:
+        """Record that the runner has gone on to this attempt."""
+        self.taken_at = self._sent_at = earlier.ended_at
+        self._earlier_start = earlier.started_at or earlier._earlier_start
+        runner.jobs += 1
+
+    def read_end(self, runner: Runner) -> Death | None:
+        """Read the messages of an attempt that the runner has left behind, or return why that has to go."""
+        before: list[messages.Message] = []
+        since = clock.monotonic()
+        try:
+            while not isinstance(message := runner.receive(), messages.Ended):
+                if message is not None:
+                    before.append(message)
+                elif runner.is_gone:
+                    return Death(runner.how_it_ended())
+                elif clock.monotonic() - since >= BEGIN_WITHIN:
+                    return Death("hung, and was killed")
+            self._handle(message)  # first, because it tells when the handler started
+        except Exception as error:
+            return _broken(runner, error)
+        finally:
+            for each in before:
+                self._handle(each)
+        return None
+
+    def see_out(self, runner: Runner, death: Death | None) -> Report:
+        """Watch the last attempt of a batch, unless the runner has to go, and then let go of the runner."""
+        try:
+            death = death or self._watch(runner)
+        except Exception as error:
+            death = _broken(runner, error)
         if death is not None:
             return self._after_death(runner, death)
         assert self._end is not None  # noqa: S101 - ``_watch`` returns None only then
@@ -183,27 +239,9 @@ class WatchingExecution(Execution):
         if stopped:
             programs.kill(runner.pid)
         (self._pool.dismiss if stopped or self._end.spoiled else self._pool.give_back)(runner)
-        return self._report_of(self._end)
+        return self.report_of_end()
 
-    def _send_job(self, runner: Runner) -> None:
-        marks_using = self.marks_using or self.using
-        runner.page.write_stop(self.switch)
-        self._earlier_start = runner.page.started_at
-        runner.jobs += 1
-        self._sent_at = clock.monotonic()
-        runner.channel.send(
-            messages.Run(
-                job=self.job,
-                worker=self.worker,
-                claimed_at=self.claimed_at,
-                using=self.using,
-                marks_using=marks_using,
-                route=sessions.route_of(marks_using),
-                doubted_at=connections.doubted_at(),
-            )
-        )
-
-    def _watch(self, runner: Runner) -> _Death | None:
+    def _watch(self, runner: Runner) -> Death | None:
         """Follow the attempt. Return None at its end, or else why the runner has to go."""
         while True:
             message = runner.receive()
@@ -215,10 +253,10 @@ class WatchingExecution(Execution):
             self._read_progress(runner)
             reason = self._mirror_switch(runner)
             if message is None and runner.is_gone:
-                return _Death(runner.how_it_ended(), reason)
+                return Death(runner.how_it_ended(), reason)
             if (how := self._why_kill(runner, reason)) is not None:
                 runner.ask_for_stack()
-                return _Death(f"{how}, and was killed", reason)
+                return Death(f"{how}, and was killed", reason)
 
     def _handle(self, message: messages.Message) -> None:
         match message:
@@ -235,9 +273,14 @@ class WatchingExecution(Execution):
                 self.count_from(failures)
             case messages.Ended():
                 self._end = message
+                self._note_start(message.started_at)
 
     def _read_start(self, runner: Runner) -> None:
-        if self.started_at is None and (at := runner.page.started_at) != self._earlier_start:
+        if (at := runner.page.started_at) != self._earlier_start:
+            self._note_start(at)
+
+    def _note_start(self, at: float | None) -> None:
+        if self.started_at is None and at is not None:
             self.started_at = at
             if self.began is not None:
                 self.began(self)
@@ -273,18 +316,18 @@ class WatchingExecution(Execution):
             return f"had {math.ceil(size / MEGABYTE)} MB, more than max_memory={self._task.max_memory}"
         return None
 
-    def _after_death(self, runner: Runner, death: _Death) -> Report:
+    def _after_death(self, runner: Runner, death: Death) -> Report:
         runner.kill()
         # It may have begun, committed or ended between the last look and the kill.
         self._read_start(runner)
         with suppress(Exception):
-            while (message := runner.channel.receive(0.0)) is not None:
+            while self._end is None and (message := runner.channel.receive(0.0)) is not None:
                 self._handle(message)
         self._read_progress(runner)
         stack = storable(runner.stack())
         runner.close()
         if self._end is not None:
-            return self._report_of(self._end)
+            return self.report_of_end()
         line = "action=process_ended job=%s name=%s attempt=%s pid=%s: its runner %s"
         logger.warning(line, self.job.job_id, self.job.name, self.job.attempt, runner.pid, death.how)
         self.switch.safe = False
@@ -293,7 +336,7 @@ class WatchingExecution(Execution):
             self.error = _with_note(ProcessDied(f"its runner {death.how}"), stack)
         return self._ended(outcome)
 
-    def _outcome_of(self, death: _Death, stack: str) -> Outcome:
+    def _outcome_of(self, death: Death, stack: str) -> Outcome:
         if self.started_at is None and death.reason is None:
             return Unroutable(storable(f"the handler had not begun when its runner {death.how}"))
         error = _with_stack(describe(ProcessDied(f"its runner {death.how}")), stack)
@@ -305,15 +348,23 @@ class WatchingExecution(Execution):
             return TimedOut(error)
         return Failed(error) if death.reason is None else self._stopped()
 
-    def _report_of(self, end: messages.Ended) -> Report:
+    def report_of_end(self) -> Report:
         """Return the runner's report. The exception stays there, so logs and signals get a stand-in."""
-        self.ended_at = clock.monotonic()
+        end = self._end
+        assert end is not None and self.taken_at is not None  # noqa: S101, PT018 - it has run
+        self.ended_at = end.ended_at
         self.error_tracked, self.step, self.step_errors = end.error_tracked, end.step, end.step_errors
         if isinstance(end.outcome, Failed | TimedOut | InDoubt):
             error = end.outcome.error
             self.error = _with_note(FailedInProcess(f"{error.class_path}: {error.message}"), error.traceback)
-        self.report = self._report(end.outcome, settled=end.settled)._replace(tags=end.tags)
+        report = self._report(end.outcome, settled=end.settled)
+        self.report = report._replace(tags=end.tags, took=end.ended_at - self.taken_at)
         return self.report
+
+
+def _broken(runner: Runner, error: Exception) -> Death:
+    """Describe a runner that doesn't read, or whose handler has written to the socket."""
+    return Death(runner.how_it_ended() if runner.is_gone else f"broke its socket ({error!r}), and was killed")
 
 
 def _with_stack(error: ErrorInfo, stack: str) -> ErrorInfo:

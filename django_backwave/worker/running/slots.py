@@ -1,13 +1,15 @@
 """The slots: each runs one attempt at a time, in a thread or on the event loop. Prefetched attempts wait.
 
 The thread that ends an attempt starts the next one, without asking the poller. Until then, a waiting attempt
-can be withdrawn.
+can be withdrawn. A slot may reserve waiting attempts as its next ones: see ``runners/batches.py``.
 """
 
 import threading
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
+from itertools import islice, takewhile
+from typing import Any, Protocol
 
 from django_backwave.core.protocol import Report
 from django_backwave.core.work import AttemptKey
@@ -15,15 +17,30 @@ from django_backwave.worker.running.coroutines import Coroutines
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.threads import HandlerThreads
 
+#: A slot reserves its share of the waiting attempts, divided by this. So the order of starts hardly changes.
+RESERVE_ONE_IN = 3
+
+
+class Permits(Protocol):
+    """Lets reserved attempts start, in their order."""
+
+    def give(self, count: int) -> None:
+        """Let so many start."""
+
+    def take_back(self) -> int:
+        """Let no more start, and return how many permits were left."""
+
 
 class Slots:
     """Runs attempts in the order in which they are submitted, a bounded number at once."""
 
     def __init__(self, count: int, *, finished: Callable[[Report], None]) -> None:
-        self._finished = finished
+        self.finished = finished
+        self._count = count
         self._lock = threading.Lock()
         self._free = count
         self._waiting: deque[Execution] = deque()
+        self._reserved: dict[Permits, list[Execution]] = {}
         self._handlers = HandlerThreads(count, ended=partial(self._next, on_loop=False))
         self._coroutines = Coroutines(ended=partial(self._next, on_loop=True))
 
@@ -50,10 +67,37 @@ class Slots:
     def withdraw(self, keys: Collection[AttemptKey]) -> list[Execution]:
         """Remove and return those of these attempts that still wait for a slot."""
         with self._lock:
+            self._take_back(self._reserved)
             waiting = list(self._waiting)
             back = [execution for execution in waiting if execution.job.key in keys]
             self._waiting = deque(execution for execution in waiting if execution.job.key not in keys)
         return back
+
+    def reserve(self, permits: Permits, *, most: float, fits: Callable[[Execution], bool]) -> list[Any]:
+        """Set the first waiting attempts aside for the caller's slot, each with a permit, and return them.
+
+        If there are any, ``end_reservation`` must follow. A withdrawal, or a slot that has nothing to do,
+        takes back those whose permits are still there.
+        """
+        with self._lock:
+            count = int(min(most, len(self._waiting) // (self._count * RESERVE_ONE_IN)))
+            reserved = list(takewhile(fits, islice(self._waiting, count)))
+            if reserved:
+                permits.give(len(reserved))
+                self._reserved[permits] = [self._waiting.popleft() for _ in reserved]
+        return reserved
+
+    def end_reservation(self, permits: Permits) -> list[Any]:
+        """Return the attempts whose permits were taken. The others wait again, before all else."""
+        with self._lock:
+            self._take_back([permits])
+            return self._reserved.pop(permits)
+
+    def _take_back(self, reservations: Iterable[Permits]) -> None:
+        """No slot is free while an attempt waits or has a permit, so none needs to be woken."""
+        for permits in reservations:
+            for _ in range(permits.take_back()):
+                self._waiting.appendleft(self._reserved[permits].pop())
 
     def _begin(self, execution: Execution) -> None:
         if execution.is_async:
@@ -63,8 +107,10 @@ class Slots:
 
     def _next(self, report: Report, *, on_loop: bool) -> Execution | None:
         """Give a slot that has become free to the next attempt, and return that if the caller can run it."""
-        self._finished(report)  # first, so that the driver hears of this end before the next start
+        self.finished(report)  # first, so that the driver hears of this end before the next start
         with self._lock:
+            if not self._waiting:
+                self._take_back(self._reserved)
             if not self._waiting:
                 self._free += 1
                 return None

@@ -1,0 +1,53 @@
+"""Hands a runner several quick jobs at once, which saves both sides a wake-up for each.
+
+A *batch* is a slot's attempt and its *followers*: prefetched attempts that the slot has reserved. The runner
+starts a follower only with one of the ``permits``. The slot's thread sleeps until the batch is over, or for
+``WITHIN`` seconds, and takes the other permits back. Then the runner can go no further, so only the last
+attempt that it has taken is ever stopped or killed.
+"""
+
+from functools import partial
+
+from django_backwave.core.protocol import Report
+from django_backwave.worker.runners.runner import Runner
+from django_backwave.worker.runners.watching import WatchingExecution
+from django_backwave.worker.running.execution import Execution
+from django_backwave.worker.running.slots import Slots
+
+#: Seconds after which the followers that have not started wait for any slot again.
+WITHIN = 0.03
+
+#: The most characters in a follower's payload. It may have to be sent again.
+FOLLOWER_LENGTH = 10_000
+
+
+def run(slots: Slots, first: WatchingExecution, runner: Runner, most: float) -> Report:
+    """Run an attempt and at most so many followers. Return one report, and give the others to ``slots``."""
+    followers: list[WatchingExecution] = []
+    if first.can_batch:
+        followers = slots.reserve(runner.permits, most=most, fits=partial(_may_follow, first))
+    death = first.send(runner, followers)
+    if followers:
+        runner.permits.wait(0.0 if death else WITHIN)
+        followers = slots.end_reservation(runner.permits)
+    current = first
+    while followers and not (death := death or current.read_end(runner)):
+        slots.finished(current.report_of_end())
+        earlier, current = current, followers.pop(0)
+        current.follow(earlier, runner)
+    report = current.see_out(runner, death)
+    for (
+        follower
+    ) in followers:  # the runner had its permit, and has died before it could report the job before
+        slots.finished(follower.never_ran())
+    return report
+
+
+def _may_follow(first: Execution, other: Execution) -> bool:
+    return (
+        isinstance(other, WatchingExecution)
+        and other.can_batch
+        and other.switch.reason is None
+        and other.switch.lease_ends >= first.switch.lease_ends  # the runner knows only that one
+        and len(other.job.payload) <= FOLLOWER_LENGTH
+    )
