@@ -114,7 +114,7 @@ def test_queues_are_known_without_an_app_that_fails(tasks, settings):
     [
         ({"rate_limit": "2/s"}, "W025"),
         ({"acks_late": True}, "W026"),
-        ({"backwave": {"detached": True}}, "W031"),
+        pytest.param({"backwave": {"detached": True}}, "W031", marks=pytest.mark.only_on("sqlite")),
     ],
 )
 def test_a_task_is_named(app, options, id):

@@ -194,3 +194,40 @@ def test_without_the_setting_celery_is_not_imported():
         "sys.exit(bool({'celery', 'kombu'} & sys.modules.keys()))"
     )
     subprocess.run([sys.executable, "-c", code], env=child_environment(), check=True)
+
+
+BATCHED = "tests.worker.batched"
+
+
+def test_a_batch_keeps_the_number_of_tasks_for_each_child(tasks, tmp_path):
+    sent = [tasks.grows.delay(0) for _ in range(24)]
+    with worker(
+        "-c", "1", "--max-tasks-per-child", "8", "-I", BATCHED, BACKWAVE_TEST_FOLDER_OF=str(tmp_path)
+    ):
+        assert list(Counter(map(result, sent)).values()) == [8, 8, 8]
+
+    assert max(map(int, journal(tmp_path / "batches"))) > 1
+
+
+def test_a_worker_that_is_killed_in_a_batch_loses_no_task_that_had_not_started(tasks, tmp_path):
+    with worker("-c", "1", "-I", BATCHED, BACKWAVE_TEST_FOLDER_OF=str(tmp_path)) as process:
+        result(tasks.note.delay("warm"))
+        gate = tasks.gated.delay()
+        wait_until(lambda: "gated" in journal(tasks.JOURNAL))
+        _, cut_off = tasks.note.delay("before"), tasks.sleeps.delay("cut off")
+        followers = [tasks.note.delay(f"follower {number}") for number in range(3)]
+        wait_until(lambda: len(journal(tmp_path / "submitted")) == 7)
+        (tasks.FOLDER / gate.id).touch()
+        wait_until(lambda: "cut off" in journal(tasks.JOURNAL))
+        process.send(signal.SIGKILL)
+        process.wait()
+    assert journal(tmp_path / "batches")[-1] == "5"
+    for each in Job.objects.filter(state=JobState.RUNNING):
+        end_lease(each)
+
+    with worker("-c", "1"):
+        assert [result(each) for each in followers] == [f"follower {number}" for number in range(3)]
+        assert isinstance(result(cut_off), WorkerLostError)
+        wait_until(lambda: not Job.objects.filter(state__in=UNFINISHED).exists())
+
+    assert {count for line, count in Counter(journal(tasks.JOURNAL)).items() if "init" not in line} == {1}

@@ -9,11 +9,11 @@ import kombu
 from celery import Task, states
 from celery.utils.imports import symbol_by_name
 from celery.utils.time import maybe_iso8601, maybe_make_aware
-from kombu.serialization import prepare_accept_content
 from kombu.utils import json
 
 from django_backwave.contrib.celery import project
 from django_backwave.core.bounds import TAG_VALUE_LENGTH
+from django_backwave.core.jsontext import decode_json
 from django_backwave.models import Job
 from django_backwave.worker.running.execution import storable
 
@@ -45,7 +45,9 @@ class Message(NamedTuple):
     @classmethod
     def loads(cls, text: str, *, name: str, queue: str) -> Self:
         """Return a job's message. The job's name decides what runs, and its queue where a retry goes."""
-        stored = json.loads(text)
+        stored = (
+            json.loads(text) if "__type__" in text else decode_json(text)
+        )  # kombu's is for dates and such
         body = b64decode(stored["base64"]) if "base64" in stored else stored["body"]
         kind, encoding = stored["type"]
         return cls(queue, body, kind, encoding, stored["headers"] | {"task": name}, stored["properties"])
@@ -94,21 +96,26 @@ class Message(NamedTuple):
             headers=self.headers,
             properties=self.properties,
             delivery_info={"exchange": "", "routing_key": self.queue, "redelivered": redelivered},
-            accept=prepare_accept_content(accept),
+            accept=accept,
         )
 
-    def request(self, *, redelivered: bool = False, requeued: bool = False, **callbacks: Any) -> Any:
+    def request(
+        self, task: Any = None, *, redelivered: bool = False, requeued: bool = False, **callbacks: Any
+    ) -> Any:
         """Return the task's ``Request``. Raises if ``accept_content`` refuses the body."""
-        app = project.app()
-        task = app.tasks[self.name] if self.name in app.tasks else _unknown(app)
-        received = self.received(app.conf.accept_content, redelivered=redelivered)
+        task = task or project.app().tasks.get(self.name) or _unknown(project.app())
+        app = task.app
+        received = self.received(project.accepted(app), redelivered=redelivered)
         links = received.payload[2] or {}
         if requeued:
             _leave_chord(self.id, links, task.backend)
-        kind = symbol_by_name(task.Request)
+        kind = _request_class(task.Request)
         request = kind(received, app=app, task=task, hostname=project.hostname(), **callbacks)
         request.request_dict.update(links, is_eager=False)
         return request
+
+
+_request_class = cache(symbol_by_name)
 
 
 @cache

@@ -10,6 +10,7 @@ from celery.app.utils import find_app
 from celery.backends.base import DisabledBackend
 from celery.utils.nodenames import node_format, nodesplit
 from django.core.exceptions import ImproperlyConfigured
+from kombu.serialization import prepare_accept_content
 
 from django_backwave import conf
 from django_backwave.contrib.celery import private
@@ -45,6 +46,12 @@ def _imported(path: object) -> Any:
 def setting(name: str) -> Any:
     """Return one of Celery's settings, or the flag for it."""
     return flags[name] if name in flags else app().conf.get(name)
+
+
+@cache
+def accepted(of: Any) -> Any:
+    """Return the content types that an app decodes. Celery's worker reads the setting once, too."""
+    return prepare_accept_content(of.conf.accept_content)
 
 
 def queue_of(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> str:

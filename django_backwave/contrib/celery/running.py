@@ -132,14 +132,13 @@ class _Attempt:
 
     def _receive(self, past: Past) -> None:
         message = self._message
-        changed = {"retries": (message.headers.get("retries") or 0) + past.retries}
+        message.headers["retries"] = (message.headers.get("retries") or 0) + past.retries
         if past.requeued:  # an operator wants it to run
-            changed["expires"] = None
-        message = self._message = message._replace(headers=message.headers | changed)
+            message.headers["expires"] = None
         try:
             redelivered = past.cut_off or past.failures > past.retries
             self.request = message.request(
-                redelivered=redelivered, requeued=past.requeued, on_reject=self._rejected
+                self._task, redelivered=redelivered, requeued=past.requeued, on_reject=self._rejected
             )
         except Exception as error:  # for example a body that accept_content refuses
             logger.exception("action=message_refused name=%s task=%s", message.name, message.id)
@@ -226,10 +225,21 @@ class _Attempt:
     def call(self, body: Callable[[], Any]) -> Any:
         """Run the task's body. An atomic task's transaction stays open if that returns."""
         self.entered = True
+        try:
+            value = self._atomically(body) if self._definition.atomic else body()
+        except Ignore:
+            self._held.body_has_returned = True
+            raise
+        finally:
+            drop_broken()  # the tracer's results and errbacks may need the database
+        self._held.body_has_returned = True
+        return value
+
+    def _atomically(self, body: Callable[[], Any]) -> Any:
         with ExitStack() as block:
-            block.callback(drop_broken)  # the tracer's results and errbacks may need the database
+            block.callback(drop_broken)
             try:
-                done = block.enter_context(self._context.atomic()) if self._definition.atomic else None
+                done = block.enter_context(self._context.atomic())
             except DatabaseBusy as error:
                 raise _Through(error) from None
             try:
@@ -240,10 +250,9 @@ class _Attempt:
             self._keep(block, done)
         return value
 
-    def _keep(self, block: ExitStack, done: Completion | None) -> None:
-        if done is not None:
-            self._block.push(block.pop_all())
-        self._done, self._held.body_has_returned = done, True
+    def _keep(self, block: ExitStack, done: Completion) -> None:
+        self._block.push(block.pop_all())
+        self._done = done
 
     def _roll_back(self, error: BaseException) -> None:
         if self._done is not None:

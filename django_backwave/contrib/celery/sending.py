@@ -74,14 +74,15 @@ holder: ContextVar[Callable[[Outgoing], bool] | None] = ContextVar("backwave_cel
 
 def send(message: Message) -> None:
     """Send a task. Raises InvalidJob before any write."""
-    if message.name not in project.app().tasks:
+    app = project.app()
+    if message.name not in app.tasks:
         discovery.discover_if_possible()  # send_task() needs no import, but the task may have options
     definition = definitions.of(message.name)
     outgoing = Outgoing(message, _job_of(message, definition), definition)
     if (holds := holder.get()) is not None:
         if holds(outgoing):
             return
-    elif (task := project.app().current_worker_task) and continues(message, task.request):
+    elif (task := app.current_worker_task) and continues(message, task.request):
         # In a "celery worker" that drains the old broker.
         vars(task.request).setdefault("backwave_held", []).append(outgoing)
         return
@@ -105,6 +106,11 @@ def _write_held(task: Any, **_: Any) -> None:
 
 
 signals.task_postrun.connect(_write_held)
+
+
+def never_drains() -> None:
+    """Say that this process is no "celery worker". Without a receiver, Celery saves each task a signal."""
+    signals.task_postrun.disconnect(_write_held)
 
 
 def _job_of(message: Message, definition: definitions.Definition) -> NewJob:

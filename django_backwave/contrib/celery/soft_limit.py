@@ -3,7 +3,7 @@
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 from celery.exceptions import SoftTimeLimitExceeded
 
@@ -13,16 +13,18 @@ from django_backwave.worker import clock
 CHECK_EVERY = 0.25
 
 
-@contextmanager
-def soft_limit(seconds: float | None, exceeded: Callable[[], object]) -> Iterator[None]:
+def soft_limit(seconds: float | None, exceeded: Callable[[], object]) -> AbstractContextManager[None]:
     """Surround a task. As in Celery's pools, only the main thread has a soft limit.
 
     It uses SIGUSR1, as Celery does, which leaves SIGALRM to the task.
     """
     if not seconds or threading.current_thread() is not threading.main_thread():
-        yield
-        return
+        return nullcontext()
+    return _interrupting(seconds, exceeded)
 
+
+@contextmanager
+def _interrupting(seconds: float, exceeded: Callable[[], object]) -> Iterator[None]:
     is_over, end = False, clock.monotonic() + float(seconds)
 
     def interrupt(*_: object) -> None:
