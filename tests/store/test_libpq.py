@@ -5,13 +5,13 @@ from __future__ import annotations
 from unittest import mock
 
 import pytest
-from django.db import OperationalError, connection
+from django.db import DataError, OperationalError, connection, connections
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave.models import Mark
 from django_backwave.store import marks
+from django_backwave.store.database import libpq
 from django_backwave.store.database.errors import is_outage, lock_timed_out
-from django_backwave.store.postgres import libpq
 from tests.factories import NOW, STRANGER, WORKER, claimed
 from tests.store.races import locked
 
@@ -61,6 +61,21 @@ def test_wrappers_and_query_logs_see_the_statement(job):
         put(job, "logged")
 
     assert (len(seen), len(logged)) == (1, 1)
+
+
+def test_a_backend_that_prepares_each_cursor_keeps_doing_so(job, direct):
+    backend = type(connections["default"])
+    with mock.patch.object(backend, "_cursor", autospec=True, side_effect=backend._cursor) as prepare:
+        put(job, "second")
+
+    assert (prepare.call_count, direct.call_count) == (1, 0)
+
+
+def test_no_text_is_cut_off(job, direct):
+    with pytest.raises(DataError, match="NUL"):
+        put(job, "second", error="a\0b")
+
+    assert (Mark.objects.count(), direct.call_count) == (1, 1)
 
 
 def test_a_plan_that_is_gone_is_done_without(job, direct):

@@ -75,9 +75,9 @@ holder: ContextVar[Callable[[Outgoing], bool] | None] = ContextVar("backwave_cel
 def send(message: Message) -> None:
     """Send a task. Raises InvalidJob before any write."""
     app = project.app()
-    if message.name not in app.tasks:
+    if (known := app.tasks.get(message.name)) is None:
         discovery.discover_if_possible()  # send_task() needs no import, but the task may have options
-    definition = definitions.of(message.name)
+    definition = definitions.of(message.name) if known is None else definitions.of_task(known)
     outgoing = Outgoing(message, _job_of(message, definition), definition)
     if (holds := holder.get()) is not None:
         if holds(outgoing):
@@ -168,7 +168,9 @@ def _key_and_tenant(message: Message, call: definitions.CeleryJob | None) -> tup
 
 def _priority(message: Message) -> int:
     priority = max(min(int(message.properties.get("priority") or 0), HIGHEST), LOWEST)
-    if priority and not conf.is_set("CELERY_LOW_FIRST"):
+    if not priority:
+        return 0
+    if not conf.is_set("CELERY_LOW_FIRST"):
         warn_once(
             logger,
             "action=priority_unclear name=%s: a higher priority goes first, as on RabbitMQ. Set "

@@ -17,9 +17,9 @@ from weakref import WeakKeyDictionary
 
 from django.db import DatabaseError, connections, transaction
 
+from django_backwave.store.database import libpq
 from django_backwave.store.database.errors import sqlstate
 from django_backwave.store.database.transactions import is_pending, is_pooled
-from django_backwave.store.postgres import libpq
 
 #: In a connection's settings: whether plans may be kept on it.
 KEPT = "BACKWAVE_KEEPS_PLANS"
@@ -82,7 +82,7 @@ def write(what: str, sql: str, values: Mapping[str, Any], *, using: str) -> int:
     """
     connection, statement = connections[using], _statement(what, sql, NO_SCANS)
     names = None if is_pending(connection) else _names_of(connection, _may_prepare)
-    if names and statement.name in names and libpq.can_write(connection):
+    if names and statement.name in names and libpq.can_write(connection, libpq.IDLE):
         try:
             return libpq.write(connection, statement.execute, map(values.get, statement.parameters))
         except DatabaseError as error:
