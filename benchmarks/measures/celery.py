@@ -5,8 +5,6 @@ to four. The brokers' processor time is not taken. `--request` has what a `delay
 
 We commit a task's start before it runs, so that it starts at most once. The bare processes do only that, and
 call Celery's tracer: they show what that guarantee costs before any queue does its work.
-With `--pool threads` and as many processes of one thread, no task is handed to a runner: that shows what the
-runners cost.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ from benchmarks.measures import floors
 from benchmarks.site import Site
 
 RIVALS = (BY_NAME["celery-redis"], BY_NAME["celery-rabbitmq"])
-OURS, THREADS, BARE = "backwave://", "backwave://, pool of threads", "bare processes"
+OURS, BARE = "backwave://", "bare processes"
 
 #: What makes a project's Celery tasks our jobs.
 ENVIRONMENT = {"BENCH_CELERY_APP": "benchmarks.apps.celery_jobs"}
@@ -32,29 +30,13 @@ ENVIRONMENT = {"BENCH_CELERY_APP": "benchmarks.apps.celery_jobs"}
 _WORKER = replace(
     BACKWAVE, app="celery_jobs", forks=True, environment={**BACKWAVE.environment, **ENVIRONMENT}
 )
-_THREADS = replace(
-    _WORKER,
-    worker=(
-        "-m",
-        "django",
-        "backwave_worker",
-        "--pool=threads",
-        "--concurrency=1",
-        "--processes={concurrency}",
-    ),
-)
 _BARE = replace(_WORKER, worker=("-m", "benchmarks.apps.celery_jobs"), unfinished=None)
 
 
 def measure(site: Site, chosen: Sequence[Contestant], *, tasks: int, rounds: int) -> list[dict[str, Any]]:
     """Drain so many tasks in each way, so many rounds; on the brokers that are among the chosen."""
     site = replace(site, concurrency=min(os.cpu_count() or 1, 4))
-    ways = {
-        OURS: _WORKER,
-        THREADS: _THREADS,
-        **{one.name: one for one in chosen if one in RIVALS},
-        BARE: _BARE,
-    }
+    ways = {OURS: _WORKER, **{one.name: one for one in chosen if one in RIVALS}, BARE: _BARE}
     results = []
     for turn in range(rounds):
         for name, contestant in ways.items():
