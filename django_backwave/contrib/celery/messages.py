@@ -45,9 +45,8 @@ class Message(NamedTuple):
     @classmethod
     def loads(cls, text: str, *, name: str, queue: str) -> Self:
         """Return a job's message. The job's name decides what runs, and its queue where a retry goes."""
-        stored = (
-            json.loads(text) if "__type__" in text else decode_json(text)
-        )  # kombu's is for dates and such
+        # kombu's decoder is slower, and only needed for what it has tagged, such as dates.
+        stored = json.loads(text) if "__type__" in text else decode_json(text)
         body = b64decode(stored["base64"]) if "base64" in stored else stored["body"]
         kind, encoding = stored["type"]
         return cls(queue, body, kind, encoding, stored["headers"] | {"task": name}, stored["properties"])

@@ -109,7 +109,7 @@ signals.task_postrun.connect(_write_held)
 
 
 def never_drains() -> None:
-    """Say that this process is no "celery worker". Without a receiver, Celery saves each task a signal."""
+    """Say that this process is no "celery worker". Celery sends no signal that has no receiver."""
     signals.task_postrun.disconnect(_write_held)
 
 

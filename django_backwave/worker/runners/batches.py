@@ -36,9 +36,7 @@ def run(slots: Slots, first: WatchingExecution, runner: Runner, most: float) -> 
         earlier, current = current, followers.pop(0)
         current.follow(earlier, runner)
     report = current.see_out(runner, death)
-    for (
-        follower
-    ) in followers:  # the runner had its permit, and has died before it could report the job before
+    for follower in followers:  # the runner has died between taking a permit and reporting
         slots.finished(follower.never_ran())
     return report
 
