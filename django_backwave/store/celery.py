@@ -2,6 +2,9 @@
 
 Most tasks must start at most once. The history can't tell whether one has, because a claim is no start. So
 each start writes a mark through the fence.
+
+Outcomes are written in batches, so a worker that dies leaves quick tasks that have succeeded without one. The
+mark of a start therefore also names the attempt that has just succeeded in the same thread.
 """
 
 from collections.abc import Collection, Mapping
@@ -10,16 +13,35 @@ from uuid import UUID
 from django_backwave.core.celery import SCHEMA
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job, Mark
+from django_backwave.models.fields import EncodedJSON
 from django_backwave.store import marks
 from django_backwave.store.database import clock
 
 #: The names of the marks. Each holds the number of the job's last attempt at that time.
 STARTED, REVOKED, REQUEUED = "celery-started", "celery-revoked", "celery-requeued"
 
+#: So many marks after a task's own are searched for the one that tells of its success. No index has it.
+SEARCHED = 50_000
 
-def start(key: AttemptKey, *, worker: str, using: str) -> bool:
-    """Mark an attempt as started. Returns False if its lease is lost, or its cancel was requested."""
-    return marks.put(key, STARTED, unless_cancelled=True, worker=worker, using=using)
+
+def start(key: AttemptKey, *, after: AttemptKey | None = None, worker: str, using: str) -> bool:
+    """Mark an attempt as started. Returns False if its lease is lost, or its cancel was requested.
+
+    ``after``: an attempt whose task has succeeded.
+    """
+    result = after and _named(after)
+    return marks.put(key, STARTED, result=result, unless_cancelled=True, worker=worker, using=using)
+
+
+def has_succeeded(key: AttemptKey, *, using: str) -> bool:
+    """Whether the start of another task tells that this attempt's task has succeeded."""
+    starts = Mark.objects.using(using).filter(name=STARTED)
+    own = starts.filter(job_id=key.job_id).values_list("pk", flat=True)
+    return any(starts.filter(pk__range=(pk, pk + SEARCHED), result=_named(key)).exists() for pk in own)
+
+
+def _named(key: AttemptKey) -> EncodedJSON:
+    return EncodedJSON(f'"{key.job_hex}/{key.attempt}"')
 
 
 def mark(attempts: Mapping[UUID, int], name: str, *, using: str) -> None:

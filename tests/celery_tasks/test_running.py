@@ -13,6 +13,7 @@ from django.contrib.auth.models import Group
 from django.test import TestCase
 
 from django_backwave import GiveUp, JobState, operations, why
+from django_backwave.client.context import StopSwitch
 from django_backwave.core.outcome import DATA_REFUSED, timed_out
 from django_backwave.core.protocol import Report
 from django_backwave.models import Job
@@ -21,6 +22,7 @@ from django_backwave.store.claim import claim
 from django_backwave.store.claim_types import ClaimRequest
 from django_backwave.store.settle import settle
 from django_backwave.testing import run_jobs
+from django_backwave.worker.running.execution import Execution
 from tests.factories import NOW
 from tests.processes import journal
 
@@ -409,6 +411,24 @@ def test_acks_on_timeout_decides_whether_a_late_task_runs_again(tasks, acks, sta
     with mock.patch.object(tasks.raises_late, "acks_on_timeout", acks):
         run()
     assert (sent.state, journal(tasks.JOURNAL)) == (state, noted)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_the_next_start_tells_of_a_success_that_a_dead_worker_has_not_written(tasks):
+    for each in ("first", "second"):
+        tasks.note.apply_async([each], ignore_result=True)
+    tasks.fail.apply_async(ignore_result=True)
+    tasks.note.apply_async(["last"], ignore_result=True)
+    jobs = sorted(claim(ClaimRequest("celery", 4, 4, 60.0), worker="w", using="default").jobs)
+    for job in jobs:
+        switch = StopSwitch(lease_ends=1.0, clock=float)
+        Execution(job, "w", switch, 0.0, using="default", completed=print).run()
+
+    run()  # once their leases have run out
+
+    states = [Job.objects.get(pk=job.job_id).job_state for job in jobs]
+    assert states == [JobState.SUCCEEDED] * 2 + [JobState.DEAD_LETTERED] * 2
+    assert journal(tasks.JOURNAL) == ["first", "second", "last"]
 
 
 def test_a_requeue_undoes_the_revoke_of_a_task_that_had_started(tasks):

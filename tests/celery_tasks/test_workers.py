@@ -214,7 +214,8 @@ def test_a_worker_that_is_killed_in_a_batch_loses_no_task_that_had_not_started(t
         result(tasks.note.delay("warm"))
         gate = tasks.gated.delay()
         wait_until(lambda: "gated" in journal(tasks.JOURNAL))
-        _, cut_off = tasks.note.delay("before"), tasks.sleeps.delay("cut off")
+        before = tasks.note.apply_async(["before"], ignore_result=True)
+        cut_off = tasks.sleeps.delay("cut off")
         followers = [tasks.note.delay(f"follower {number}") for number in range(3)]
         wait_until(lambda: len(journal(tmp_path / "submitted")) == 7)
         (tasks.FOLDER / gate.id).touch()
@@ -230,4 +231,5 @@ def test_a_worker_that_is_killed_in_a_batch_loses_no_task_that_had_not_started(t
         assert isinstance(result(cut_off), WorkerLostError)
         wait_until(lambda: not Job.objects.filter(state__in=UNFINISHED).exists())
 
+    assert Job.objects.get(tags__value=before.id).state == JobState.SUCCEEDED
     assert {count for line, count in Counter(journal(tasks.JOURNAL)).items() if "init" not in line} == {1}

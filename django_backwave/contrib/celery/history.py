@@ -5,6 +5,7 @@ from typing import NamedTuple
 from django_backwave.client.context import JobContext
 from django_backwave.core.outcome import TIMED_OUT_CLASS
 from django_backwave.core.states import FAILURES, AttemptOutcome
+from django_backwave.core.work import AttemptKey
 from django_backwave.exceptions import Retry
 from django_backwave.store import celery as store
 from django_backwave.store.reads.monitor import attempts_before
@@ -25,6 +26,7 @@ class Past(NamedTuple):
     """What has happened since the job's last requeue.
 
     ``cut_off``: the task has started, and Celery knows of no end. ``timed_out``: its time limit did that.
+    ``succeeded``: it had in fact succeeded when its worker died.
     """
 
     retries: int = 0
@@ -33,6 +35,7 @@ class Past(NamedTuple):
     revoked: bool = False
     cut_off: bool = False
     timed_out: bool = False
+    succeeded: bool = False
 
 
 def read(context: JobContext) -> Past:
@@ -46,6 +49,7 @@ def read(context: JobContext) -> Past:
     started = marks.get(store.STARTED, 0)
     last = attempts.get(started)
     asked_for = last and (last.outcome == AttemptOutcome.SNOOZED or last.error_class in (_RETRY, _REJECTED))
+    is_abandoned = last is not None and last.outcome == AttemptOutcome.ABANDONED
     return Past(
         retries=sum(each.error_class == _RETRY for each in failures),
         failures=len(failures),
@@ -53,4 +57,6 @@ def read(context: JobContext) -> Past:
         revoked=marks.get(store.REVOKED, 0) > since,
         cut_off=started > since and not asked_for,
         timed_out=last is not None and last.error_class == TIMED_OUT_CLASS,
+        succeeded=is_abandoned
+        and store.has_succeeded(AttemptKey(context.job_id, started), using=context.database),
     )

@@ -27,6 +27,7 @@ from django_backwave.contrib.celery.messages import Message
 from django_backwave.contrib.celery.soft_limit import soft_limit
 from django_backwave.core.bounds import LONGEST
 from django_backwave.core.outcome import EXPIRED_CAUSE
+from django_backwave.core.work import AttemptKey
 from django_backwave.exceptions import GiveUp, Retry, Snooze
 from django_backwave.logs import get_logger
 from django_backwave.store import celery as store
@@ -40,6 +41,13 @@ logger = get_logger("celery")
 
 _running: ContextVar["_Attempt | None"] = ContextVar("backwave_celery_attempt", default=None)
 _preparing = threading.Lock()
+
+
+class _Thread(threading.local):
+    succeeded: AttemptKey | None = None  # the last attempt that needed nothing more than its outcome written
+
+
+_thread = _Thread()
 
 
 class _Through(BaseException):
@@ -121,7 +129,7 @@ class _Attempt:
         tokens = _running.set(self), sending.holder.set(lambda outgoing: self._held.takes(outgoing))
         try:
             with self._block:
-                return self._after_loss() if self._is_lost(past) else self._traced()
+                return self._after_loss(past) if self._is_lost(past) else self._traced()
         except Exception as error:
             if self._done is None or isinstance(error, DatabaseBusy) or _may_have_landed(error):
                 raise
@@ -165,9 +173,9 @@ class _Attempt:
         may_repeat = self._task.acks_late or self._definition.atomic or self._task.name == UNLOCK
         return past.cut_off and not may_repeat
 
-    def _after_loss(self) -> str | None:
+    def _after_loss(self, past: Past) -> str | None:
         error = WorkerLostError("The task had started when its process ended, so it does not run again.")
-        if project.state_of(self._task.backend, self.request.id) == states.SUCCESS:
+        if past.succeeded or project.state_of(self._task.backend, self.request.id) == states.SUCCESS:
             if self._held.has_next_steps:  # they were held back, and are lost
                 self._fail(error)
             return str(states.SUCCESS)
@@ -215,7 +223,8 @@ class _Attempt:
 
     def _mark_start(self) -> None:
         context = self._context
-        start = partial(store.start, context._claimed.key, worker=context._worker, using=context.database)
+        key, worker = context._claimed.key, context._worker
+        start = partial(store.start, key, after=_thread.succeeded, worker=worker, using=context.database)
         database = connections[context.database]
         # An AROUND hook may have opened a transaction, and the mark must be committed before the start.
         is_in_transaction = database.in_atomic_block and database.vendor != "sqlite"
@@ -237,7 +246,7 @@ class _Attempt:
 
     def _atomically(self, body: Callable[[], Any]) -> Any:
         with ExitStack() as block:
-            block.callback(drop_broken)
+            block.callback(drop_broken)  # also after the commit, which comes later
             try:
                 done = block.enter_context(self._context.atomic())
             except DatabaseBusy as error:
@@ -288,6 +297,7 @@ class _Attempt:
     def _complete(self, output: str | None) -> str | None:
         """Write the held jobs with this job's success, so that each exists once."""
         if self._done is None and not self._held.jobs:
+            _thread.succeeded = self._context._claimed.key
             return output
         sending.holder.set(None)
         wanted = self._held.wanted()
