@@ -300,3 +300,13 @@ def test_the_broker_without_the_app_is_an_error(settings):
 def test_a_flag_is_answered(app, flag, words):
     with pytest.raises(CommandError, match=words):
         call_command("backwave_worker", flag)
+
+
+@pytest.mark.parametrize("eager", [True, False])
+def test_a_worker_warns_that_eager_tasks_never_reach_it(app, caplog, eager):
+    from django_backwave.contrib.celery.command import warn_at_start
+
+    app.conf.task_always_eager = eager
+    warn_at_start({})
+
+    assert ("action=always_eager" in caplog.text) is eager

@@ -130,8 +130,12 @@ def _concurrency() -> int:
     return int(given)
 
 
-def log_idle_flags(options: dict[str, Any]) -> None:
-    """Say which of the given flags do nothing."""
+def warn_at_start(options: dict[str, Any]) -> None:
+    """Say which of the given flags do nothing, and whether the worker will wait in vain."""
+    if project.setting("task_always_eager"):
+        logger.warning(
+            "action=always_eager: delay() writes no job for this worker. Turn task_always_eager off"
+        )
     for names in filter(options.get, _IDLE):
         logger.warning(
             "action=flag_ignored flag=%s: backwave_worker has nothing of that kind", names.split()[-1]
