@@ -12,6 +12,7 @@ from django_backwave.models import Mark
 from django_backwave.store import marks
 from django_backwave.store.database import libpq
 from django_backwave.store.database.errors import is_outage, lock_timed_out
+from django_backwave.worker.running import writes
 from tests.factories import NOW, STRANGER, WORKER, claimed
 from tests.store.races import locked
 
@@ -61,6 +62,16 @@ def test_wrappers_and_query_logs_see_the_statement(job):
         put(job, "logged")
 
     assert (len(seen), len(logged)) == (1, 1)
+
+
+def test_the_guard_of_atomic_jobs_needs_the_cursor_only_during_one(job, direct):
+    with connection.execute_wrapper(writes._guard_other_connection):
+        with writes.writing_only_to("default"):
+            put(job, "during")
+        assert direct.call_count == 0
+        put(job, "after")
+
+    assert direct.call_count == 1
 
 
 def test_a_backend_that_prepares_each_cursor_keeps_doing_so(job, direct):

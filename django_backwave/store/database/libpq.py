@@ -25,9 +25,15 @@ def can_write(connection: Any, status: int) -> bool:
     return (
         pgconn is not None
         and pgconn.transaction_status == status
-        and not (connection.needs_rollback or connection.execute_wrappers or connection.queries_logged)
+        and not (connection.needs_rollback or connection.queries_logged)
+        and all(map(_is_idle, connection.execute_wrappers))
         and type(connection)._cursor is BaseDatabaseWrapper._cursor  # type: ignore[attr-defined]
     )
+
+
+def _is_idle(wrapper: Any) -> bool:
+    """A wrapper of ours that stays on a connection says by ``is_idle()`` that it would do nothing now."""
+    return hasattr(wrapper, "is_idle") and bool(wrapper.is_idle())
 
 
 def write(connection: Any, sql: str, values: Iterable[object]) -> int:
