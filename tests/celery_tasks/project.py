@@ -1,5 +1,6 @@
 """A Celery app as projects write it. Results and the journal are files in BACKWAVE_TEST_CELERY_FOLDER."""
 
+import gc
 import logging
 import os
 import re
@@ -53,6 +54,12 @@ def total(numbers):
 @app.task(name="spell")
 def spell(value):
     return repr(value)[:200]
+
+
+@app.task(name="alive")
+def alive():
+    kinds = ("InsideExecution", "Request")
+    return sorted(name for each in gc.get_objects() if (name := type(each).__name__) in kinds)
 
 
 @app.task(name="fail")

@@ -98,11 +98,21 @@ def _watch(task: Any) -> None:
     task.run, task.__trace__ = watched, None  # the tracer keeps the function that it finds
 
 
+class _Delivery:
+    """Hears whether Celery rejects a message. If ``_Attempt`` did, it would form a cycle with its request."""
+
+    again = False
+
+    def reject(self, _: object, __: object, requeue: bool) -> None:
+        self.again = requeue
+
+
 class _Attempt:
     """Does for one attempt what Celery's worker does for one delivery."""
 
     request: Any
     _held: Held
+    _delivery: _Delivery
 
     def __init__(self, context: JobContext, message: Message) -> None:
         self._context = context
@@ -112,7 +122,6 @@ class _Attempt:
         self._definition = definitions.of_task(self._task)
         self._block = ExitStack()
         self._done: Completion | None = None  # of an atomic task's open transaction
-        self._deliver_again = False
         self.entered = False
 
     def run(self) -> str | None:
@@ -139,23 +148,20 @@ class _Attempt:
             sending.holder.reset(tokens[1])
 
     def _receive(self, past: Past) -> None:
-        message = self._message
+        message, self._delivery = self._message, _Delivery()
         message.headers["retries"] = (message.headers.get("retries") or 0) + past.retries
         if past.requeued:  # an operator wants it to run
             message.headers["expires"] = None
         try:
             redelivered = past.cut_off or past.failures > past.retries
             self.request = message.request(
-                self._task, redelivered=redelivered, requeued=past.requeued, on_reject=self._rejected
+                self._task, redelivered=redelivered, requeued=past.requeued, on_reject=self._delivery.reject
             )
         except Exception as error:  # for example a body that accept_content refuses
             logger.exception("action=message_refused name=%s task=%s", message.name, message.id)
             self._task.backend.mark_as_failure(message.id, error)
             self._raise_reported(error)
-        self._held, self._deliver_again = Held(self._context, self.request), False
-
-    def _rejected(self, _: object, __: object, requeue: bool) -> None:
-        self._deliver_again = requeue
+        self._held = Held(self._context, self.request)
 
     # An earlier attempt that was cut off.
 
@@ -165,7 +171,7 @@ class _Attempt:
             seconds = self._context._claimed.timeout_seconds
             with _reporting():
                 self.request.on_timeout(False, seconds)
-            if not self._deliver_again:
+            if not self._delivery.again:
                 self._give_up(TimeLimitExceeded(seconds))
             self._receive(Past(cut_off=True, requeued=past.requeued))  # Celery has used that request up
         if past.failures and self._context.failures + 1 >= self._context._claimed.max_attempts:
@@ -272,7 +278,7 @@ class _Attempt:
 
     def _ended(self, state: str, error: Any) -> str | None:
         held = self._held.jobs
-        if self._deliver_again:
+        if self._delivery.again:
             raise TaskRejected(1, reason=f"rejected: {one_line(error)}")
         if state in (states.FAILURE, states.REJECTED):
             self._context._notes.expected = isinstance(error, tuple(self._task.throws))

@@ -23,7 +23,7 @@ from django_backwave.worker.reporter import as_given_up
 from django_backwave.worker.runners import messages
 from django_backwave.worker.runners.shared import MirroredSwitch, SharedPage
 from django_backwave.worker.running import forks
-from django_backwave.worker.running.execution import BoundCall, Execution
+from django_backwave.worker.running.execution import SILENT, BoundCall, Execution
 from django_backwave.worker.running.frames import forget_variables
 
 
@@ -85,6 +85,15 @@ class InsideExecution(Execution):
         That is the progress, which the next job would overwrite, or a stopped handler's programs.
         """
         return self.notes.news is not None or self.switch.reason is not None
+
+    def close(self) -> None:
+        """Let go of the page, and of all that refers back to this attempt.
+
+        In a cycle, the payload would stay in memory for hundreds of jobs, until garbage is collected.
+        """
+        self.switch.detach()
+        self.began = self.on_progress = self.recounted = self.error = None
+        self.completed, self.notes = lambda _: None, SILENT
 
     def before_mark(self) -> None:
         """Record no step of a handler that is about to be killed."""

@@ -103,7 +103,7 @@ class _Loop:
             goes_on = not (end.spoiled or execution.ends_its_batch) and permits.take(self._permits)
             if not goes_on and len(order.jobs) > 1:
                 permits.take_no_more(self._permits)
-            execution.switch.detach()
+            execution.close()
             self._channel.send(end)
             if not goes_on:
                 return
@@ -125,7 +125,6 @@ class _Loop:
         self._loggers.restore(lambda: [name])
         error_tracked = context.run(execution.track_error, report)
         self._guard.switch = None
-        execution.error = None  # its traceback holds all that the handler held
         return messages.Ended(
             started_at=execution.started_at,
             ended_at=clock.monotonic(),
