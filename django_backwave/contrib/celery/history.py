@@ -26,7 +26,7 @@ class Past(NamedTuple):
     """What has happened since the job's last requeue.
 
     ``cut_off``: the task has started, and Celery knows of no end. ``timed_out``: its time limit did that.
-    ``succeeded``: it had in fact succeeded when its worker died.
+    ``abandoned``: the attempt that has started it, if its worker has died.
     """
 
     retries: int = 0
@@ -35,7 +35,7 @@ class Past(NamedTuple):
     revoked: bool = False
     cut_off: bool = False
     timed_out: bool = False
-    succeeded: bool = False
+    abandoned: AttemptKey | None = None
 
 
 def read(context: JobContext) -> Past:
@@ -57,6 +57,5 @@ def read(context: JobContext) -> Past:
         revoked=marks.get(store.REVOKED, 0) > since,
         cut_off=started > since and not asked_for,
         timed_out=last is not None and last.error_class == TIMED_OUT_CLASS,
-        succeeded=is_abandoned
-        and store.has_succeeded(AttemptKey(context.job_id, started), using=context.database),
+        abandoned=AttemptKey(context.job_id, started) if is_abandoned else None,
     )

@@ -181,7 +181,8 @@ class _Attempt:
 
     def _after_loss(self, past: Past) -> str | None:
         error = WorkerLostError("The task had started when its process ended, so it does not run again.")
-        if past.succeeded or project.state_of(self._task.backend, self.request.id) == states.SUCCESS:
+        succeeded = past.abandoned and store.has_succeeded(past.abandoned, using=self._context.database)
+        if succeeded or project.state_of(self._task.backend, self.request.id) == states.SUCCESS:
             if self._held.has_next_steps:  # they were held back, and are lost
                 self._fail(error)
             return str(states.SUCCESS)
