@@ -33,7 +33,6 @@ def tasks(folder, settings):
         mock.patch.dict(declarations._declared),
     ):
         discovery.discover()
-        import_module("django_backwave.contrib.celery.project").accepted.cache_clear()
         yield project
     audience.cut_short.disconnect(apps._tell_celery)
     discovery._done_for = None

@@ -34,6 +34,8 @@ def run():
 
 
 def test_arguments_arrive(tasks):
+    tasks.add.delay(1, 2)
+    assert run() == ["succeeded"]  # before accept_content is changed
     values = [date(2026, 3, 1), UUID(int=7), Decimal("9.90"), b"\xff", "a\0b", float("nan")]
     sent = [tasks.spell.delay(each) for each in values]
     pickled = tasks.spell.apply_async([{1}], serializer="pickle", compression="zlib")

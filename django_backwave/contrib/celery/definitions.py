@@ -83,7 +83,6 @@ def of_task(task: Any) -> Definition:
 def forget() -> None:
     """Make the definitions anew, because the settings have changed."""
     of_task.cache_clear()
-    project.accepted.cache_clear()
 
 
 def timeout_of(time_limit: Any) -> float | None:

@@ -69,6 +69,7 @@ def set_up(options: dict[str, Any], *, with_logging: bool) -> None:
     # A handler on this logger means that the project collects what its tasks print.
     if is_standard and app.conf.worker_redirect_stdouts and logging.getLogger("celery.redirected").handlers:
         app.log.redirect_stdouts(app.conf.worker_redirect_stdouts_level)
+    project.flags["accepted"] = project.accepted(app)
     sending.never_drains()
     audience.worker_event.disconnect(dispatch_uid=__name__)
     audience.worker_event.connect(worker.tell, weak=False, dispatch_uid=__name__)

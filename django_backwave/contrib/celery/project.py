@@ -48,10 +48,9 @@ def setting(name: str) -> Any:
     return flags[name] if name in flags else app().conf.get(name)
 
 
-@cache
 def accepted(of: Any) -> Any:
-    """Return the content types that an app decodes. Celery's worker reads the setting once, too."""
-    return prepare_accept_content(of.conf.accept_content)
+    """Return the content types that an app decodes. A worker reads them once, as Celery's does."""
+    return flags.get("accepted") or prepare_accept_content(of.conf.accept_content)
 
 
 def queue_of(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> str:
