@@ -92,9 +92,9 @@ def timeout_of(time_limit: Any) -> float | None:
 
 def _job(name: str, **options: Any) -> CeleryJob:
     def handler(context: JobContext, args: str, kwargs: str, message: str, lane: str | None = None) -> Any:
-        from django_backwave.contrib.celery import running  # which sends, and so imports this module
+        from django_backwave.contrib.celery.running import run  # which sends, and so imports this module
 
-        return running.run(context, name, message)
+        return run(context, name, message)
 
     return CeleryJob.unchecked(
         func=handler,

@@ -15,7 +15,7 @@ from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.slots import Slots
 
 #: Seconds after which the followers that have not started wait for any slot again.
-WITHIN = 0.03
+WITHIN = 0.05
 
 #: The most characters in a follower's payload. It may have to be sent again.
 FOLLOWER_LENGTH = 10_000

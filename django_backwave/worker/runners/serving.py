@@ -38,10 +38,11 @@ def serve(inheritance: Inheritance, loggers: Loggers) -> None:
         end.setblocking(True)  # whatever socket.setdefaulttimeout() says
         guard = Guard(inheritance.worker)
         guard.start()
+        around = hooks.around()  # loaded here, so a wrong path stops the runner and fails no job
         _prepare()
         runner_started.send(BackWaveBackend)
         memory.collect_less_often()
-        _Loop(inheritance, messages.Channel(end), guard, loggers).run()
+        _Loop(inheritance, messages.Channel(end), guard, loggers, around).run()
         runner_stopping.send_robust(BackWaveBackend)
         connections.close_all()
         end.close()
@@ -52,7 +53,6 @@ def _prepare() -> None:
         Path("/proc/self/oom_score_adj").write_text("1000")
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # a kill flushes nothing
-    hooks.around()  # loaded here, so a wrong path stops the runner and fails no job
     connections.close_all()
     pools.do_without()
     separate_at_forks()
@@ -63,7 +63,12 @@ class _Loop:
     """Does for a runner what ``HandlerThreads`` does for a thread."""
 
     def __init__(
-        self, inheritance: Inheritance, channel: messages.Channel, guard: Guard, loggers: Loggers
+        self,
+        inheritance: Inheritance,
+        channel: messages.Channel,
+        guard: Guard,
+        loggers: Loggers,
+        around: tuple[hooks.Hook, ...],
     ) -> None:
         self._channel = channel
         self._guard = guard
@@ -73,7 +78,7 @@ class _Loop:
         self._permits = inheritance.permits
         self._pid = os.getpid()
         self._hygiene = Hygiene()
-        self._around = hooks.around()
+        self._around = around
         self._context = base_context()
         self._directory: str | None = None
         with suppress(OSError):  # a deploy has deleted it
@@ -88,7 +93,10 @@ class _Loop:
             self._run_batch(order)
 
     def _run_batch(self, order: messages.Run) -> None:
-        for job, claimed_at in order.jobs:
+        last = len(order.jobs) - 1
+        for number, (job, claimed_at) in enumerate(order.jobs):
+            if 0 < number == last:  # the worker can read the other reports while this job runs
+                permits.take_no_more(self._permits)
             execution = InsideExecution(
                 job,
                 claimed_at,
@@ -100,8 +108,9 @@ class _Loop:
             )
             end = self._attempt(execution)
             # Before the report, after which the worker may give out the permits of its next batch.
-            goes_on = not (end.spoiled or execution.ends_its_batch) and permits.take(self._permits)
-            if not goes_on and len(order.jobs) > 1:
+            may_go_on = number < last and not (end.spoiled or execution.ends_its_batch)
+            goes_on = may_go_on and permits.take(self._permits)
+            if number < last and not goes_on:
                 permits.take_no_more(self._permits)
             execution.close()
             self._channel.send(end)

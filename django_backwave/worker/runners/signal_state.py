@@ -1,6 +1,6 @@
 """Keeps the timers and signal handlers that one job leaves behind from hitting the next.
 
-It runs after each job, so it calls ``_signal``: ``signal`` adds enums, which take twenty times as long.
+It runs after each job, so it calls ``_signal``: ``signal`` adds enums, which take over ten times as long.
 """
 
 import _signal  # type: ignore[import-not-found]

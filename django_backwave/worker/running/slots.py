@@ -18,10 +18,10 @@ from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.threads import HandlerThreads
 
 #: A slot reserves its share of the waiting attempts, divided by this. So the order of starts hardly changes.
-RESERVE_ONE_IN = 3
+RESERVE_ONE_IN = 2
 
 
-class Permits(Protocol):
+class PermitSource(Protocol):
     """Lets reserved attempts start, in their order."""
 
     def give(self, count: int) -> None:
@@ -40,7 +40,7 @@ class Slots:
         self._lock = threading.Lock()
         self._free = count
         self._waiting: deque[Execution] = deque()
-        self._reserved: dict[Permits, list[Execution]] = {}
+        self._reserved: dict[PermitSource, list[Execution]] = {}
         self._handlers = HandlerThreads(count, ended=partial(self._next, on_loop=False))
         self._coroutines = Coroutines(ended=partial(self._next, on_loop=True))
 
@@ -73,7 +73,7 @@ class Slots:
             self._waiting = deque(execution for execution in waiting if execution.job.key not in keys)
         return back
 
-    def reserve(self, permits: Permits, *, most: float, fits: Callable[[Execution], bool]) -> list[Any]:
+    def reserve(self, permits: PermitSource, *, most: float, fits: Callable[[Execution], bool]) -> list[Any]:
         """Set the first waiting attempts aside for the caller's slot, each with a permit, and return them.
 
         If there are any, ``end_reservation`` must follow. A withdrawal, or a slot that has nothing to do,
@@ -87,13 +87,13 @@ class Slots:
                 self._reserved[permits] = [self._waiting.popleft() for _ in reserved]
         return reserved
 
-    def end_reservation(self, permits: Permits) -> list[Any]:
+    def end_reservation(self, permits: PermitSource) -> list[Any]:
         """Return the attempts whose permits were taken. The others wait again, before all else."""
         with self._lock:
             self._take_back([permits])
             return self._reserved.pop(permits)
 
-    def _take_back(self, reservations: Iterable[Permits]) -> None:
+    def _take_back(self, reservations: Iterable[PermitSource]) -> None:
         """No slot is free while an attempt waits or has a permit, so none needs to be woken."""
         for permits in reservations:
             for _ in range(permits.take_back()):
