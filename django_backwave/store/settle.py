@@ -12,12 +12,13 @@ from dataclasses import replace
 from datetime import datetime
 from operator import attrgetter
 
+from django_backwave.core.celery import SCHEMA
 from django_backwave.core.outcome import DATA_REFUSED, InDoubt, Released, Snoozed, Unroutable
 from django_backwave.core.protocol import Report, Verdict
 from django_backwave.core.states import GIVEN_UP, AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt, Job
-from django_backwave.store import events, fence
+from django_backwave.store import celery, events, fence
 from django_backwave.store.claim import claim, sorted_result, with_windows
 from django_backwave.store.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.database import notify
@@ -143,13 +144,12 @@ def _update_gates(reports: Sequence[Report], using: str, now: datetime | None) -
         if each.job.gate and isinstance(each.outcome, Snoozed) and each.outcome.closes
     )
     gates.close(slowed, using=using, now=now)
-    unrun = (
-        each.job
-        for each in reports
-        if isinstance(each.outcome, Unroutable)
-        or (each.started_after is None and isinstance(each.outcome, Released))
-    )
-    gates.give_back(unrun, using=using)
+    gates.give_back((each.job for each in reports if _is_unrun(each)), using=using)
+
+
+def _is_unrun(report: Report) -> bool:
+    outcome = report.outcome
+    return isinstance(outcome, Unroutable) or (report.started_after is None and isinstance(outcome, Released))
 
 
 def _may_need_follow_up(settlements: Sequence[Settlement]) -> bool:
@@ -158,19 +158,25 @@ def _may_need_follow_up(settlements: Sequence[Settlement]) -> bool:
     A job's end unblocks its children, the jobs enqueued with ``after=`` it. ``latching`` is set if it had any
     at the claim. ``passed_over`` is set if an earlier write skipped its row, perhaps because it has got one
     since. And a job that is given up (dead-lettered or quarantined) may have a reaction: a job to enqueue.
-    One that begins to wait for an event may have to be woken at once.
+    One that begins to wait for an event may have to be woken at once. A Celery task that has not run may have
+    the mark of a start.
     """
     return any(
         each.report.job.latching
         or each.report.passed_over
         or each.decision.state in GIVEN_UP
         or _receives(each)
+        or _may_be_marked_ahead(each.report)
         for each in settlements
     )
 
 
 def _receives(settlement: Settlement) -> bool:
     return isinstance(outcome := settlement.report.outcome, Snoozed) and outcome.receives
+
+
+def _may_be_marked_ahead(report: Report) -> bool:
+    return report.job.schema == SCHEMA and report.job.attempt == 1 and _is_unrun(report)
 
 
 def _write(
@@ -195,6 +201,8 @@ def _write(
         )
         applied = [each for each in settlements if verdicts.get(each.key) is Verdict.APPLIED]
         events.wake([each.job_id for each in applied if _receives(each)], using=using, now=now)
+        unstarted = [each.job_id for each in applied if _may_be_marked_ahead(each.report)]
+        celery.undo_starts(unstarted, using=using)
         react([each.job_id for each in applied if each.decision.state in GIVEN_UP], using=using, now=now)
     return verdicts
 

@@ -16,18 +16,16 @@ from typing import Any, NoReturn
 from celery import signals, states
 from celery.app import trace
 from celery.exceptions import Ignore, TimeLimitExceeded, WorkerLostError
-from django.db import connections
 
 from django_backwave.audience import reporting_attempt
 from django_backwave.client.context import Completion, JobContext
-from django_backwave.contrib.celery import connection, definitions, ends, history, private, project, sending
+from django_backwave.contrib.celery import definitions, ends, history, private, project, sending, starts
 from django_backwave.contrib.celery.held import UNLOCK, Held
 from django_backwave.contrib.celery.history import Past, TaskRejected, TaskRetry
 from django_backwave.contrib.celery.messages import Message
 from django_backwave.contrib.celery.soft_limit import soft_limit
 from django_backwave.core.bounds import LONGEST
 from django_backwave.core.outcome import EXPIRED_CAUSE
-from django_backwave.core.work import AttemptKey
 from django_backwave.exceptions import GiveUp, Retry, Snooze
 from django_backwave.logs import get_logger
 from django_backwave.store import celery as store
@@ -41,13 +39,6 @@ logger = get_logger("celery")
 
 _running: ContextVar["_Attempt | None"] = ContextVar("backwave_celery_attempt", default=None)
 _preparing = threading.Lock()
-
-
-class _Thread(threading.local):
-    succeeded: AttemptKey | None = None  # the last attempt that needed nothing more than its outcome written
-
-
-_thread = _Thread()
 
 
 class _Through(BaseException):
@@ -180,7 +171,7 @@ class _Attempt:
         return past.cut_off and not may_repeat
 
     def _after_loss(self, past: Past) -> str | None:
-        error = WorkerLostError("The task had started when its process ended, so it does not run again.")
+        error = WorkerLostError("The task may have started when its process ended, so it does not run again.")
         succeeded = past.abandoned and store.has_succeeded(past.abandoned, using=self._context.database)
         if succeeded or project.state_of(self._task.backend, self.request.id) == states.SUCCESS:
             if self._held.has_next_steps:  # they were held back, and are lost
@@ -200,7 +191,8 @@ class _Attempt:
         if request.expires and request.expires < max(filter(None, [self._app.now(), request.eta])):
             raise EndAsCancelled(EXPIRED_CAUSE)
         signals.task_received.send(sender=None, request=request)
-        self._mark_start()
+        if not starts.mark(self._context):
+            raise Snooze(1)  # the settle finds the cancel request, or the lost lease
         request.on_accepted(os.getpid(), clock.monotonic())
         soft = request.time_limits[1] or self._definition.soft_limit
         tracer = private.tracer_of(task, hostname=request.hostname)
@@ -227,16 +219,6 @@ class _Attempt:
         if info is None:
             return self._complete(None if result is None else storable(text)[:1024])
         return self._ended(info.state, info.retval)
-
-    def _mark_start(self) -> None:
-        context = self._context
-        key, worker = context._claimed.key, context._worker
-        start = partial(store.start, key, after=_thread.succeeded, worker=worker, using=context.database)
-        database = connections[context.database]
-        # An AROUND hook may have opened a transaction, and the mark must be committed before the start.
-        is_in_transaction = database.in_atomic_block and database.vendor != "sqlite"
-        if not (connection.by_sender(start) if is_in_transaction else start()):
-            raise Snooze(1)  # the settle finds the cancel request, or the lost lease
 
     def call(self, body: Callable[[], Any]) -> Any:
         """Run the task's body. An atomic task's transaction stays open if that returns."""
@@ -304,7 +286,7 @@ class _Attempt:
     def _complete(self, output: str | None) -> str | None:
         """Write the held jobs with this job's success, so that each exists once."""
         if self._done is None and not self._held.jobs:
-            _thread.succeeded = self._context._claimed.key
+            starts.note_success(self._context)
             return output
         sending.holder.set(None)
         wanted = self._held.wanted()

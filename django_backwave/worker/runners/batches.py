@@ -36,8 +36,8 @@ def run(slots: Slots, first: WatchingExecution, runner: Runner, most: float) -> 
         earlier, current = current, followers.pop(0)
         current.follow(earlier, runner)
     report = current.see_out(runner, death)
-    for follower in followers:  # the runner has died between taking a permit and reporting
-        slots.finished(follower.never_ran())
+    for follower in followers:  # the runner has taken their permits, and its reports are lost
+        slots.finished(follower.perhaps_ran())
     return report
 
 

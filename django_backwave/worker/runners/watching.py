@@ -204,6 +204,11 @@ class WatchingExecution(Execution):
         self._earlier_start = earlier.started_at or earlier._earlier_start
         runner.jobs += 1
 
+    def perhaps_ran(self) -> Report:
+        """Report a follower as released, and as started, because nothing proves that it has not."""
+        self.taken_at = self.started_at = clock.monotonic()
+        return self._ended(Released())
+
     def read_end(self, runner: Runner) -> Death | None:
         """Read the messages of an attempt that the runner has left behind, or return why that has to go."""
         before: list[messages.Message] = []
