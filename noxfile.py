@@ -55,8 +55,9 @@ THIRD_PARTIES = [
 @nox.session(python=PYTHONS)
 @nox.parametrize("django", DJANGOS)
 def tests(session: nox.Session, django: str) -> None:
-    """Run what is quick on SQLite and PostgreSQL, on one Django."""
-    session.install(f".[test{',django52' if django == '5.2' else ''}]", f"Django~={django}.0")
+    """Run what is quick on SQLite and PostgreSQL, on one Django. The oldest comes with the oldest Celery."""
+    wanted = [".[test,django52]", "celery==5.6.0"] if django == "5.2" else [".[test]"]
+    session.install(*wanted, f"Django~={django}.0")
     for database, parts in (("sqlite", PARTS), ("postgres", ON_POSTGRES)):
         chosen = session.posargs or [*QUICK, *(f"tests/{part}" for part in parts)]
         session.run("pytest", "-q", *chosen, env={"BACKWAVE_TEST_DATABASE": database})

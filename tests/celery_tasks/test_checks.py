@@ -177,9 +177,9 @@ def test_a_set_up_receiver_can_deselect_queues(app):
     ):
         signals.celeryd_after_setup.connect(choose)
         app.amqp.queues.add("mail")
-        set_up(options, with_logging=False)
+        set_up(options, owns_process=False)
         with pytest.raises(CommandError, match="deselected all queues"):
-            set_up(options | {"queues": ["celery"], "excluded": None}, with_logging=False)
+            set_up(options | {"queues": ["celery"], "excluded": None}, owns_process=False)
 
     assert options["excluded"] == ["a", "b", "celery"]
 
@@ -283,8 +283,8 @@ def test_the_worker_has_celery_s_defaults(app, given, flags, slots, in_runners):
 def test_discovery_does_not_run_the_checks_that_run_it(tasks):
     from django_backwave.contrib.celery import discovery
 
-    with mock.patch("django.core.checks.run_checks") as run_checks:
-        discovery.register()
+    with Celery(set_as_current=False), mock.patch("django.core.checks.run_checks") as run_checks:
+        discovery.register()  # in Celery 5.6 that second app hears of it too
         assert not run_checks.called
         tasks.app.loader.import_default_modules()
         assert run_checks.called

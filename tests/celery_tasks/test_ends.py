@@ -4,7 +4,7 @@ from datetime import timedelta
 from unittest import mock
 
 import pytest
-from celery import chord, group
+from celery import VERSION, chord, group
 from celery.backends.cache import CacheBackend
 from celery.exceptions import NotRegistered, SoftTimeLimitExceeded
 from django.db import OperationalError, connection
@@ -14,6 +14,7 @@ from django_backwave.contrib.celery.messages import Message
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.processes import journal
+from tests.report import NEEDS_NEW_CELERY
 
 pytestmark = pytest.mark.django_db
 
@@ -61,6 +62,7 @@ def test_a_chain_in_a_chord_is_counted_once_after_a_requeue(tasks, counted, is_c
     assert (journal(tasks.JOURNAL), sorted(counted)) == (["last"], [count, "SUCCESS"])
 
 
+@pytest.mark.skipif(VERSION < (5, 7), reason=NEEDS_NEW_CELERY)  # 5.6 fails no later step that is a chord
 def test_a_member_that_ends_in_a_chord_of_its_own_is_counted_once_after_a_requeue(tasks, counted):
     inner = tasks.books.si("shop") | group(tasks.add.si(1, 1), tasks.add.si(2, 2)) | tasks.total.s()
     chord([inner, tasks.spell.si(1)])(tasks.note.s())

@@ -7,7 +7,7 @@ from unittest import mock
 from uuid import UUID
 
 import pytest
-from celery import Celery, chord, current_app, signals
+from celery import VERSION, Celery, chord, current_app, signals
 from celery.exceptions import NotRegistered, WorkerLostError
 from django.contrib.auth.models import Group
 from django.test import TestCase
@@ -25,6 +25,7 @@ from django_backwave.testing import run_jobs
 from django_backwave.worker.running.execution import Execution
 from tests.factories import NOW
 from tests.processes import journal
+from tests.report import NEEDS_NEW_CELERY
 
 pytestmark = pytest.mark.django_db
 
@@ -257,6 +258,23 @@ def test_a_hook_that_fails_leaves_no_result_pending(tasks, settings, caplog, whe
     assert any(each.levelname == "ERROR" and each.exc_info for each in caplog.records) is (state == "FAILURE")
 
 
+def test_a_hook_runs_outside_the_transaction_of_an_atomic_task(tasks, settings):
+    settings.BACKWAVE = settings.BACKWAVE | {"AROUND": [f"{__name__}.failing_hook"]}
+    tasks.books.apply_async(["kept"], task_id="after")
+
+    assert (run(), Group.objects.get().name) == (["succeeded"], "kept")
+
+
+def test_run_jobs_calls_a_method_that_a_later_test_has_replaced(tasks):
+    tasks.add.delay(1, 2)
+    run()
+
+    with mock.patch.object(type(tasks.add._get_current_object()), "on_success") as on_success:
+        tasks.add.delay(3, 4)
+        run()
+    assert [each.args[0] for each in on_success.call_args_list] == [7]
+
+
 def test_a_quarantined_task_fails_as_not_registered(tasks):
     sent = tasks.app.send_task("nobody.has.it")
 
@@ -403,6 +421,7 @@ def test_an_outcome_that_the_database_refuses_is_no_reason_to_start_again(tasks)
     assert (run(), journal(tasks.JOURNAL)) == (["failed"], [])
 
 
+@pytest.mark.skipif(VERSION < (5, 7), reason=NEEDS_NEW_CELERY)
 @pytest.mark.parametrize(("acks", "state", "noted"), [(True, "FAILURE", []), (False, "SUCCESS", ["start"])])
 def test_acks_on_timeout_decides_whether_a_late_task_runs_again(tasks, acks, state, noted):
     sent = tasks.raises_late.apply_async([None], time_limit=5)

@@ -7,6 +7,7 @@ import sys
 from collections import Counter
 
 import pytest
+from celery import VERSION
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from django.contrib.auth.models import Group
 
@@ -95,8 +96,10 @@ def test_kills_at_bad_moments_a_limit_of_memory_and_few_connections(tasks):
         wait_until(lambda: not Job.objects.filter(state__in=UNFINISHED).exists())
 
     noted = Counter(each for each in journal(tasks.JOURNAL) if not each.startswith("init"))
-    assert noted == {"retried": 2, "atomic": 2, "early": 1, "late": 2, "late follows": 1}
-    assert (retried.result, atomic.result, late.result) == ("retried", Group.objects.get().name, "follows")
+    expected = (2, "SUCCESS") if VERSION >= (5, 7) else (1, "FAILURE")  # retry_on_worker_lost is new there
+    assert (noted.pop("retried"), retried.state) == expected
+    assert noted == {"atomic": 2, "early": 1, "late": 2, "late follows": 1}
+    assert (atomic.result, late.result) == (Group.objects.get().name, "follows")
     assert isinstance(early.result, WorkerLostError)
 
 

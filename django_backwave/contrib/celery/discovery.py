@@ -11,7 +11,7 @@ from django_backwave.exceptions import DuplicateJobName
 def register() -> None:
     """Register the tasks that the app has by now. Raises what their modules raise, and InvalidJob."""
     app = project.app()
-    with private.same_current_app(), private.without_django_setup(app):
+    with private.same_current_app(), private.without_django_setup():
         app.loader.import_default_modules()
         for module in project.flags.get("modules", ()):
             import_module(module)

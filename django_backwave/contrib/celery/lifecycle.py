@@ -42,7 +42,7 @@ class StandIn:
             close_old_connections()  # nothing else replaces a broken connection of the main thread
 
 
-def set_up(options: dict[str, Any], *, with_logging: bool) -> None:
+def set_up(options: dict[str, Any], *, owns_process: bool) -> None:
     """Do what Celery's worker does before it forks. A runner inherits nothing, so it does this too.
 
     Call it after discovery, which connects the receivers. If they choose queues, ``options`` is changed.
@@ -64,12 +64,12 @@ def set_up(options: dict[str, Any], *, with_logging: bool) -> None:
     signals.celeryd_init.send(name, instance=worker, conf=app.conf, options=options | {"queues": served})
     private.send_worker_init(worker)
     logfile = options["logfile"] and node_format(options["logfile"], name)
-    is_standard = with_logging and not app.log.setup(options["loglevel"], logfile, hostname=name)
+    is_standard = owns_process and not app.log.setup(options["loglevel"], logfile, hostname=name)
     signals.celeryd_after_setup.send(name, instance=worker, conf=app.conf)
     # A handler on this logger means that the project collects what its tasks print.
     if is_standard and app.conf.worker_redirect_stdouts and logging.getLogger("celery.redirected").handlers:
         app.log.redirect_stdouts(app.conf.worker_redirect_stdouts_level)
-    project.flags["accepted"] = project.accepted(app)
+    project.is_worker = owns_process
     sending.never_drains()
     audience.worker_event.disconnect(dispatch_uid=__name__)
     audience.worker_event.connect(worker.tell, weak=False, dispatch_uid=__name__)

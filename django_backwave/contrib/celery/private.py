@@ -7,6 +7,7 @@ from weakref import ReferenceType
 
 from celery import _state, signals
 from celery.app import trace
+from celery.fixups.django import DjangoFixup
 from celery.utils.dispatch import Signal
 
 
@@ -22,9 +23,11 @@ def same_current_app() -> Iterator[None]:
 
 
 @contextmanager
-def without_django_setup(app: Any) -> Iterator[None]:
+def without_django_setup() -> Iterator[None]:
     """Keep Celery from setting Django up again, and from running the checks, when it imports tasks."""
-    fixups = [each.worker_fixup for each in app._fixups if hasattr(each, "worker_fixup")]
+    # Of all apps: in Celery 5.6 each one hears the imports of the others.
+    owners = (getattr(each, "__self__", None) for each in receivers_of(signals.import_modules))
+    fixups = [each.worker_fixup for each in owners if isinstance(each, DjangoFixup)]
     for fixup in fixups:
         fixup.validate_models = lambda: None
     try:
@@ -39,9 +42,13 @@ def forbid_waiting_for_results() -> None:
     _state._set_task_join_will_block(True)
 
 
-def tracer_of(task: Any, *, hostname: str) -> Any:
-    """Return a task's tracer. Unlike ``trace_task`` it raises if it can't store a failure."""
-    if task.__trace__ is None:  # through the module, because error trackers replace the function there
+def tracer_of(task: Any, *, hostname: str, is_kept: bool) -> Any:
+    """Return a task's tracer. Unlike ``trace_task`` it raises if it can't store a failure.
+
+    ``is_kept``: as by a worker. A kept one can miss the hooks and receivers that a later test adds.
+    """
+    if task.__trace__ is None or not is_kept:
+        # Through the module, because error trackers replace the function there.
         task.__trace__ = trace.build_tracer(task.name, task, app=task.app, hostname=hostname)
     return task.__trace__
 

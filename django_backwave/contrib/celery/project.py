@@ -22,6 +22,9 @@ THREAD_POOLS = ("threads", "gevent", "eventlet")
 #: By Celery's names of settings. They can't go into ``app.conf``, where Django's settings would beat them.
 flags: dict[str, Any] = {}
 
+#: Whether this process exists to run tasks. Only then may it keep what a test could change.
+is_worker = False
+
 
 def app() -> Any:
     """Return the app that ``CELERY_APP`` names. Raises ImproperlyConfigured."""
@@ -50,7 +53,12 @@ def setting(name: str) -> Any:
 
 def accepted(of: Any) -> Any:
     """Return the content types that an app decodes. A worker reads them once, as Celery's does."""
-    return flags.get("accepted") or prepare_accept_content(of.conf.accept_content)
+    return _accepted_at_first(of) if is_worker else prepare_accept_content(of.conf.accept_content)
+
+
+@cache
+def _accepted_at_first(of: Any) -> Any:
+    return prepare_accept_content(of.conf.accept_content)
 
 
 def queue_of(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> str:

@@ -195,11 +195,10 @@ class _Attempt:
             raise Snooze(1)  # the settle finds the cancel request, or the lost lease
         request.on_accepted(os.getpid(), clock.monotonic())
         soft = request.time_limits[1] or self._definition.soft_limit
-        tracer = private.tracer_of(task, hostname=request.hostname)
+        tracer = private.tracer_of(task, hostname=request.hostname, is_kept=project.is_worker)
         try:
             with soft_limit(soft, partial(request.on_timeout, True, soft)):
-                call = request.id, request.args, request.kwargs, request.request_dict
-                result, info, seconds, text = tracer(*call)
+                result, info, seconds, text = tracer(*_call_of(request))
         except Exception as error:  # the tracer could not store the end, or a hook has raised Reject
             self._roll_back(error)
             drop_broken()
@@ -319,6 +318,14 @@ class _Attempt:
     def _raise_reported(self, error: BaseException) -> NoReturn:
         self._context._notes.reported = True
         raise _Through(error)
+
+
+def _call_of(request: Any) -> tuple[Any, ...]:
+    """Return the tracer's arguments. Before 5.6.3 it pops a step off the chain that ``Held`` reads."""
+    given = request.request_dict
+    if given.get("chain"):
+        given = given | {"chain": list(given["chain"])}
+    return request.id, request.args, request.kwargs, given
 
 
 def _may_have_landed(error: BaseException) -> bool:
