@@ -1,9 +1,9 @@
 """Hands a runner several quick jobs at once, which saves both sides a wake-up for each.
 
 A *batch* is a slot's attempt and its *followers*: prefetched attempts that the slot has reserved. The runner
-starts a follower only with one of the ``permits``. The slot's thread sleeps until the batch is over, or for
-``WITHIN`` seconds, and takes the other permits back. Then the runner can go no further, so only the last
-attempt that it has taken is ever stopped or killed.
+starts a follower only with one of the ``permits``. The slot's thread sleeps until the runner takes no more,
+or for ``WITHIN`` seconds, and takes the other permits back. Then the runner can go no further, so only the
+last attempt that it has taken is ever stopped or killed.
 """
 
 from functools import partial

@@ -96,7 +96,8 @@ class InsideExecution(Execution):
         """
         self.switch.detach()
         self.began = self.on_progress = self.recounted = self.error = None
-        self.completed, self.notes = lambda _: None, SILENT
+        self.completed = lambda _: None
+        self.notes = SILENT
 
     def before_mark(self) -> None:
         """Record no step of a handler that is about to be killed."""
