@@ -16,7 +16,7 @@ from django_backwave.client import discovery
 
 @register()
 def check_celery(**_: Any) -> list[CheckMessage]:
-    """Report a set-up that can't work (E011 to E014), and the differences from Celery (W022 to W033)."""
+    """Report a set-up that can't work as errors, and the differences from Celery as warnings."""
     if not conf.has_celery():
         return list(_half_set_up())
     if getattr(settings, "ROOT_URLCONF", None):

@@ -1,7 +1,9 @@
 """What in a Celery app would fail or behave differently with ``backwave://``. This module imports Celery."""
 
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from importlib import import_module
+from types import ModuleType
 from typing import Any
 
 from celery import signals
@@ -177,6 +179,25 @@ def _differences(app: Any) -> Iterator[tuple[str, Iterable[str], str, str]]:
         "Move what must happen only once, such as a purge or opening a port, to worker_ready. "
         "Then silence this.",
     )
+    yield (
+        "django_backwave.W038",
+        map(_place_of, private.apps_of_shared_tasks() - {app}),
+        "delay() of a shared task can go to another Celery app's broker, where no backwave_worker gets it",
+        "Import CELERY_APP in your project's __init__.py, and give each other app set_as_current=False. "
+        "If you can't edit one, import it, call set_current() and set_default() of yours, and silence this.",
+    )
+
+
+def _place_of(app: Any) -> str:
+    """Return an app's name and the variables that hold it. Many apps have no name."""
+    places = [
+        f"{module_name}.{name}"
+        for module_name, module in list(sys.modules.items())
+        if type(module) is ModuleType and not module_name.startswith("celery.")
+        for name, value in list(vars(module).items())
+        if value is app
+    ]
+    return f"Celery({app.main!r})" + (f" in {' and '.join(sorted(places))}" if places else "")
 
 
 def _receivers(*names: str) -> Iterator[str]:

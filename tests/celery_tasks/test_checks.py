@@ -4,9 +4,10 @@ import os
 import re
 import sys
 from unittest import mock
+from weakref import WeakSet
 
 import pytest
-from celery import Celery, bootsteps, signals
+from celery import Celery, _state, bootsteps, signals
 from celery.schedules import crontab, schedule
 from celery.worker.control import Panel, control_command
 from django.core.management import CommandError, call_command, load_command_class
@@ -31,7 +32,11 @@ def app(tasks, settings):
     made.finalize()
     for name in [name for name in made.tasks if not name.startswith("celery.")]:
         made.tasks.unregister(name)
-    with mock.patch.object(project, "app", return_value=made):
+    with (
+        mock.patch.object(project, "app", return_value=made),
+        mock.patch.multiple(_state, _apps=WeakSet([made]), default_app=made),
+        mock.patch.object(_state._tls, "current_app", made),
+    ):
         yield made
     sys.modules.pop(BEAT, None)
     vars(sys.modules[BEAT.rpartition(".")[0]]).pop("beat", None)
@@ -127,6 +132,27 @@ def test_the_environment_s_broker_beats_the_setting(app, monkeypatch):
     monkeypatch.setenv("CELERY_BROKER_URL", "amqp://rabbit")
 
     assert "to amqp://, so" in found()["E012"]
+
+
+@pytest.mark.parametrize(
+    ("source", "name"),
+    [
+        ('other = Celery("billing", broker="memory://")', "Celery('billing') in second_app.other."),
+        ("app = Celery()", "in second_app.app."),
+        ('Celery("billing", set_as_current=False).set_default()', ": Celery('billing')."),
+        ('other = Celery("billing", broker="memory://", set_as_current=False)', None),
+    ],
+)
+def test_an_app_that_can_take_the_shared_tasks_is_named(app, tmp_path, monkeypatch, source, name):
+    (tmp_path / "second_app.py").write_text(f"from celery import Celery\n{source}")
+    monkeypatch.syspath_prepend(tmp_path)
+    app.conf.imports = ["second_app"]
+
+    with mock.patch.object(discovery, "_done_for", None):
+        messages = found()
+    del sys.modules["second_app"]
+
+    assert messages["W038"].endswith(name) if name else messages == {}
 
 
 def test_a_boot_step_is_named(app):

@@ -22,6 +22,12 @@ def same_current_app() -> Iterator[None]:
             _state._set_current_app(before)
 
 
+def apps_of_shared_tasks() -> set[Any]:
+    """Return the apps through which a shared task may be sent, in some thread or order of imports."""
+    takers = {each for each in _state._get_active_apps() if each.set_as_current}
+    return {*takers, _state._tls.current_app, _state.default_app} - {None}
+
+
 @contextmanager
 def without_django_setup() -> Iterator[None]:
     """Keep Celery from setting Django up again, and from running the checks, when it imports tasks."""
