@@ -17,6 +17,7 @@ from django.db.models import TextField
 from django.db.models.functions import Cast
 
 from django_backwave.core.celery import SCHEMA
+from django_backwave.core.jsontext import encode_json
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job, Mark
 from django_backwave.models.fields import EncodedJSON
@@ -51,14 +52,19 @@ def start(key: AttemptKey, *, after: Sequence[AttemptKey] = (), worker: str, usi
     return marks.put(key, STARTED, result=_naming(after), unless_cancelled=True, worker=worker, using=using)
 
 
+def can_pair(key: AttemptKey, *, using: str) -> bool:
+    """Whether an attempt's start may be committed together with another's.
+
+    Only a first attempt's may: the mark of a later one would replace the evidence of an earlier start.
+    """
+    return key.attempt == 1 and is_postgres(using)
+
+
 def start_two(
     first: AttemptKey, second: AttemptKey, *, after: Sequence[AttemptKey] = (), worker: str, using: str
 ) -> bool:
-    """Try to do what ``start`` does for two attempts, in one commit. After False, each still needs ``start``.
-
-    Only first attempts qualify: the mark of a later one would replace the evidence of an earlier start.
-    """
-    if (first.attempt, second.attempt) != (1, 1) or not is_postgres(using) or clock.is_virtual():
+    """Try to do what ``start`` does for two attempts in one commit. After False, each needs ``start``."""
+    if not (can_pair(first, using=using) and can_pair(second, using=using)) or clock.is_virtual():
         return False
     values = {"first": first.job_hex, "second": second.job_hex, "result": _naming(after), "worker": worker}
     return plans.write("start_two", _START_TWO, values, using=using) == 2
@@ -66,25 +72,24 @@ def start_two(
 
 def undo_starts(job_ids: Collection[UUID], *, using: str) -> None:
     """Remove the marks of first attempts that have not started after all. The caller has locked the jobs."""
-    # Only those that exist: on MySQL a DELETE that finds nothing locks a gap.
-    if job_ids and (marked_ahead := list(started(job_ids, using=using))):
-        Mark.objects.using(using).filter(job_id__in=marked_ahead, name=STARTED).delete()
+    if job_ids:
+        Mark.objects.using(using).filter(job_id__in=job_ids, name=STARTED).delete()
 
 
 def has_succeeded(key: AttemptKey, *, using: str) -> bool:
     """Whether the start of another task tells that this attempt's task has succeeded."""
     starts = Mark.objects.using(using).filter(name=STARTED)
     own = starts.filter(job_id=key.job_id).values_list("pk", flat=True)
-    naming = starts.alias(text=Cast("result", TextField())).filter(text__contains=_name(key))
+    naming = starts.alias(text=Cast("result", TextField())).filter(text__contains=encode_json(_name(key)))
     return any(naming.filter(pk__range=(pk, pk + SEARCHED)).exists() for pk in own)
 
 
 def _naming(keys: Sequence[AttemptKey]) -> EncodedJSON | None:
-    return EncodedJSON(f"[{','.join(map(_name, keys))}]") if keys else None
+    return EncodedJSON(encode_json(list(map(_name, keys)))) if keys else None
 
 
 def _name(key: AttemptKey) -> str:
-    return f'"{key.job_hex}/{key.attempt}"'
+    return f"{key.job_hex}/{key.attempt}"
 
 
 def mark(attempts: Mapping[UUID, int], name: str, *, using: str) -> None:

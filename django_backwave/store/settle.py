@@ -68,7 +68,7 @@ def settle(
     again = [
         each.report._replace(passed_over=True) for each in settlements if verdicts[each.key] is Verdict.LOCKED
     ]
-    if again and not _may_need_follow_up(settlements):
+    if again and not _may_need_follow_up(settlements, using):
         verdicts |= settle(again, worker=worker, unroutable_grace=unroutable_grace, using=using, now=now)
     return verdicts
 
@@ -95,7 +95,7 @@ def settle_and_claim(
     settlements = [
         settlement_of(report, unroutable_grace=unroutable_grace) for report in _in_lock_order(reports)
     ]
-    if in_one_statement is not None and not in_doubt and not _may_need_follow_up(settlements):
+    if in_one_statement is not None and not in_doubt and not _may_need_follow_up(settlements, using):
         _update_gates(reports, using, now)
         windowed = with_windows(request, using=using, now=now)
         try:
@@ -152,7 +152,7 @@ def _is_unrun(report: Report) -> bool:
     return isinstance(outcome, Unroutable) or (report.started_after is None and isinstance(outcome, Released))
 
 
-def _may_need_follow_up(settlements: Sequence[Settlement]) -> bool:
+def _may_need_follow_up(settlements: Sequence[Settlement], using: str) -> bool:
     """Whether more than the outcomes may have to be written in the same transaction.
 
     A job's end unblocks its children, the jobs enqueued with ``after=`` it. ``latching`` is set if it had any
@@ -166,7 +166,7 @@ def _may_need_follow_up(settlements: Sequence[Settlement]) -> bool:
         or each.report.passed_over
         or each.decision.state in GIVEN_UP
         or _receives(each)
-        or _may_be_marked_ahead(each.report)
+        or _may_be_marked_ahead(each.report, using)
         for each in settlements
     )
 
@@ -175,8 +175,8 @@ def _receives(settlement: Settlement) -> bool:
     return isinstance(outcome := settlement.report.outcome, Snoozed) and outcome.receives
 
 
-def _may_be_marked_ahead(report: Report) -> bool:
-    return report.job.schema == SCHEMA and report.job.attempt == 1 and _is_unrun(report)
+def _may_be_marked_ahead(report: Report, using: str) -> bool:
+    return report.job.schema == SCHEMA and _is_unrun(report) and celery.can_pair(report.job.key, using=using)
 
 
 def _write(
@@ -187,7 +187,7 @@ def _write(
     Most batches need no follow-up, and so no outer transaction. The engine then skips every job that is a
     parent, whose children would stay blocked. ``with_parents`` makes it write those jobs too.
     """
-    if not _may_need_follow_up(settlements):
+    if not _may_need_follow_up(settlements, using):
         return engine(using).settle(settlements, worker=worker, using=using, now=now)
     with writing(using):
         verdicts = engine(using).settle(settlements, with_parents=True, worker=worker, using=using, now=now)
@@ -201,7 +201,7 @@ def _write(
         )
         applied = [each for each in settlements if verdicts.get(each.key) is Verdict.APPLIED]
         events.wake([each.job_id for each in applied if _receives(each)], using=using, now=now)
-        unstarted = [each.job_id for each in applied if _may_be_marked_ahead(each.report)]
+        unstarted = [each.job_id for each in applied if _may_be_marked_ahead(each.report, using)]
         celery.undo_starts(unstarted, using=using)
         react([each.job_id for each in applied if each.decision.state in GIVEN_UP], using=using, now=now)
     return verdicts

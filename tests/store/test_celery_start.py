@@ -2,11 +2,13 @@
 
 import pytest
 from django.db import connection, connections, transaction
+from django.test.utils import CaptureQueriesContext
 
 from django_backwave.core.celery import SCHEMA
 from django_backwave.core.outcome import DATA_REFUSED, Released, Unroutable
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.work import AttemptKey
+from django_backwave.models import Mark
 from django_backwave.store import celery
 from django_backwave.store.operate import actions
 from tests.factories import WORKER, claimed, lapsed, report, second_connection, send
@@ -112,6 +114,7 @@ def test_a_later_attempt_is_never_marked_ahead():
 
 
 @pytest.mark.django_db
+@pytest.mark.only_on("postgres")
 def test_a_start_is_undone_only_if_the_worker_knows_that_the_task_has_not_run():
     *jobs, stale = (task() for _ in range(5))
     again = claimed(now=None, schema=SCHEMA, attempt=1)
@@ -129,6 +132,16 @@ def test_a_start_is_undone_only_if_the_worker_knows_that_the_task_has_not_run():
     send(report(stale, Released(), started_after=None), worker="another", now=None)
 
     assert started(*jobs, stale, again) == [False, False, True, True, True, True]
+
+
+@pytest.mark.django_db
+def test_a_hand_back_looks_for_a_start_only_where_starts_are_paired():
+    back = report(task(), Released(), started_after=None)
+
+    with CaptureQueriesContext(connection) as queries:
+        assert send(back, now=None) == [Verdict.APPLIED]
+
+    assert any(Mark._meta.db_table in each["sql"] for each in queries) == (connection.vendor == "postgresql")
 
 
 @committing
