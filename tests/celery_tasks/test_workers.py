@@ -96,8 +96,10 @@ def test_kills_at_bad_moments_a_limit_of_memory_and_few_connections(tasks):
         wait_until(lambda: not Job.objects.filter(state__in=UNFINISHED).exists())
 
     noted = Counter(each for each in journal(tasks.JOURNAL) if not each.startswith("init"))
-    expected = (2, "SUCCESS") if VERSION >= (5, 7) else (1, "FAILURE")  # retry_on_worker_lost is new there
-    assert (noted.pop("retried"), retried.state) == expected
+    if VERSION >= (5, 7):  # retry_on_worker_lost is new there
+        assert (noted.pop("retried"), retried.result) == (2, "retried")
+    else:
+        assert (noted.pop("retried"), type(retried.result)) == (1, WorkerLostError)
     assert noted == {"atomic": 2, "early": 1, "late": 2, "late follows": 1}
     assert (atomic.result, late.result) == (Group.objects.get().name, "follows")
     assert isinstance(early.result, WorkerLostError)

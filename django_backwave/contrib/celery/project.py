@@ -53,11 +53,13 @@ def setting(name: str) -> Any:
 
 def accepted(of: Any) -> Any:
     """Return the content types that an app decodes. A worker reads them once, as Celery's does."""
-    return _accepted_at_first(of) if is_worker else prepare_accept_content(of.conf.accept_content)
+    if not is_worker:
+        _accepted.cache_clear()
+    return _accepted(of)
 
 
 @cache
-def _accepted_at_first(of: Any) -> Any:
+def _accepted(of: Any) -> Any:
     return prepare_accept_content(of.conf.accept_content)
 
 
