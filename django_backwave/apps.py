@@ -22,7 +22,8 @@ class BackWaveConfig(AppConfig):
 
         pre_migrate.connect(_before_migrate, sender=self)
         if conf.has_celery():
-            import_module("django_backwave.contrib.celery")  # which makes backwave:// a broker
+            # Its package makes backwave:// a broker.
+            import_module("django_backwave.contrib.celery.other_brokers")
             audience.cut_short.connect(_tell_celery)
         if django.VERSION < (6, 0) and apps.is_installed("django.contrib.auth"):
             compat.spare_endpoints_the_session()

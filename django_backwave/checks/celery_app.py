@@ -51,16 +51,21 @@ def findings() -> Iterator[CheckMessage]:
 
 
 def _broker(app: Any) -> Iterator[CheckMessage]:
-    urls = app.conf.broker_write_url or "amqp://"
-    schemes = {url.partition(":")[0] for url in (urls.split(";") if isinstance(urls, str) else urls)}
+    schemes = _schemes(app)
     # Tests often run tasks eagerly, or send them nowhere.
-    if schemes not in ({"backwave"}, {"memory"}) and not app.conf.task_always_eager:
+    if schemes not in ({"backwave://"}, {"memory://"}) and not app.conf.task_always_eager:
         yield Error(
-            f"Celery sends its tasks to {', '.join(sorted(schemes))}://, so backwave_worker gets none.",
-            hint="Set the broker's URL to \"backwave://\"; the environment's CELERY_BROKER_URL and "
-            "CELERY_BROKER_WRITE_URL beat the settings. To go back to that broker, silence this check.",
+            f"Celery sends its tasks to {' or '.join(sorted(schemes))}, so backwave_worker misses them.",
+            hint='Set CELERY_BROKER_URL to "backwave://", or BROKER_URL if your app has no namespace. Remove '
+            "what beats that: broker= of Celery(), and CELERY_BROKER_URL and CELERY_BROKER_WRITE_URL in the "
+            "environment. To go back to that broker, silence this check.",
             id="django_backwave.E012",
         )
+
+
+def _schemes(app: Any) -> set[str]:
+    urls = app.conf.broker_write_url or "amqp://"
+    return {f"{url.partition(':')[0]}://" for url in (urls.split(";") if isinstance(urls, str) else urls)}
 
 
 def _unsupported(app: Any) -> Iterator[CheckMessage]:
@@ -179,13 +184,32 @@ def _differences(app: Any) -> Iterator[tuple[str, Iterable[str], str, str]]:
         "Move what must happen only once, such as a purge or opening a port, to worker_ready. "
         "Then silence this.",
     )
+    others = [each for each in private.all_apps() if each is not app]
     yield (
         "django_backwave.W038",
-        map(_place_of, private.apps_of_shared_tasks() - {app}),
-        "delay() of a shared task can go to another Celery app's broker, where no backwave_worker gets it",
-        "Import CELERY_APP in your project's __init__.py, and give each other app set_as_current=False. "
-        "If you can't edit one, import it, call set_current() and set_default() of yours, and silence this.",
+        [_place_of(each) for each in others if _schemes(each) != _schemes(app)],
+        "These Celery apps have another broker, so no backwave_worker gets what they send",
+        'Give each the broker "backwave://". If it is for another service, give it set_as_current=False, or '
+        "your shared tasks may go there too; then silence this. For Celery('default'), import your own app "
+        "in your project's __init__.py.",
     )
+    yield (
+        "django_backwave.W039",
+        [
+            f"{name} of {_place_of(each)}"
+            for each in others
+            if _schemes(each) == _schemes(app)
+            for name in _own_settings(each, app)
+        ],
+        "Workers run all tasks with the settings of CELERY_APP, and ignore",
+        "Give CELERY_APP or the tasks these settings. Or run that app's queues by workers whose Django "
+        "settings name it as CELERY_APP, and silence this.",
+    )
+
+
+def _own_settings(other: Any, app: Any) -> list[str]:
+    names = (name for name in DEFAULTS if not name.startswith("broker_"))
+    return [name for name in names if other.conf.get(name) not in (DEFAULTS[name], app.conf.get(name))]
 
 
 def _place_of(app: Any) -> str:
@@ -238,6 +262,9 @@ def _idle_settings(app: Any) -> Iterator[str]:
     for name, instead in _IDLE.items():
         if app.conf.get(name) != DEFAULTS[name]:
             yield f"{name} (there is {instead})"
+    for option in (*app.user_options["worker"], *app.user_options["preload"]):
+        flag = "/".join(getattr(option, "opts", ())) or _name(option)
+        yield f"{flag} of user_options (there is the environment)"
     if (app.conf.task_publish_retry_policy or {}).get("max_retries", 3) != 3:
         yield "max_retries of task_publish_retry_policy (there is always 3 more tries)"
     if (app.conf.broker_transport_options or {}).get("queue_order_strategy") in ("priority", "sorted"):

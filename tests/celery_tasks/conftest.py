@@ -13,7 +13,7 @@ from django_backwave.client import declarations, discovery, registry
 @pytest.fixture(scope="session")
 def folder(tmp_path_factory):
     os.environ["BACKWAVE_TEST_CELERY_FOLDER"] = str(tmp_path_factory.mktemp("celery"))
-    import_module("django_backwave.contrib.celery")
+    import_module("django_backwave.contrib.celery.other_brokers")
 
 
 @pytest.fixture

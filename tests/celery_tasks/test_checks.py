@@ -1,15 +1,19 @@
 """The list of differences that `manage.py check` gives, the beat entries, and the worker's flags."""
 
+import logging
 import os
 import re
 import sys
+from contextlib import contextmanager
 from unittest import mock
 from weakref import WeakSet
 
 import pytest
 from celery import Celery, _state, bootsteps, signals
+from celery.bin.worker import worker
 from celery.schedules import crontab, schedule
 from celery.worker.control import Panel, control_command
+from click import Option
 from django.core.management import CommandError, call_command, load_command_class
 from kombu import Queue
 from kombu.common import Broadcast
@@ -48,6 +52,20 @@ def send(order=None): ...
 
 def found():
     return {each.id.rpartition(".")[2]: each.msg for each in check_celery()}
+
+
+@contextmanager
+def configured(*flags):
+    from django_backwave.contrib.celery import command, project
+
+    parser = load_command_class("django_backwave", "backwave_worker").create_parser("", "")
+    options = vars(parser.parse_args(flags))
+    with (
+        mock.patch.object(project, "flags", {}),
+        mock.patch.multiple(command, runner_started=mock.DEFAULT, runner_stopping=mock.DEFAULT),
+    ):
+        command.configure(options, slots=int)
+        yield options
 
 
 def test_a_plain_project_has_nothing_to_read(app):
@@ -135,15 +153,20 @@ def test_the_environment_s_broker_beats_the_setting(app, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("source", "name"),
+    ("source", "expected"),
     [
-        ('other = Celery("billing", broker="memory://")', "Celery('billing') in second_app.other."),
-        ("app = Celery()", "in second_app.app."),
-        ('Celery("billing", set_as_current=False).set_default()', ": Celery('billing')."),
-        ('other = Celery("billing", broker="memory://", set_as_current=False)', None),
+        ('other = Celery("mail", broker="memory://")', {"W038": "Celery('mail') in second_app.other."}),
+        ('other = Celery(broker="memory://", set_as_current=False)', {"W038": " in second_app.other."}),
+        ('Celery("default", set_as_current=False).set_default()', {"W038": "Celery('default')."}),
+        ('replaced = Celery("default", set_as_current=False)', {}),
+        ('other = Celery("mail", broker="backwave://")', {}),
+        (
+            'other = Celery("mail", broker="backwave://", backend="cache+memory://")',
+            {"W039": "result_backend of Celery('mail') in second_app.other."},
+        ),
     ],
 )
-def test_an_app_that_can_take_the_shared_tasks_is_named(app, tmp_path, monkeypatch, source, name):
+def test_a_second_app_is_named_if_it_differs(app, tmp_path, monkeypatch, source, expected):
     (tmp_path / "second_app.py").write_text(f"from celery import Celery\n{source}")
     monkeypatch.syspath_prepend(tmp_path)
     app.conf.imports = ["second_app"]
@@ -152,7 +175,13 @@ def test_an_app_that_can_take_the_shared_tasks_is_named(app, tmp_path, monkeypat
         messages = found()
     del sys.modules["second_app"]
 
-    assert messages["W038"].endswith(name) if name else messages == {}
+    assert {id: text[-len(expected[id]) :] for id, text in messages.items()} == expected
+
+
+def test_an_option_of_the_project_s_own_is_named(app):
+    app.user_options["worker"].add(Option(["--tenant"], default="acme"))
+
+    assert "--tenant of user_options" in found()["W030"]
 
 
 def test_a_boot_step_is_named(app):
@@ -291,19 +320,49 @@ def test_a_schedule_or_scheduler_of_the_project_s_own_is_an_error(app, settings)
     ],
 )
 def test_the_worker_has_celery_s_defaults(app, given, flags, slots, in_runners):
-    from django_backwave.contrib.celery import command, definitions, project
+    from django_backwave.contrib.celery import definitions
 
     app.conf.update(given)
-    parser = load_command_class("django_backwave", "backwave_worker").create_parser("", "")
-    options = vars(parser.parse_args(flags))
-    with (
-        mock.patch.object(project, "flags", {}),
-        mock.patch.multiple(command, runner_started=mock.DEFAULT, runner_stopping=mock.DEFAULT),
-    ):
-        command.configure(options)
+    with configured(*flags) as options:
         job = definitions.of_task(app.task(name="shop.send", shared=False)(send)).job
 
     assert (options["concurrency"], job.process) == (slots, in_runners)
+
+
+@pytest.mark.parametrize(
+    ("variable", "flags", "option", "expected"),
+    [
+        ("QUEUES=mail,news", [], "queues", ["mail,news"]),
+        ("QUEUES=mail", ["-Q", "news"], "queues", ["news"]),
+        ("QUEUES=", [], "queues", None),
+        ("CONCURRENCY=5", [], "concurrency", 5),
+        ("POOL=threads", [], "worker_pool", "threads"),
+        ("LOGLEVEL=info", [], "loglevel", logging.INFO),
+        ("TIME_LIMIT=30", [], "task_time_limit", 30),
+        ("TASK_EVENTS=yes", [], "-E --task-events --events", True),
+        ("BEAT=False", [], "beat", False),
+    ],
+)
+def test_a_variable_counts_as_its_flag(app, monkeypatch, variable, flags, option, expected):
+    monkeypatch.setenv(*f"CELERY_WORKER_{variable}".split("="))
+
+    with configured(*flags) as options:
+        assert options[option] == expected
+
+
+@pytest.mark.parametrize(("variable", "words"), [("UID=33", "systemd"), ("CONCURRENCY=many", "'many'")])
+def test_a_variable_that_is_refused_is_named(app, monkeypatch, variable, words):
+    name, value = f"CELERY_WORKER_{variable}".split("=")
+    monkeypatch.setenv(name, value)
+
+    with pytest.raises(CommandError, match=f"{name} means .*{words}"):
+        call_command("backwave_worker")
+
+
+def test_each_flag_of_celery_s_worker_is_known(app):
+    parser = load_command_class("django_backwave", "backwave_worker").create_parser("", "")
+
+    assert {flag for option in worker.params for flag in option.opts} <= set(parser._option_string_actions)
 
 
 def test_discovery_does_not_run_the_checks_that_run_it(tasks):

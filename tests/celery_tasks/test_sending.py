@@ -21,6 +21,7 @@ from django_backwave.client import registry
 from django_backwave.client.why import celery_jobs
 from django_backwave.core.operation import Disposition
 from django_backwave.exceptions import InvalidJob
+from django_backwave.logs import warn_once
 from django_backwave.models import Job, Tag, Worker
 from django_backwave.store import enqueue
 from django_backwave.store.claim import claim
@@ -84,6 +85,30 @@ def test_the_import_of_the_project_s_app_keeps_the_current_one(tasks, settings, 
     settings.BACKWAVE = {"CELERY_APP": "imported_late"}
 
     assert (project.app().main, current_app.main) == ("late", "project")
+
+
+@pytest.mark.parametrize(
+    ("broker", "name", "silenced", "warnings"),
+    [
+        ("memory://", "add", [], 1),
+        ("memory://", "of.another.service", [], 0),
+        ("memory://", "add", ["django_backwave.E012"], 0),
+        ("backwave://", "add", [], 0),
+    ],
+)
+def test_a_task_that_goes_to_another_broker_is_logged_once(
+    tasks, settings, caplog, broker, name, silenced, warnings
+):
+    settings.SILENCED_SYSTEM_CHECKS = silenced
+    warn_once.cache_clear()
+
+    with Celery("other", broker=broker, set_as_current=False) as other:
+        for _ in range(2):
+            other.send_task(name, [1, 2])
+    tasks.note.delay("ours")
+
+    logged = [each.split(":")[0] for each in caplog.messages if "other_broker" in each]
+    assert logged == ["action=other_broker name=add"] * warnings
 
 
 def test_a_rollback_removes_the_task(tasks):

@@ -1,8 +1,10 @@
 """What ``backwave_worker`` does for a Celery project: Celery's flags, defaults and process signals."""
 
 import argparse
+import logging
 import math
 import os
+from collections.abc import Iterator
 from typing import Any
 
 from celery import signals
@@ -22,6 +24,9 @@ MOST_THREADS = 50
 
 #: Celery waits for its tasks at a shutdown, however long they take.
 SHUTDOWN_TIMEOUT = 10.0**7
+
+#: How the environment's names for flags begin.
+_PREFIX = "CELERY_WORKER_"
 
 _LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
 
@@ -82,7 +87,7 @@ def add_arguments(parser: CommandParser, *, slots: Any) -> None:
         ("--max-memory-per-child", "worker_max_memory_per_child", "KIB"),
     ):
         add(flag, dest=setting, type=_positive, metavar=unit, help=f"Overrides {setting}.")
-    add("-l", "--loglevel", type=str.upper, choices=_LEVELS, default="WARNING")
+    add("-l", "--loglevel", type=str.upper, choices=_LEVELS)
     add("-f", "--logfile", metavar="PATH")
     add("-n", "--hostname", metavar="NAME", help="What tasks see as request.hostname.")
     add("-I", "--include", default="", metavar="MODULES", help="Further modules with tasks.")
@@ -94,8 +99,7 @@ def add_arguments(parser: CommandParser, *, slots: Any) -> None:
         add(*names.split(), dest=names, help=argparse.SUPPRESS, **value)
 
 
-def configure(options: dict[str, Any]) -> None:
-    """Apply the flags, and fill in Celery's defaults. Call it before discovery. Raises CommandError."""
+def _refuse(options: dict[str, Any]) -> None:
     for names, remedy in _REFUSED.items():
         if options[names]:
             raise CommandError(f"backwave_worker has no {' or '.join(names.split())}. {remedy}")
@@ -103,6 +107,40 @@ def configure(options: dict[str, Any]) -> None:
         raise CommandError(
             'For -B, set BACKWAVE["CELERY_BEAT"] = True. Any number of workers may then run it.'
         )
+
+
+def _flags_in_environment() -> Iterator[tuple[str, str]]:
+    """Yield the variables that ``celery worker`` takes as flags, each with its flag."""
+    if not any(name.startswith(_PREFIX) for name in os.environ):
+        return
+    from celery.bin.worker import worker  # only now, because each runner would pay for the import
+
+    for option in worker.params:
+        value = os.environ.get(name := f"{_PREFIX}{option.name.upper()}", "").strip()
+        if value and not option.is_flag:
+            yield name, f"{option.opts[0]}={value}"
+        elif value.lower() not in ("", "0", "f", "false", "n", "no", "off"):
+            yield name, option.opts[0]
+
+
+def _fill_from_environment(options: dict[str, Any], *, slots: Any) -> None:
+    for name, flag in _flags_in_environment():
+        parser = CommandParser()
+        add_arguments(parser, slots=slots)
+        try:
+            given = vars(parser.parse_args([flag]))
+            _refuse(given)
+        except CommandError as error:
+            reason = str(error).removeprefix("Error: ")
+            raise CommandError(f"The environment's {name} means {flag}: {reason}") from error
+        options.update({key: value for key, value in given.items() if value and not options[key]})
+
+
+def configure(options: dict[str, Any], *, slots: Any) -> None:
+    """Apply the flags, and fill in Celery's defaults. Call it before discovery. Raises CommandError."""
+    _refuse(options)
+    _fill_from_environment(options, slots=slots)
+    options["loglevel"] = getattr(logging, options["loglevel"] or "WARNING")
     given = {name: each for name, each in options.items() if each and name.startswith(("task_", "worker_"))}
     modules = [each.strip() for each in options["include"].split(",") if each.strip()]
     project.flags = given | {"hostname": options["hostname"], "modules": modules}

@@ -22,10 +22,13 @@ def same_current_app() -> Iterator[None]:
             _state._set_current_app(before)
 
 
-def apps_of_shared_tasks() -> set[Any]:
-    """Return the apps through which a shared task may be sent, in some thread or order of imports."""
-    takers = {each for each in _state._get_active_apps() if each.set_as_current}
-    return {*takers, _state._tls.current_app, _state.default_app} - {None}
+def all_apps() -> list[Any]:
+    """Return the apps of this process. The one that Celery makes by itself counts only while it is in use."""
+    return [
+        each
+        for each in list(_state._get_active_apps())
+        if each is _state.default_app or each.set_as_current or each.main != "default"
+    ]
 
 
 @contextmanager

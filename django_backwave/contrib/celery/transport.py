@@ -43,6 +43,7 @@ class Channel(memory.Channel):  # type: ignore[misc]
                 _ours("sending").send(
                     _ours("messages").Message(queue, message["body"], *kind, headers, properties)
                 )
+            _ours("other_brokers").note_ours(headers["id"])
         elif exchange.endswith(_REMOTE):
             self._command(serialization.loads(message["body"], *kind, accept={kind[0]}))
         elif exchange != _ours("project").setting("event_exchange"):
