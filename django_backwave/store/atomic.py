@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from datetime import datetime
 from typing import Any
+from uuid import UUID
 
 from django.db import Error, OperationalError, connections
 
@@ -17,6 +18,7 @@ from django_backwave.core.operation import Disposition
 from django_backwave.core.protocol import Report
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import NotAtomic
+from django_backwave.models import Job
 from django_backwave.store import fence
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import (
@@ -26,7 +28,7 @@ from django_backwave.store.database.errors import (
     notify_queue_full,
     one_line,
 )
-from django_backwave.store.database.locking import is_postgres
+from django_backwave.store.database.locking import is_postgres, waiting
 from django_backwave.store.database.transactions import committing, when_committed
 from django_backwave.store.settle import complete
 
@@ -167,6 +169,14 @@ def bound(using: str) -> None:
     if is_postgres(using):
         with connections[using].cursor() as cursor:
             cursor.execute(LAST_BOUNDS)
+
+
+def lock_job(job_id: UUID, *, using: str) -> None:
+    """Make a cancel wait for the end of a handler's transaction, if one is open. Raises DatabaseBusy."""
+    if connections[using].in_atomic_block:
+        bound(using)
+        with _busy_if_locked():
+            list(waiting(Job.objects.using(using).filter(pk=job_id), using=using).values_list("pk"))
 
 
 @contextmanager

@@ -76,6 +76,12 @@ def undo_starts(job_ids: Collection[UUID], *, using: str) -> None:
         Mark.objects.using(using).filter(job_id__in=job_ids, name=STARTED).delete()
 
 
+def is_unwanted(key: AttemptKey, *, using: str) -> bool:
+    """Whether a running attempt has been cancelled or revoked."""
+    cancelled = Job.objects.using(using).filter(pk=key.job_id, cancel_requested_at__isnull=False)
+    return cancelled.exists() or marks_of(key.job_id, using=using).get(REVOKED) == key.attempt
+
+
 def has_succeeded(key: AttemptKey, *, using: str) -> bool:
     """Whether the start of another task tells that this attempt's task has succeeded."""
     starts = Mark.objects.using(using).filter(name=STARTED)

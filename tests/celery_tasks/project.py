@@ -12,6 +12,7 @@ from pathlib import Path
 from celery import Celery, Task, signals
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded
 from celery.schedules import crontab
+from celery.worker.request import Request
 from django.apps import apps
 from django.db import connection, transaction
 from kombu import Exchange, Queue
@@ -105,6 +106,30 @@ def moves(self, *retries):
     for options in () if self.request.retries else retries:
         self.retry(throw=False, **options)
     note(self.request.retries, *map(self.request.delivery_info.get, ("exchange", "routing_key")))
+
+
+@app.task(name="retries_and_fails", bind=True)
+def retries_and_fails(self):
+    self.retry(throw=False, countdown=1)
+    raise KeyError("no such order")
+
+
+class Heard(Request):
+    def on_timeout(self, soft, timeout):
+        note("on_timeout")
+        super().on_timeout(soft, timeout)
+
+    def on_failure(self, exc_info, send_failed_event=True, return_ok=False):
+        note("on_failure", exc_info.type.__name__)
+        super().on_failure(exc_info, send_failed_event, return_ok)
+
+    def on_success(self, *_):
+        note("on_success")
+
+
+@app.task(name="heard", Request=Heard)
+def heard(divisor):
+    return 1 / divisor
 
 
 class Wrapped(Task):

@@ -1,20 +1,31 @@
 """Each end of a task reaches its result, its errbacks and its chord, and the chord only once."""
 
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from datetime import timedelta
+from itertools import count
 from unittest import mock
 
 import pytest
-from celery import VERSION, chord, group
+from celery import VERSION, chord, group, signals
 from celery.backends.cache import CacheBackend
-from celery.exceptions import NotRegistered, SoftTimeLimitExceeded
-from django.db import OperationalError, connection
+from celery.exceptions import NotRegistered, SoftTimeLimitExceeded, TimeLimitExceeded
+from django.db import OperationalError, connection, connections
 
 from django_backwave import JobState, operations
 from django_backwave.contrib.celery.messages import Message
+from django_backwave.contrib.celery.sending import Outgoing
+from django_backwave.core.outcome import timed_out
+from django_backwave.core.protocol import Report
 from django_backwave.models import Job
+from django_backwave.store import celery as store
+from django_backwave.store.claim import claim
+from django_backwave.store.claim_types import ClaimRequest
+from django_backwave.store.settle import settle
 from django_backwave.testing import run_jobs
-from tests.processes import journal
+from tests.processes import journal, wait_until
 from tests.report import NEEDS_NEW_CELERY
+from tests.store.races import needs_row_locks, somebody_waits
 
 pytestmark = pytest.mark.django_db
 
@@ -85,6 +96,120 @@ def test_a_revoke_by_an_earlier_job_s_id_reaches_the_retry(tasks, spelled):
     tasks.app.control.revoke(spelled(first))
 
     assert (sent.state, Job.objects.get(queue="mail").state) == ("REVOKED", JobState.CANCELLED)
+
+
+STOPS = {
+    "revoke": lambda sent: sent.revoke(),
+    "terminate": lambda sent: sent.revoke(terminate=True),
+    "cancel": lambda _: operations.cancel(
+        Job.objects.filter(state=JobState.RUNNING).values_list("pk", flat=True)
+    ),
+}
+
+
+@contextmanager
+def stopped_in_run(number, sent, stop):
+    """Stop a task once this run of it has started."""
+    runs = count(1)
+
+    def started(**_):
+        if next(runs) == number:
+            STOPS[stop](sent)
+
+    signals.task_prerun.connect(started)
+    yield
+    signals.task_prerun.disconnect(started)
+    assert next(runs) == number + 1, "it has run again"
+
+
+@pytest.mark.parametrize("stop", STOPS)
+@pytest.mark.parametrize(
+    ("name", "args", "kwargs", "number", "result"),
+    [
+        ("flaky", [20], {}, 1, "REVOKED"),
+        ("flaky", [20], {}, 8, "REVOKED"),
+        ("flaky", [20], {"queue": "mail"}, 1, "REVOKED"),
+        ("replaced", [], {}, 1, "REVOKED"),
+        ("moves", [{"countdown": 1}], {}, 1, "SUCCESS"),
+        ("retries_and_fails", [], {}, 1, "FAILURE"),
+    ],
+)
+def test_a_stopped_task_does_not_go_on_in_a_new_job(tasks, stop, name, args, kwargs, number, result):
+    sent = tasks.app.tasks[name].delay(*args, **kwargs)
+
+    with stopped_in_run(number, sent, stop):
+        run()
+
+    assert (Job.objects.count(), sent.state) == (1, result)
+
+
+def test_a_requeue_lets_a_stopped_task_go_on_in_a_new_job(tasks):
+    sent = tasks.flaky.delay(1, queue="mail")
+    with stopped_in_run(1, sent, "cancel"):
+        assert run() == ["cancelled"]
+
+    operations.requeue(ids("flaky"))
+
+    assert run() == ["succeeded"] * 2
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("terminate", [False, True])
+def test_a_revoke_that_meets_the_commit_of_a_retry_cancels_the_new_job(tasks, terminate):
+    needs_row_locks()
+    sent, write, revokes = tasks.flaky.delay(1, queue="mail", countdown=3600), Outgoing.write, []
+
+    def closing(function, **options):
+        try:
+            return function(**options)
+        finally:
+            connections.close_all()
+
+    def write_while_revoked(outgoing, **options):
+        revokes.append(pool.submit(closing, sent.revoke, terminate=terminate))
+        # From another thread: inside a transaction, PostgreSQL's list of sessions stays as it was.
+        wait_until(lambda: pool.submit(closing, somebody_waits).result() or revokes[0].done())
+        write(outgoing, **options)
+
+    with ThreadPoolExecutor(2) as pool, mock.patch.object(Outgoing, "write", write_while_revoked):
+        run_jobs()
+        revokes[0].result()
+
+    assert (Job.objects.get(queue="mail").state, sent.state) == (JobState.CANCELLED, "REVOKED")
+
+
+def test_a_revoke_reaches_the_end_of_the_chain_that_has_replaced_a_task(tasks):
+    sent = tasks.replaced.delay()
+    with stopped_in_run(2, sent, "revoke"):
+        run()
+
+    assert (sent.state, len(ids("add"))) == ("REVOKED", 1)
+
+
+def test_a_task_s_own_request_class_hears_what_it_would_from_celery(tasks):
+    sent = tasks.heard.apply_async([0], time_limit=5, link_error=tasks.errback.s())
+    [job] = claim(ClaimRequest("celery", 1, 1, 60.0), worker="w", using="default").jobs
+    store.start(job.key, worker="w", using="default")
+    settle([Report(job, timed_out(5), 0.0, 0.0)], worker="w", unroutable_grace=60.0, using="default")
+
+    def failed(exception, **_):
+        tasks.note("task_failure", type(exception).__name__)
+
+    signals.task_failure.connect(failed)
+    run()
+    signals.task_failure.disconnect(failed)
+    for divisor in (0, 1):
+        tasks.heard.delay(divisor)
+        run()
+
+    assert isinstance(sent.result, TimeLimitExceeded)
+    assert sorted(journal(tasks.JOURNAL)) == [
+        "errback TimeLimitExceeded",
+        "on_failure TimeLimitExceeded",
+        "on_failure ZeroDivisionError",
+        "on_timeout",
+        "task_failure TimeLimitExceeded",
+    ]
 
 
 def test_an_unknown_task_ends_its_chain_its_errbacks_and_its_chord(tasks, counted):

@@ -120,11 +120,16 @@ def _revoke(task_ids: Sequence[Any], *, terminate: bool) -> list[Any]:
     """Cancel the tasks that the jobs' database has, and return the others."""
     cancel = actions.cancel if terminate else revoking.revoke
     known = set(_of_tasks(task_ids).values_list("tags__value", flat=True))
-    others = [each for each in task_ids if tag_of(each) not in known]
-    by_job = _tasks_of_jobs(others)  # a retry may have gone on in another job
-    if ids := list(_of_tasks([*known, *by_job.values()]).values_list("pk", flat=True)):
-        cancel(ids, actor="celery revoke", using=jobs_database())
-    return [each for each in others if each not in by_job]
+    by_job = _tasks_of_jobs([each for each in task_ids if tag_of(each) not in known])
+    jobs, seen = _of_tasks([*known, *by_job.values()]), set[UUID]()
+    # Until there is no new one: a retry may go on in another job while the cancel waits for a lock.
+    while ids := set(jobs.values_list("pk", flat=True)) - seen:
+        cancel(list(ids), actor="celery revoke", using=jobs_database())
+        seen |= ids
+    # A task that has replaced itself with a chain has passed its id to the last step, which has no job yet.
+    passed_on = (states.RETRY, states.IGNORED)
+    reached = {tag for tag, output in jobs.values_list("tags__value", "output") if output not in passed_on}
+    return [each for each in task_ids if each not in by_job and tag_of(each) not in reached]
 
 
 def _of_tasks(task_ids: Any) -> QuerySet[Job]:

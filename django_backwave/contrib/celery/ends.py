@@ -5,8 +5,8 @@ from typing import Any
 from uuid import UUID
 
 from billiard.einfo import ExceptionInfo
-from celery import signals, states
-from celery.exceptions import NotRegistered
+from celery import VERSION, signals, states
+from celery.exceptions import NotRegistered, TimeLimitExceeded
 from kombu.exceptions import ContentDisallowed, DecodeError
 
 from django_backwave import shards
@@ -39,6 +39,18 @@ def store_failure(request: Any, error: BaseException) -> None:
     info = info_of(error)
     stored = {"request": private.context_of(request), "store_result": request.store_errors}
     request.task.backend.mark_as_failure(request.id, error, info.traceback, **stored)
+    _send_failure(request, error, info)
+
+
+def time_out(request: Any, error: TimeLimitExceeded) -> None:
+    """Tell a request of its hard time limit as Celery's pool does, but store the failure only once."""
+    request.on_timeout(False, *error.args)
+    request.on_failure(info := info_of(error), return_ok=True)
+    if VERSION < (5, 7):  # later, on_timeout sends it
+        _send_failure(request, error, info)
+
+
+def _send_failure(request: Any, error: BaseException, info: Any) -> None:
     call = {"task_id": request.id, "args": request.args, "kwargs": request.kwargs}
     signals.task_failure.send(
         request.task, **call, exception=error, traceback=error.__traceback__, einfo=info

@@ -9,6 +9,7 @@ from django_backwave.contrib.celery import private, project, sending
 from django_backwave.contrib.celery.messages import Message
 from django_backwave.contrib.celery.sending import Outgoing
 from django_backwave.store import celery as store
+from django_backwave.store.atomic import lock_job
 
 #: The task by which Celery polls for the end of a chord's header.
 UNLOCK = "celery.chord_unlock"
@@ -29,6 +30,11 @@ class Held:
         given = self._request.request_dict
         return bool((given.get("chain") or given.get("callbacks")) and not given.get("chord"))
 
+    @property
+    def continues_the_task(self) -> bool:
+        """Whether one of the jobs retries or replaces the task."""
+        return any(sending.continues(each.message, self._request) for each in self.jobs)
+
     def takes(self, outgoing: Outgoing) -> bool:
         """Keep or drop a job that is being sent, and return True; or return False if it goes out at once."""
         request = self._request
@@ -39,18 +45,25 @@ class Held:
         is_chords_body = self.body_has_returned and request.request_dict.get("chord")
         return bool(is_chords_body and self._ends_as_revoked(outgoing.message))
 
-    def wanted(self) -> list[Outgoing]:
-        """Return the jobs that are to be written."""
-        return [each for each in self.jobs if not self._ends_as_revoked(each.message)]
+    def drop_revoked_steps(self) -> None:
+        """Drop the next steps that were revoked before they had a job."""
+        self.jobs = [each for each in self.jobs if not self._ends_as_revoked(each.message)]
+
+    def stop_if_cancelled(self) -> bool:
+        """Drop the retries and replacements of a task that was cancelled or revoked. Return whether any."""
+        if not self.continues_the_task:
+            return False
+        lock_job(self._context.job_id, using=self._context.database)
+        if not store.is_unwanted(self._context._claimed.key, using=self._context.database):
+            return False
+        self.jobs = [each for each in self.jobs if not sending.continues(each.message, self._request)]
+        return True
 
     def _ends_as_revoked(self, message: Message) -> bool:
         """End a task that was revoked before it had a job, and return whether it is one."""
-        context = self._context
-        if message.id == self._request.id:  # a requeue has undone the revoke of an earlier attempt
-            marks = store.marks_of(context.job_id, using=context.database)
-            revoked = marks.get(store.REVOKED) == context.attempt
-        else:
-            revoked = project.state_of(self._request.task.backend, message.id) == states.REVOKED
+        if message.id == self._request.id:  # its result may still be REVOKED from before a requeue
+            return False
+        revoked: bool = project.state_of(self._request.task.backend, message.id) == states.REVOKED
         if revoked and message.name in project.app().tasks:
             private.announce_revoked(message.request(), "revoked")
         return revoked

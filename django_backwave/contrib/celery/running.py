@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 from celery import signals, states
 from celery.app import trace
 from celery.exceptions import Ignore, TimeLimitExceeded, WorkerLostError
+from celery.worker.request import Request
 
 from django_backwave.audience import reporting_attempt
 from django_backwave.client.context import Completion, JobContext
@@ -159,11 +160,11 @@ class _Attempt:
     def _is_lost(self, past: Past) -> bool:
         """Whether the task must not start again. Tells Celery of a time-out, and of too many losses."""
         if past.timed_out:
-            seconds = self._context._claimed.timeout_seconds
+            error = TimeLimitExceeded(self._context._claimed.timeout_seconds)
             with _reporting():
-                self.request.on_timeout(False, seconds)
+                ends.time_out(self.request, error)
             if not self._delivery.again:
-                self._give_up(TimeLimitExceeded(seconds))
+                self._give_up(error)
             self._receive(Past(cut_off=True, requeued=past.requeued))  # Celery has used that request up
         if past.failures and self._context.failures + 1 >= self._context._claimed.max_attempts:
             self._fail(WorkerLostError(f"The task was lost or rejected {past.failures} times."))
@@ -202,7 +203,7 @@ class _Attempt:
         except Exception as error:  # the tracer could not store the end, or a hook has raised Reject
             self._roll_back(error)
             drop_broken()
-            if any(sending.continues(each.message, request) for each in self._held.jobs):
+            if self._held.continues_the_task:
                 return self._complete(states.RETRY)
             try:
                 self._fail(error)
@@ -214,7 +215,8 @@ class _Attempt:
             self._roll_back(info.retval)
             self._fail(info.retval)
         with suppress(MemoryError):  # raised anew to end Celery's worker, though the failure is stored
-            request.on_success((1, result, seconds) if info else (0, text, seconds))
+            # Celery's worker never calls the on_success of a task's own Request class.
+            Request.on_success(request, (1, result, seconds) if info else (0, text, seconds))
         if info is None:
             return self._complete(None if result is None else storable(text)[:1024])
         return self._ended(info.state, info.retval)
@@ -288,7 +290,7 @@ class _Attempt:
             starts.note_success(self._context)
             return output
         sending.holder.set(None)
-        wanted = self._held.wanted()
+        self._held.drop_revoked_steps()
         while self._done is None:
             try:
                 self._done = self._block.enter_context(self._context.atomic())
@@ -296,7 +298,9 @@ class _Attempt:
                 self._context.raise_if_stopped()
                 drop_connection(self._context.database)
                 time.sleep(0.2)
-        for outgoing in wanted:
+        if self._held.stop_if_cancelled() and output in (states.RETRY, states.IGNORED):
+            raise _Through(EndAsCancelled("revoked"))
+        for outgoing in self._held.jobs:
             outgoing.write(joins=True)
         self._done.output = output
         return None
@@ -309,6 +313,7 @@ class _Attempt:
         self._give_up(error)
 
     def _give_up(self, error: BaseException) -> NoReturn:
+        self._held.stop_if_cancelled()
         for outgoing in self._held.jobs:
             outgoing.write()
         if isinstance(error, DatabaseBusy | Retry | Snooze):  # the worker would run the job again
