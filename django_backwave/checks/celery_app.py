@@ -189,27 +189,26 @@ def _differences(app: Any) -> Iterator[tuple[str, Iterable[str], str, str]]:
         "django_backwave.W038",
         [_place_of(each) for each in others if _schemes(each) != _schemes(app)],
         "These Celery apps have another broker, so no backwave_worker gets what they send",
-        'Give each the broker "backwave://". If it is for another service, give it set_as_current=False, or '
-        "your shared tasks may go there too; then silence this. For Celery('default'), import your own app "
-        "in your project's __init__.py.",
+        "Give each the broker and the other settings of CELERY_APP. If it is for another service, give it "
+        "set_as_current=False, or your shared tasks may go there too; then silence this. For "
+        "Celery('default'), import your own app in your project's __init__.py.",
     )
     yield (
         "django_backwave.W039",
         [
-            f"{name} of {_place_of(each)}"
+            f"{_place_of(each)} ({', '.join(names)})"
             for each in others
-            if _schemes(each) == _schemes(app)
-            for name in _own_settings(each, app)
+            if _schemes(each) == _schemes(app) and (names := _other_settings(each, app))
         ],
-        "Workers run all tasks with the settings of CELERY_APP, and ignore",
-        "Give CELERY_APP or the tasks these settings. Or run that app's queues by workers whose Django "
-        "settings name it as CELERY_APP, and silence this.",
+        "These Celery apps send tasks by other settings than CELERY_APP's, by which workers run all tasks",
+        "Give them the same, as with config_from_object(). Or give each set_as_current=False, let workers "
+        "whose CELERY_APP names it serve its queues, and silence this.",
     )
 
 
-def _own_settings(other: Any, app: Any) -> list[str]:
-    names = (name for name in DEFAULTS if not name.startswith("broker_"))
-    return [name for name in names if other.conf.get(name) not in (DEFAULTS[name], app.conf.get(name))]
+def _other_settings(other: Any, app: Any) -> list[str]:
+    names = (name for name in DEFAULTS if not name.startswith(("beat_", "broker_", "imports", "include")))
+    return sorted(name for name in names if other.conf.get(name) != app.conf.get(name))
 
 
 def _place_of(app: Any) -> str:

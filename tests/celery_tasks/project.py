@@ -92,6 +92,11 @@ def errback(request, error, traceback):
     note("errback", type(error).__name__)
 
 
+@app.task(name="raises_back")
+def raises_back(request, error, traceback):
+    raise LookupError("no such channel")
+
+
 @app.task(name="flaky", bind=True, max_retries=20)
 def flaky(self, times, **options):
     if self.request.retries < times:
@@ -115,10 +120,6 @@ def retries_and_fails(self):
 
 
 class Heard(Request):
-    def on_timeout(self, soft, timeout):
-        note("on_timeout")
-        super().on_timeout(soft, timeout)
-
     def on_failure(self, exc_info, send_failed_event=True, return_ok=False):
         note("on_failure", exc_info.type.__name__)
         super().on_failure(exc_info, send_failed_event, return_ok)

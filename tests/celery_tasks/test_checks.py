@@ -162,7 +162,7 @@ def test_the_environment_s_broker_beats_the_setting(app, monkeypatch):
         ('other = Celery("mail", broker="backwave://")', {}),
         (
             'other = Celery("mail", broker="backwave://", backend="cache+memory://")',
-            {"W039": "result_backend of Celery('mail') in second_app.other."},
+            {"W039": "Celery('mail') in second_app.other (result_backend)."},
         ),
     ],
 )
@@ -176,6 +176,13 @@ def test_a_second_app_is_named_if_it_differs(app, tmp_path, monkeypatch, source,
     del sys.modules["second_app"]
 
     assert {id: text[-len(expected[id]) :] for id, text in messages.items()} == expected
+
+
+def test_a_second_app_that_lacks_a_setting_is_named(app):
+    app.conf.task_routes = {"shop.*": {"queue": "celery"}}
+
+    with Celery("mail", broker="backwave://"):
+        assert found()["W039"].endswith("Celery('mail') (task_routes).")
 
 
 def test_an_option_of_the_project_s_own_is_named(app):
@@ -335,6 +342,9 @@ def test_the_worker_has_celery_s_defaults(app, given, flags, slots, in_runners):
         ("QUEUES=mail,news", [], "queues", ["mail,news"]),
         ("QUEUES=mail", ["-Q", "news"], "queues", ["news"]),
         ("QUEUES=", [], "queues", None),
+        ("QUEUES=mail,news", ["-X", "news"], "queues", ["mail"]),
+        ("EXCLUDE_QUEUES=news", ["-Q", "mail,news"], "excluded", None),
+        ("CONCURRENCY=0", [], "concurrency", os.cpu_count()),
         ("CONCURRENCY=5", [], "concurrency", 5),
         ("POOL=threads", [], "worker_pool", "threads"),
         ("LOGLEVEL=info", [], "loglevel", logging.INFO),
@@ -381,10 +391,12 @@ def test_the_broker_without_the_app_is_an_error(settings):
     assert "CELERY_APP" in found()["E011"]
 
 
-@pytest.mark.parametrize(("flag", "words"), [("-B", "CELERY_BEAT"), ("--pidfile=x", "systemd")])
+@pytest.mark.parametrize(
+    ("flag", "words"), [("-B", "CELERY_BEAT"), ("--pidfile=x", "systemd"), ("-Q a -X a,b", "excludes all")]
+)
 def test_a_flag_is_answered(app, flag, words):
     with pytest.raises(CommandError, match=words):
-        call_command("backwave_worker", flag)
+        call_command("backwave_worker", *flag.split())
 
 
 @pytest.mark.parametrize("eager", [True, False])

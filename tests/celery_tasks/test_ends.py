@@ -15,7 +15,7 @@ from django.db import OperationalError, connection, connections
 from django_backwave import JobState, operations
 from django_backwave.contrib.celery.messages import Message
 from django_backwave.contrib.celery.sending import Outgoing
-from django_backwave.core.outcome import timed_out
+from django_backwave.core.outcome import DATA_REFUSED, timed_out
 from django_backwave.core.protocol import Report
 from django_backwave.models import Job
 from django_backwave.store import celery as store
@@ -186,11 +186,63 @@ def test_a_revoke_reaches_the_end_of_the_chain_that_has_replaced_a_task(tasks):
     assert (sent.state, len(ids("add"))) == ("REVOKED", 1)
 
 
-def test_a_task_s_own_request_class_hears_what_it_would_from_celery(tasks):
-    sent = tasks.heard.apply_async([0], time_limit=5, link_error=tasks.errback.s())
+def test_a_requeued_task_that_replaces_itself_with_a_chain_runs_all_of_it(tasks):
+    sent = (tasks.replaced.s() | tasks.note.s()).delay()
+    with stopped_in_run(1, sent.parent, "revoke"):
+        assert run() == ["cancelled"]
+
+    operations.requeue(ids("replaced"))
+    run()
+
+    assert journal(tasks.JOURNAL) == ["7"]
+
+
+def cut_off(outcome):
+    """End the first attempt of the only task, which has started."""
     [job] = claim(ClaimRequest("celery", 1, 1, 60.0), worker="w", using="default").jobs
     store.start(job.key, worker="w", using="default")
-    settle([Report(job, timed_out(5), 0.0, 0.0)], worker="w", unroutable_grace=60.0, using="default")
+    settle([Report(job, outcome, 0.0, 0.0)], worker="w", unroutable_grace=60.0, using="default")
+
+
+@pytest.mark.parametrize("outcome", [timed_out(5), DATA_REFUSED], ids=["timed out", "lost"])
+def test_an_errback_that_raises_does_not_repeat_the_others(tasks, caplog, outcome):
+    sent = tasks.add.apply_async([1, 2], time_limit=5, link_error=[tasks.errback.s(), tasks.raises_back.s()])
+    cut_off(outcome)
+
+    assert run() == ["failed"]
+    assert journal(tasks.JOURNAL) == [f"errback {type(sent.result).__name__}"]
+    assert type(sent.result).__name__ in Job.objects.get().cause
+    assert "no such channel" in caplog.text
+
+
+def test_a_hook_that_raises_after_a_time_out_leaves_one_task_failure(tasks):
+    tasks.add.apply_async([1, 2], time_limit=5)
+    cut_off(timed_out(5))
+
+    with (
+        mock.patch.object(tasks.add, "on_failure", side_effect=LookupError),
+        mock.patch.object(signals.task_failure, "send") as send,
+    ):
+        assert run() == ["failed"]
+
+    assert [type(each.kwargs["exception"]) for each in send.call_args_list] == [TimeLimitExceeded]
+
+
+@pytest.mark.parametrize("effect", [None, LookupError])
+def test_an_on_timeout_that_stores_nothing_leaves_no_result_pending(tasks, effect):
+    sent = tasks.heard.apply_async([0], time_limit=5, link_error=tasks.errback.s())
+    cut_off(timed_out(5))
+
+    with mock.patch.object(tasks.Heard, "on_timeout", side_effect=effect, create=True):
+        assert run() == ["failed"]
+
+    assert isinstance(sent.result, TimeLimitExceeded)
+    assert journal(tasks.JOURNAL) == ["on_failure TimeLimitExceeded", "errback TimeLimitExceeded"]
+
+
+def test_a_task_s_own_request_class_hears_what_it_would_from_celery(tasks):
+    sent = tasks.heard.apply_async([0], time_limit=5, link_error=tasks.errback.s())
+    cut_off(timed_out(5))
 
     def failed(exception, **_):
         tasks.note("task_failure", type(exception).__name__)
@@ -207,7 +259,6 @@ def test_a_task_s_own_request_class_hears_what_it_would_from_celery(tasks):
         "errback TimeLimitExceeded",
         "on_failure TimeLimitExceeded",
         "on_failure ZeroDivisionError",
-        "on_timeout",
         "task_failure TimeLimitExceeded",
     ]
 

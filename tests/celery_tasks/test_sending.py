@@ -111,6 +111,17 @@ def test_a_task_that_goes_to_another_broker_is_logged_once(
     assert logged == ["action=other_broker name=add"] * warnings
 
 
+def test_a_test_suite_s_broker_in_memory_is_not_logged(tasks, caplog):
+    warn_once.cache_clear()
+
+    with Celery(broker="memory://", set_as_current=False) as app:
+        app.task(name="in_memory", shared=False)(lambda: None)
+        with mock.patch("django_backwave.contrib.celery.project.app", return_value=app):
+            app.send_task("in_memory")
+
+    assert "other_broker" not in caplog.text
+
+
 def test_a_rollback_removes_the_task(tasks):
     with pytest.raises(ValueError, match="no"), transaction.atomic():
         tasks.add.delay(1, 2)

@@ -117,9 +117,11 @@ def _flags_in_environment() -> Iterator[tuple[str, str]]:
 
     for option in worker.params:
         value = os.environ.get(name := f"{_PREFIX}{option.name.upper()}", "").strip()
-        if value and not option.is_flag:
+        if value in ("", "0"):  # to Celery, no limit and the default concurrency
+            continue
+        if not option.is_flag:
             yield name, f"{option.opts[0]}={value}"
-        elif value.lower() not in ("", "0", "f", "false", "n", "no", "off"):
+        elif value.lower() not in ("f", "false", "n", "no", "off"):
             yield name, option.opts[0]
 
 
@@ -136,10 +138,23 @@ def _fill_from_environment(options: dict[str, Any], *, slots: Any) -> None:
         options.update({key: value for key, value in given.items() if value and not options[key]})
 
 
+def _subtract_queues(options: dict[str, Any]) -> None:
+    """Let ``-Q`` and ``-X`` go together, as Celery does. Our worker takes only one of them."""
+    served, excluded = project.flagged_queues(options)
+    if served and excluded:
+        options["queues"], options["excluded"] = [each for each in served if each not in excluded], None
+        if not options["queues"]:
+            raise CommandError(
+                f"-X or {_PREFIX}EXCLUDE_QUEUES excludes all the queues that are to be served: "
+                f"{', '.join(served)}. Leave it out."
+            )
+
+
 def configure(options: dict[str, Any], *, slots: Any) -> None:
     """Apply the flags, and fill in Celery's defaults. Call it before discovery. Raises CommandError."""
     _refuse(options)
     _fill_from_environment(options, slots=slots)
+    _subtract_queues(options)
     options["loglevel"] = getattr(logging, options["loglevel"] or "WARNING")
     given = {name: each for name, each in options.items() if each and name.startswith(("task_", "worker_"))}
     modules = [each.strip() for each in options["include"].split(",") if each.strip()]

@@ -153,11 +153,11 @@ def _tasks_of_jobs(given: list[Any]) -> dict[Any, str]:
 
 def _revoke_without_job(task_id: str) -> None:
     backend = project.app().backend
-    if (state := project.state_of(backend, task_id)) == states.PENDING:  # as a later step of a chain is
-        backend.mark_as_revoked(task_id, "revoked")
-    elif state is None:
+    if (state := project.state_of(backend, task_id)) is None:
         line = "action=revoke_unknown task=%s: it has no job, and no result backend can keep the revoke"
         logger.warning(line, task_id)
+    elif state not in states.READY_STATES:  # such as a later step of a chain
+        backend.mark_as_revoked(task_id, "revoked")
 
 
 class _Asked(NamedTuple):

@@ -1,12 +1,15 @@
 """Tells Celery of the ends that its tracer has not seen, so that ``get()``, errbacks and chords go on."""
 
-from collections.abc import Sequence
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 from uuid import UUID
 
 from billiard.einfo import ExceptionInfo
 from celery import VERSION, signals, states
 from celery.exceptions import NotRegistered, TimeLimitExceeded
+from celery.worker.request import Request
 from kombu.exceptions import ContentDisallowed, DecodeError
 
 from django_backwave import shards
@@ -24,6 +27,7 @@ from django_backwave.store import celery as store
 logger = get_logger("celery")
 
 NOT_STORED = "action=result_not_stored job=%s: its result stays as it was"
+_HOOK_FAILED = "action=failure_hook_failed name=%s task=%s"
 
 
 def info_of(error: BaseException) -> Any:
@@ -34,20 +38,49 @@ def info_of(error: BaseException) -> Any:
         return ExceptionInfo()
 
 
+@contextmanager
+def despite_hooks(request: Any) -> Iterator[None]:
+    """Surround the storing of a failure, and only log what errbacks and hooks raise after that.
+
+    Otherwise the job would get another attempt, which would call all of them again.
+    """
+    try:
+        yield
+    except Exception:
+        state = project.state_of(request.task.backend, request.id)
+        if request.store_errors and state not in (None, states.FAILURE):
+            raise
+        logger.exception(_HOOK_FAILED, request.name, request.id)
+
+
 def store_failure(request: Any, error: BaseException) -> None:
     """Make the result FAILURE, which also calls errbacks and fails a chord, and send ``task_failure``."""
     info = info_of(error)
     stored = {"request": private.context_of(request), "store_result": request.store_errors}
-    request.task.backend.mark_as_failure(request.id, error, info.traceback, **stored)
+    with despite_hooks(request):
+        request.task.backend.mark_as_failure(request.id, error, info.traceback, **stored)
     _send_failure(request, error, info)
 
 
 def time_out(request: Any, error: TimeLimitExceeded) -> None:
-    """Tell a request of its hard time limit as Celery's pool does, but store the failure only once."""
-    request.on_timeout(False, *error.args)
-    request.on_failure(info := info_of(error), return_ok=True)
-    if VERSION < (5, 7):  # later, on_timeout sends it
-        _send_failure(request, error, info)
+    """Tell a request of its hard time limit. Celery's pool calls two methods, and both store the failure."""
+    [seconds], info, is_sent = error.args, info_of(error), False
+    request.time_start = time.time() - seconds
+    if type(request).on_timeout is Request.on_timeout:
+        with despite_hooks(request):
+            request.on_timeout(False, seconds)
+            is_sent = VERSION >= (5, 7)
+        if not is_sent:
+            _send_failure(request, error, info)
+        with despite_hooks(request):
+            request.on_failure(info, return_ok=True)  # which now stores nothing
+        return
+    try:
+        request.on_timeout(False, seconds)  # the project's own may store nothing
+    except Exception:
+        logger.exception(_HOOK_FAILED, request.name, request.id)
+    with despite_hooks(request):
+        request.on_failure(info)
 
 
 def _send_failure(request: Any, error: BaseException, info: Any) -> None:
@@ -55,6 +88,12 @@ def _send_failure(request: Any, error: BaseException, info: Any) -> None:
     signals.task_failure.send(
         request.task, **call, exception=error, traceback=error.__traceback__, einfo=info
     )
+
+
+def lift_revoke(request: Any) -> None:
+    """Replace a REVOKED from before a requeue. It would stop the step that inherits a replaced task's id."""
+    if project.state_of(backend := request.task.backend, request.id) == states.REVOKED:
+        backend.store_result(request.id, None, states.STARTED, request=private.context_of(request))
 
 
 def end_results(job_ids: Sequence[UUID], *, using: str, killed: bool) -> None:

@@ -11,7 +11,6 @@ from django.db import close_old_connections
 
 from django_backwave import audience
 from django_backwave.contrib.celery import private, project, sending
-from django_backwave.core.typed import queues_in
 
 
 class StandIn:
@@ -50,10 +49,7 @@ def set_up(options: dict[str, Any], *, owns_process: bool) -> None:
     worker = StandIn(options["concurrency"])
     app, name, queues = worker.app, worker.hostname, worker.app.amqp.queues
     app.set_current()
-    served, excluded = (
-        [queue for text in options[each] or () for queue in queues_in(text)]
-        for each in ("queues", "excluded")
-    )
+    served, excluded = project.flagged_queues(options)
     for queue in served:
         if queue not in queues:
             queues.add(queues.new_missing(queue))

@@ -36,6 +36,8 @@ def _sent(sender: str, headers: dict[str, Any], **_: Any) -> None:
         return
     if not conf.has_celery() or "django_backwave.E012" in settings.SILENCED_SYSTEM_CHECKS:
         return  # the project has gone back to its old broker
+    if str(project.app().conf.broker_write_url).startswith("memory:"):
+        return  # as in tests
     from django_backwave.client import discovery  # which needs the models
 
     discovery.discover_if_possible()  # send_task() needs no import

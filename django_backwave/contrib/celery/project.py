@@ -14,7 +14,7 @@ from kombu.serialization import prepare_accept_content
 
 from django_backwave import conf
 from django_backwave.contrib.celery import private
-from django_backwave.core.typed import text_in
+from django_backwave.core.typed import queues_in, text_in
 
 #: The pools whose tasks share a process.
 THREAD_POOLS = ("threads", "gevent", "eventlet")
@@ -83,6 +83,12 @@ def static_routes() -> dict[str, Mapping[str, Any]]:
         for table in tables
         for name, route in table.items()
     }
+
+
+def flagged_queues(options: Mapping[str, Any]) -> list[list[str]]:
+    """Return the queues of a worker's ``-Q``, and those of its ``-X``."""
+    given = options["queues"], options["excluded"]
+    return [[queue for text in each or () for queue in queues_in(text)] for each in given]
 
 
 def declared_queues() -> set[str]:

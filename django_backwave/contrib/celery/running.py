@@ -178,7 +178,7 @@ class _Attempt:
             if self._held.has_next_steps:  # they were held back, and are lost
                 self._fail(error)
             return str(states.SUCCESS)
-        with _reporting():
+        with _reporting(), ends.despite_hooks(self.request):
             self.request.on_failure(ends.info_of(error))
         if not any(each.message.id == self.request.id for each in self._held.jobs):  # by retry_on_worker_lost
             self._give_up(error)
@@ -267,6 +267,8 @@ class _Attempt:
         if state in (states.FAILURE, states.REJECTED):
             self._context._notes.expected = isinstance(error, tuple(self._task.throws))
             self._give_up(error)
+        if state == states.IGNORED and self._held.continues_the_task:
+            ends.lift_revoke(self.request)
         if state == states.RETRY and not held:
             self._fail(GiveUp(f"The task raised {error!r} and sent no retry. Write raise self.retry()."))
         if state == states.RETRY and len(held) == 1 and held[0].message.repeats(self._message):
