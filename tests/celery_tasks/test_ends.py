@@ -178,8 +178,18 @@ def test_a_revoke_that_meets_the_commit_of_a_retry_cancels_the_new_job(tasks, te
     assert (Job.objects.get(queue="mail").state, sent.state) == (JobState.CANCELLED, "REVOKED")
 
 
-def test_a_revoke_reaches_the_end_of_the_chain_that_has_replaced_a_task(tasks):
+def test_a_revoke_keeps_the_state_of_a_task_that_runs_elsewhere(tasks):
+    tasks.app.backend.mark_as_started("elsewhere")
+
+    tasks.app.control.revoke("elsewhere")
+
+    assert tasks.app.AsyncResult("elsewhere").state == "STARTED"
+
+
+@pytest.mark.parametrize("state", ["PENDING", "STARTED"])
+def test_a_revoke_reaches_the_end_of_the_chain_that_has_replaced_a_task(tasks, state):
     sent = tasks.replaced.delay()
+    sent.backend.store_result(sent.id, None, state)
     with stopped_in_run(2, sent, "revoke"):
         run()
 

@@ -135,7 +135,7 @@ def _fill_from_environment(options: dict[str, Any], *, slots: Any) -> None:
         except CommandError as error:
             reason = str(error).removeprefix("Error: ")
             raise CommandError(f"The environment's {name} means {flag}: {reason}") from error
-        options.update({key: value for key, value in given.items() if value and not options[key]})
+        options |= {key: value for key, value in given.items() if value and not options[key]}
 
 
 def _subtract_queues(options: dict[str, Any]) -> None:

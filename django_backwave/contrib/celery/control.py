@@ -120,8 +120,10 @@ def _revoke(task_ids: Sequence[Any], *, terminate: bool) -> list[Any]:
     """Cancel the tasks that the jobs' database has, and return the others."""
     cancel = actions.cancel if terminate else revoking.revoke
     known = set(_of_tasks(task_ids).values_list("tags__value", flat=True))
-    by_job = _tasks_of_jobs([each for each in task_ids if tag_of(each) not in known])
-    jobs, seen = _of_tasks([*known, *by_job.values()]), set[UUID]()
+    others = [each for each in task_ids if tag_of(each) not in known]
+    by_job = _tasks_of_jobs(others)
+    known |= set(by_job.values())
+    jobs, seen = _of_tasks(known), set[UUID]()
     # Until there is no new one: a retry may go on in another job while the cancel waits for a lock.
     while ids := set(jobs.values_list("pk", flat=True)) - seen:
         cancel(list(ids), actor="celery revoke", using=jobs_database())
@@ -129,7 +131,9 @@ def _revoke(task_ids: Sequence[Any], *, terminate: bool) -> list[Any]:
     # A task that has replaced itself with a chain has passed its id to the last step, which has no job yet.
     passed_on = (states.RETRY, states.IGNORED)
     reached = {tag for tag, output in jobs.values_list("tags__value", "output") if output not in passed_on}
-    return [each for each in task_ids if each not in by_job and tag_of(each) not in reached]
+    for task_id in known - reached:
+        _revoke_without_job(task_id, was_replaced=True)
+    return [each for each in others if each not in by_job]
 
 
 def _of_tasks(task_ids: Any) -> QuerySet[Job]:
@@ -151,12 +155,13 @@ def _tasks_of_jobs(given: list[Any]) -> dict[Any, str]:
     }
 
 
-def _revoke_without_job(task_id: str) -> None:
+def _revoke_without_job(task_id: str, *, was_replaced: bool = False) -> None:
+    """Keep the revoke in the result backend. As with Celery, a task that runs elsewhere keeps its state."""
     backend = project.app().backend
     if (state := project.state_of(backend, task_id)) is None:
         line = "action=revoke_unknown task=%s: it has no job, and no result backend can keep the revoke"
         logger.warning(line, task_id)
-    elif state not in states.READY_STATES:  # such as a later step of a chain
+    elif state == states.PENDING or (was_replaced and state not in states.READY_STATES):
         backend.mark_as_revoked(task_id, "revoked")
 
 

@@ -1,6 +1,5 @@
 """Tells Celery of the ends that its tracer has not seen, so that ``get()``, errbacks and chords go on."""
 
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -65,7 +64,7 @@ def store_failure(request: Any, error: BaseException) -> None:
 def time_out(request: Any, error: TimeLimitExceeded) -> None:
     """Tell a request of its hard time limit. Celery's pool calls two methods, and both store the failure."""
     [seconds], info, is_sent = error.args, info_of(error), False
-    request.time_start = time.time() - seconds
+    request.time_start = project.app().now().timestamp() - seconds  # for hooks that log a duration
     if type(request).on_timeout is Request.on_timeout:
         with despite_hooks(request):
             request.on_timeout(False, seconds)
