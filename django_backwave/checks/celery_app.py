@@ -51,7 +51,7 @@ def findings() -> Iterator[CheckMessage]:
 
 
 def _broker(app: Any) -> Iterator[CheckMessage]:
-    schemes = _schemes(app)
+    schemes = project.brokers(app)
     # Tests often run tasks eagerly, or send them nowhere.
     if schemes not in ({"backwave://"}, {"memory://"}) and not app.conf.task_always_eager:
         yield Error(
@@ -61,11 +61,6 @@ def _broker(app: Any) -> Iterator[CheckMessage]:
             "environment. To go back to that broker, silence this check.",
             id="django_backwave.E012",
         )
-
-
-def _schemes(app: Any) -> set[str]:
-    urls = app.conf.broker_write_url or "amqp://"
-    return {f"{url.partition(':')[0]}://" for url in (urls.split(";") if isinstance(urls, str) else urls)}
 
 
 def _unsupported(app: Any) -> Iterator[CheckMessage]:
@@ -187,7 +182,7 @@ def _differences(app: Any) -> Iterator[tuple[str, Iterable[str], str, str]]:
     others = [each for each in private.all_apps() if each is not app]
     yield (
         "django_backwave.W038",
-        [_place_of(each) for each in others if _schemes(each) != _schemes(app)],
+        [_place_of(each) for each in others if project.brokers(each) != project.brokers(app)],
         "These Celery apps have another broker, so no backwave_worker gets what they send",
         "Give each the broker and the other settings of CELERY_APP. If it is for another service, give it "
         "set_as_current=False, or your shared tasks may go there too; then silence this. For "
@@ -198,7 +193,7 @@ def _differences(app: Any) -> Iterator[tuple[str, Iterable[str], str, str]]:
         [
             f"{_place_of(each)} ({', '.join(names)})"
             for each in others
-            if _schemes(each) == _schemes(app) and (names := _other_settings(each, app))
+            if project.brokers(each) == project.brokers(app) and (names := _other_settings(each, app))
         ],
         "These Celery apps send tasks by other settings than CELERY_APP's, by which workers run all tasks",
         "Give them the same, as with config_from_object(). Or give each set_as_current=False, let workers "

@@ -36,7 +36,7 @@ def _sent(sender: str, headers: dict[str, Any], **_: Any) -> None:
         return
     if not conf.has_celery() or "django_backwave.E012" in settings.SILENCED_SYSTEM_CHECKS:
         return  # the project has gone back to its old broker
-    if str(project.app().conf.broker_write_url).startswith("memory:"):
+    if project.brokers(project.app()) == {"memory://"}:
         return  # as in tests
     from django_backwave.client import discovery  # which needs the models
 

@@ -51,6 +51,12 @@ def setting(name: str) -> Any:
     return flags[name] if name in flags else app().conf.get(name)
 
 
+def brokers(of: Any) -> set[str]:
+    """Return where an app sends its tasks, such as ``redis://``. The whole URL may have a password."""
+    urls = of.conf.broker_write_url or "amqp://"
+    return {f"{url.partition(':')[0]}://" for url in (urls.split(";") if isinstance(urls, str) else urls)}
+
+
 def accepted(of: Any) -> Any:
     """Return the content types that an app decodes. A worker reads them once, as Celery's does."""
     if not is_worker:
