@@ -460,6 +460,11 @@ WORDINGS = {
     "name-unknown/here": Wording(
         _("No live worker of the queue %(queue)s knows the job name %(name)s."), _DEPLOY, act=True
     ),
+    "handed-back": Wording(
+        _("It has been due for %(time)s, but workers hand it back because the database is full or busy."),
+        _("Read its cause, and look for action=too_few_connections or atomic_put_off in the workers' logs."),
+        act=True,
+    ),
     "no-route": Wording(
         _(
             "Workers have handed it back for %(time)s, because its name, schema or arguments did not fit, or "
@@ -643,7 +648,7 @@ SUMMARIES = {
         WORDINGS["after-untold/late"].remedy,
     ),
     "unroutable": Wording(
-        _("Workers of the queue %(queue)s have handed back the job %(job)s of %(name)s for %(time)s."),
+        _("Workers of the queue %(queue)s keep handing back the job %(job)s of %(name)s, due for %(time)s."),
         _(
             "Its cause says why. Deploy code that accepts its name, schema, arguments and steps, or let its "
             "runner start. Otherwise cancel it. It is quarantined in the end, unless its runner does not "

@@ -23,6 +23,10 @@ NO_RUNNER_CAUSE = "its runner did not start: "
 #: The cause that a heartbeat writes on a claimed job while it waits for its runner's start.
 SLOW_RUNNER_CAUSE = "its runner is slow to start"
 
+#: The causes of a job that was handed back because the database had no connection for it, or was busy.
+NO_CONNECTION_CAUSE = "its handler got no connection to the database"
+BUSY_CAUSE = "its transaction could not begin or commit"
+
 #: How the cause of a job begins that was handed back because one of its steps no longer fits its handler.
 HELD_BACK_CAUSE = "it has recorded the step "
 
@@ -105,6 +109,7 @@ class Released:
     """
 
     delay: float | None = None
+    cause: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,6 +190,12 @@ class Decision(NamedTuple):
     hands_back: bool = False
 
     @property
+    def stays_late(self) -> bool:
+        """Whether the job goes back without its turn, and so still counts as due since it first was."""
+        is_handed_back = self.outcome in (AttemptOutcome.RELEASED, AttemptOutcome.UNROUTABLE)
+        return is_handed_back and self.state is JobState.READY
+
+    @property
     def keeps_cause(self) -> bool:
         """Whether the job stays unroutable, for the cause that an earlier hand-back has written."""
         return self.unroutable and not self.cause
@@ -244,12 +255,13 @@ def decide(  # noqa: C901 - a flat table of the outcomes
                 due_in=max(SHORTEST_DELAY, seconds),
                 recorded=True,
             )
-        case Released(delay):
+        case Released(delay, cause):
             return Decision(
                 state=JobState.READY,
                 outcome=AttemptOutcome.RELEASED,
                 failures=numbers.failures,
                 due_in=delay,
+                cause=cause,
                 hands_back=delay is None,
             )
 

@@ -78,6 +78,8 @@ class Job(models.Model):
     started_at = InstantField(_("started at"), null=True)
 
     cancel_requested_at = InstantField(_("cancel requested at"), null=True)
+    # While workers hand the job back, which moves ``due_at``: when it was due before that began.
+    first_due_at = InstantField(_("first due at"), null=True)
     unroutable_since = InstantField(_("unroutable since"), null=True)
     finished_at = InstantField(_("finished at"), null=True)
     cause = ExactTextField(_("cause"), blank=True, default="")

@@ -157,9 +157,10 @@ def late(figures: Figures) -> Iterator[Concern]:
     """The wait of each queue's oldest due job, and of an older one that is paused."""
     for queue, age in sorted(figures.ages.items(), key=lambda item: -item[1]):
         in_lane = [each for each in figures.lane_waits if (each.queue, each.age) == (queue, age)]
+        known = in_lane or [each for each in figures.put_off if (each.queue, each.age) == (queue, age)]
         yield _late(figures, queue, age)._replace(
             query={"state": "waiting" if in_lane else "ready", "queue": queue},
-            example=_the(in_lane[0].job_id) if in_lane else partial(_waiting_job, figures, queue),
+            example=_the(known[0].job_id) if known else partial(_waiting_job, figures, queue),
         )
     for queue, age in figures.ages_with_paused.items():
         if age > figures.ages.get(queue, -1):
@@ -242,7 +243,9 @@ def unserved_names(figures: Figures) -> Iterator[Concern]:
 
 def unroutable(figures: Figures) -> Iterator[Concern]:
     """For how long workers have handed back a job of each queue and name. It is put off, and so not late."""
-    for queue, name, age, job_id in figures.handed_back:
+    for queue, name, age, job_id, is_unroutable in figures.handed_back:
+        if not is_unroutable:
+            continue
         yield _of(
             reason("unroutable", queue=queue, name=name, job=str(job_id), seconds=age),
             age,

@@ -175,7 +175,7 @@ def _decide(lease: Any, outcome: Abandoned | Released, *, jitter: float) -> Deci
 
 
 def _write(lease: Lease, decision: Decision, end: _End, *, at: datetime, using: str) -> int:
-    values = ends.decided(decision, at, using) | {"unroutable_since": None}
+    values = ends.decided(decision, at, using) | {"unroutable_since": None, "first_due_at": None}
     leases = Lease.objects.using(using).filter(pk=lease.pk)
     if end is _End.LAPSED:
         return int(leases.held_by(lease.worker, lease.attempt).expired(at).update(**values))

@@ -445,7 +445,7 @@ class _Plan:
             write(self.news, at, wakes=wakes, using=using)
         for job_id, job in self.replaced.items():
             # The new work may be routable even if the old was not.
-            work = work_of(job, at) | {"unroutable_since": None, "cause": ""}
+            work = work_of(job, at) | {"unroutable_since": None, "first_due_at": None, "cause": ""}
             pending = Job.objects.using(using).filter(pk=job_id, state__in=PENDING)
             # A job without a lane gets none here, because it may wait for other jobs.
             if not pending.filter(lane=None).update(**work):

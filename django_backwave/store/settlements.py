@@ -8,7 +8,7 @@ from enum import Enum, auto
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.db.models import Value
+from django.db.models import Case, Value, When
 from django.db.models.functions import Coalesce
 
 from django_backwave.core.bounds import KEPT_ATTEMPTS
@@ -108,11 +108,14 @@ def trim_attempts(keys: Collection[AttemptKey], *, using: str) -> None:
 def row_values(group: list[Settlement], at: datetime, using: str) -> dict[str, Any]:
     """Return the values of one UPDATE for several jobs, which may differ only in start time and output."""
     decision = group[0].decision
-    values = ends.decided(decision, at, using) | {
+    now = Value(at, output_field=InstantField())
+    # A limited job may have waited for its limit, and was not late for that.
+    first_due = Coalesce("first_due_at", Case(When(lane=None, then="due_at"), default=now))
+    values = {
+        "first_due_at": first_due if decision.stays_late else None,  # first: MySQL would read the new due_at
+        **ends.decided(decision, at, using),
         "output": _output(group[0]),
-        "unroutable_since": Coalesce("unroutable_since", Value(at, output_field=InstantField()))
-        if decision.unroutable
-        else None,
+        "unroutable_since": Coalesce("unroutable_since", now) if decision.unroutable else None,
     }
     if decision.keeps_cause:
         del values["cause"]

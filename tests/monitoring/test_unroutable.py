@@ -81,7 +81,7 @@ def test_the_alarm_names_the_job_and_not_its_cause(superuser):
     health = Client().get("/backwave/health?max_due_age=119", headers=BEARER).text
     page = superuser.get(PAGE).text
 
-    assert f"have handed back the job {pk} of {NAME} for 2 min" in health
+    assert f"keep handing back the job {pk} of {NAME}, due for 2 min" in health
     assert Client().get("/backwave/health?max_due_age=120", headers=BEARER).status_code == 200
     assert f"/job/{pk}/change/" in page
     assert "s3cret" not in health + page

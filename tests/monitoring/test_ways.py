@@ -20,7 +20,14 @@ from django_backwave.amqp import publish, receivers
 from django_backwave.client import declarations, registry
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.bridge import DELIVER
-from django_backwave.core.outcome import HELD_BACK_CAUSE, SLOW_RUNNER_CAUSE, Snoozed, Unroutable
+from django_backwave.core.outcome import (
+    HELD_BACK_CAUSE,
+    NO_CONNECTION_CAUSE,
+    SLOW_RUNNER_CAUSE,
+    Released,
+    Snoozed,
+    Unroutable,
+)
 from django_backwave.core.steps import Step
 from django_backwave.core.tally import Kind, minute_of
 from django_backwave.exceptions import BrokerUnavailable
@@ -133,17 +140,22 @@ def paused(**what):
     return make
 
 
-def keep_handing_back(scene, take):
+UNROUTABLE, PUT_OFF = Unroutable("its runner did not start"), Released(1.0, NO_CONNECTION_CAUSE)
+
+
+def keep_handing_back(scene, take, outcome=UNROUTABLE):
     """Twenty minutes, which is less than the grace. At the end the job is not due."""
     for _ in range(20):
         scene.clock.advance(seconds=60)
-        end(take(), Unroutable("its runner did not start"))
+        end(take(), outcome)
 
 
-def handed_back(then=None):
+def handed_back(then=None, outcome=UNROUTABLE):
     def make(scene):
         job = one()
-        keep_handing_back(scene, lambda: scene.running(job))
+        if outcome is PUT_OFF:
+            scene.wait()  # the hand-backs alone would not last long enough for the doctor
+        keep_handing_back(scene, lambda: scene.running(job), outcome)
         if then:
             scene.clock.advance(seconds=60)
             then(scene, job)
@@ -155,6 +167,14 @@ def handed_back(then=None):
 def started(scene, job):
     scene.running(job)
     Job.objects.update(started_at=time.read("default"))
+
+
+def snoozes(scene, job):
+    end(scene.running(job), Snoozed(5))
+
+
+def is_rescheduled(scene, job):
+    operations.reschedule([job.id], time.read("default") + timedelta(seconds=5))
 
 
 def waits_for_runner(scene, job):
@@ -408,6 +428,11 @@ WAYS = {
     "unknown name": Way(lambda scene: scene.wait(one(), names=[]), "late unserved-name", "name-unknown"),
     "handed back": Way(ended(Unroutable("it does not fit")), "late unroutable", "no-route"),
     "handed back again and again": Way(handed_back(), "unroutable", "no-route", clear=cancel),
+    "put off again and again": Way(handed_back(outcome=PUT_OFF), "late", "handed-back", clear=cancel),
+    "put off, and claimed again": Way(handed_back(Scene.running, PUT_OFF), "late", "handed-back claimed"),
+    "put off, and started": Way(handed_back(started, PUT_OFF), "", "running", QUIET),
+    "put off, and then snoozed": Way(handed_back(snoozes, PUT_OFF), "", "snoozed", QUIET),
+    "put off, and then rescheduled": Way(handed_back(is_rescheduled, PUT_OFF), "", "later", QUIET),
     "handed back until a deploy": Way(handed_back(), "unroutable", "no-route", clear=accept),
     "handed back, and claimed again": Way(handed_back(Scene.running), "unroutable", "no-route claimed"),
     "handed back, and its runner hangs again": Way(

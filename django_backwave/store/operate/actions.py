@@ -104,6 +104,7 @@ def requeue(
             **({"failures": 0} if reset_failures else {}),
             cancel_requested_at=None,
             unroutable_since=None,
+            first_due_at=None,
             expires_at=None,
             started_at=None,
             finished_at=None,

@@ -28,7 +28,7 @@ def reschedule(
     when = f"rescheduled to {to_utc(due_at):%Y-%m-%d %H:%M:%S} UTC"
     ids = list(job_ids)
     with locks.of_jobs(ids, using=using):
-        values = {"due_at": to_utc(due_at)}
+        values = {"due_at": to_utc(due_at), "first_due_at": None}
         states = _adjust("reschedule", ids, values, when, actor=actor, using=using, now=now)
         waiting = [job_id for job_id, state in states.items() if state == WAITING]
         # Lanes hold only jobs that are due. A claim puts them back then.
@@ -42,7 +42,7 @@ def run_now(
     """Reschedule jobs to now. They no longer wait for their parents either."""
     ids = list(job_ids)
     with locks.of_jobs(ids, using=using):
-        values = {"due_at": clock.instant(using, now)}
+        values = {"due_at": clock.instant(using, now), "first_due_at": None}
         states = _adjust("run_now", ids, values, "due now", actor=actor, using=using, now=now)
         shut.open_by_hand([job_id for job_id, state in states.items() if state == WAITING], using=using)
     return {job_id: _result(RescheduleResult, "RESCHEDULED", state) for job_id, state in states.items()}

@@ -105,6 +105,9 @@ def _settle_sql(
                            ELSE COALESCE({_reported("causes", "text")}, j.cause) END,
                    output = {_reported("outputs", "text")},
                    progress = COALESCE({_reported("progresses", "text")}, j.progress),
+                   first_due_at = CASE WHEN {_reported("lates", "bool")} AND NOT m.cancelled
+                                  THEN COALESCE(j.first_due_at, CASE WHEN j.lane IS NULL THEN j.due_at END,
+                                                {moment}) END,
                    unroutable_since = CASE WHEN {_reported("unroutables", "bool")}
                                       THEN COALESCE(j.unroutable_since, {moment}) END,
                    {ends.following_sql(_HAS_ENDED, notifies=notifies)}
@@ -159,6 +162,7 @@ def _arrays(settlements: Sequence[Settlement]) -> dict[str, str]:
         "due_ins": arrays.numbers([decision.due_in for decision in decisions]),
         "causes": arrays.texts([None if each.keeps_cause else each.cause for each in decisions]),
         "outputs": arrays.texts([decision.output for decision in decisions]),
+        "lates": arrays.flags([decision.stays_late for decision in decisions]),
         "unroutables": arrays.flags([decision.unroutable for decision in decisions]),
         "recordeds": arrays.flags(recordeds),
         "classes": arrays.texts([error.class_path for error in errors]),

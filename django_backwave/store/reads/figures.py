@@ -215,13 +215,17 @@ class Figures:
     def ages(self) -> dict[str, float]:
         """The wait of each queue's oldest due job, in seconds, unless a pause or a limit holds it."""
         ages = {queue: age for queue, age in self._ages.items() if age is not None and age >= 0}
-        return lane_waits.with_lanes(ages, self.lane_waits)
+        paused = self.paused
+        free = (
+            each for each in self.put_off if each.queue not in paused.queues and each.name not in paused.names
+        )
+        return lane_waits.with_lanes(_with_put_off(ages, free), self.lane_waits)
 
     @cached_property
     def ages_with_paused(self) -> dict[str, float]:
         """The same with the ready jobs that a pause holds."""
         ages = {queue: age for queue, (age, _) in self.heads.items() if age >= 0}
-        return lane_waits.with_lanes(ages, self.lane_waits)
+        return lane_waits.with_lanes(_with_put_off(ages, self.put_off), self.lane_waits)
 
     @cached_property
     def lane_waits(self) -> list[Wait]:
@@ -230,8 +234,13 @@ class Figures:
 
     @cached_property
     def handed_back(self) -> list[unroutable.HandedBack]:
-        """For each queue and name, the job that has been unroutable for longest."""
+        """For each queue and name, the jobs that workers have handed back for longest."""
         return unroutable.longest(self.heads, self.limited_queues, self.at, using=self.using)
+
+    @property
+    def put_off(self) -> list[unroutable.HandedBack]:
+        """Those of them that count as late. An unroutable job has a rule of its own."""
+        return [each for each in self.handed_back if not each.is_unroutable]
 
     @property
     def buried(self) -> list[str]:
@@ -393,3 +402,9 @@ class Figures:
 
     def _ended(self, state: JobState) -> Readable[Job]:
         return Job.objects.using(self.using).filter(state=state.value).order_by("-finished_at")
+
+
+def _with_put_off(ages: dict[str, float], jobs: Iterable[unroutable.HandedBack]) -> dict[str, float]:
+    for job in jobs:
+        ages[job.queue] = max(job.age, ages.get(job.queue, 0.0))
+    return ages

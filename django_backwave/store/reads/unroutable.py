@@ -1,6 +1,6 @@
 """Finds the jobs that workers keep handing back, at a cost that does not grow with the number of jobs.
 
-No index has ``unroutable_since``. But a hand-back makes a job due within ``UNROUTABLE_CAP`` seconds, so it is
+No index has ``first_due_at``. But a hand-back makes a job due within ``UNROUTABLE_CAP`` seconds, so it is
 enough to read a few short ranges of the indexes of ready, limited and running jobs.
 """
 
@@ -36,12 +36,13 @@ PAGES, PAGE = 5, 500
 
 
 class HandedBack(NamedTuple):
-    """The job of a queue and name that has been unroutable for longest, and for how many seconds."""
+    """The job of a queue and name that has been handed back for longest, and its seconds since it was due."""
 
     queue: str
     name: str
     age: float
     job_id: UUID
+    is_unroutable: bool
 
 
 class _Range(NamedTuple):
@@ -72,7 +73,10 @@ class _Window(NamedTuple):
 def longest(
     heads: Mapping[str, tuple[float, list[int]]], limited_queues: Iterable[str], at: datetime, *, using: str
 ) -> list[HandedBack]:
-    """Return one job for each queue and name, the oldest first. ``heads`` are those of ``backlog.heads``."""
+    """Return one job for each queue and name, and one that is unroutable, the oldest first.
+
+    ``heads`` are those of ``backlog.heads``.
+    """
     instants = (clock.after(at, -UNROUTABLE_IN_LANE), at, clock.after(at, REACH))
     window = _Window(*(InstantField().get_db_prep_value(each, connections[using]) for each in instants))
     running = _Range("backwave_lease", f"state = {RUNNING}", [], "lease_expires_at", ROWS_OF_A_RANGE)
@@ -80,13 +84,13 @@ def longest(
     ranges = list(islice(chain([running], _ready(heads, window), in_lanes), RANGES))
     share = min(ROWS_OF_A_RANGE, ROWS // len(ranges))
     found = [
-        HandedBack(queue, name, max(0.0, seconds_between(since, at)), job_id)
+        HandedBack(queue, name, max(0.0, seconds_between(due or since, at)), job_id, since is not None)
         for some in batched(ranges, RANGES_OF_A_STATEMENT)
-        for queue, name, since, job_id in _read(some, share, window, using)
+        for queue, name, due, since, job_id in _read(some, share, window, using)
     ]
-    oldest = dict[tuple[str, str], HandedBack]()
+    oldest = dict[tuple[str, str, bool], HandedBack]()
     for each in sorted(found, key=lambda each: (-each.age, each.queue, each.name)):
-        oldest.setdefault((each.queue, each.name), each)
+        oldest.setdefault((each.queue, each.name, each.is_unroutable), each)
     return list(oldest.values())
 
 
@@ -119,20 +123,23 @@ def _read(ranges: Sequence[_Range], share: int, window: _Window, using: str) -> 
     hint = "FORCE INDEX ({})" if connection.vendor == "mysql" else ""
     rows = " UNION ALL ".join(
         f"""SELECT * FROM (
-            SELECT id, queue, name, state, lane, due_at, started_at, unroutable_since
+            SELECT id, queue, name, state, lane, due_at, started_at, first_due_at, unroutable_since
               FROM {table} {hint.format(each.index_name)}
              WHERE {each.where} ORDER BY {each.order} LIMIT {each.most or share:d}) part
-            WHERE unroutable_since IS NOT NULL"""
+            WHERE first_due_at IS NOT NULL OR unroutable_since IS NOT NULL"""
         for each in ranges
     )
-    # A running job keeps ``unroutable_since`` until its attempt ends, even if its handler has started.
+    # Workers of 0.3 write only ``unroutable_since``.
+    since = ", ".join(readable(each, connection.vendor) for each in ("first_due_at", "unroutable_since"))
+    # A running job keeps both until its attempt ends, even if its handler has started.
     ids = f"""SELECT id FROM (
-        SELECT id, ROW_NUMBER() OVER (PARTITION BY queue, name ORDER BY unroutable_since, id) AS place
+        SELECT id, ROW_NUMBER() OVER (
+               PARTITION BY queue, name, unroutable_since IS NULL ORDER BY COALESCE({since}), id) AS place
           FROM ({rows}) jobs
-         WHERE {readable("unroutable_since", connection.vendor)} IS NOT NULL
+         WHERE COALESCE({since}) IS NOT NULL
            AND due_at <= %s AND (lane IS NULL OR due_at > %s)
            AND (state <> {RUNNING} OR started_at IS NULL)) ranked WHERE place = 1"""
     params = [*chain.from_iterable(each.params for each in ranges), window.end, window.lately]
     jobs = Job.objects.using(using).filter(pk__in=RawSQL(ids, params))  # noqa: S611
-    columns = ("queue", "name", "unroutable_since")
+    columns = ("queue", "name", "first_due_at", "unroutable_since")
     return jobs.only(*columns).readable().values_list(*columns, "pk")

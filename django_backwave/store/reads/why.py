@@ -22,7 +22,14 @@ from django_backwave.core import celery
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.latches import Side
-from django_backwave.core.outcome import EXPIRED_CAUSE, HELD_BACK_CAUSE, NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE
+from django_backwave.core.outcome import (
+    BUSY_CAUSE,
+    EXPIRED_CAUSE,
+    HELD_BACK_CAUSE,
+    NO_CONNECTION_CAUSE,
+    NO_RUNNER_CAUSE,
+    SLOW_RUNNER_CAUSE,
+)
 from django_backwave.core.policy import UNROUTABLE_CAP
 from django_backwave.core.states import FAILURES, GIVEN_UP, PENDING, UNFINISHED, AttemptOutcome, JobState
 from django_backwave.core.steps import Kind, word_of
@@ -227,7 +234,14 @@ class _Inquiry:
     @cached_property
     def _own_cause(self) -> str | None:
         """How the job's cause begins, if it is one of these texts of ours. The rest may be secret."""
-        texts = (EXPIRED_CAUSE, HELD_BACK_CAUSE, NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE)
+        texts = (
+            EXPIRED_CAUSE,
+            HELD_BACK_CAUSE,
+            NO_RUNNER_CAUSE,
+            SLOW_RUNNER_CAUSE,
+            NO_CONNECTION_CAUSE,
+            BUSY_CAUSE,
+        )
         beginning = Case(*(When(cause__startswith=text, then=Value(text)) for text in texts))
         return Job.objects.using(self.using).filter(pk=self.job.pk).values_list(beginning, flat=True).first()
 
@@ -352,7 +366,7 @@ class _Inquiry:
     def _time(self) -> Iterator[Reason]:
         job, seconds = self.job, seconds_between(self.at, self.job.due_at)
         # Run now would not help a job that workers keep handing back.
-        if seconds <= (UNROUTABLE_CAP if job.unroutable_since else 0):
+        if seconds <= (UNROUTABLE_CAP if job.unroutable_since or job.first_due_at else 0):
             return
         last, due = self._last_attempt(), partial(reason, until=job.due_at, seconds=seconds)
         if job.expires_at and to_utc(job.expires_at) <= to_utc(job.due_at):
@@ -391,8 +405,10 @@ class _Inquiry:
         if self.job.lane is not None and overdue >= verdicts.UNROUTABLE_IN_LANE:
             return
         if (seconds := self._since(self.job.unroutable_since)) is None:
-            return
-        if self._own_cause in (NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE):
+            late = self._since(self.job.first_due_at)
+            if late is not None and self._own_cause in (NO_CONNECTION_CAUSE, BUSY_CAUSE):
+                yield reason("handed-back", seconds=late)
+        elif self._own_cause in (NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE):
             yield reason("no-route/runner", seconds=seconds)
         else:
             until = clock.after(self.at, conf.seconds("UNROUTABLE_GRACE") - seconds)
