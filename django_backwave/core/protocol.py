@@ -197,6 +197,13 @@ class CommandFailed:
 
 
 @dataclass(frozen=True, slots=True)
+class DatabaseBack:
+    """A thread that had failed has reached the database again, so the wait after an error can end."""
+
+    now: float
+
+
+@dataclass(frozen=True, slots=True)
 class Woken:
     """A hint that a queue has something due (None: some queue). It only saves time."""
 
@@ -245,6 +252,7 @@ Event = (
     | Renewed
     | ChoreDone
     | CommandFailed
+    | DatabaseBack
     | Woken
     | Paused
     | Unable

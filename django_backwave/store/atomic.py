@@ -96,6 +96,11 @@ class DatabaseBusy(Exception):
     """The transaction could not begin, or the job's row stayed locked: nothing was written."""
 
 
+def cause_of(error: BaseException) -> BaseException:
+    """Return the database's error behind a DatabaseBusy, and any other error as it is."""
+    return (error.__cause__ or error) if isinstance(error, DatabaseBusy) else error
+
+
 class CompletionState:
     """How far an atomic completion has come. ``written``: the fenced UPDATE matched, so COMMIT may land."""
 

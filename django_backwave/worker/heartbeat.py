@@ -30,7 +30,8 @@ from django_backwave.store.reads.why import MOST_NAMED, all_paused
 from django_backwave.worker import clock
 from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.database import trouble
-from django_backwave.worker.database.connections import drop_connection, tidy
+from django_backwave.worker.database.connections import drop_connection
+from django_backwave.worker.database.replacing import after_error, tidy
 from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.watched import Watched
@@ -71,6 +72,7 @@ class Heartbeat(Watched):
         self._pauses = Pauses(frozenset(), frozenset())
         self._unleased: dict[AttemptKey, Unleased] = {}
         self._followed_at = clock.monotonic()
+        self._has_failed = False
 
     def run(self) -> None:
         """Beat until the worker has exited, then delete its row."""
@@ -117,10 +119,15 @@ class Heartbeat(Watched):
             if progress:
                 self._timer.beat_soon()
             trouble.met(error, runtime.using)
-            drop_connection(runtime.using)
+            after_error(error, runtime.using)
+            self._has_failed = True
             runtime.reporter.log(
                 logging.WARNING, "action=heartbeat_failed error=%s: %s", type(error).__name__, one_line(error)
             )
+        else:
+            if self._has_failed:
+                self._has_failed = False
+                runtime.database_is_back()
 
     def _write_lock(self) -> AbstractContextManager[None]:
         """On SQLite, wait for the poller's write, but no longer than the leases allow."""

@@ -13,8 +13,9 @@ from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import one_line
 from django_backwave.store.database.notify import ANYWHERE, Subscription, alias_to_listen, cannot_listen
 from django_backwave.worker import clock
-from django_backwave.worker.database import trouble
+from django_backwave.worker.database import shortage, trouble
 from django_backwave.worker.database.connections import drop_connection, is_old
+from django_backwave.worker.database.replacing import replace
 from django_backwave.worker.database.sessions import own_connection, route_of
 from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.watched import Watched
@@ -63,18 +64,22 @@ class Listener(Watched):
 
     def run(self) -> None:
         """Listen until the worker has ended, and connect again as often as it takes."""
-        with self._wake_reader:
+        with self._wake_reader, shortage.no_waiting():  # jobs need connections more than the listener does
             while not self._runtime.exited.is_set():
+                began = clock.monotonic()
                 try:
                     if route_of(self._alias).pooled:
                         self._only_poll()
                         return
-                    own_connection(self._alias, lease=self._runtime.options.lease)
+                    if connections[self._alias].connection is None:
+                        own_connection(self._alias, lease=self._runtime.options.lease)
+                    else:
+                        replace(self._alias)
                     self._listen()
-                    drop_connection(self._alias)
                 except Exception as error:
                     drop_connection(self._alias)
-                    self._wait_to_retry(error)
+                    self._wait_to_retry(error, began)
+            drop_connection(self._alias)
 
     def _only_poll(self) -> None:
         """Wait for the worker's end: a pooler would hand a session that listens to its other clients."""
@@ -101,7 +106,7 @@ class Listener(Watched):
         with selectors.DefaultSelector() as selector:
             selector.register(subscription, selectors.EVENT_READ)
             selector.register(self._wake_reader, selectors.EVENT_READ)
-            while not self._runtime.exited.is_set() and not is_old(self.connection):
+            while not self._runtime.exited.is_set() and (subscription.asked or not is_old(self.connection)):
                 left = quiet_since + (ANSWER_IN if subscription.asked else ASK_AFTER) - clock.monotonic()
                 if selector.select(min(left, LOOK_EVERY)):
                     self._wake(subscription.heard())
@@ -117,7 +122,7 @@ class Listener(Watched):
         for payload in payloads:
             self._runtime.wake(payload or None)
 
-    def _wait_to_retry(self, error: Exception) -> None:
+    def _wait_to_retry(self, error: Exception, began: float) -> None:
         """Log once that the worker only polls, and wait before the next try."""
         if not self._silent:
             trouble.met(error, self._alias)
@@ -134,6 +139,4 @@ class Listener(Watched):
             self._failures = 0  # only a connection that has lasted resets the back-off
         wait = min(RETRY_CAP, RETRY_FIRST * 2.0 ** min(self._failures, 32))
         self._failures += 1
-        with selectors.DefaultSelector() as selector:
-            selector.register(self._wake_reader, selectors.EVENT_READ)
-            selector.select(wait * (0.5 + 0.5 * clock.random()))
+        trouble.back_off(wait * (0.5 + 0.5 * clock.random()), since=began, exited=self._runtime.exited)

@@ -34,7 +34,8 @@ from django_backwave.worker import clock
 from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.chores import Chores
 from django_backwave.worker.database import trouble
-from django_backwave.worker.database.connections import drop_connection, tidy
+from django_backwave.worker.database.connections import drop_connection, drop_if_dead
+from django_backwave.worker.database.replacing import after_error, tidy
 from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.database.sqlite import WriteThrottle
 from django_backwave.worker.lanes import Lanes
@@ -90,23 +91,19 @@ class Poller(Watched):
         tidy(runtime.using)  # replaces an old connection
         if commands and not runtime.exited.is_set():
             self.connection = connections[runtime.using]  # for the watchdog to cut, if it hangs
+            if self._failing:  # the server may have ended the idle session during the back-off
+                drop_if_dead(runtime.using)
             # On SQLite, share the one write lock with the other threads and processes. Elsewhere, a no-op.
             with runtime.write_lock.held(), self._throttle.writing():
                 events = self._carry_out(commands.popleft())
             for event in events:
                 self._attempts.feed(event)
             runtime.exited.wait(self._throttle.rest())
-        if self._failing and not commands and self._backs_off():
-            # The server may end an idle session during the back-off, which would fail the next try too.
-            drop_connection(runtime.using)
         self.round_at = clock.monotonic()
 
     def _idle_seconds(self) -> float:
         wake_at = self._attempts.ask(lambda driver: driver.wake_at(clock.monotonic()))
         return min(LONGEST_WAIT, wake_at - clock.monotonic())
-
-    def _backs_off(self) -> bool:
-        return self._attempts.ask(lambda driver: driver.backs_off(clock.monotonic()))
 
     def _carry_out(self, command: StoreCommand) -> list[Event]:
         """Send a command to the store, and return the events that answer it, also if it fails."""
@@ -127,6 +124,7 @@ class Poller(Watched):
         # Only a kind of command that had failed proves a recovery: on a full disk, scans still work.
         if self._failing and not self._failing.isdisjoint(map(_name, sent)):
             self._failing.clear()
+            self._runtime.database_is_back()
             self._runtime.reporter.log(logging.INFO, "action=database_back worker=%s", self._runtime.name)
         return events
 
@@ -198,7 +196,7 @@ class Poller(Watched):
     def _failed(self, command: StoreCommand, error: Exception) -> None:
         self._failing.add(_name(command))
         trouble.met(error, self._runtime.using)  # all threads reconnect, in case of a failover
-        drop_connection(self._runtime.using)
+        after_error(error, self._runtime.using)
         self._runtime.reporter.log(
             logging.WARNING,
             "action=database_trouble command=%s error=%s: %s",

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from django.db import DatabaseError, connections
+from django.db import DatabaseError
 
 from django_backwave.audience import (
     GivenUp,
@@ -37,6 +37,7 @@ from django_backwave.store.ends import ExpiredJob
 from django_backwave.store.expire import ExpiredLease
 from django_backwave.store.schedules import Dealt
 from django_backwave.worker import clock
+from django_backwave.worker.database import hygiene
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.frames import forget_variables
 from django_backwave.worker.signalling import Signaller
@@ -178,7 +179,7 @@ class Reporter:
                 self._busy_since = None
                 self._log_dropped()
         finally:
-            connections.close_all()
+            hygiene.close_all()
 
     def _log_dropped(self) -> None:
         """Warn of the items that were dropped, once the queue has room again."""

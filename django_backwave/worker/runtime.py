@@ -7,8 +7,9 @@ import threading
 
 from django_backwave import conf
 from django_backwave.core.driver.driver import WorkerOptions
-from django_backwave.core.protocol import Woken
+from django_backwave.core.protocol import DatabaseBack, Woken
 from django_backwave.worker import clock
+from django_backwave.worker.database import trouble
 from django_backwave.worker.database.sqlite import WriteLock
 from django_backwave.worker.heartbeat_timer import HeartbeatTimer
 from django_backwave.worker.poller_queue import PollerQueue
@@ -43,3 +44,9 @@ class Runtime:
     def wake(self, queue: str | None) -> None:
         """Make the worker look for due jobs in a queue, or with None in all of its queues."""
         self.poller_queue.put(Woken(clock.monotonic(), queue))
+
+    def database_is_back(self) -> None:
+        """End the wait of every thread that has failed, because a statement has succeeded again."""
+        trouble.is_over()
+        self.poller_queue.put(DatabaseBack(clock.monotonic()))
+        self.heartbeat_timer.beat_now()

@@ -18,7 +18,8 @@ from django_backwave.store.database.errors import one_line
 from django_backwave.worker import clock
 from django_backwave.worker.builds import Builds
 from django_backwave.worker.database import trouble
-from django_backwave.worker.database.connections import drop_connection, tidy
+from django_backwave.worker.database.connections import drop_connection, drop_if_dead
+from django_backwave.worker.database.replacing import after_error, tidy
 from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.database.sqlite import WriteThrottle
 from django_backwave.worker.runtime import Runtime
@@ -31,6 +32,9 @@ LOOK_EVERY = 5.0
 
 #: The most seconds between two looks while there is no schedule at all, and after repeated errors.
 LONGEST_REST = 60.0
+
+#: Seconds until the next look after an error. It doubles with each, and ends when the database is back.
+FIRST_BACKOFF = 1.0
 
 #: The rest after a look, as a multiple of its processor time. So handlers get the GIL even while thousands of
 #: schedules are due at once.
@@ -90,7 +94,10 @@ class Scheduler(Watched):
                     return
                 pause = min(1.0, YIELD * (time.thread_time() - spent))
                 self.round_at = max(due, clock.monotonic() + pause)
-                runtime.exited.wait(self.round_at - clock.monotonic())
+                if self._backoff:
+                    trouble.back_off(self.round_at - clock.monotonic(), since=began, exited=runtime.exited)
+                else:
+                    runtime.exited.wait(self.round_at - clock.monotonic())
         finally:
             drop_connection(runtime.using)
 
@@ -99,15 +106,18 @@ class Scheduler(Watched):
         runtime = self._runtime
         tidy(runtime.using)
         self.connection = connections[runtime.using]
+        if self._backoff:  # the server may have ended the idle session meanwhile
+            drop_if_dead(runtime.using)
         try:
             self._retire(timetable)
             look = timetable.look()
         except Exception as error:
             trouble.met_by_handler(error, runtime.using)
-            self._close(own=True)
+            after_error(error, runtime.using)
+            self._close(own=False)
             line = "action=schedules_unavailable error=%s: %s"
             runtime.reporter.log(logging.WARNING, line, type(error).__name__, one_line(error))
-            self._backoff = min(max(1.0, 2 * self._backoff), LONGEST_REST)
+            self._backoff = min(max(FIRST_BACKOFF, 2 * self._backoff), LONGEST_REST)
             return self._backoff
         self._backoff = 0.0
         self._report(look)

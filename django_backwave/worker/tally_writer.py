@@ -17,7 +17,7 @@ from django_backwave.core.protocol import Report, Verdict
 from django_backwave.core.states import AttemptOutcome
 from django_backwave.core.tally import UNTIMED, Kind, Sums, error_in
 from django_backwave.store import tally
-from django_backwave.store.database.errors import one_line, refuses_data
+from django_backwave.store.database.errors import is_full, one_line, refuses_data
 from django_backwave.store.expire import ExpiredLease
 from django_backwave.store.settlements import settlement_of
 from django_backwave.worker import clock
@@ -127,9 +127,8 @@ class TallyWriter(Watched):
             # A commit without an answer is not repeated, so nothing counts twice.
             if refuses_data(error) or getattr(error, "disposition", None) is Disposition.UNKNOWN:
                 unwritten = {}
-            self._log(
-                logging.WARNING, "action=tally_failed error=%s: %s", type(error).__name__, one_line(error)
-            )
+            level = logging.INFO if is_full(error) else logging.WARNING  # a shortage has its one warning
+            self._log(level, "action=tally_failed error=%s: %s", type(error).__name__, one_line(error))
         finally:
             self.keep(sorted(unwritten.items())[-MOST_KEPT:])
         return False

@@ -17,6 +17,7 @@ from django_backwave.models import Job
 from tests import processes
 from tests.databases import child_environment
 from tests.processes import journal, wait_until
+from tests.worker.rationed import rationed
 from tests.worker.support import end_lease
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
@@ -205,3 +206,15 @@ def test_without_the_setting_celery_is_not_imported():
         "sys.exit(bool({'celery', 'kombu'} & sys.modules.keys()))"
     )
     subprocess.run([sys.executable, "-c", code], env=child_environment(), check=True)
+
+
+@pytest.mark.only_on("postgres", "mysql")
+def test_more_runners_than_connections_run_each_task_once(tasks):
+    for number in range(30):
+        tasks.note.delay(number)
+
+    with rationed(5) as user, worker("-c", "6", **user.environment):
+        wait_until(lambda: not Job.objects.filter(state__in=UNFINISHED).exists())
+
+    assert sorted(map(int, filter(str.isdigit, journal(tasks.JOURNAL)))) == list(range(30))
+    assert set(Job.objects.values_list("state", "failures")) == {(JobState.SUCCEEDED, 0)}

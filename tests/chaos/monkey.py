@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 
+import psycopg
 from django.db import Error, connection
 
 from django_backwave import operations
@@ -50,6 +51,7 @@ ON_POSTGRES = {
     "silence connections": 1,
     "lose a commit": 2,
     "terminate backends": 3,
+    "fill the server": 2,
 }
 ON_SQLITE = {"lock the database": 4}
 
@@ -253,6 +255,27 @@ class Monkey:
             connection.close()
             return False
         return bool(chosen)
+
+    def _fill_the_server(self, draw: random.Random) -> None:
+        """For longer than a lease, somebody else takes each connection that is free or becomes free."""
+        url, over, taken = self._stage.server.url("postgres"), threading.Event(), []
+
+        def take() -> None:
+            while not over.is_set():
+                try:
+                    taken.append(psycopg.connect(url, connect_timeout=2))
+                except psycopg.OperationalError:
+                    over.wait(0.05)
+            for each in taken:
+                each.close()
+
+        def undo() -> None:
+            over.set()
+            thread.join()
+
+        thread = threading.Thread(target=take, daemon=True)
+        thread.start()
+        self._later(draw.uniform(2.0, 4.0) * LEASE, undo)
 
     def _lock_the_database(self, draw: random.Random) -> None:
         with self._stage.locked():

@@ -8,8 +8,11 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from tests.postgres import PostgresServer
+from tests.postgres import CONFIGURATION, PostgresServer
 from tests.worker.proxy import Proxy
+
+#: The usual limit of a server, so that the monkey fills it quickly.
+CROWDED = CONFIGURATION + "max_connections = 100\n"
 
 
 class Stage:
@@ -52,7 +55,7 @@ class Stage:
 def stage(database: str, folder: Path, seats: int) -> Iterator[Stage]:
     """Provide a database with our tables, for this process, too, and proxies in front of a server."""
     with ExitStack() as stack:
-        server = stack.enter_context(PostgresServer()) if database == "postgres" else None
+        server = stack.enter_context(PostgresServer(CROWDED)) if database == "postgres" else None
         proxies = [stack.enter_context(Proxy(server.port)) for _ in range(seats)] if server else []
         os.environ |= {
             "DJANGO_SETTINGS_MODULE": "tests.chaos.settings",

@@ -8,6 +8,7 @@ import logging
 import os
 import queue
 import socket
+import time
 
 import pytest
 from django.core.cache import cache
@@ -18,10 +19,10 @@ from django.utils import timezone, translation
 from django_backwave.client import registry
 from django_backwave.client.context import StopSwitch
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.core.outcome import Failed, Released, Succeeded
+from django_backwave.core.outcome import BUSY_CAUSE, NO_CONNECTION_CAUSE, Failed, Released, Succeeded
 from django_backwave.store.database import locking
 from django_backwave.worker.database import connections as module
-from django_backwave.worker.database import trouble
+from django_backwave.worker.database import hygiene, trouble
 from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.running.coroutines import _Threads
 from django_backwave.worker.running.execution import Execution
@@ -226,7 +227,7 @@ def test_a_slot_that_gets_no_connection_runs_no_job_before_it_does(
     thread, monkeypatch, caplog, atomic, outcome
 ):
     """It would fail one after the other, or put them off, and faster than the other slots can do them."""
-    monkeypatch.setattr(module, "PAUSE", 0.0)
+    monkeypatch.setattr(hygiene, "PAUSE", 0.0)
     ran = []
 
     def refused():
@@ -237,7 +238,7 @@ def test_a_slot_that_gets_no_connection_runs_no_job_before_it_does(
         patch.setitem(connections.settings["default"], "PORT", 1)
         thread.run(lambda: connection.close())
         assert isinstance(thread.outcome(refused, atomic=atomic), outcome)
-        assert thread.outcome(lambda: ran.append("too early")) == Released(1.0)
+        assert thread.outcome(lambda: ran.append("too early")) == Released(1.0, NO_CONNECTION_CAUSE)
         assert "action=no_connection" in caplog.text
 
     thread.run(lambda: ran.append("after"))
@@ -254,7 +255,7 @@ def test_an_atomic_job_whose_connection_is_dead_and_gets_no_new_one_is_put_off(t
 
     with monkeypatch.context() as patch:
         patch.setitem(connections.settings["default"], "PORT", free_port())
-        assert thread.outcome(lambda: None, atomic=True) == Released(1.0)
+        assert thread.outcome(lambda: None, atomic=True) == Released(1.0, BUSY_CAUSE)
 
 
 @pytest.mark.only_on("postgres", "mysql")
@@ -298,6 +299,25 @@ def test_a_connection_makes_way_for_another_after_a_while(thread, monkeypatch):
     thread.run(remember(seen, raw_connection))
 
     assert seen[1] is not seen[2]
+
+
+@pytest.mark.only_on("postgres", "mysql")
+@pytest.mark.parametrize("read_only", [False, True])
+def test_a_connection_without_a_successor_stays_if_it_takes_writes(thread, monkeypatch, read_only):
+    demote = "SET SESSION {}TRANSACTION READ ONLY".format(
+        "" if connection.vendor == "mysql" else "CHARACTERISTICS AS "
+    )
+    seen = []
+    thread.run(remember(seen, raw_connection))
+    if read_only:
+        thread.run(lambda: ask("default", demote))
+
+    with monkeypatch.context() as patch:
+        patch.setitem(connections.settings["default"], "PORT", free_port())
+        module.doubt_older(time.monotonic())
+        thread.run(remember(seen, lambda: connection.connection))
+
+    assert seen[1] is (None if read_only else seen[0])
 
 
 @pytest.mark.only_on("postgres", "mysql")

@@ -5,11 +5,13 @@ from __future__ import annotations
 from unittest.mock import Mock
 
 import pytest
-from django.db import OperationalError, connection
+from django.db import connection
 
 from django_backwave.core.driver.chores import SWEEP
 from django_backwave.core.protocol import Scan, Withdrawn
-from django_backwave.worker import clock
+from django_backwave.worker.database import trouble
+from tests.factories import second_connection
+from tests.worker.servers import ask
 from tests.worker.support import idle_worker
 
 
@@ -41,22 +43,27 @@ def test_answers_that_order_commands_without_end_do_not_keep_it_from_its_rounds(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_no_connection_rests_through_a_back_off(monkeypatch):
-    """A command that follows a failed one opens a connection, which may be ended before the next try."""
-    now = clock.monotonic() - 10
-    monkeypatch.setattr(clock, "monotonic", lambda: now)
-    monkeypatch.setattr("django_backwave.worker.poller.scan", Mock(side_effect=OperationalError("ended")))
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize("is_ended", [False, True])
+def test_a_connection_outlasts_a_time_out_unless_the_server_ends_it_in_the_back_off(monkeypatch, is_ended):
+    def times_out(*_, **__):
+        ask("default", "SET statement_timeout = 1; SELECT pg_sleep(60)")
+
+    monkeypatch.setattr("django_backwave.worker.poller.scan", times_out)
+    monkeypatch.setattr(trouble, "met", Mock())  # which would have it replaced, where there is room
+    connection.close()
     with idle_worker() as worker:
 
-        def do(*commands):
-            for command in commands:
-                worker._runtime.poller_queue.submit(command)
-            while worker._runtime.poller_queue.commands:
-                worker._poller._round()
+        def do(command):
+            worker._runtime.poller_queue.submit(command)
+            worker._poller._round()
+            return ask("default", "SELECT pg_backend_pid()")
 
-        do(Scan(None), SWEEP)
-        assert connection.connection is None
+        first = ask("default", "SELECT pg_backend_pid()")
+        assert do(Scan(None)) == first
+        if is_ended:
+            with second_connection() as other:
+                ask(other, f"SELECT pg_terminate_backend({first[0]}, 60000)")
 
-        monkeypatch.setattr(clock, "monotonic", lambda: now + 10)
-        do(SWEEP)
-        assert connection.connection is not None
+        assert (do(SWEEP) != first) is is_ended
+        assert trouble.met.call_count == 1

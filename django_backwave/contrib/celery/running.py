@@ -30,10 +30,11 @@ from django_backwave.core.outcome import EXPIRED_CAUSE
 from django_backwave.exceptions import GiveUp, Retry, Snooze
 from django_backwave.logs import get_logger
 from django_backwave.store import celery as store
-from django_backwave.store.atomic import DatabaseBusy
+from django_backwave.store.atomic import DatabaseBusy, cause_of
 from django_backwave.store.database.errors import in_doubt, is_of_database, one_line
 from django_backwave.worker import clock
-from django_backwave.worker.database.connections import drop_broken, drop_connection
+from django_backwave.worker.database.connections import drop_broken
+from django_backwave.worker.database.replacing import after_error
 from django_backwave.worker.running.execution import EndAsCancelled, storable
 
 logger = get_logger("celery")
@@ -296,9 +297,9 @@ class _Attempt:
         while self._done is None:
             try:
                 self._done = self._block.enter_context(self._context.atomic())
-            except DatabaseBusy:  # the task can't run again, so wait for as long as the lease lasts
+            except DatabaseBusy as error:  # the task can't run again, so wait for as long as the lease lasts
                 self._context.raise_if_stopped()
-                drop_connection(self._context.database)
+                after_error(cause_of(error), self._context.database)
                 time.sleep(0.2)
         if self._held.stop_if_cancelled() and output in (states.RETRY, states.IGNORED):
             raise _Through(EndAsCancelled("revoked"))

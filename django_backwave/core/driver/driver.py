@@ -38,6 +38,7 @@ from django_backwave.core.protocol import (
     Command,
     CommandFailed,
     Completed,
+    DatabaseBack,
     Event,
     Exit,
     Extend,
@@ -168,10 +169,6 @@ class Driver:
         """Return whether a claim would now leave this job alone."""
         return bool(self._pauses.covered([job]))
 
-    def backs_off(self, now: float) -> bool:
-        """Return whether the wait after a database error still lasts."""
-        return now < self._quiet_until
-
     def beat_every(self) -> float:
         """Return the seconds between heartbeats: a third of the shortest lease held, 5 at most."""
         own = {held.job.lease_seconds for held in self._held}
@@ -238,6 +235,8 @@ class Driver:
                 self._upkeep.done(now, command, more=more)
             case CommandFailed():
                 self._failed(event)
+            case DatabaseBack(now):
+                self._quiet_until = min(self._quiet_until, now)
             case Woken(now, queue):
                 self._woken(queue, now)
             case Paused() | Unable():

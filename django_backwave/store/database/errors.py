@@ -49,6 +49,33 @@ _POSTGRES_EXISTS, _MYSQL_EXISTS = ("42P07", "42701", "42710"), (1050, 1061, 1060
 _POSTGRES_LIMIT = "54000"
 
 
+#: How PostgreSQL and PgBouncer say that they take no more connections. A refused connect has no code.
+_POSTGRES_FULL = re.compile(
+    r"too many (connections|clients)|connection slots are reserved|no more connections"
+)
+
+#: The same for MySQL: the server's limit, its limit for each user, and a limit of this user.
+_MYSQL_FULL = (1040, 1203, 1226)
+
+#: The session's prepared statements are not what we take them for: one is missing, exists, or is out of date.
+_POSTGRES_PREPARED = ("26000", "42P05", "0A000")
+
+
+def is_full(error: BaseException) -> bool:
+    """Whether a server has refused a connection because it has too many. It takes a driver's error too."""
+    if type(error).__name__ != "OperationalError":
+        return False
+    if error.args and error.args[0] in _MYSQL_FULL:
+        return "connections" in message_of(error)  # 1226 is also about queries per hour
+    return _POSTGRES_FULL.search(message_of(error)) is not None
+
+
+def spoils_connection(error: BaseException) -> bool:
+    """Whether the connection that raised this is dead, or would raise it for ever."""
+    is_lasting = in_doubt(error) or is_read_only(error) or sqlstate(error) in _POSTGRES_PREPARED
+    return is_of_database(error) and is_lasting
+
+
 def refuses_data(error: BaseException) -> bool:
     """Whether the values themselves were refused, so that a batch must be settled one by one."""
     if isinstance(error, OperationalError):

@@ -1,4 +1,4 @@
-"""Asks a MySQL or MariaDB server whether other nodes of its cluster take writes too.
+"""Asks a server whether it takes writes, and MySQL or MariaDB whether other nodes of its cluster do too.
 
 Row locks don't reach across nodes, and the store relies on them. ``SHOW`` needs no privilege.
 """
@@ -38,6 +38,16 @@ class Commits(NamedTuple):
     epoch: tuple[str, str, int]
     least: int
     most: int
+
+
+def takes_writes(using: str) -> bool:
+    """Whether a connection to PostgreSQL, MySQL or MariaDB may write."""
+    if connections[using].vendor == "mysql":
+        found = _show("VARIABLES", ("read_only", "transaction_read_only", "tx_read_only"), using)
+        return set(found.values()) <= {"OFF"}
+    with connections[using].cursor() as cursor:
+        cursor.execute("SHOW transaction_read_only")
+        return bool(cursor.fetchone()[0] == "off")
 
 
 def cluster_of(using: str) -> Cluster | None:

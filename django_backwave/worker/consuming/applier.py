@@ -21,13 +21,14 @@ from django_backwave.core import retry_after
 from django_backwave.exceptions import GiveUp, Retry, SlowDown, Snooze, TimedOut
 from django_backwave.instants import to_utc
 from django_backwave.store import inbox
-from django_backwave.store.atomic import DatabaseBusy
+from django_backwave.store.atomic import DatabaseBusy, cause_of
 from django_backwave.store.database.errors import is_outage, one_line
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.transactions import isolate_callbacks
 from django_backwave.worker import clock
 from django_backwave.worker.consuming.calls import call
-from django_backwave.worker.database.connections import Hygiene, drop_connection
+from django_backwave.worker.database.hygiene import Hygiene
+from django_backwave.worker.database.replacing import after_error
 from django_backwave.worker.running import leftovers
 from django_backwave.worker.running.execution import alone, describe
 from django_backwave.worker.running.threads import base_context
@@ -278,7 +279,7 @@ class Applier[Delivery: Delivered]:
                     raise
                 line = "action=consumer_waits database=%s error=%s: %s"
                 logger.warning(line, self._using, type(error).__name__, one_line(error))
-                drop_connection(self._using)
+                after_error(cause_of(error), self._using)
             finally:
                 self._hygiene.after()
             self._pause(pause)

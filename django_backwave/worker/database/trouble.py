@@ -2,13 +2,20 @@
 
 import logging
 import math
+import threading
 from collections.abc import Callable
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_backwave.core.work import AttemptKey
 from django_backwave.store.database import notify
-from django_backwave.store.database.errors import in_doubt, is_of_database, is_read_only, notify_queue_full
+from django_backwave.store.database.errors import (
+    in_doubt,
+    is_full,
+    is_of_database,
+    is_read_only,
+    notify_queue_full,
+)
 from django_backwave.store.reads.monitor import is_recorded
 from django_backwave.worker import clock
 from django_backwave.worker.database.connections import doubt_older, opened_at
@@ -20,13 +27,22 @@ SAME_TROUBLE = 5.0
 #: When a thread last had trouble.
 _met_at = -math.inf
 
+#: When the poller or the heartbeat last succeeded after a failure.
+_over_at = -math.inf
+
+#: Seconds between two looks of a thread that backs off, whether the database is back.
+LOOK_EVERY = 0.1
+
 
 def met(error: BaseException, using: str) -> None:
-    """Make all threads reconnect after an error: another server may have taken over."""
+    """Make all threads reconnect after an error: another server may have taken over.
+
+    A server that is only full has not been replaced, and would give them no new connections.
+    """
     global _met_at
     if notify_queue_full(error):
         notify.pause(using)
-    else:
+    elif not is_full(error):
         _met_at = clock.monotonic()
         doubt_older(_met_at)
 
@@ -38,6 +54,25 @@ def met_by_handler(error: BaseException, using: str) -> None:
     new = clock.monotonic() - _met_at >= SAME_TROUBLE
     if notify_queue_full(error) or (new and (is_read_only(error) or in_doubt(error))):
         met(error, using)
+
+
+def is_over() -> None:
+    """Let the threads that back off go on, because the database answers again."""
+    global _over_at
+    _over_at = clock.monotonic()
+
+
+def is_over_since(instant: float) -> bool:
+    """Whether the database has come back since an instant."""
+    return _over_at > instant
+
+
+def back_off(seconds: float, *, since: float, exited: threading.Event) -> None:
+    """Wait after a failed try that began at ``since``, but no longer than until the database is back."""
+    end = clock.monotonic() + seconds
+    while not is_over_since(since) and (left := end - clock.monotonic()) > 0:
+        if exited.wait(min(left, LOOK_EVERY)):
+            return
 
 
 class Failover:

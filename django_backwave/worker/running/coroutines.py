@@ -15,13 +15,12 @@ from functools import partial
 from typing import Any
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
-from django.db import connections
 
 from django_backwave.core.outcome import Failed
 from django_backwave.core.protocol import Report
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
-from django_backwave.worker.database.connections import Hygiene
+from django_backwave.worker.database.hygiene import Hygiene, close_all
 from django_backwave.worker.running import leftovers
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.threads import touch_shared
@@ -106,7 +105,7 @@ class _Threads(ThreadPoolExecutor):
         together = threading.Barrier(max(1, count))  # so that no thread takes two of these calls
 
         def leave() -> None:
-            connections.close_all()
+            close_all()
             together.wait()
 
         self._max_workers = count  # and so that no new thread takes one
@@ -188,7 +187,7 @@ class Coroutines:
             async with ThreadSensitiveContext() as mine:  # a new one gets a new thread
                 following = await self._serve_in(mine, inbox, following)
                 if _has_thread(mine):
-                    await self._undisturbed(_in_thread(connections.close_all))
+                    await self._undisturbed(_in_thread(close_all))
 
     async def _serve_in(
         self,

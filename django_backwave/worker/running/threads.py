@@ -10,12 +10,11 @@ from typing import Any
 
 from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections
 
 from django_backwave.compat import task_backends
 from django_backwave.core.outcome import Failed, Released
 from django_backwave.core.protocol import Report
-from django_backwave.worker.database.connections import Hygiene
+from django_backwave.worker.database.hygiene import Hygiene, close_all
 from django_backwave.worker.running import forks, leftovers
 from django_backwave.worker.running.execution import Execution
 
@@ -104,7 +103,7 @@ class HandlerThreads:
         base = base_context()
         following: Execution | None = None
         while (execution := self._work.get(after=following)) is not None:
-            run = execution.run if hygiene.before() else execution.put_off
+            run = execution.run if hygiene.before(execution.needed_database) else execution.put_off
             # Each job gets a copy, so that its language and time zone don't reach the next.
             report = base.copy().run(run)
             leftovers.clear(execution.job.name)  # hooks and on_commit functions run after the handler
@@ -117,7 +116,7 @@ class HandlerThreads:
                 if following is not None:
                     self._work.put(following)
                 break
-        connections.close_all()
+        close_all()
 
 
 def base_context() -> contextvars.Context:

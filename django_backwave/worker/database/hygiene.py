@@ -1,0 +1,123 @@
+"""Keeps a slot's connections fit from one job to the next, as Django does between requests.
+
+Unlike there, a connection outlives the job even when CONN_MAX_AGE is 0, and costs no round trip per job: it
+is asked whether it works only after an error, or when it has not been used for a while.
+"""
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+from django.db import connections
+
+from django_backwave.logs import get_logger
+from django_backwave.worker import clock
+from django_backwave.worker.database import connections as known
+from django_backwave.worker.database import pools, shortage
+from django_backwave.worker.database.replacing import replace
+
+logger = get_logger("worker")
+
+#: Seconds for which a slot waits that gets no connection, before it hands its job back.
+PAUSE = 1.0
+
+
+class Hygiene:
+    """Belongs to one thread, which uses its connections only between ``before`` and ``after``."""
+
+    def __init__(self) -> None:
+        self._used_at = clock.monotonic()
+        self._doubted_at = known.doubted_at()
+        self._refused: str | None = None  # the jobs' database, if the last job got no connection to it
+
+    def before(self, needed: str | None = None) -> bool:
+        """Replace connections that are dead or in doubt, and return whether a job may begin.
+
+        ``needed``: an alias without which the job must not begin. A slot that a database has refused needs
+        that one for any job: otherwise it would fail job after job, faster than other slots can do them.
+        """
+        shortage.take_back()
+        if clock.monotonic() - self._used_at >= known.ASK_AFTER:
+            _drop_all_but(known.answers)
+        if self._doubted_at != (doubted_at := known.doubted_at()):
+            self._doubted_at = doubted_at
+            for connection in known.in_use():
+                # A pool does not say how old the connection is that it gave.
+                if known.is_old(connection) or connection.settings_dict["OPTIONS"].get("pool"):
+                    replace(connection.alias)
+        if (needed := self._refused or needed) is not None and not _opens(needed):
+            time.sleep(PAUSE)
+            return False
+        self._refused = None
+        return True
+
+    def after(self, *, failed_on: str | None = None) -> None:
+        """Roll back what the handler left open, and replace connections that are old or have had errors.
+
+        ``failed_on``: the alias of the jobs' database, if the handler has failed or was put off.
+        """
+        self._used_at = clock.monotonic()
+        for connection in known.in_use():
+            # A server that a switch-over has made read-only still answers, and would fail job after job.
+            is_suspect = failed_on is not None and connection.errors_occurred
+            if not _passes(_is_clean, connection):
+                known.drop_connection(connection.alias)
+            elif is_suspect or known.is_old(connection) or _has_reached_max_age(connection):
+                replace(connection.alias)
+        if failed_on is not None:
+            connection = connections[failed_on]
+            if connection.connection is None and connection.errors_occurred:
+                self._refused = failed_on
+        for alias in pools.too_small:
+            connections[alias].close()  # which gives it back
+        shortage.lend(known.in_use())
+
+
+def close_all() -> None:
+    """Close the connections of a slot's thread."""
+    shortage.take_back()
+    connections.close_all()
+
+
+def _drop_all_but(is_fit: Callable[[Any], bool]) -> None:
+    for connection in known.in_use():
+        if not _passes(is_fit, connection):
+            known.drop_connection(connection.alias)
+
+
+def _passes(is_fit: Callable[[Any], bool], connection: Any) -> bool:
+    try:
+        return is_fit(connection)
+    except Exception:  # it has died, and the driver says so to whoever asks anything of it
+        return False
+
+
+def _opens(alias: str) -> bool:
+    try:
+        connections[alias].ensure_connection()
+    except Exception:  # a receiver of ``connection_created`` may raise anything
+        return False
+    return True
+
+
+def _is_clean(connection: Any) -> bool:
+    """Return whether the next job could use a connection as it is."""
+    if known.is_lost(connection):
+        return False
+    if connection.in_atomic_block or not connection.autocommit or known.is_left_open(connection):
+        logger.warning(
+            "action=transaction_left_open database=%s: rolled back; a handler must commit or roll back its "
+            "transaction",
+            connection.alias,
+        )
+        return False
+    connection.queries_log.clear()
+    if connection.errors_occurred:
+        connection.errors_occurred = False
+        return bool(connection.is_usable())
+    return True
+
+
+def _has_reached_max_age(connection: Any) -> bool:
+    close_at = connection.close_at if connection.settings_dict["CONN_MAX_AGE"] else None
+    return close_at is not None and clock.monotonic() >= close_at

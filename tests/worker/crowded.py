@@ -1,0 +1,44 @@
+"""Handlers of each kind that keep their connection for a moment, and a schedule."""
+
+import time
+from datetime import timedelta
+
+from asgiref.sync import sync_to_async
+
+from django_backwave import job, schedule
+from tests.app.models import Entry
+from tests.processes import append
+
+
+def _work(journal, key):
+    append(journal, key)  # before the first query, so that a second start would show
+    Entry.objects.create(key=key)
+    time.sleep(0.05)
+
+
+@job(name="in_thread", max_attempts=1)
+def in_thread(journal, key):
+    _work(journal, key)
+
+
+@job(name="atomically", atomic=True, max_attempts=1)
+def atomically(journal, key):
+    _work(journal, key)
+
+
+@job(name="on_loop", max_attempts=1)
+async def on_loop(journal, key):
+    await sync_to_async(_work)(journal, key)
+
+
+@job(name="in_runner", process=True, max_attempts=1)
+def in_runner(journal, key):
+    _work(journal, key)
+
+
+@job(name="counts", max_attempts=1)
+def counts():
+    return Entry.objects.count()
+
+
+schedule(counts, timedelta(seconds=1))

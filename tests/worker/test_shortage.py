@@ -1,0 +1,131 @@
+"""Real workers on a server that has too few connections for them."""
+
+import json
+import signal
+
+import pytest
+from django.db import connection
+
+from django_backwave.core.outcome import NO_CONNECTION_CAUSE
+from django_backwave.core.states import JobState
+from django_backwave.models import Job
+from tests.app.models import Entry
+from tests.factories import ready
+from tests.processes import journal, run_command, wait_until
+from tests.worker.rationed import rationed
+from tests.worker.support import (
+    Held,
+    enqueue,
+    outcomes,
+    read,
+    started,
+    wait_for_renewal,
+    wait_for_state,
+    worker,
+)
+
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.only_on("postgres", "mysql"),
+]
+
+SHORT = "action=too_few_connections database=default"
+RESTING = "tests.worker.crowded tests.worker.resting"
+
+
+def test_mixed_work_is_drained_with_five_connections(tmp_path):
+    kinds, file = ("in_thread", "atomically", "on_loop", "in_runner"), tmp_path / "journal"
+    keys = [f"{kind} {number}" for number in range(12) for kind in kinds]
+    for key in keys:
+        ready(now=None, name=key.split()[0], payload=json.dumps({"args": [str(file), key], "kwargs": {}}))
+
+    with (
+        rationed(5) as user,
+        worker(BACKWAVE_TEST_MODULES="tests.worker.crowded", **user.environment) as process,
+    ):
+        done = Job.objects.filter(state=JobState.SUCCEEDED)
+        wait_until(lambda: done.exclude(name="counts").count() == len(keys), what=process.said)
+        wait_until(done.filter(name="counts").exists)
+
+    assert sorted(journal(file)) == sorted(Entry.objects.values_list("key", flat=True)) == sorted(keys)
+    assert not Job.objects.filter(failures__gt=0).exists()
+    assert len(process.said(SHORT)) == 1
+
+
+@pytest.mark.parametrize("modules", ["", "tests.worker.short_lived"])
+def test_a_long_job_keeps_its_lease_while_the_server_is_full(tmp_path, modules):
+    """With a short life, each of the worker's threads tries to replace its connection meanwhile."""
+    with (
+        rationed(50) as user,
+        worker("--poll", "0.1", BACKWAVE_TEST_MODULES=modules, **user.environment) as process,
+    ):
+        long = started(tmp_path / "long")
+        user.allow(1)
+        other = enqueue("look_up", "x", max_attempts=1)
+        process.wait_for("WARNING", SHORT)
+        for _ in range(3):
+            wait_for_renewal(long.job)
+        long.go()
+        wait_for_state(long.job, JobState.SUCCEEDED)
+        user.allow(50)
+        wait_for_state(other, JobState.SUCCEEDED)
+
+    assert outcomes(long.job) == outcomes(other) == [(1, "succeeded")]
+    assert not process.said("action=heartbeat_failed") + process.said("action=database_trouble")
+
+
+def test_slots_share_the_one_connection_that_they_have_without_closing_it(tmp_path):
+    with rationed(50) as user, worker("--poll", "0.1", **user.environment) as process:
+        first = started(tmp_path / "first", "hold_a_connection")
+        user.allow(1)
+        jobs = [enqueue("look_up", "x", max_attempts=1) for _ in range(30)]
+        process.wait_for(SHORT)
+        first.go()
+
+        assert {wait_for_state(job, JobState.SUCCEEDED).failures for job in jobs} == {0}
+
+
+def test_a_handler_that_waits_for_a_connection_is_handed_back_at_a_stop(tmp_path):
+    with (
+        rationed(50) as user,
+        worker("--poll", "0.1", "--shutdown-timeout", "0", **user.environment) as process,
+    ):
+        wait_for_state(enqueue("write", tmp_path / "journal", "up"), JobState.SUCCEEDED)
+        user.allow(1)
+        held = Held(tmp_path / "job", "hold_a_connection", max_attempts=1)
+        wait_until(lambda: read(held.job).started_at)
+        process.send(signal.SIGTERM)
+        assert process.wait() == 0
+
+    assert outcomes(held.job) == [(1, "released")]
+
+
+def test_a_job_that_gets_no_connection_is_late_although_it_is_put_off(tmp_path):
+    with rationed(50) as user, worker("--poll", "0.1", **user.environment):
+        wait_for_state(enqueue("write", tmp_path / "journal", "up"), JobState.SUCCEEDED)
+        user.allow(1)
+        job = enqueue("write_and_enqueue", "x", due_in=-3600)
+        wait_until(lambda: read(job).cause == NO_CONNECTION_CAUSE)
+
+        status = run_command("backwave_status", "--max-due-age", "600")
+        assert status.code == 1
+        assert status.said("a job has been due for")
+
+        user.allow(50)
+        assert wait_for_state(job, JobState.SUCCEEDED).failures == 0
+
+
+def test_threads_that_back_off_go_on_when_the_database_is_back():
+    """Their own waits would last longer than the test's deadline."""
+    with rationed(50) as user, worker(BACKWAVE_TEST_MODULES=RESTING, **user.environment) as process:
+        wait_until(Job.objects.filter(name="counts", state=JobState.SUCCEEDED).exists)
+        with user.locked_out():
+            process.wait_for("action=schedules_unavailable")
+            process.wait_for("action=database_trouble")
+            process.wait_for("action=heartbeat_failed")
+            Job.objects.all().delete()
+
+        wait_until(Job.objects.filter(name="counts", state=JobState.SUCCEEDED).exists, what=process)
+        if connection.vendor == "postgresql":
+            process.wait_for("action=notify_back")
