@@ -1,4 +1,4 @@
-"""Celery's tasks in a runner's batches. On PostgreSQL, two of them share the commit of their starts."""
+"""Celery's tasks in a runner's batches. Each commits its own start."""
 
 import signal
 from collections import Counter
@@ -7,7 +7,6 @@ from contextlib import contextmanager
 import pytest
 from celery import group
 from celery.exceptions import TaskRevokedError, WorkerLostError
-from django.db import connection
 
 from django_backwave import JobState
 from django_backwave.core.states import UNFINISHED
@@ -57,7 +56,7 @@ def test_the_members_of_a_group_are_not_taken_for_lost(tasks, tmp_path):
         assert list(map(result, members)) == [0, 2, 4, 6, 8]
 
 
-def test_a_killed_worker_loses_at_most_two_tasks_of_a_slot_and_starts_none_twice(tasks, tmp_path):
+def test_a_killed_worker_loses_one_task_of_a_slot_and_starts_none_twice(tasks, tmp_path):
     done = [tasks.note.s(f"task {each}").set(ignore_result=True) for each in "ab"]
     later = [tasks.note.s(f"task {each}") for each in "def"]
     with batch(tasks, tmp_path, *done, tasks.sleeps.s("task c"), *later) as (process, sent):
@@ -70,11 +69,10 @@ def test_a_killed_worker_loses_at_most_two_tasks_of_a_slot_and_starts_none_twice
     with worker("-c", "1"):
         wait_until(lambda: not Job.objects.filter(state__in=UNFINISHED).exists())
 
-    lost = "cd" if connection.vendor == "postgresql" else "c"
     by_name = dict(zip("abcdef", sent, strict=True))
-    assert "".join(name for name, each in by_name.items() if job_of(each).state != JobState.SUCCEEDED) == lost
-    assert all(isinstance(by_name[name].result, WorkerLostError) for name in lost)
-    assert starts(tasks) == {f"task {name}": 1 for name in "abcdef" if name not in lost[1:]}
+    assert [name for name, each in by_name.items() if job_of(each).state != JobState.SUCCEEDED] == ["c"]
+    assert isinstance(by_name["c"].result, WorkerLostError)
+    assert starts(tasks) == {f"task {name}": 1 for name in "abcdef"}
 
 
 def test_a_task_that_kills_its_runner_spares_the_next(tasks, tmp_path):
@@ -97,6 +95,16 @@ def test_the_task_behind_a_slow_one_is_handed_back_as_not_started(tasks, tmp_pat
         wait_for_state(job_of(second), JobState.CANCELLED if is_revoked else JobState.SUCCEEDED)
         assert isinstance(result(second), TaskRevokedError) if is_revoked else result(second) == "task b"
     assert starts(tasks)["task b"] == (not is_revoked)
+
+
+def test_a_revoke_stops_the_task_that_is_next_in_a_batch(tasks, tmp_path):
+    with batch(tasks, tmp_path, tasks.gated.s(), tasks.note.s("task b")) as (_, [first, second]):
+        wait_until(lambda: journal(tasks.JOURNAL).count("gated") == 2)
+        second.revoke()
+        (tasks.FOLDER / first.id).touch()
+        wait_for_state(job_of(second), JobState.CANCELLED)
+
+    assert starts(tasks) == {}
 
 
 @contextmanager

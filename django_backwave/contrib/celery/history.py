@@ -55,7 +55,7 @@ def read(context: JobContext) -> Past:
         failures=len(failures),
         requeued=store.REQUEUED in marks,
         revoked=marks.get(store.REVOKED, 0) > since,
-        cut_off=since < started < context.attempt and not asked_for,  # its own may be marked ahead
+        cut_off=started > since and not asked_for,
         timed_out=last is not None and last.error_class == TIMED_OUT_CLASS,
         abandoned=AttemptKey(context.job_id, started) if is_abandoned else None,
     )
