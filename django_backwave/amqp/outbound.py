@@ -14,6 +14,9 @@ from django_backwave.core.bridge import JSON, Outbound, is_json
 from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.policy import duration
 from django_backwave.exceptions import InvalidMessage
+from django_backwave.logs import get_logger
+
+logger = get_logger("rabbitmq")
 
 #: Bytes of AMQP's short strings, and of all headers as JSON. They must fit into one frame of 128 KiB.
 SHORT, HEADERS_SIZE = 255, 16 * 1024
@@ -62,7 +65,15 @@ def data_of(message: Outbound) -> bytes:
     """Return the bytes that go out."""
     if message.base64:
         return b64decode(message.body)
-    return content.packed(message.body, content.declared(message.content_type, message.content_encoding))
+    try:
+        return content.packed(message.body, content.declared(message.content_type, message.content_encoding))
+    except ValueError:  # only 0.2 has stored such a text, and it sent every text as UTF-8
+        logger.warning(
+            "action=charset_ignored message=%s content_type=%r: the charset is unknown or can't hold the "
+            "text, which is sent as UTF-8",
+            *(message.id, message.content_type),
+        )
+        return message.body.encode()
 
 
 def _body(body: Any, content_type: str, content_encoding: str) -> dict[str, Any]:

@@ -134,6 +134,24 @@ def test_json_arrives_as_it_was_published(text, charset, encoding):
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("sequence", [None, "one"])
+@pytest.mark.parametrize("charset", ["utf8mb4", "unicode-escape", "iso-8859-1", "us-ascii", "ü"])
+def test_a_text_that_0_2_stored_with_a_wrong_charset_leaves_as_utf_8(sequence, charset, caplog, monkeypatch):
+    content_type = f"{TYPE}; charset={charset}"
+    with monkeypatch.context() as former:
+        former.setattr(outbound, "_body", lambda body, *_: {"body": body})  # 0.2 did not look at the charset
+        message_id = publish("", "a", "5 €", content_type=content_type, sequence=sequence)
+    publish("", "a", "next", content_type=TYPE, sequence=sequence)
+
+    assert [(each.raw, each.content_type) for each in sent()] == [
+        ("5 €".encode(), content_type),
+        (b"next", TYPE),
+    ]
+    [warning] = [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
+    assert warning.startswith(f"action=charset_ignored message={message_id} ")
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("sequence", [None, "one"])
 def test_a_body_leaves_as_the_message_declares(sequence):
     publish("", "a", TEXT, content_type=f"{TYPE}; charset=iso-8859-1", sequence=sequence)
     publish("", "a", b"\0\xff", content_type="application/x-protobuf", sequence=sequence)
