@@ -34,6 +34,7 @@ from django_backwave.exceptions import InvalidSchedule, ScheduleNotFound
 from django_backwave.logs import get_logger, warn_once
 from django_backwave.reasons import ScheduleAnswer, reason
 from django_backwave.rules import Cron, doubts, rule_of, stored_rule
+from django_backwave.store.database.transactions import will_write
 
 if TYPE_CHECKING:
     from django_backwave.client.jobs import BackWaveTask
@@ -86,6 +87,7 @@ def put(
     from django_backwave.store.operate import schedules as store
 
     using = placement.for_name("schedules.put()")
+    will_write(using)
     with naming(name):
         made = checked(
             Schedule(
@@ -294,6 +296,7 @@ def _found(name: str) -> tuple[Status, str]:
     if using := shard_of(name):
         foreign.refuse([using])
     using = using or placement.for_write()
+    will_write(using)
     with shards.in_database(using):
         return find(name), using
 

@@ -47,7 +47,6 @@ WRITING_CALLS = {
 MAY_WRITE = ("store/", "migrations/", "core/")
 # File → the calls it may make although it is no writer, and why.
 WRITING_EXCEPTIONS: dict[str, tuple[set[str], str]] = {
-    "admin/schedules/views.py": ({"atomic"}, "what ATOMIC_REQUESTS does, on the jobs' database too"),
     "amqp/sending.py": ({"atomic"}, "a handler's `context.atomic()`, whose transaction the store opens"),
     "contrib/celery/connection.py": ({"atomic"}, "our public `atomic()`, around an enqueue"),
     "contrib/celery/messages.py": ({"update"}, "a dict of Celery's"),

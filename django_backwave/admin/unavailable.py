@@ -14,6 +14,7 @@ from django.utils.translation import gettext as _
 from django_backwave.conf import jobs_database
 from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import lock_timed_out, one_line
+from django_backwave.store.database.transactions import will_write
 
 logger = get_logger("monitoring")
 
@@ -39,11 +40,14 @@ def page(request: HttpRequest, site: AdminSite, alias: str, error: Exception) ->
 
 
 def if_locked(view: Callable[..., Any], site: AdminSite) -> Callable[..., Any]:
-    """Make a view answer with that page if it gives up waiting for a lock."""
+    """Make a view wait for SQLite's write lock, and answer with that page if it gives up waiting for one."""
 
     @wraps(view)
     def answering(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
         try:
+            # Under ATOMIC_REQUESTS it would be too late once the session and the user have been read.
+            if request.method == "POST":
+                will_write(jobs_database())
             return view(request, *args, **kwargs)
         except OperationalError as error:
             # Under ATOMIC_REQUESTS the error must go on, to roll the request's transactions back.

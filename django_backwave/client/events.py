@@ -15,6 +15,7 @@ from django_backwave.core.states import UNFINISHED
 from django_backwave.core.steps import MOST_EVENTS
 from django_backwave.exceptions import ForeignTransaction, InvalidEvent, InvalidJob
 from django_backwave.logs import get_logger, quoted
+from django_backwave.store.database.transactions import will_write
 
 if TYPE_CHECKING:
     from django_backwave.models import Job
@@ -70,6 +71,7 @@ def send_event(
             "if yours rolls back. Enqueue a job with using(outbox=...) that calls send_event(), or open "
             f"transaction.atomic(using={using!r}) as well."
         ) from None
+    will_write(using)
     row = _by_id(job, name, using) if key is None else _by_key(job, key, name, using)
     if row is None:
         target = quoted(key or str(getattr(job, "id", job)))

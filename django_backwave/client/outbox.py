@@ -41,7 +41,7 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.errors import is_outage, one_line
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.silence import unless_silent
-from django_backwave.store.database.transactions import dropping_lost
+from django_backwave.store.database.transactions import dropping_lost, will_write
 from django_backwave.store.enqueue import refuse_never_due
 from django_backwave.store.reads import outbox
 
@@ -68,6 +68,8 @@ def enqueue(
     at = made_at(jobs[0].id)
     refuse_never_due(jobs, at)
     with dropping_lost(using):
+        if jobs[0].after:
+            will_write(using)
         ahead = outbox.outstanding([each.id for each in jobs[0].after], using=using)
     after = tuple(map(Parent, ahead))
     carriers = [_carrier(job, at, backend, after, shards.known(to)) for job in jobs]

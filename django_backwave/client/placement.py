@@ -14,7 +14,7 @@ from django_backwave import conf, shards
 from django_backwave.core.bridge import DELIVER
 from django_backwave.exceptions import ForeignTransaction, InvalidShard
 from django_backwave.store.database.silence import unless_silent
-from django_backwave.store.database.transactions import in_transaction
+from django_backwave.store.database.transactions import in_transaction, will_write
 
 #: Ids per statement.
 BATCH = 500
@@ -65,10 +65,15 @@ def for_name(what: str) -> str:
 
 
 def for_operation(using: str | None, what: str) -> str:
-    """Return the database of an operation without ids, which must not seem to hold for all shards."""
+    """Return the database of an operation without ids, which must not seem to hold for all shards.
+
+    The operation reads before it writes, so a transaction of the caller's takes SQLite's write lock here.
+    """
     if using is None and conf.shards() and not conf.named_database():
         _refuse_unnamed(what)
-    return using or conf.jobs_database()
+    using = using or conf.jobs_database()
+    will_write(using)
+    return using
 
 
 def _refuse_unnamed(what: str) -> NoReturn:

@@ -214,20 +214,11 @@ def _busy_at_commit(completion: CompletionState) -> Iterator[None]:
 
 @contextmanager
 def _own_turn(using: str, waits: Callable[[], object]) -> Iterator[None]:
-    connection: Any = connections[using]
-    if connection.vendor != "sqlite":
+    if connections[using].vendor != "sqlite":
         yield
         return
     with _turn(using).taken(waits):
-        with _busy_if_unreachable():
-            connection.ensure_connection()  # which reads the mode from the settings
-        mode = connection.transaction_mode
-        # A lock that is taken only by the first write may be refused.
-        connection.transaction_mode = "IMMEDIATE"
-        try:
-            yield
-        finally:
-            connection.transaction_mode = mode
+        yield
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from typing import Any
 from django.contrib import admin, messages
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied, ValidationError
-from django.db import connections, transaction
+from django.db import connections
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import path
 from django.utils.translation import gettext_lazy as _
@@ -29,6 +29,7 @@ from django_backwave.durations import NOTHING
 from django_backwave.exceptions import InvalidJob, ScheduleNotFound
 from django_backwave.models import Schedule
 from django_backwave.rules import doubts, zone_names
+from django_backwave.store.database.transactions import committing
 from django_backwave.store.operate import schedules as store
 from django_backwave.store.reads import generations, monitor
 from django_backwave.store.reads.schedules import Status, Survey
@@ -64,7 +65,7 @@ _BUTTONS: dict[str, tuple[Callable[..., bool], Any, Any]] = {
 def _beside_the_request(request: HttpRequest) -> AbstractContextManager[object]:
     """Open the jobs' transaction too: a write is refused if only another database has ATOMIC_REQUESTS."""
     has_one = any(each.in_atomic_block for each in connections.all(initialized_only=True))
-    return transaction.atomic(jobs_database()) if has_one and request.method == "POST" else nullcontext()
+    return committing(jobs_database()) if has_one and request.method == "POST" else nullcontext()
 
 
 @admin.register(Schedule)

@@ -29,6 +29,7 @@ from django_backwave.models import Job, Worker
 from django_backwave.store import celery as store
 from django_backwave.store.database import clock
 from django_backwave.store.database.silence import unless_silent
+from django_backwave.store.database.transactions import will_write
 from django_backwave.store.operate import actions
 from django_backwave.store.operate import revoke as revoking
 from django_backwave.store.reads.monitor import live_workers
@@ -97,6 +98,7 @@ def purge(queue: str) -> int:
 
 
 def _purge(queue: str) -> int:
+    will_write(jobs_database())
     waiting = list(_jobs().filter(queue=queue, state__in=PENDING).values_list("pk", flat=True))
     for ids in batched(waiting, BATCH):
         revoking.revoke(ids, actor="celery purge", using=jobs_database())
@@ -118,6 +120,7 @@ def revoke(task_id: Any, *, terminate: bool = False, signal: object = None, **_:
 
 def _revoke(task_ids: Sequence[Any], *, terminate: bool) -> list[Any]:
     """Cancel the tasks that the jobs' database has, and return the others."""
+    will_write(jobs_database())
     cancel = actions.cancel if terminate else revoking.revoke
     known = set(_of_tasks(task_ids).values_list("tags__value", flat=True))
     others = [each for each in task_ids if tag_of(each) not in known]

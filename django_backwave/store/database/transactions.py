@@ -30,8 +30,12 @@ type Prepared = Callable[[], list[PreparedEnqueue]]
 def in_transaction(connection: BaseDatabaseWrapper) -> bool:
     """Whether the caller has a transaction open: one that a TestCase wraps around a test does not count."""
     if connection.in_atomic_block:
-        return not all(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
+        return not all(map(_is_of_test, connection.atomic_blocks))
     return connection.connection is not None and not connection.autocommit
+
+
+def _is_of_test(block: transaction.Atomic) -> bool:
+    return getattr(block, "_from_testcase", False)
 
 
 #: The code of Django's function that runs callbacks after a commit.
@@ -96,11 +100,45 @@ def dropping_lost(using: str) -> Iterator[None]:
         raise
 
 
+#: It changes no row, but SQLite takes the write lock for it.
+_TAKE_WRITE_LOCK = 'UPDATE "django_backwave_job" SET "state" = "state" WHERE 0'
+
+
+def will_write(using: str) -> None:
+    """On SQLite, take the write lock for the open transaction, if there is one. Call it before any read.
+
+    SQLite waits for that lock only in a transaction that has read nothing yet. Otherwise it fails at once.
+    """
+    connection = connections[using]
+    if connection.vendor == "sqlite" and is_pending(connection) and not _needs_no_lock(connection):
+        with connection.cursor() as cursor:
+            cursor.execute(_TAKE_WRITE_LOCK)
+
+
+def _needs_no_lock(connection: BaseDatabaseWrapper) -> bool:
+    """Whether BEGIN has taken the lock, or the transaction is a TestCase's, which may count its queries."""
+    if not connection.in_atomic_block or not connection.commit_on_exit:  # Django has sent no BEGIN
+        return False
+    mode = str(connection.settings_dict["OPTIONS"].get("transaction_mode")).upper()
+    return mode in ("IMMEDIATE", "EXCLUSIVE") or any(map(_is_of_test, connection.atomic_blocks))
+
+
 class committing(transaction.Atomic):  # noqa: N801 - it is used as Django's function is
-    """Django's ``atomic``; an error that the end of the transaction raises has a ``disposition``."""
+    """Django's ``atomic`` for a block that writes. On SQLite it takes the write lock first.
+
+    An error that the end of the transaction raises has a ``disposition``.
+    """
 
     def __init__(self, using: str | None, savepoint: bool = True, durable: bool = False) -> None:
         super().__init__(using, savepoint, durable)
+
+    def __enter__(self) -> None:
+        super().__enter__()
+        try:
+            will_write(self.using or DEFAULT_DB_ALIAS)
+        except BaseException as error:
+            self.__exit__(type(error), error, error.__traceback__)
+            raise
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
