@@ -174,12 +174,17 @@ def test_in_repeatable_read_a_write_to_the_jobs_row_does_not_repeat_a_step(tmp_p
 
 
 @pytest.mark.only_on("postgres")
-@pytest.mark.parametrize("options", [{"server_side_binding": True}, {"pool": True}], ids=["binding", "pool"])
+@pytest.mark.parametrize(
+    "options",
+    [{"server_side_binding": True}, {"cursor_factory": "psycopg.Cursor"}, {"pool": True}],
+    ids=["binding", "cursor", "pool"],
+)
 def test_steps_work_with_other_options_of_the_connection(tmp_path, options):
     with worker(BACKWAVE_TEST_OPTIONS=json.dumps(options)):
         jobs = enqueue("ledger_in_thread", tmp_path, []), enqueue("approval", 1)
 
         assert [output(job) for job in jobs] == [None, "timed out"]
+    assert not Attempt.objects.filter(outcome="failed").exists()
 
 
 @pytest.mark.only_on("postgres", "mysql")

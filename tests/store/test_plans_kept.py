@@ -87,8 +87,7 @@ def test_cursors_that_send_parameters_apart_keep_no_plans():
     with second_connection() as alias:
         work(owned(alias, cursor_factory=psycopg.Cursor), times=2)
 
-        # Only that of the scan without a parameter.
-        assert {name.rpartition("_")[0] for name in kept(alias)} == {"backwave_scan"}
+        assert kept(alias) == {}
 
 
 def test_each_statement_is_planned_once(own):

@@ -6,12 +6,14 @@ BACKWAVE_TEST_AROUND    what surrounds each handler, as dotted paths
 BACKWAVE_TEST_DEBUG     `yes` for a project in development
 BACKWAVE_TEST_USE_TZ    `no` for a project without time zones, five hours from UTC
 BACKWAVE_TEST_DIRECT    `yes` for an alias "direct" that leads to the jobs' database as well
-BACKWAVE_TEST_OPTIONS   more OPTIONS of the jobs' database, as JSON
+BACKWAVE_TEST_OPTIONS   more OPTIONS of the jobs' database, as JSON; `cursor_factory` is a dotted path
 BACKWAVE_TEST_BEAT_EVERY   the most seconds between two heartbeats
 """
 
 import json
 import os
+
+from django.utils.module_loading import import_string
 
 from django_backwave.core import policy
 from django_backwave.core.driver import chores, driver, holding
@@ -26,7 +28,10 @@ BACKWAVE = {
 if os.environ.get("BACKWAVE_TEST_DIRECT") == "yes":
     DATABASES["direct"] = {**DATABASES["default"]}  # noqa: F405
 
-DATABASES["default"]["OPTIONS"] |= json.loads(os.environ.get("BACKWAVE_TEST_OPTIONS", "{}"))  # noqa: F405
+_options = json.loads(os.environ.get("BACKWAVE_TEST_OPTIONS", "{}"))
+if "cursor_factory" in _options:
+    _options["cursor_factory"] = import_string(_options["cursor_factory"])
+DATABASES["default"]["OPTIONS"] |= _options  # noqa: F405
 
 DEBUG = os.environ.get("BACKWAVE_TEST_DEBUG") == "yes"
 

@@ -11,6 +11,7 @@ from django_backwave.models import Attempt, Job
 from django_backwave.store import ends, fence
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
+from django_backwave.store.postgres import plans
 from django_backwave.store.settlements import CompletionResult, Settlement, trim
 from django_backwave.store.tags import insert_tags
 
@@ -54,7 +55,7 @@ def complete(settlement: Settlement, *, worker: str, using: str, now: datetime |
 
 def _row_after(checks: list[str], sql: str, values: dict[str, Any], cursor: Any) -> Any:
     """Run statements that return nothing, then one more, and return its row."""
-    if hasattr(cursor, "mogrify"):  # only a cursor that fills in the values itself takes several at once
+    if plans.fills_in_values(cursor):
         cursor.execute("; ".join([*checks, sql]), values)
         while cursor.description is None and cursor.nextset():
             pass
