@@ -10,7 +10,6 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.store.doctor.schema import MODELS
 from django_backwave.worker.database import sessions
-from tests.processes import run_command
 from tests.worker.servers import ask
 from tests.worker.support import enqueue, read, run_worker
 
@@ -66,16 +65,3 @@ def test_a_worker_whose_own_connections_lack_the_tables_does_not_start(tenant, m
         call_command("backwave_worker", "--drain")
 
     assert refused.value.returncode == 1
-
-
-@pytest.mark.process
-@pytest.mark.only_on("sqlite")
-def test_a_database_in_memory_gets_a_warning():
-    code = "from django.core.management import call_command as run\n"
-    code += "run('migrate')\nrun('backwave_worker', '--drain')"
-    name = "file:memorydb_default?mode=memory&cache=shared"  # that of Django's tests
-
-    process = run_command("shell", "--no-imports", "--command", code, BACKWAVE_TEST_DATABASE_NAME=name)
-
-    assert process.code == 0
-    assert process.said("action=database_in_memory", "run_jobs()", '["TEST"]["NAME"]')

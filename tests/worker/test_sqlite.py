@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import sqlite3
 import threading
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from django.db import connection, connections, transaction
+from django.db import OperationalError, connection, connections, transaction
 
 from django_backwave.core.protocol import Renewal, Scan
+from django_backwave.store.database import memory
+from django_backwave.store.database.errors import lock_timed_out
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.worker import heartbeat
 from django_backwave.worker.database import sqlite
 from django_backwave.worker.database.sqlite import PER_WAIT, WriteLock, WriteThrottle
+from tests.processes import run_command
 from tests.worker.support import idle_worker
 
 #: Seconds until what must happen has happened.
@@ -216,3 +220,31 @@ def test_it_rests_as_long_as_it_had_the_lock_and_longer_after_a_wait(ticking):
     with resting.writing(), connections["default"].execute_wrapper(slow_begin):
         write()
     assert resting.rest() == pytest.approx(0.02 + PER_WAIT * 0.1)
+
+
+@pytest.mark.process
+@pytest.mark.only_on("sqlite")
+def test_a_project_s_test_drains_a_database_in_memory():
+    settings = "tests.worker.in_memory_settings"
+
+    process = run_command("test", "tests.worker.in_memory", DJANGO_SETTINGS_MODULE=settings)
+
+    assert process.code == 0, process
+    assert process.said("Ran 1 test")
+
+
+@pytest.mark.django_db
+@pytest.mark.only_on("sqlite")
+def test_the_wait_for_a_table_in_memory_ends_with_the_connection_s_timeout():
+    name = "file:waits?mode=memory&cache=shared"
+    ours = connection.copy()
+    ours.settings_dict |= {"NAME": name, "OPTIONS": {"timeout": 0.02}}
+    memory.wait_for_tables()
+
+    with closing(sqlite3.connect(name, uri=True)) as other, ours.cursor() as cursor, closing(ours.connection):
+        other.execute("CREATE TABLE numbers (number)")
+        other.execute("INSERT INTO numbers VALUES (1)")
+        with pytest.raises(OperationalError) as raised:
+            cursor.execute("SELECT * FROM numbers")
+
+    assert lock_timed_out(raised.value)

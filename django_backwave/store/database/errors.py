@@ -38,7 +38,7 @@ _POSTGRES_DOUBTS = ("08", "40003", "57P", "58", "XX")
 #: The same for MySQL and MariaDB: all errors of the client's side, a server that shuts down, or hangs up.
 _MYSQL_CLIENT, _MYSQL_DOUBTS = range(2000, 3000), frozenset({0, 1053, 1927, 4031})
 
-_SQLITE_DISK_ERROR, _SQLITE_OLD_SNAPSHOT = 10, 517
+_SQLITE_DISK_ERROR, _SQLITE_OLD_SNAPSHOT, _SQLITE_LOCKED_SHAREDCACHE = 10, 517, 262
 
 _POSTGRES_READ_ONLY, _MYSQL_READ_ONLY = "25006", (1290, 1792, 1836)
 
@@ -85,7 +85,11 @@ def refuses_data(error: BaseException) -> bool:
 
 def lock_timed_out(error: BaseException) -> bool:
     """Whether a statement gave up waiting for somebody else's lock; nothing is wrong with what it writes."""
-    if sqlstate(error) == _POSTGRES_LOCK_TIMEOUT or _sqlite_code(error) == _SQLITE_BUSY:
+    if (
+        sqlstate(error) == _POSTGRES_LOCK_TIMEOUT
+        or _sqlite_code(error) == _SQLITE_BUSY
+        or table_is_locked(error)
+    ):
         return True
     return bool(error.args) and error.args[0] in (_MYSQL_LOCK_TIMEOUT, _MYSQL_NOWAIT)
 
@@ -149,6 +153,11 @@ def is_unable(error: BaseException) -> bool:
 def reads_old_snapshot(error: BaseException) -> bool:
     """Whether SQLite refused to write because a query of this connection is still being read."""
     return getattr(error.__cause__, "sqlite_errorcode", None) == _SQLITE_OLD_SNAPSHOT
+
+
+def table_is_locked(error: BaseException) -> bool:
+    """Whether another connection to an SQLite database in memory holds a lock that a statement needs."""
+    return getattr(error.__cause__, "sqlite_errorcode", None) == _SQLITE_LOCKED_SHAREDCACHE
 
 
 def is_outage(error: BaseException) -> bool:
