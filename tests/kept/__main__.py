@@ -12,8 +12,10 @@ import os
 import pickle
 import sys
 from datetime import UTC, datetime
+from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from unittest import mock
 
 import django
 from django.core.management import call_command
@@ -29,6 +31,29 @@ def database():
     return rows.dump()
 
 
+def chain():
+    """Return a database of its own, because only the tests with a Celery app can run these jobs."""
+    from django.test import override_settings
+
+    from django_backwave.client import discovery
+    from django_backwave.testing import loop, run_jobs, virtual_clock
+    from tests.celery_tasks.project import add
+    from tests.kept import rows, story
+
+    call_command("migrate", verbosity=0)
+    call_command("flush", interactive=False)
+    with (
+        override_settings(BACKWAVE={"CELERY_APP": "tests.celery_tasks.project"}),
+        virtual_clock(datetime(2026, 3, 1, 11, 20, tzinfo=UTC)),
+        mock.patch.object(loop, "new_name", return_value=story.WORKER),
+        mock.patch("celery.app.amqp.anon_nodename", return_value="gen7@shop-1"),
+    ):
+        discovery.discover()
+        (add.s(1, 2) | add.s(3) | add.s(4)).delay()
+        run_jobs(limit=1)  # the second step now waits, and carries the third
+    return rows.dump()
+
+
 def values():
     from tests.kept.values import VALUES, texts
 
@@ -38,11 +63,17 @@ def values():
 
 with TemporaryDirectory() as scratch:
     os.environ.update(
-        DJANGO_SETTINGS_MODULE="tests.settings", BACKWAVE_TEST_DATABASE="sqlite", BACKWAVE_TEST_FOLDER=scratch
+        DJANGO_SETTINGS_MODULE="tests.settings",
+        BACKWAVE_TEST_DATABASE="sqlite",
+        BACKWAVE_TEST_FOLDER=scratch,
+        BACKWAVE_TEST_CELERY_FOLDER=scratch,
     )
     django.setup()
     folder = Path(__file__).with_name(sys.argv[1])
     folder.mkdir(exist_ok=True)
-    for file, make in ((folder / "database.jsonl", database), (folder / "values.json", values)):
-        if not file.exists():
+    makers = {"database.jsonl": database, "values.json": values}
+    if find_spec("django_backwave.contrib.celery"):  # since 0.3
+        makers["celery.jsonl"] = chain
+    for name, make in makers.items():
+        if not (file := folder / name).exists():
             file.write_text(make())

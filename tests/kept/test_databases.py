@@ -41,8 +41,8 @@ OTHER_ENDS = {
 }
 
 
-def kept(release):
-    lines = (Path(__file__).with_name(release) / "database.jsonl").read_text().splitlines()
+def kept(release, file="database.jsonl"):
+    lines = (Path(__file__).with_name(release) / file).read_text().splitlines()
     return [json.loads(line) for line in lines]
 
 
@@ -51,11 +51,11 @@ def labelled():
     return {job.payload["args"][0]: job for job in jobs}
 
 
-def upgrade(release):
+def upgrade(release, file="database.jsonl"):
     """Load a release's rows into its own schema, and migrate them."""
     try:
         call_command("migrate", "django_backwave", SCHEMAS[release], verbosity=0)
-        rows.load(kept(release))
+        rows.load(kept(release, file))
     finally:
         call_command("migrate", "django_backwave", verbosity=0)
 

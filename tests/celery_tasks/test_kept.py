@@ -1,0 +1,24 @@
+"""Tasks that a release has stored run with today's code."""
+
+import pytest
+
+from django_backwave import JobState
+from django_backwave.models import Job
+from django_backwave.testing import run_jobs, virtual_clock
+from tests.kept.test_databases import SCHEMAS, STOPPED, upgrade
+
+
+@pytest.mark.slow
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("release", [each for each in SCHEMAS if each not in ("0.1.0", "0.2.0")])
+def test_a_released_chain_runs_to_its_end(tasks, release):
+    upgrade(release, "celery.jsonl")
+    assert Job.objects.filter(state=JobState.READY).count() == 1
+
+    with virtual_clock(STOPPED[release]):
+        run_jobs()
+
+    jobs = {each.output: each for each in Job.objects.all()}
+    assert [each.job_state for each in Job.objects.all()] == [JobState.SUCCEEDED] * 3
+    assert jobs.keys() == {"3", "6", "10"}
+    assert tasks.app.AsyncResult(jobs["10"].tags.get().value).result == 10
