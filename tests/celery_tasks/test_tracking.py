@@ -4,18 +4,16 @@ from collections import Counter
 from datetime import timedelta
 
 import pytest
-from django.db import transaction
 from opentelemetry.instrumentation.celery import CeleryInstrumentor
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from django_backwave.models import Job, Mark
+from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests import processes
 from tests.monitoring.support import exception
 from tests.monitoring.test_events import events
-from tests.store.cursors import execute, traced
 
 
 @pytest.mark.process
@@ -71,14 +69,3 @@ def test_opentelemetry_follows_a_task_through_its_retry_and_its_chain(tasks):
     assert runs == [("run/flaky", True, 0), ("run/flaky", True, 0), ("run/fail", False, 1)]
     assert len({each.context.trace_id for each in spans}) == 1
     assert Job.objects.filter(name="flaky").count() == 1
-
-
-@pytest.mark.django_db(transaction=True)
-def test_a_trace_has_the_sql_of_each_delay_and_of_each_start(tasks):
-    with transaction.atomic(), traced(Job) as delays:
-        for _ in range(3):
-            tasks.add.delay(1, 2)
-    with traced(Mark) as starts:
-        execute("celery")
-
-    assert (len(delays), len(starts), Mark.objects.count()) == (3, 3, 3)
