@@ -33,6 +33,9 @@ MOST_FAILURES = 2**31 - 1
 #: Seconds of a lease, of a time-out, until a job expires, and for which its key is taken.
 SHORTEST, LONGEST = 1, 10**9
 
+#: Seconds by which the database's clock may go back and only cause a wait of that length.
+STEP_BACK = 5.0
+
 #: Tags that an enqueue, and that an attempt may give; and how many of a job's are kept.
 MOST_TAGS, KEPT_TAGS = 50, 100
 

@@ -10,6 +10,9 @@ from uuid import UUID
 
 _DAY = timedelta(days=1)
 
+#: If the clock has gone back by more than this, a key forgets what happened at the wrong time.
+FAR_BACK = timedelta(hours=1)
+
 #: A time that the clocks skip comes at most this long after their jump.
 _LONGEST_JUMP = timedelta(hours=2)
 
@@ -134,6 +137,16 @@ def is_over(intent: Intent, current: Current) -> bool:
     if intent.occurrence and current.occurrence:  # how late a worker came to either must not matter
         return _is_apart(current.occurrence, intent.occurrence, timedelta(seconds=window))
     return current.age >= window
+
+
+def rewound(enqueued_at: datetime, window: float, now: datetime) -> datetime:
+    """Return when a window counts as begun whose generation was enqueued in the future.
+
+    Its true age is unknown, so it begins anew, and no duplicate gets through. But if the clock was ahead by
+    more than ``FAR_BACK`` and the window together, the window counts as over, so that no new work is lost.
+    """
+    is_far = (enqueued_at - now - FAR_BACK).total_seconds() > window
+    return now - FAR_BACK - timedelta(seconds=window) if is_far else now
 
 
 def _is_apart(earlier: datetime, later: datetime, window: timedelta) -> bool:

@@ -28,6 +28,7 @@ class Limit(models.Model):
     set_by = ExactCharField(_("set by"), max_length=ACTOR_LENGTH, default="")
 
     # The starts that the pace had not earned back at spent_at. ``takes`` rises with each write of them.
+    # Without a pace, spent_at is the time of the last closing.
     spent = models.FloatField(_("spent"), default=0.0)
     spent_at = InstantField(_("spent at"))
     takes = models.BigIntegerField(_("takes"), default=0)

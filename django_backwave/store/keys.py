@@ -19,7 +19,9 @@ from uuid import UUID
 
 from django.db import connections
 
+from django_backwave.core.bounds import STEP_BACK
 from django_backwave.core.keys import (
+    FAR_BACK,
     Admission,
     Call,
     Current,
@@ -29,6 +31,7 @@ from django_backwave.core.keys import (
     Window,
     decide,
     is_over,
+    rewound,
 )
 from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, JobState
 from django_backwave.core.work import NewJob
@@ -98,6 +101,7 @@ def enqueue(
             refuse_never_due(jobs, at)
             twins = _locked_twins(jobs, rows, at, using)
             failpoint("key: row locked")
+            _rewind(jobs, rows, at, using, now)
             while True:
                 plan = _Plan([copy(row) for row in rows], {job.id for job in jobs}, at, using, copies=copies)
                 landed = [plan.add(n, job, skip_refused=skip_refused) for n, job in enumerate(jobs)]
@@ -144,6 +148,25 @@ def _locked_rows(jobs: Sequence[NewJob], using: str, now: datetime | None) -> tu
     for row in rows:  # the id decides, whatever somebody has written into the texts
         row.queue, row.key = firsts[row.pk].queue, _intent(firsts[row.pk]).key
     return rows, at
+
+
+def _rewind(
+    jobs: Sequence[NewJob], rows: Sequence[Key], at: datetime, using: str, now: datetime | None
+) -> None:
+    """Correct the windows of locked keys that were written while the database's clock was ahead."""
+    ahead = {(row.queue, row.key): row for row in rows if _is_ahead(row, at)}
+    if not ahead:
+        return
+    at = clock.read(using, now)  # the first reading came before the wait for the locks
+    for job in jobs:
+        window, row = _intent(job).window, ahead.get((job.queue, _intent(job).key))
+        if row and _is_ahead(row, at) and not isinstance(window, Window):
+            row.enqueued_at, row.occurrence = rewound(to_utc(row.enqueued_at), window, at), None
+            _change(row.pk, {"enqueued_at": row.enqueued_at, "occurrence": None}, using=using)
+
+
+def _is_ahead(row: Key, at: datetime) -> bool:
+    return (to_utc(row.enqueued_at) - at).total_seconds() > STEP_BACK
 
 
 @compiled.once
@@ -318,14 +341,19 @@ class _Known:
         self.unfinished.insert(0, Generation(job.id, number, job.name, at, Standing.PENDING, new=place))
         return Landed(Admission.NEW, job.id, number, job.name, at)
 
-    def is_written_after(self, call: Call | None) -> bool:
-        """Whether an enqueue that was made after this one has written the work already."""
+    def is_written_after(self, call: Call | None, at: datetime) -> bool:
+        """Whether an enqueue that was made after this one has written the work already.
+
+        One that seems to be made far in the future says nothing about the order: its clock was wrong.
+        """
         row = self.row
         if call is None or self.fresh or row.written_at is None:
             return False
+        written_at = to_utc(row.written_at)
         if row.written_by is None:
-            return call.here < to_utc(row.written_at)
-        return (call.at, call.id) < (to_utc(row.written_at), row.written_by)
+            return call.here < written_at <= at + FAR_BACK
+        outboxes_now = call.at + (at - call.here)
+        return (call.at, call.id) < (written_at, row.written_by) and written_at <= outboxes_now + FAR_BACK
 
     def sign(self, call: Call | None, at: datetime) -> None:
         """Note which enqueue has written the work, for as long as an earlier one may still arrive."""
@@ -375,7 +403,7 @@ class _Plan:
         known = self._known[job.queue, intent.key]
         if intent.on_conflict is not OnConflict.REPLACE:  # which gives it new work, and new time
             self._end_late(known)
-        is_behind = known.is_written_after(intent.call)
+        is_behind = known.is_written_after(intent.call, self._at)
         current = known.current(self._at)
         if current and is_behind and not self._repeats(job, known.row, current):
             current = current._replace(overtaken=True)

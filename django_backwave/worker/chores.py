@@ -10,7 +10,7 @@ from django_backwave.amqp import sequences
 from django_backwave.core.driver.chores import PRUNE, SWEEP
 from django_backwave.core.protocol import Chore, Event, Woken
 from django_backwave.core.states import JobState
-from django_backwave.store import events, expire, inbox, retention
+from django_backwave.store import events, expire, inbox, retention, rewind
 from django_backwave.store.latches import stranded
 from django_backwave.store.latches.sweep import Sweeper
 from django_backwave.store.limits import gates
@@ -19,8 +19,8 @@ from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.watched import Watched
 from django_backwave.worker.writers import WritersWatch
 
-#: Seconds between two slices of the search for stranded children, which is every second sweep, and between
-#: two searches. They are rare, so an idle worker should pay little for them.
+#: Seconds between two slices of a search for stranded children or for instants in the future, which is every
+#: second sweep, and between two searches. Both are rare, so an idle worker should pay little for them.
 NEXT_SLICE, NEXT_WALK = 6.0, 60.0
 
 
@@ -32,6 +32,7 @@ class Chores:
         self._runtime, self._feed, self._poller = runtime, feed, poller
         self._latches, self._events = Sweeper(), events.Sweeper()
         self._walk, self._walk_at = stranded.Walk(), -math.inf
+        self._rewinding, self._rewind_at = rewind.Walk(runtime.options.lease), -math.inf
         self._writers = WritersWatch(runtime.using, log=runtime.reporter.log)
         self._pruned: dict[JobState, datetime] = {}  # how far earlier prunes have come
         self._sequence = ""  # how far the search for sequences without a flush has come
@@ -58,10 +59,30 @@ class Chores:
         freed = self._free_stranded()  # first, as it may cancel jobs that have children
         swept = self._latches.sweep(using=runtime.using)
         woke, more = self._events.sweep(using=runtime.using)
-        if freed or swept.unblocked or woke:
+        rewound = self._rewind()
+        if freed or swept.unblocked or woke or rewound:
             self._feed(Woken(clock.monotonic(), None))  # not queued, or a drain could exit first
         self._writers.look_if_due()
+        more |= runtime.options.drain and self._rewinding.is_under_way
         return swept.more or more or expire.SLICE in (len(leases), len(expired))
+
+    def _rewind(self) -> bool:
+        """Correct a slice of what a clock that was ahead has written, if that is due; return whether any."""
+        runtime = self._runtime
+        if clock.monotonic() < self._rewind_at:
+            return False
+        self._rewind_at = clock.monotonic() + NEXT_WALK  # also if it fails, so that other sweeps go through
+        count = self._rewinding.step(using=runtime.using)
+        if self._rewinding.is_under_way:
+            self._rewind_at = clock.monotonic() + (0.0 if runtime.options.drain else NEXT_SLICE)
+        if count:
+            runtime.reporter.log(
+                logging.WARNING,
+                "action=instants_rewound count=%s: the database's clock has gone back, so their waits count "
+                "from now",
+                count,
+            )
+        return bool(count)
 
     def _free_stranded(self) -> bool:
         """Search a slice of the waiting jobs if that is due, and return whether any was stranded.

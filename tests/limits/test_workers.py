@@ -18,6 +18,7 @@ from django.db.models.functions import Now
 from django_backwave import JobState, enqueue_many, operations
 from django_backwave.core import lane_rotation
 from django_backwave.models import Job, Lease, Limit, Worker
+from django_backwave.store.database import clock
 from django_backwave.store.postgres.plans import PLANNER_SETTINGS
 from tests.databases import chosen
 from tests.factories import second_connection
@@ -50,6 +51,18 @@ def test_a_drain_runs_all_that_the_places_let_through():
 
     assert drain().code == 0
     assert done().count() == 33
+
+
+def test_a_drain_runs_what_a_clock_that_was_ahead_has_held_up():
+    text.enqueue()
+    drain()
+    ahead = clock.after(clock.read("default"), 2 * 24 * 3600)
+    with clock.virtual(lambda _: ahead):
+        text.enqueue(), free.enqueue()
+    Limit.objects.filter(pk="sms").update(spent_at=ahead, spent=1)
+
+    assert drain().code == 0
+    assert done().count() == 3
 
 
 def test_a_strict_worker_empties_the_first_queue_first():

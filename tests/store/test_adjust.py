@@ -101,6 +101,7 @@ def test_each_effect_is_recorded_under_the_operators_name():
         Action.objects.order_by("pk").values_list("actor", "verb", "job_id", "queue", "result", "at")
     ) == [
         ("7 anna", "reschedule", job.pk, "", "rescheduled to 2026-03-01 13:00:00 UTC", after(1)),
+        ("", "reschedule", job.pk, "", "rescheduled to 2026-03-01 13:00:00 UTC", NOW),
         ("7 anna", "run_now", job.pk, "", "due now", after(1)),
         ("7 anna", "change", job.pk, "mail", "changed to priority 7", after(1)),
     ]

@@ -11,7 +11,7 @@ from django.db import DatabaseError, connections
 from django_backwave.core.states import TERMINAL
 from django_backwave.models.readable import is_unreadable
 from django_backwave.store.database.timeouts import time_limit
-from django_backwave.store.doctor import rows, schema, server, steps, workers, writers
+from django_backwave.store.doctor import future, rows, schema, server, steps, workers, writers
 from django_backwave.store.doctor.limits import check_lanes
 from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable
 
@@ -67,6 +67,7 @@ def groups(
     yield Group(("silent-workers",), partial(workers.check_silent, limits, using=using, now=now))
     yield Group(("dead-rows",), partial(server.check_dead_rows, limits, using=using))
     yield Group(("clock",), partial(server.check_clock, limits, using=using))
+    yield Group(("future-rows",), lambda: future.check_future(sample(), using=using, now=now))
     yield Group(("notify-queue",), partial(server.check_notifications, limits, using=using))
     yield Group(("standbys",), partial(server.check_standbys, using=using))
     yield Group(("writers",), partial(writers.check_writers, using=using))

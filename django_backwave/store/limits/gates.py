@@ -7,9 +7,9 @@ from datetime import datetime
 from typing import Any
 
 from django.db import OperationalError
-from django.db.models import F, Q, QuerySet
+from django.db.models import Case, F, Q, QuerySet, When
 
-from django_backwave.core.bounds import LAST_COUNT, LONGEST_PERIOD
+from django_backwave.core.bounds import LAST_COUNT, LONGEST_PERIOD, STEP_BACK
 from django_backwave.core.limits import LimitRow, PlaceRow, fence_at, lane_of
 from django_backwave.core.states import RUNNING
 from django_backwave.core.turns import Turn
@@ -65,7 +65,13 @@ def close(gates: Iterable[tuple[str, float]], *, using: str, now: datetime | Non
             add([LimitRow(key, at)], [], using=using)
         with unless_locked(using):
             until = clock.after(at, seconds)
-            limits.filter(pk=key).exclude(closed_until__gte=until).update(closed_until=until)
+            # ``store/rewind.py`` tells by ``spent_at`` whether the clock was ahead at this closing. So write
+            # it where no pace needs it, and where it lies in the future.
+            is_free = Q(spent=0) | Q(spent_at__gt=clock.after(at, STEP_BACK))
+            spent_at = Case(When(is_free, then=clock.instant(using, now)), default=F("spent_at"))
+            limits.filter(pk=key).exclude(closed_until__gte=until).update(
+                closed_until=until, spent_at=spent_at
+            )
 
 
 def pass_turn(seen: LimitRow, turn: Turn, *, using: str) -> None:

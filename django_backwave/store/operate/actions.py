@@ -150,7 +150,8 @@ def _requeue_result(state: int, busy: bool) -> RequeueResult:
 
 def record(verb: str, done: Mapping[UUID, str], *, queue: str = "", actor: str, at: Any, using: str) -> None:
     """Write one Action for each job that changed, with what came of it."""
-    if actor:
+    # A reschedule is always recorded, because ``store/rewind.py`` must not move a time that somebody chose.
+    if actor or verb == "reschedule":
         Action.objects.using(using).bulk_create(
             Action(at=at, actor=actor[:ACTOR_LENGTH], verb=verb, job_id=job_id, queue=queue, result=result)
             for job_id, result in done.items()

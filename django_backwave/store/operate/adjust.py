@@ -23,7 +23,7 @@ def reschedule(
 ) -> dict[UUID, RescheduleResult]:
     """Set the due time of READY and WAITING jobs; return the result for each that exists.
 
-    Joins the caller's transaction, and records an Action if ``actor`` is given.
+    Joins the caller's transaction, and records an Action even without an ``actor``.
     """
     when = f"rescheduled to {to_utc(due_at):%Y-%m-%d %H:%M:%S} UTC"
     ids = list(job_ids)
