@@ -229,7 +229,7 @@ def test_a_project_s_test_drains_a_database_in_memory():
 
     process = run_command("test", "tests.worker.in_memory", DJANGO_SETTINGS_MODULE=settings)
 
-    assert process.code == 0, process
+    assert process.code == 0, str(process)
     assert process.said("Ran 1 test")
 
 

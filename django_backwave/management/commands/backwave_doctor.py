@@ -101,7 +101,9 @@ class Command(AnsweringCommand, ShardedCommand):
     def _show(self, results: list[Result], verbosity: int) -> None:
         styles = {Severity.ERROR: self.style.ERROR, Severity.WARNING: self.style.WARNING}
         for result in results:
-            if result.severity in styles or verbosity > (0 if result.severity is Severity.NOTE else 1):
+            # A check that is not available has a remedy if only a privilege is missing.
+            is_remark = result.severity is Severity.NOTE or bool(result.remedy)
+            if result.severity in styles or verbosity > (0 if is_remark else 1):
                 line = f"{result.severity}: {result.check}: {result.text} {result.remedy}".strip()
                 self.stdout.write(styles.get(result.severity, str)(line))
         if verbosity == 1:

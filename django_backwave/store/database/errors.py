@@ -42,6 +42,9 @@ _SQLITE_DISK_ERROR, _SQLITE_OLD_SNAPSHOT, _SQLITE_LOCKED_SHAREDCACHE = 10, 517, 
 
 _POSTGRES_READ_ONLY, _MYSQL_READ_ONLY = "25006", (1290, 1792, 1836)
 
+#: The user lacks a privilege: on MySQL for a database, a table, a column, or the server.
+_POSTGRES_DENIED, _MYSQL_DENIED = "42501", (1044, 1142, 1143, 1227)
+
 #: A table or an index, a column, a constraint of that name is there.
 _POSTGRES_EXISTS, _MYSQL_EXISTS = ("42P07", "42701", "42710"), (1050, 1061, 1060, 1826, 3822)
 
@@ -118,6 +121,11 @@ def exists_already(error: BaseException) -> bool:
     return sqlstate(error) in _POSTGRES_EXISTS or (bool(error.args) and error.args[0] in _MYSQL_EXISTS)
 
 
+def lacks_privilege(error: BaseException) -> bool:
+    """Whether the database's user may not do that."""
+    return sqlstate(error) == _POSTGRES_DENIED or (bool(error.args) and error.args[0] in _MYSQL_DENIED)
+
+
 def notify_queue_full(error: BaseException) -> bool:
     """Whether PostgreSQL rolled a transaction back because it has no room for its notifications."""
     return sqlstate(error) == _POSTGRES_LIMIT and "NOTIFY" in str(error)
@@ -186,6 +194,8 @@ def one_line(error: BaseException) -> str:
 
 def sqlstate(error: BaseException) -> str | None:
     """Return PostgreSQL's code, from either of its drivers."""
+    if error.args and isinstance(error.args[0], int):  # MySQL's number; PyMySQL has a ``sqlstate`` too
+        return None
     cause = error.__cause__
     code: str | None = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
     return code

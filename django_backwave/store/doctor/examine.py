@@ -10,6 +10,7 @@ from django.db import DatabaseError, connections
 
 from django_backwave.core.states import TERMINAL
 from django_backwave.models.readable import is_unreadable
+from django_backwave.store.database.errors import lacks_privilege
 from django_backwave.store.database.timeouts import time_limit
 from django_backwave.store.doctor import future, rows, schema, server, steps, workers, writers
 from django_backwave.store.doctor.limits import check_lanes
@@ -17,9 +18,6 @@ from django_backwave.store.doctor.results import Limits, Result, Severity, Unava
 
 #: Steps of SQLite's machine that stand for one second there: it has no time-out for statements.
 STEPS = 20_000_000
-
-#: Codes of PostgreSQL, MySQL and MariaDB for a user who may not read something.
-_NO_RIGHTS = {"42501", 1044, 1142, 1143, 1227}
 
 
 class Group(NamedTuple):
@@ -79,7 +77,8 @@ def answers(group: Group, limits: Limits, using: str) -> Iterator[Result]:
         with _bounded(using, limits.timeout):
             found = {result.check: result for result in group.run()}
     except Unavailable as reason:
-        found = {check: _unanswered(check, Severity.UNAVAILABLE, str(reason)) for check in group.checks}
+        text, remedy = str(reason), reason.remedy
+        found = {check: _unanswered(check, Severity.UNAVAILABLE, text, remedy) for check in group.checks}
     except Exception as error:
         if is_unreadable(error):
             found = {check: _unreadable(check) for check in group.checks}
@@ -106,9 +105,9 @@ def _unreadable(check: str) -> Result:
 
 
 def _failed(check: str, error: DatabaseError) -> Result:
-    code = getattr(error.__cause__, "sqlstate", None) or next(iter(error.args), None)
-    if code in _NO_RIGHTS:
-        return _unanswered(check, Severity.UNAVAILABLE, f"this user may not read it: {error}")
+    if lacks_privilege(error):  # the server's message names the privilege or the table
+        text = f"this user may not read it: {error}"
+        return _unanswered(check, Severity.UNAVAILABLE, text, "The check needs that privilege.")
     return _unanswered(
         check,
         Severity.WARNING,

@@ -45,6 +45,10 @@ class Limits:
 class Unavailable(Exception):
     """Raised by a check that this database cannot answer; the message says why."""
 
+    def __init__(self, text: str, remedy: str = "") -> None:
+        super().__init__(text)
+        self.remedy = remedy
+
 
 def counted(number: int, one: str, many: str = "", *, most: int | None = None) -> str:
     """Return how many: ``1 job``, ``3 jobs``; ``at least 1,000 jobs`` if that is the ``most`` looked at."""

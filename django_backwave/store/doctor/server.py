@@ -13,6 +13,8 @@ from django_backwave.store.doctor.results import Limits, Result, Severity, Unava
 from django_backwave.store.reads import why
 from django_backwave.store.reads.locks import write_lock_lasts
 
+_READ_ALL_STATS = "The check needs the role pg_read_all_stats."
+
 _DEAD_ROWS = "SELECT n_dead_tup, n_live_tup FROM pg_stat_user_tables WHERE relid = %s::regclass"
 
 # Prepared transactions have no session. Other users' sessions hide their times from a user without rights.
@@ -99,9 +101,7 @@ def check_transactions(limits: Limits, *, using: str, now: datetime | None = Non
             remedy="End it: while it lasts no dead row is removed, and claims slow down.",
         )
     elif any(hidden):
-        raise Unavailable(
-            f"{counted(hidden[0], 'session')} of other users cannot be seen; GRANT pg_read_all_stats"
-        )
+        raise Unavailable(f"{counted(hidden[0], 'session')} of other users cannot be seen", _READ_ALL_STATS)
 
 
 def _write_lock(seconds: float, using: str, now: datetime | None) -> Iterator[Result]:
@@ -158,7 +158,7 @@ def check_standbys(*, using: str) -> Iterator[Result]:
             remedy="If that must not happen, promote only a standby in synchronous_standby_names.",
         )
     elif hidden:
-        raise Unavailable(f"the state of {counted(hidden, 'standby')} is hidden; GRANT pg_read_all_stats")
+        raise Unavailable(f"the state of {counted(hidden, 'standby')} is hidden", _READ_ALL_STATS)
 
 
 def _row(using: str, sql: str, params: Sequence[Any] = ()) -> tuple[Any, ...] | None:

@@ -87,8 +87,10 @@ def describe(session: Session | None) -> str:
 def remedy(session: Session | None, using: str) -> str:
     """Return a sentence on how to find or end the blocking session."""
     postgres = is_postgres(using)
+    privilege = "the role pg_read_all_stats" if postgres else "the PROCESS privilege"
     if session is None:
         where = "pg_stat_activity and pg_prepared_xacts" if postgres else "information_schema.innodb_trx"
-        return f"An administrator finds the open transactions in {where}."
+        return f"A user with {privilege} finds the open transactions in {where}."
     end = f"SELECT pg_terminate_backend({session.id})" if postgres else f"KILL {session.id}"
-    return f"Let that transaction finish, or check what it does and end it with {end}."
+    hidden = f" It takes {privilege} to see what it does." if session.seconds is None else ""
+    return f"Let that transaction finish, or check what it does and end it with {end}.{hidden}"

@@ -1,0 +1,161 @@
+"""All monitoring as the user of a managed database, who has rights on that database only."""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import closing, contextmanager
+from io import StringIO
+
+import pytest
+from django.contrib import admin
+from django.core.management import call_command
+from django.db import OperationalError, connection
+from django.urls import reverse
+
+import django_backwave
+from django_backwave import schedules
+from django_backwave.models import Job
+from django_backwave.store.database.errors import in_doubt
+from django_backwave.store.doctor import Severity, server
+from django_backwave.store.migrate import blockers
+from tests.admin.conftest import staff, url
+from tests.app.jobs import add
+from tests.commands.test_doctor import _vacuumed, doctor, serve  # noqa: F401 - a fixture
+
+pytestmark = [pytest.mark.only_on("postgres", "mysql"), pytest.mark.django_db(transaction=True)]
+
+PASSWORD = "only-for-tests"
+PRIVILEGE = {"postgresql": "pg_read_all_stats", "mysql": "PROCESS"}
+
+
+@pytest.fixture(autouse=True)
+def administrator():
+    """Connect `default` as a new user with few rights, and give a connection of the usual one."""
+    user, database = f"backwave_few_{os.getpid()}", connection.settings_dict["NAME"]
+    if connection.vendor == "postgresql":
+        create = [
+            f"CREATE ROLE {user} LOGIN PASSWORD '{PASSWORD}'",
+            f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {user}",
+            f"GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {user}",
+        ]
+        drop = [f"DROP OWNED BY {user}", f"DROP ROLE {user}"]
+    else:
+        create = [f"CREATE USER {user} IDENTIFIED BY '{PASSWORD}'", f"GRANT ALL ON `{database}`.* TO {user}"]
+        drop = [f"DROP USER {user}"]
+    with closing(connection.copy()) as usual, usual.cursor() as cursor:
+        for sql in create:
+            cursor.execute(sql)
+        connection.close()
+        try:
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setitem(connection.settings_dict, "USER", user)
+                patch.setitem(connection.settings_dict, "PASSWORD", PASSWORD)
+                yield usual
+        finally:
+            connection.close()
+            for sql in drop:
+                cursor.execute(sql)
+
+
+@pytest.fixture
+def result(administrator):
+    """A job that waits in a healthy installation."""
+    serve()
+    return add.enqueue(1)
+
+
+@contextmanager
+def locked(administrator):
+    """Let the other user lock all jobs."""
+    with administrator.cursor() as cursor:
+        cursor.execute("BEGIN")
+        try:
+            cursor.execute(f"SELECT id FROM {Job._meta.db_table} FOR UPDATE")  # noqa: S608
+            yield
+        finally:
+            cursor.execute("ROLLBACK")
+
+
+def test_the_doctor_remarks_what_it_may_not_see_and_names_the_privilege(result):
+    out, code = doctor("--timeout=60")
+
+    assert code == 0, out
+    [remark] = [line for line in out.splitlines() if line.startswith("not available: open-transactions: ")]
+    assert PRIVILEGE[connection.vendor] in remark
+    assert "--timeout" not in out
+
+
+def test_the_doctor_can_make_all_checks_but_those_of_the_server(result):
+    checks = json.loads(doctor("--json", "--timeout=60")[0])["checks"]
+
+    others = {each["check"] for each in checks if each["severity"] != Severity.OK}
+    assert others <= {"open-transactions", "dead-rows", "standbys"}
+
+
+def test_a_time_out_of_the_same_check_is_still_a_warning(result, monkeypatch):
+    monkeypatch.setattr(server, "_TRANSACTIONS", "SELECT pg_sleep(600)")
+    monkeypatch.setattr(server, "_INNODB_TRANSACTIONS", "SELECT 1 FROM (SELECT 1) one WHERE SLEEP(600)")
+
+    out, code = doctor("--timeout=1")
+
+    assert code == 1
+    [warning] = [line for line in out.splitlines() if line.startswith("warning: open-transactions: ")]
+    assert "a longer --timeout" in warning
+
+
+def test_commands_and_checks_answer(result):
+    def printed(*arguments):
+        out = StringIO()
+        call_command(*arguments, stdout=out)
+        return out.getvalue()
+
+    assert "default" in printed("backwave_status", "--require-served", "--max-due-age=3600")
+    assert "no issues" in printed("check", "--database=default", "--tag=database")
+    assert "No migrations to apply" in printed("migrate", "django_backwave")
+    assert "not-known" not in printed("backwave_why", result.id, "--json")
+    schedules.put("nightly", add, "0 3 * * *", args=[1])
+    assert "not-known" not in [each.code for each in schedules.why("nightly").reasons]
+
+
+def test_why_finds_another_user_s_lock(result, administrator):
+    with locked(administrator):
+        reasons = django_backwave.why(result.id).reasons
+
+    assert "locked" in [each.code for each in reasons]
+
+
+def test_all_pages_answer(result, caplog):
+    client = staff("root", superuser=True)
+    ours = [
+        model._meta.model_name for model in admin.site._registry if model._meta.app_label == "django_backwave"
+    ]
+    pages = [
+        *(url(model, "changelist") for model in ours),
+        url("job", "change", result.id),
+        reverse("admin:app_list", args=["django_backwave"]),
+        reverse("backwave:health"),
+        reverse("backwave:metrics"),
+    ]
+
+    for page in pages:
+        response = client.get(page, follow=True)
+        assert response.status_code == 200, page
+
+    assert caplog.text == ""
+
+
+def test_a_migration_says_which_privilege_would_describe_its_blocker(result, administrator):
+    with locked(administrator):
+        session = blockers.blocker(Job._meta.db_table, index=False, using="default")
+
+    assert PRIVILEGE[connection.vendor] in blockers.remedy(session, "default")
+
+
+@pytest.mark.only_on("mysql")
+def test_an_error_is_judged_by_its_number_also_if_the_driver_gives_a_state():
+    """PyMySQL's errors have a `sqlstate` as psycopg's do, which hid the number of a missing privilege."""
+    with pytest.raises(OperationalError) as raised, connection.cursor() as cursor:
+        cursor.execute("SIGNAL SQLSTATE '70100' SET MYSQL_ERRNO = 1927")  # "Connection was killed"
+
+    assert in_doubt(raised.value)
