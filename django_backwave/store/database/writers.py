@@ -43,8 +43,8 @@ class Commits(NamedTuple):
 def takes_writes(using: str) -> bool:
     """Whether a connection to PostgreSQL, MySQL or MariaDB may write."""
     if connections[using].vendor == "mysql":
-        found = _show("VARIABLES", ("read_only", "transaction_read_only", "tx_read_only"), using)
-        return set(found.values()) <= {"OFF"}
+        names = ("read_only", "transaction_read_only", "tx_read_only")
+        return set(_show("VARIABLES", names, using, scope="SESSION").values()) <= {"OFF"}
     with connections[using].cursor() as cursor:
         cursor.execute("SHOW transaction_read_only")
         return bool(cursor.fetchone()[0] == "off")
@@ -101,7 +101,8 @@ def _epoch(status: dict[str, str]) -> tuple[str, str, int]:
     return node, members, int(uptime) - int(since_flush)
 
 
-def _show(what: str, names: tuple[str, ...], using: str) -> dict[str, str]:
+def _show(what: str, names: tuple[str, ...], using: str, *, scope: str = "GLOBAL") -> dict[str, str]:
     with connections[using].cursor() as cursor:
-        cursor.execute(f"SHOW GLOBAL {what} WHERE Variable_name IN ({', '.join(['%s'] * len(names))})", names)
+        listed = ", ".join(["%s"] * len(names))
+        cursor.execute(f"SHOW {scope} {what} WHERE Variable_name IN ({listed})", names)
         return {name.lower(): value for name, value in cursor.fetchall()}
