@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from django_backwave.client.backend import BackWaveBackend
     from django_backwave.client.context import JobContext
-    from django_backwave.client.declarations import schedule
     from django_backwave.client.events import asend_event, send_event
     from django_backwave.client.handles import JobHandle
     from django_backwave.client.inbox import first_time
@@ -38,6 +37,7 @@ if TYPE_CHECKING:
         StepTimeout,
         Stopped,
     )
+    from django_backwave.features.schedules.declared import schedule
     from django_backwave.shards import current_shard, on_shard
 
 __version__ = "0.4.0.dev1"
@@ -76,7 +76,7 @@ _HOMES = {
     "job": "django_backwave.client.jobs",
     "on_shard": "django_backwave.shards",
     "rabbitmq_from_url": "django_backwave.core.broker_url",
-    "schedule": "django_backwave.client.declarations",
+    "schedule": "django_backwave.features.schedules.declared",
     "send_event": "django_backwave.client.events",
     "why": "django_backwave.client.why",
 }

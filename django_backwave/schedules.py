@@ -14,12 +14,17 @@ from typing import TYPE_CHECKING, Any
 
 from django_backwave import conf, shards
 from django_backwave.client import discovery, placement
-from django_backwave.client.declarations import declared_rules, declaring, find, shard_of
 from django_backwave.client.lookup import backend_for
 from django_backwave.client.options import PER_ENQUEUE
-from django_backwave.client.payload import check_schedule_name
-from django_backwave.client.schedules import (
+from django_backwave.compat import AnyTask
+from django_backwave.core.typed import text_in
+from django_backwave.exceptions import InvalidSchedule, ScheduleNotFound
+from django_backwave.features.schedules.crontab import Cron, doubts, rule_of, stored_rule
+from django_backwave.features.schedules.decide import STORED, Rule
+from django_backwave.features.schedules.declared import declared_rules, declaring, find, shard_of
+from django_backwave.features.schedules.schedule import (
     Schedule,
+    check_schedule_name,
     checked,
     naming,
     next_times,
@@ -27,19 +32,14 @@ from django_backwave.client.schedules import (
     storable,
     task_to_schedule,
 )
-from django_backwave.compat import AnyTask
-from django_backwave.core.schedules import STORED, Rule
-from django_backwave.core.typed import text_in
-from django_backwave.exceptions import InvalidSchedule, ScheduleNotFound
 from django_backwave.logs import get_logger, warn_once
 from django_backwave.reasons import ScheduleAnswer, reason
-from django_backwave.rules import Cron, doubts, rule_of, stored_rule
 from django_backwave.store.database.transactions import will_write
 
 if TYPE_CHECKING:
     from django_backwave.client.jobs import BackWaveTask
     from django_backwave.client.results import JobResult
-    from django_backwave.store.reads.schedules import Status
+    from django_backwave.features.schedules.reads import Status
 
 __all__ = ["override", "pause", "put", "remove", "resume", "run_now", "take_back", "upcoming", "why"]
 
@@ -83,8 +83,8 @@ def put(
         >>> schedules.put("digest-7", send_digest, "0 7 * * mon", tz="Europe/Berlin", args=[7])
         True
     """
+    from django_backwave.features.schedules.store import operate as store
     from django_backwave.store.database import clock
-    from django_backwave.store.operate import schedules as store
 
     using = placement.for_name("schedules.put()")
     will_write(using)
@@ -120,7 +120,7 @@ def remove(name: str, *, actor: str = "") -> bool:
         >>> schedules.remove("nightly-report", actor="ana")
         True
     """
-    from django_backwave.store.operate import schedules as store
+    from django_backwave.features.schedules.store import operate as store
 
     with naming(name):
         name = check_schedule_name(text_in(name).removeprefix(STORED))
@@ -160,7 +160,7 @@ def override(name: str, when: str | timedelta, *, tz: str | tzinfo | None = None
         >>> schedules.override("nightly-report", "0 5 * * *", actor="ana")
         True
     """
-    from django_backwave.store.operate import schedules as store
+    from django_backwave.features.schedules.store import operate as store
 
     status, using = _found(name)
     row = status.row
@@ -184,7 +184,7 @@ def take_back(name: str, *, actor: str = "") -> bool:
         >>> schedules.take_back("nightly-report", actor="ana")
         True
     """
-    from django_backwave.store.operate import schedules as store
+    from django_backwave.features.schedules.store import operate as store
 
     status, using = _found(name)
     return store.override(status.row, None, actor=actor, using=using)
@@ -201,7 +201,7 @@ def pause(name: str, *, actor: str = "") -> bool:
         >>> schedules.pause("nightly-report", actor="ana")
         True
     """
-    from django_backwave.store.operate import schedules as store
+    from django_backwave.features.schedules.store import operate as store
 
     status, using = _found(name)
     return store.set_paused(status.row, True, actor=actor, using=using)
@@ -219,7 +219,7 @@ def resume(name: str, *, actor: str = "") -> bool:
         >>> schedules.resume("nightly-report", actor="ana")
         True
     """
-    from django_backwave.store.operate import schedules as store
+    from django_backwave.features.schedules.store import operate as store
 
     status, using = _found(name)
     return store.set_paused(status.row, False, actor=actor, using=using)
@@ -240,7 +240,7 @@ def run_now(name: str, *, actor: str = "") -> JobResult:
         (True, 'ready')
     """
     from django_backwave.client.key_results import results_of
-    from django_backwave.store.operate import schedules as store
+    from django_backwave.features.schedules.store import operate as store
 
     status, using = _found(name)
     row = status.row
@@ -271,7 +271,7 @@ def why(name: str, *, using: str | None = None) -> ScheduleAnswer:
         >>> schedules.why("nightly-report").reasons[0].code
         'schedule-paused'
     """
-    from django_backwave.store.reads.schedules import Survey
+    from django_backwave.features.schedules.reads import Survey
     from django_backwave.store.reads.why import collecting, on_sqlite
 
     using = using or shard_of(name) or conf.jobs_database()

@@ -22,8 +22,8 @@ from django_backwave.checks.rabbitmq import misfits
 from django_backwave.checks.schedule_times import doubtful_times
 from django_backwave.checks.settings import is_names
 from django_backwave.client import discovery, lanes, limits, registry
-from django_backwave.client.declarations import declaring_modules
 from django_backwave.exceptions import DuplicateJobName, InvalidJob
+from django_backwave.features.schedules.declared import declaring_modules
 
 
 @register()

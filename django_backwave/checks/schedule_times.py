@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 from django.core.checks import CheckMessage, Warning
 
-from django_backwave.client.declarations import all_declared
-from django_backwave.client.schedules import repeated_key
-from django_backwave.rules import doubts
+from django_backwave.features.schedules.crontab import doubts
+from django_backwave.features.schedules.declared import all_declared
+from django_backwave.features.schedules.schedule import repeated_key
 
 _IDS = {"step": "django_backwave.W018", "zone": "django_backwave.W019"}
 

@@ -6,13 +6,13 @@ from typing import Any
 from django_backwave.core import bridge
 from django_backwave.core.states import GIVEN_UP
 from django_backwave.durations import seconds_between
+from django_backwave.features.schedules.reads import Status
 from django_backwave.instants import to_utc
 from django_backwave.models import Worker
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import schedules_of
 from django_backwave.store.reads import limits, messages
 from django_backwave.store.reads.figures import Figures
-from django_backwave.store.reads.schedules import Status
 
 #: The longest lanes that are listed.
 MOST_LANES = 20

@@ -13,11 +13,12 @@ from django.utils.translation import ngettext
 from django_backwave import conf
 from django_backwave.amqp import receivers
 from django_backwave.client import discovery
-from django_backwave.client.declarations import declared_rules
 from django_backwave.core.bridge import MESSAGES, OUTBOX
 from django_backwave.core.states import GIVEN_UP
 from django_backwave.core.tally import Span
 from django_backwave.durations import seconds_between
+from django_backwave.features.schedules.declared import declared_rules
+from django_backwave.features.schedules.reads import Condition, Status
 from django_backwave.models import Job
 from django_backwave.reasons import Reason, for_sqlite, reason, visible
 from django_backwave.store.database.locking import has_row_locks
@@ -26,7 +27,6 @@ from django_backwave.store.reads.failures import failed_with, is_class_name
 from django_backwave.store.reads.figures import MOST_READ, Figures
 from django_backwave.store.reads.lane_waits import Cause, Wait
 from django_backwave.store.reads.queues import MOST
-from django_backwave.store.reads.schedules import Condition, Status
 
 #: A job is failing from this many equal errors in an hour, if they are this share of its tries.
 FAILURES, SHARE = 10, 0.1

@@ -5,16 +5,16 @@ from contextlib import ExitStack
 from datetime import datetime, timedelta
 
 from django_backwave import shards
-from django_backwave.client.declarations import declared, find, shard_of
 from django_backwave.client.discovery import discover_once, task_of
 from django_backwave.client.lookup import backend_for
 from django_backwave.client.results import JobResult
-from django_backwave.client.schedules import Schedule
 from django_backwave.conf import jobs_database
 from django_backwave.core.keys import Admission
+from django_backwave.features.schedules.declared import declared, find, shard_of
+from django_backwave.features.schedules.schedule import Schedule
+from django_backwave.features.schedules.timetable import Look, Timetable
 from django_backwave.testing import clock
 from django_backwave.testing.running import end_of, run_jobs
-from django_backwave.worker.timetable import Look, Timetable
 
 
 def run_schedules(

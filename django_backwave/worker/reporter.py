@@ -32,10 +32,10 @@ from django_backwave.core.outcome import (
 )
 from django_backwave.core.protocol import Report, Verdict
 from django_backwave.core.states import GIVEN_UP, AttemptOutcome, JobState
+from django_backwave.features.schedules.store.enqueue import Dealt
 from django_backwave.logs import get_logger, quoted
 from django_backwave.store.ends import ExpiredJob
 from django_backwave.store.expire import ExpiredLease
-from django_backwave.store.schedules import Dealt
 from django_backwave.worker import clock
 from django_backwave.worker.database import hygiene
 from django_backwave.worker.running.execution import Execution

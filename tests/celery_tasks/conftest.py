@@ -7,7 +7,8 @@ from unittest import mock
 import pytest
 
 from django_backwave import apps, audience
-from django_backwave.client import declarations, discovery, registry
+from django_backwave.client import discovery, registry
+from django_backwave.features.schedules import declared as declarations
 
 
 @pytest.fixture(scope="session")

@@ -3,7 +3,8 @@
 import pytest
 
 from django_backwave.amqp import receivers
-from django_backwave.client import declarations, discovery, registry
+from django_backwave.client import discovery, registry
+from django_backwave.features.schedules import declared as declarations
 
 
 @pytest.fixture

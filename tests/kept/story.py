@@ -40,7 +40,7 @@ def tell(clock):
 
 def declare():
     """Declare the story's schedule, as the application's code does at each start."""
-    from django_backwave.client import declarations
+    from django_backwave.features.schedules import declared as declarations
 
     origin = declarations.Origin(__name__, object(), at_startup=True)
     with mock.patch.object(declarations, "_origin", return_value=origin):

@@ -17,7 +17,7 @@ from django.test import Client
 
 from django_backwave import enqueue_many, operations, schedules, send_event, why
 from django_backwave.amqp import publish, receivers
-from django_backwave.client import declarations, registry
+from django_backwave.client import registry
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.bridge import DELIVER
 from django_backwave.core.outcome import (
@@ -31,6 +31,7 @@ from django_backwave.core.outcome import (
 from django_backwave.core.steps import Step
 from django_backwave.core.tally import Kind, minute_of
 from django_backwave.exceptions import BrokerUnavailable
+from django_backwave.features.schedules import declared as declarations
 from django_backwave.models import Job, Latch, Schedule
 from django_backwave.models.worker import Unleased
 from django_backwave.monitoring.rules import RULES

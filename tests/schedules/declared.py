@@ -9,7 +9,7 @@ from django.dispatch import receiver
 
 from django_backwave import schedule
 from django_backwave.compat import task_enqueued
-from django_backwave.worker import builds
+from django_backwave.features.schedules import builds
 from tests.processes import wait_until
 from tests.schedules.handlers import tick
 

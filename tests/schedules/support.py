@@ -4,9 +4,9 @@ from datetime import timedelta
 from unittest import mock
 
 from django_backwave import schedule
-from django_backwave.client import declarations
+from django_backwave.features.schedules import declared as declarations
+from django_backwave.features.schedules.timetable import Timetable
 from django_backwave.models import Job
-from django_backwave.worker.timetable import Timetable
 from tests.schedules.handlers import tick
 
 SECOND, HOUR, DAY = timedelta(seconds=1), timedelta(hours=1), timedelta(days=1)

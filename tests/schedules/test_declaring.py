@@ -8,8 +8,8 @@ from django.test import override_settings
 
 from django_backwave import schedule, schedules
 from django_backwave.checks import check_handlers
-from django_backwave.client.declarations import declared
 from django_backwave.exceptions import InvalidSchedule
+from django_backwave.features.schedules.declared import declared
 from tests.factories import NOW
 from tests.schedules.handlers import daily, tick, unkeyable
 from tests.schedules.support import declare

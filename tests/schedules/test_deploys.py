@@ -6,11 +6,11 @@ from datetime import timedelta
 import pytest
 
 from django_backwave import JobState, schedules
-from django_backwave.client import declarations
+from django_backwave.features.schedules import declared as declarations
+from django_backwave.features.schedules.timetable import Timetable
 from django_backwave.models import Job, Schedule, Worker
 from django_backwave.monitoring.doctor import examine
 from django_backwave.testing import run_jobs
-from django_backwave.worker.timetable import Timetable
 from tests.monitoring.support import counted
 from tests.schedules.handlers import tick
 from tests.schedules.support import DAY, HOUR, look, made, ticking

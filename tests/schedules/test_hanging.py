@@ -10,9 +10,9 @@ import pytest
 
 from django_backwave import schedules
 from django_backwave.client import hooks
+from django_backwave.features.schedules import builds
+from django_backwave.features.schedules.builds import Builds, KeyOrHookHangs, StillBuilding
 from django_backwave.models import Job, Schedule
-from django_backwave.worker import builds
-from django_backwave.worker.builds import Builds, KeyOrHookHangs, StillBuilding
 from tests.schedules.handlers import daily, tick
 from tests.schedules.support import HOUR, SECOND, keeper, live, look, made, ticking
 

@@ -11,8 +11,8 @@ from django.db import DataError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave import Backoff, schedules
+from django_backwave.features.schedules.crontab import Cron
 from django_backwave.models import Job, Schedule
-from django_backwave.rules import Cron
 from django_backwave.store import enqueue, keys
 from django_backwave.store.database import failpoint
 from django_backwave.testing import run_jobs, virtual_clock

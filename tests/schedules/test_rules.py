@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_backwave.exceptions import InvalidSchedule
-from django_backwave.rules import Cron, doubts, rule_of, stored_rule, typed_rule
+from django_backwave.features.schedules.crontab import Cron, doubts, rule_of, stored_rule, typed_rule
 from tests.factories import NOW
 
 MINUTE = timedelta(minutes=1)

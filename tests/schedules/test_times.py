@@ -18,7 +18,7 @@ pytestmark = pytest.mark.django_db
 
 @pytest.fixture(autouse=True)
 def _forget_schedules(monkeypatch):
-    monkeypatch.setattr("django_backwave.client.declarations._declared", {})
+    monkeypatch.setattr("django_backwave.features.schedules.declared._declared", {})
 
 
 def test_h_is_the_same_in_code_in_rows_and_in_a_preview(clock):

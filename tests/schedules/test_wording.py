@@ -8,7 +8,7 @@ from datetime import UTC, date, datetime, time, timedelta
 import pytest
 
 from django_backwave.exceptions import InvalidSchedule
-from django_backwave.rules import rule_of
+from django_backwave.features.schedules.crontab import rule_of
 
 DAYS, MONTHS = list(calendar.day_name), list(calendar.month_name)
 NTH = ["first", "second", "third", "fourth", "fifth"]

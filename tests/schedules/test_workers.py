@@ -13,9 +13,9 @@ import pytest
 from django.db import OperationalError, connection, transaction
 
 from django_backwave import JobState, schedules
+from django_backwave.features.schedules import scheduler
+from django_backwave.features.schedules.timetable import Look
 from django_backwave.models import Job, Schedule, Worker
-from django_backwave.worker import scheduler
-from django_backwave.worker.timetable import Look
 from tests.processes import wait_until
 from tests.schedules.handlers import tick
 from tests.schedules.support import SECOND, made

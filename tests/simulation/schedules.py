@@ -10,11 +10,11 @@ from collections import Counter
 from datetime import datetime, timedelta
 from functools import partial
 
-from django_backwave.client.schedules import Schedule
-from django_backwave.rules import rule_of
-from django_backwave.store import schedules as store
-from django_backwave.store.operate import schedules as operate
-from django_backwave.worker.timetable import Timetable
+from django_backwave.features.schedules.crontab import rule_of
+from django_backwave.features.schedules.schedule import Schedule
+from django_backwave.features.schedules.store import enqueue as store
+from django_backwave.features.schedules.store import operate
+from django_backwave.features.schedules.timetable import Timetable
 from tests.schedules.handlers import tick
 from tests.simulation.clock import SECOND, micros_of
 from tests.simulation.database import ALIAS

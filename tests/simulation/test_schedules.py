@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from django_backwave.core.schedules import Row
+from django_backwave.features.schedules.decide import Row
 from tests.simulation.faults import Plan
 from tests.simulation.schedules import run
 

@@ -20,12 +20,14 @@ from django_backwave.core.bridge import received_id
 from django_backwave.core.jsontext import encode_json
 from django_backwave.core.latches import Parent
 from django_backwave.core.outcome import Succeeded
-from django_backwave.core.schedules import Row
 from django_backwave.core.states import JobState
 from django_backwave.core.work import to_json
+from django_backwave.features.schedules.crontab import rule_of
+from django_backwave.features.schedules.decide import Row
+from django_backwave.features.schedules.store import enqueue as schedules
+from django_backwave.features.schedules.store.operate import set_paused
 from django_backwave.models import Attempt, Job, Pause
-from django_backwave.rules import rule_of
-from django_backwave.store import inbox, keys, marks, prepared, retention, schedules
+from django_backwave.store import inbox, keys, marks, prepared, retention
 from django_backwave.store.atomic import CompletionState, completing
 from django_backwave.store.database import failpoint
 from django_backwave.store.enqueue import insert_children, insert_many, insert_one
@@ -36,7 +38,6 @@ from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.operate.adjust import run_now
 from django_backwave.store.operate.again import run_again
 from django_backwave.store.operate.discard import discard
-from django_backwave.store.operate.schedules import set_paused
 from django_backwave.store.release import release_unknown
 from django_backwave.store.retention import prune
 from tests.app.models import Entry

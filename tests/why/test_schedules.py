@@ -7,8 +7,8 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from django_backwave import schedules
-from django_backwave.client import declarations
-from django_backwave.store.reads import schedules as reading
+from django_backwave.features.schedules import declared as declarations
+from django_backwave.features.schedules import reads as reading
 from django_backwave.testing import run_jobs
 from tests.schedules.handlers import daily, tick, unkeyable
 from tests.schedules.support import DAY, HOUR, declare, keeper, live, ticking

@@ -1,7 +1,8 @@
 """A worker that imports this backs off for an hour after an error."""
 
 from django_backwave.core.driver import driver
-from django_backwave.worker import listener, scheduler
+from django_backwave.features.schedules import scheduler
+from django_backwave.worker import listener
 
 driver.TROUBLE_FIRST = driver.TROUBLE_CAP = 3600.0
 listener.RETRY_FIRST = listener.RETRY_CAP = 3600.0

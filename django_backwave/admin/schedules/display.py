@@ -14,14 +14,14 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.admin import display
 from django_backwave.admin.links import address, linked
-from django_backwave.client.schedules import Schedule
-from django_backwave.core.schedules import Row
 from django_backwave.durations import NOTHING
 from django_backwave.exceptions import InvalidSchedule
+from django_backwave.features.schedules.crontab.times import Every
+from django_backwave.features.schedules.decide import Row
+from django_backwave.features.schedules.reads import Condition, Status
+from django_backwave.features.schedules.schedule import Schedule
 from django_backwave.instants import for_users
 from django_backwave.models import Job
-from django_backwave.rules.times import Every
-from django_backwave.store.reads.schedules import Condition, Status
 
 _BADGES = {
     Condition.RETIRED: (_("not in this code"), "quiet"),

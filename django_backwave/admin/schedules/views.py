@@ -20,19 +20,19 @@ from django_backwave.admin.links import address, back_or
 from django_backwave.admin.operations import OPERATE, actor_of
 from django_backwave.admin.schedules.display import Shown, time_cells
 from django_backwave.admin.schedules.forms import StoredForm, TimeForm
-from django_backwave.client.declarations import declared, declared_rules, find
-from django_backwave.client.schedules import next_times
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import NAME_LENGTH
 from django_backwave.core.typed import cleaned
 from django_backwave.durations import NOTHING
 from django_backwave.exceptions import InvalidJob, ScheduleNotFound
+from django_backwave.features.schedules.crontab import doubts, zone_names
+from django_backwave.features.schedules.declared import declared, declared_rules, find
+from django_backwave.features.schedules.reads import Status, Survey
+from django_backwave.features.schedules.schedule import next_times
+from django_backwave.features.schedules.store import operate as store
 from django_backwave.models import Schedule
-from django_backwave.rules import doubts, zone_names
 from django_backwave.store.database.transactions import committing
-from django_backwave.store.operate import schedules as store
 from django_backwave.store.reads import generations, monitor
-from django_backwave.store.reads.schedules import Status, Survey
 
 #: Whoever has it can run every job with any arguments, so no other permission includes it.
 STORE = "django_backwave.store_schedule"

@@ -8,10 +8,10 @@ from celery.beat import Scheduler
 
 from django_backwave.client.builtin import builtin
 from django_backwave.client.context import JobContext
-from django_backwave.client.declarations import schedule
 from django_backwave.contrib.celery import project
 from django_backwave.core.bounds import HIGHEST, SCHEDULE_NAME_LENGTH
 from django_backwave.exceptions import InvalidJob, InvalidSchedule
+from django_backwave.features.schedules.declared import schedule
 
 #: The entries that can't be schedules, each with the reason. The system checks report them.
 refused: dict[str, str] = {}

@@ -11,6 +11,7 @@ from django_backwave import conf
 from django_backwave.core.tally import DIFFERENT
 from django_backwave.core.typed import without_lists
 from django_backwave.durations import duration
+from django_backwave.features.schedules.reads import MOST_STORED
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.arguments import seconds, whole
 from django_backwave.management.database import other_databases, usable_database
@@ -22,7 +23,6 @@ from django_backwave.reasons import reason, visible
 from django_backwave.store.reads.figures import Bounds, Figures
 from django_backwave.store.reads.messages import Stuck, stuck_reason
 from django_backwave.store.reads.queues import MOST
-from django_backwave.store.reads.schedules import MOST_STORED
 
 #: A bound that no count reaches.
 ALL = 10**15

@@ -17,10 +17,11 @@ from django.db.models import QuerySet
 from django_backwave import conf, shards
 from django_backwave.core.bridge import DELIVER, MESSAGES, OUTBOX
 from django_backwave.core.outcome import short_class
-from django_backwave.core.schedules import Rule
 from django_backwave.core.states import GIVEN_UP, JobState
 from django_backwave.core.tally import Span, minute_of
 from django_backwave.durations import seconds_between
+from django_backwave.features.schedules.decide import Rule
+from django_backwave.features.schedules.reads import Status, Survey
 from django_backwave.logs import get_logger
 from django_backwave.models import Consumer, Job, Lease, Tally, Worker
 from django_backwave.models.fields import by_instant
@@ -47,7 +48,6 @@ from django_backwave.store.reads.backlog import Backlog, Counts
 from django_backwave.store.reads.failures import last_error_path
 from django_backwave.store.reads.lane_waits import Wait
 from django_backwave.store.reads.queues import MOST, Number, count
-from django_backwave.store.reads.schedules import Status, Survey
 
 logger = get_logger("monitoring")
 

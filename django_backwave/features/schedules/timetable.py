@@ -12,18 +12,26 @@ from datetime import datetime, timedelta
 from typing import Self
 
 from django_backwave.client import registry
-from django_backwave.client.schedules import Schedule
-from django_backwave.core.schedules import CLOCK_ERROR, LAST_RETRY, NEVER, Declared, Row, Rule, advance
 from django_backwave.exceptions import InvalidSchedule
+from django_backwave.features.schedules.builds import Builds, StillBuilding
+from django_backwave.features.schedules.crontab import stored_rule
+from django_backwave.features.schedules.decide import (
+    CLOCK_ERROR,
+    LAST_RETRY,
+    NEVER,
+    Declared,
+    Row,
+    Rule,
+    advance,
+)
+from django_backwave.features.schedules.schedule import Schedule
+from django_backwave.features.schedules.store import enqueue as store
+from django_backwave.features.schedules.store import moves as schedule_moves
+from django_backwave.features.schedules.store.enqueue import Dealt, Move
 from django_backwave.models import Worker
 from django_backwave.models.readable import is_unreadable
-from django_backwave.rules import stored_rule
-from django_backwave.store import schedule_moves
-from django_backwave.store import schedules as store
 from django_backwave.store.database import clock, errors
 from django_backwave.store.reads import monitor
-from django_backwave.store.schedules import Dealt, Move
-from django_backwave.worker.builds import Builds, StillBuilding
 
 #: A transaction takes this many schedules, and no further one after so many jobs, characters or seconds.
 SLICE, SLICE_JOBS, SLICE_TEXT, SLICE_SECONDS = 100, 1000, 2**20, 0.5

@@ -13,17 +13,17 @@ from functools import partial
 
 from django.db import connections
 
-from django_backwave.client.declarations import declared
+from django_backwave.features.schedules.builds import Builds
+from django_backwave.features.schedules.declared import declared
+from django_backwave.features.schedules.timetable import Look, Timetable
 from django_backwave.store.database.errors import one_line
 from django_backwave.worker import clock
-from django_backwave.worker.builds import Builds
 from django_backwave.worker.database import trouble
 from django_backwave.worker.database.connections import drop_connection, drop_if_dead
 from django_backwave.worker.database.replacing import after_error, tidy
 from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.database.sqlite import WriteThrottle
 from django_backwave.worker.runtime import Runtime
-from django_backwave.worker.timetable import Look, Timetable
 from django_backwave.worker.untraced import own_thread
 from django_backwave.worker.watched import Watched
 

@@ -15,8 +15,8 @@ from cronsim import CronSim, CronSimError
 from django_backwave.core.bounds import RULE_LENGTH
 from django_backwave.core.typed import cleaned
 from django_backwave.exceptions import InvalidSchedule
-from django_backwave.rules.wording import MONTHS, WEEKDAYS
-from django_backwave.rules.zones import zone_names
+from django_backwave.features.schedules.crontab.wording import MONTHS, WEEKDAYS
+from django_backwave.features.schedules.crontab.zones import zone_names
 
 
 class _Field(NamedTuple):

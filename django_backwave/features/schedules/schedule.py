@@ -18,18 +18,18 @@ from django_backwave.client.arguments.reading import rebuilt, rows_in
 from django_backwave.client.arguments.tags import Call, call_in, has_tags, read_call
 from django_backwave.client.arguments.writing import encode_call
 from django_backwave.client.jobs import BackWaveTask, adopt
-from django_backwave.client.payload import shown
+from django_backwave.client.payload import checked_word, shown
 from django_backwave.compat import AnyTask, Task
 from django_backwave.conf import jobs_database
-from django_backwave.core.bounds import MOST_OCCURRENCES, NAME_LENGTH
+from django_backwave.core.bounds import MOST_OCCURRENCES, NAME_LENGTH, SCHEDULE_NAME_LENGTH
 from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.keys import OnConflict, Window
-from django_backwave.core.schedules import CODE, Row, Rule, key_of
 from django_backwave.core.typed import exact_name
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob, InvalidSchedule
+from django_backwave.features.schedules.crontab import stored_rule
+from django_backwave.features.schedules.decide import CODE, STORED, Row, Rule, key_of
 from django_backwave.ids import new_id
-from django_backwave.rules import stored_rule
 
 #: Stands for an occurrence when a definition is checked.
 _SAMPLE = datetime(2000, 1, 1, tzinfo=UTC)
@@ -325,3 +325,14 @@ def _sample_times(rule: Rule) -> Iterator[datetime]:
     for step in takewhile(lambda _: at < _SAME_CALENDAR - timedelta(days=400), steps):
         yield (at := rule.after(at + step))
     yield rule.after(_SAME_CALENDAR)
+
+
+def check_schedule_name(name: Any) -> str:
+    """Return a name that a schedule can have; raise InvalidJob for any other."""
+    text = checked_word(name, "The name", SCHEDULE_NAME_LENGTH, 'For example: "report-17".')
+    if text != text.strip() or not text.isprintable() or text.startswith((CODE, STORED)):
+        raise InvalidJob(
+            f"The name must have no outer spaces or invisible characters, and not begin with {CODE!r} or "
+            f"{STORED!r}; got {shown(name)}. Remove them."
+        )
+    return text

@@ -5,10 +5,10 @@ from datetime import datetime
 
 from django.db.models import Q
 
-from django_backwave.core.schedules import CODE, RETIRED_AFTER, STORED, Row, inherited
 from django_backwave.core.tally import Span, minute_of
+from django_backwave.features.schedules.decide import CODE, RETIRED_AFTER, STORED, Row, inherited
+from django_backwave.features.schedules.store import enqueue as schedules
 from django_backwave.models import Schedule, Tally
-from django_backwave.store import schedules
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import patience, skip_locked, writing
 

@@ -4,12 +4,12 @@ from collections.abc import Callable
 from datetime import datetime
 
 from django_backwave.core.bounds import ACTOR_LENGTH
-from django_backwave.core.schedules import NEVER, Row, Rule
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import ScheduleNotFound
+from django_backwave.features.schedules.crontab import stored_rule
+from django_backwave.features.schedules.decide import NEVER, Row, Rule
+from django_backwave.features.schedules.store import enqueue as schedules
 from django_backwave.models import Action, Schedule
-from django_backwave.rules import stored_rule
-from django_backwave.store import schedules
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import waiting, writing

@@ -12,18 +12,24 @@ from django.apps import apps
 
 from django_backwave import conf, shards
 from django_backwave.client import discovery, registry
-from django_backwave.client.payload import check_schedule_name, shown
-from django_backwave.client.schedules import Schedule, checked, naming, task_to_schedule
+from django_backwave.client.payload import shown
 from django_backwave.compat import AnyTask
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import SCHEDULE_ID_LENGTH
-from django_backwave.core.schedules import CODE, STORED, Rule
 from django_backwave.core.typed import cleaned, exact_name
 from django_backwave.exceptions import InvalidSchedule, ScheduleNotFound
-from django_backwave.rules import rule_of
+from django_backwave.features.schedules.crontab import rule_of
+from django_backwave.features.schedules.decide import CODE, STORED, Rule
+from django_backwave.features.schedules.schedule import (
+    Schedule,
+    check_schedule_name,
+    checked,
+    naming,
+    task_to_schedule,
+)
 
 if TYPE_CHECKING:
-    from django_backwave.store.reads.schedules import Status, Survey
+    from django_backwave.features.schedules.reads import Status, Survey
 
 
 class Origin(NamedTuple):
@@ -145,7 +151,7 @@ def declaring_modules() -> dict[str, str]:
 
 def find(name: str, survey: Survey | None = None) -> Status:
     """Return the declared or stored schedule with a name or id. Raises ScheduleNotFound."""
-    from django_backwave.store.reads.schedules import Survey  # this module may load before the models
+    from django_backwave.features.schedules.reads import Survey  # this module may load before the models
 
     if not isinstance(name, str):
         raise TypeError(f"Give a schedule's name, such as 'shop.jobs.sync_stock', got {shown(name)}.")
@@ -168,7 +174,7 @@ def find(name: str, survey: Survey | None = None) -> Status:
 
 def _until_moved(status: Status, survey: Survey) -> Status:
     """Return the schedule of a moved job under its other name, while workers still run it by that."""
-    from django_backwave.store.reads.schedules import Condition
+    from django_backwave.features.schedules.reads import Condition
 
     if status.row.id not in _declared:
         return status

@@ -9,12 +9,12 @@ from zoneinfo import ZoneInfo
 from django.conf import settings
 
 from django_backwave.core.bounds import LONGEST, RULE_LENGTH
-from django_backwave.core.schedules import Rule
 from django_backwave.core.typed import cleaned
 from django_backwave.exceptions import InvalidSchedule
-from django_backwave.rules.crontab import long_steps, plain_fields
-from django_backwave.rules.times import UNITS, Cron, Every
-from django_backwave.rules.zones import pitfalls, zone_names, zone_of
+from django_backwave.features.schedules.crontab.crontab import long_steps, plain_fields
+from django_backwave.features.schedules.crontab.times import UNITS, Cron, Every
+from django_backwave.features.schedules.crontab.zones import pitfalls, zone_names, zone_of
+from django_backwave.features.schedules.decide import Rule
 
 __all__ = [
     "Cron",

@@ -9,9 +9,9 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim
 
-from django_backwave.core.schedules import TICK, Rule
-from django_backwave.rules.crontab import parsed
-from django_backwave.rules.wording import sentence
+from django_backwave.features.schedules.crontab.crontab import parsed
+from django_backwave.features.schedules.crontab.wording import sentence
+from django_backwave.features.schedules.decide import TICK, Rule
 
 #: The units of an interval, in seconds.
 UNITS = {"day": 86_400, "hour": 3_600, "minute": 60, "second": 1}
