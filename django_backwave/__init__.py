@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from django_backwave.client.backend import BackWaveBackend
     from django_backwave.client.context import JobContext
-    from django_backwave.client.events import asend_event, send_event
     from django_backwave.client.handles import JobHandle
     from django_backwave.client.inbox import first_time
     from django_backwave.client.jobs import aenqueue_many, enqueue_many, job
@@ -38,6 +37,7 @@ if TYPE_CHECKING:
         Stopped,
     )
     from django_backwave.features.schedules.declared import schedule
+    from django_backwave.features.steps.events import asend_event, send_event
     from django_backwave.shards import current_shard, on_shard
 
 __version__ = "0.4.0.dev1"
@@ -67,7 +67,7 @@ _HOMES = {
     "StepTimeout": "django_backwave.exceptions",
     "Stopped": "django_backwave.exceptions",
     "aenqueue_many": "django_backwave.client.jobs",
-    "asend_event": "django_backwave.client.events",
+    "asend_event": "django_backwave.features.steps.events",
     "atomic": "django_backwave.client.receipts",
     "awhy": "django_backwave.client.why",
     "current_shard": "django_backwave.shards",
@@ -77,7 +77,7 @@ _HOMES = {
     "on_shard": "django_backwave.shards",
     "rabbitmq_from_url": "django_backwave.core.broker_url",
     "schedule": "django_backwave.features.schedules.declared",
-    "send_event": "django_backwave.client.events",
+    "send_event": "django_backwave.features.steps.events",
     "why": "django_backwave.client.why",
 }
 

@@ -276,7 +276,7 @@ def test_nothing_waits_for_a_commit() -> None:
         or (isinstance(node, ast.alias) and node.name == "on_commit")
     ]
 
-    assert [use.file for use in found] == ["store/events.py"]
+    assert [use.file for use in found] == ["features/steps/store/events.py"]
 
 
 def test_clocks_and_chance_have_their_places() -> None:

@@ -21,10 +21,11 @@ from django_backwave.core import celery
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.states import CANCELLED, GIVEN_UP, PENDING, READY, REQUEUEABLE, WAITING, JobState
 from django_backwave.core.steps import Kind
+from django_backwave.features.steps import reads as steps
 from django_backwave.models import Job
 from django_backwave.models.job import STATE_LABELS
 from django_backwave.store.operate.pause import Pauses, pauses
-from django_backwave.store.reads import discarded, excerpts, latches, steps
+from django_backwave.store.reads import discarded, excerpts, latches
 from django_backwave.store.reads.failures import last_errors
 
 #: The characters that are shown of one value, and of a whole line.

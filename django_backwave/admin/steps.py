@@ -11,8 +11,8 @@ from django_backwave.admin.table import COUNT, TEXT, Table
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.steps import PREFIX, Kind
 from django_backwave.durations import NOTHING, duration, seconds_between
+from django_backwave.features.steps import reads as steps
 from django_backwave.models import Job
-from django_backwave.store.reads import steps
 
 
 def timeline(job: Job, *, now: datetime, secrets: bool, using: str) -> Table | None:

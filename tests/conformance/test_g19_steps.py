@@ -10,8 +10,9 @@ from django.test.utils import CaptureQueriesContext
 from django_backwave import send_event
 from django_backwave.core.outcome import Snoozed
 from django_backwave.core.steps import Step
+from django_backwave.features.steps.store import events
+from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Event, Job, Mark
-from django_backwave.store import events, steps
 from django_backwave.store.heartbeat import renew
 from tests.factories import (
     LEASE,
@@ -161,7 +162,7 @@ def test_an_event_stays_if_its_step_is_not_recorded(plain, monkeypatch):  # noqa
 
 
 def test_a_plain_step_is_one_statement_and_so_is_the_waking(plain, monkeypatch):  # noqa: F811
-    monkeypatch.setattr("django_backwave.worker.running.step_marks.IDLE", 999)
+    monkeypatch.setattr("django_backwave.features.steps.marks.IDLE", 999)
     counts = []
 
     def code(context):

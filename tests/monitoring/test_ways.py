@@ -32,11 +32,13 @@ from django_backwave.core.steps import Step
 from django_backwave.core.tally import Kind, minute_of
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.features.schedules import declared as declarations
+from django_backwave.features.steps.store import events
+from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Job, Latch, Schedule
 from django_backwave.models.worker import Unleased
 from django_backwave.monitoring.rules import RULES
 from django_backwave.reasons import WORDINGS
-from django_backwave.store import events, heartbeat, steps, tally
+from django_backwave.store import heartbeat, tally
 from django_backwave.store.database import clock as time
 from django_backwave.testing import run_jobs
 from tests.bridge.support import answers, echo  # noqa: F401

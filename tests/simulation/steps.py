@@ -17,12 +17,13 @@ from django_backwave.client.notes import Notes
 from django_backwave.core.outcome import ErrorInfo, Failed, Released, Succeeded
 from django_backwave.core.protocol import Recounted
 from django_backwave.exceptions import StepFailed, Stopped, Suspended
+from django_backwave.features.steps import marks as step_marks
+from django_backwave.features.steps.run import Steps
+from django_backwave.features.steps.store import events
 from django_backwave.models import Job, Mark
-from django_backwave.store import atomic, events
+from django_backwave.store import atomic
 from django_backwave.store.postgres import plans
 from django_backwave.worker.database import trouble
-from django_backwave.worker.running import step_marks
-from django_backwave.worker.running.steps import Steps
 from tests.app.models import Entry
 from tests.simulation.database import ALIAS, STEP_LINE
 from tests.simulation.workload import HORIZON

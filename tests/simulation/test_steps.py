@@ -5,8 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from django_backwave.features.steps.store import events
+from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Event
-from django_backwave.store import atomic, events, fence, marks, steps
+from django_backwave.store import atomic, fence, marks
 from tests.simulation.faults import Plan
 from tests.simulation.runs import run
 

@@ -62,7 +62,8 @@ from django_backwave.core.protocol import (
     Woken,
 )
 from django_backwave.core.work import AttemptKey, Claimed
-from django_backwave.store import atomic, claim, events, expire, heartbeat, release, retention, settle
+from django_backwave.features.steps.store import events
+from django_backwave.store import atomic, claim, expire, heartbeat, release, retention, settle
 from django_backwave.store.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.database import clock as store_clock
 from django_backwave.store.latches.sweep import Sweeper

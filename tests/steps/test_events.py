@@ -10,8 +10,9 @@ from django.db import connection, transaction
 
 from django_backwave import StepTimeout, asend_event, job, send_event
 from django_backwave.exceptions import ForeignTransaction, InvalidEvent
+from django_backwave.features.steps.store import events
 from django_backwave.models import Event, Job, Mark
-from django_backwave.store import events, retention
+from django_backwave.store import retention
 from django_backwave.testing import run_jobs
 from tests.factories import ready
 from tests.steps.support import DAY, flow

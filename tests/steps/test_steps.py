@@ -607,7 +607,7 @@ def test_an_atomic_step_that_cannot_begin_has_not_failed(plain, monkeypatch, err
 @pytest.mark.parametrize(("bound", "value", "done"), [("MOST_STEPS", 5, 5), ("MOST_BYTES", 25, 3)])
 def test_a_job_keeps_only_so_much(scene, monkeypatch, bound, value, done):
     assert (bounds.MOST_STEPS, bounds.MOST_BYTES) == (1000, 4 * 2**20)
-    monkeypatch.setattr(f"django_backwave.worker.running.steps.{bound}", value)
+    monkeypatch.setattr(f"django_backwave.features.steps.run.{bound}", value)
 
     scene.start(lambda context: [context.step(f"mail:{n}", scene.does("mail", "x" * 8)) for n in range(9)])
 

@@ -6,8 +6,9 @@ from django.db import OperationalError
 from django_backwave import send_event
 from django_backwave.core.outcome import Snoozed
 from django_backwave.core.steps import Step
+from django_backwave.features.steps.store import events
+from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Event, Job, Mark
-from django_backwave.store import events, steps
 from django_backwave.store.atomic import LeaseGone, stepping
 from tests.factories import LEASE, NOW, STRANGER, WORKER, after, claimed, report, row, send
 from tests.steps.support import DAY, book, booked, plain  # noqa: F401

@@ -7,8 +7,9 @@ from uuid import UUID
 
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.steps import PREFIX, word_of
+from django_backwave.features.steps.store import events
+from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Job
-from django_backwave.store import events, steps
 from django_backwave.store.doctor.results import Limits, Result, Severity, counted, listed
 
 #: So many times ``Limits.rows`` are looked at, because few of the jobs that have begun may have steps.

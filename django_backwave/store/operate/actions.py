@@ -16,8 +16,9 @@ from django_backwave.audience import cut_short
 from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.bounds import ACTOR_LENGTH, LAST_ATTEMPT
 from django_backwave.core.states import PENDING, REQUEUEABLE, UNFINISHED, JobState
+from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Action, Job
-from django_backwave.store import celery, keys, steps
+from django_backwave.store import celery, keys
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import waiting

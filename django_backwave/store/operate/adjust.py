@@ -8,9 +8,9 @@ from uuid import UUID
 
 from django_backwave.core.actions import ChangeResult, RescheduleResult
 from django_backwave.core.states import PENDING, READY, WAITING, JobState
+from django_backwave.features.steps.store import marks as steps
 from django_backwave.instants import to_utc
 from django_backwave.models import Job
-from django_backwave.store import steps
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.latches import shut

@@ -34,6 +34,7 @@ from django_backwave.core.policy import UNROUTABLE_CAP
 from django_backwave.core.states import FAILURES, GIVEN_UP, PENDING, UNFINISHED, AttemptOutcome, JobState
 from django_backwave.core.steps import Kind, word_of
 from django_backwave.durations import seconds_between
+from django_backwave.features.steps import reads as steps
 from django_backwave.ids import made_at
 from django_backwave.instants import to_utc
 from django_backwave.models import Attempt, Job, Key, Lease, Pause, Worker
@@ -55,7 +56,6 @@ from django_backwave.store.reads import (
     monitor,
     outbox,
     queues,
-    steps,
     verdicts,
 )
 from django_backwave.store.reads.failures import error_of

@@ -17,10 +17,10 @@ from django.db.models import Exists, OuterRef
 
 from django_backwave.core.states import READY, RUNNING
 from django_backwave.core.steps import PREFIX, Kind, word_of
+from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Event, Job
 from django_backwave.models.fields import EncodedJSON, as_text
 from django_backwave.models.readable import Readable
-from django_backwave.store import steps
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.locking import writing
 from django_backwave.store.database.transactions import dropping_lost

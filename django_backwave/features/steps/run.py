@@ -47,14 +47,14 @@ from django_backwave.exceptions import (
     Stopped,
     Suspended,
 )
+from django_backwave.features.steps.caught import report_caught_step
+from django_backwave.features.steps.marks import Attempt, StepMarks
+from django_backwave.features.steps.store import events
 from django_backwave.logs import get_logger
-from django_backwave.store import events
 from django_backwave.store.atomic import DatabaseBusy, LeaseGone
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import is_outage, one_line, reads_old_snapshot
 from django_backwave.worker.database import pools, trouble
-from django_backwave.worker.running.caught import report_caught_step
-from django_backwave.worker.running.step_marks import Attempt, StepMarks
 
 logger = get_logger("worker")
 

@@ -11,8 +11,8 @@ from django_backwave.client.context import StopSwitch
 from django_backwave.client.notes import Notes
 from django_backwave.core.steps import Step
 from django_backwave.core.work import Claimed
+from django_backwave.features.steps.store import marks as store
 from django_backwave.logs import get_logger
-from django_backwave.store import steps as store
 from django_backwave.store.atomic import LeaseGone, bound, stepping
 from django_backwave.store.database.locking import has_row_locks, writing
 from django_backwave.store.database.transactions import when_committed

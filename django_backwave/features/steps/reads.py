@@ -9,8 +9,9 @@ from django.db.models import Q, TextField, Value
 from django.db.models.functions import Coalesce, Left
 
 from django_backwave.core.steps import MOST_EVENTS, MOST_STEPS, PREFIX, Kind
+from django_backwave.features.steps.store import events
+from django_backwave.features.steps.store import marks as steps
 from django_backwave.models.fields import as_text
-from django_backwave.store import events, steps
 
 #: The characters that are shown of a result, an error or an event's value.
 SHOWN = 200

@@ -54,7 +54,8 @@ def send_event(
         >>> run_jobs()[-1].result.output
         'ana'
     """
-    from django_backwave.store import enqueue, events  # this module may load before the models
+    from django_backwave.features.steps.store import events  # this module may load before the models
+    from django_backwave.store import enqueue  # this module may load before the models
 
     try:
         name = check_step_word(name, "The name in send_event()")

@@ -5,7 +5,7 @@ from uuid import UUID
 
 from django_backwave.core.actions import SendResult
 from django_backwave.core.states import PENDING
-from django_backwave.store import events
+from django_backwave.features.steps.store import events
 from django_backwave.store.database import clock
 from django_backwave.store.operate import locks
 from django_backwave.store.operate.actions import locked_states, record
