@@ -26,9 +26,9 @@ from django.dispatch import receiver
 from django_backwave import GiveUp, Limit, Retry, SlowDown, Snooze, job
 from django_backwave.compat import task_finished
 from django_backwave.core.driver import holding
+from django_backwave.features.runners import guard, pool, watching
 from django_backwave.signals import job_retrying, job_stale, runner_started, runner_stopping
 from django_backwave.worker import heartbeat
-from django_backwave.worker.runners import guard, pool, watching
 from tests.app.models import Entry
 from tests.processes import append, wait_until
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from django_backwave import Snooze, job
 from django_backwave.core.driver import driver, prefetch
-from django_backwave.worker.runners import batches, permits
-from django_backwave.worker.runners.watching import WatchingExecution
+from django_backwave.features.runners import batches, permits
+from django_backwave.features.runners.watching import WatchingExecution
 from django_backwave.worker.running import slots
 from tests.app.models import Entry
 from tests.processes import append, wait_until

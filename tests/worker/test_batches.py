@@ -14,8 +14,8 @@ from django.db import transaction
 
 from django_backwave import operations
 from django_backwave.core.states import JobState
+from django_backwave.features.runners import permits
 from django_backwave.models import Tag
-from django_backwave.worker.runners import permits
 from tests.app.models import Entry
 from tests.factories import ready
 from tests.processes import journal, wait_until

@@ -13,9 +13,9 @@ from django.core.management.base import CommandError, CommandParser
 
 from django_backwave import conf
 from django_backwave.contrib.celery import definitions, private, project
+from django_backwave.features.runners.pool import Lifetime
 from django_backwave.logs import get_logger
 from django_backwave.signals import runner_started, runner_stopping
-from django_backwave.worker.runners.pool import Lifetime
 
 logger = get_logger("celery")
 

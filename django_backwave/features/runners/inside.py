@@ -18,10 +18,10 @@ from django_backwave.core.outcome import Failed, Outcome, Succeeded, TimedOut, U
 from django_backwave.core.protocol import Report, StopReason
 from django_backwave.core.states import GIVEN_UP
 from django_backwave.core.work import Claimed
+from django_backwave.features.runners import messages
+from django_backwave.features.runners.shared import MirroredSwitch, SharedPage
 from django_backwave.store.database.transactions import when_committed
 from django_backwave.worker.reporter import as_given_up
-from django_backwave.worker.runners import messages
-from django_backwave.worker.runners.shared import MirroredSwitch, SharedPage
 from django_backwave.worker.running import forks
 from django_backwave.worker.running.execution import SILENT, BoundCall, Execution
 from django_backwave.worker.running.frames import forget_variables

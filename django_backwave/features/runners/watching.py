@@ -22,14 +22,14 @@ from django_backwave.core.outcome import (
 from django_backwave.core.protocol import Report, StopReason
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import FailedInProcess, ProcessDied, Stopped
+from django_backwave.features.runners import messages, programs
+from django_backwave.features.runners.pool import NoRunner, RunnerPool
+from django_backwave.features.runners.runner import BEGIN_WITHIN, KILL_AFTER, START_WITHIN, Runner
 from django_backwave.logs import get_logger
 from django_backwave.store.atomic import turn
 from django_backwave.worker import clock
 from django_backwave.worker.database import connections, sessions
 from django_backwave.worker.processes.memory import MEGABYTE
-from django_backwave.worker.runners import messages, programs
-from django_backwave.worker.runners.pool import NoRunner, RunnerPool
-from django_backwave.worker.runners.runner import BEGIN_WITHIN, KILL_AFTER, START_WITHIN, Runner
 from django_backwave.worker.running.execution import Execution, NotItsTurn, describe, storable
 
 logger = get_logger("worker")

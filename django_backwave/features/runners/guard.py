@@ -6,8 +6,8 @@ import threading
 import time
 
 from django_backwave.client.context import StopSwitch
+from django_backwave.features.runners.runner import KILL_AFTER
 from django_backwave.worker import clock
-from django_backwave.worker.runners.runner import KILL_AFTER
 
 #: Seconds between two checks.
 CHECK_EVERY = 0.25

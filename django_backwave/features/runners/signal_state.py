@@ -7,7 +7,7 @@ import _signal  # type: ignore[import-not-found]
 import faulthandler
 import signal
 
-from django_backwave.worker.runners.runner import STACK_SIGNAL
+from django_backwave.features.runners.runner import STACK_SIGNAL
 
 _TIMERS = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
 

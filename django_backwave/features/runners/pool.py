@@ -12,12 +12,12 @@ from uuid import UUID
 
 from django_backwave.core.outcome import NO_RUNNER_CAUSE
 from django_backwave.core.policy import Backoff
+from django_backwave.features.runners.runner import START_WITHIN, Launch, Runner
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
 from django_backwave.worker.database import trouble
 from django_backwave.worker.processes.ending import EXIT_GRACE
 from django_backwave.worker.processes.memory import MEGABYTE
-from django_backwave.worker.runners.runner import START_WITHIN, Launch, Runner
 from django_backwave.worker.untraced import own_thread
 
 logger = get_logger("worker")

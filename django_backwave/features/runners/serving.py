@@ -13,6 +13,12 @@ from django.db.backends.signals import connection_created
 from django_backwave.client import hooks
 from django_backwave.client.backend import BackWaveBackend
 from django_backwave.core.outcome import Failed, Released
+from django_backwave.features.runners import messages, permits
+from django_backwave.features.runners.guard import Guard
+from django_backwave.features.runners.inside import InsideExecution
+from django_backwave.features.runners.runner import Inheritance
+from django_backwave.features.runners.shared import SharedPage
+from django_backwave.features.runners.signal_state import SignalState
 from django_backwave.signals import runner_started, runner_stopping
 from django_backwave.store.database.timeouts import end_statements_with_client
 from django_backwave.worker import clock
@@ -21,12 +27,6 @@ from django_backwave.worker.database.connections import doubt_older, doubted_at,
 from django_backwave.worker.database.hygiene import Hygiene, close_all
 from django_backwave.worker.loggers import Loggers
 from django_backwave.worker.processes import memory, signals
-from django_backwave.worker.runners import messages, permits
-from django_backwave.worker.runners.guard import Guard
-from django_backwave.worker.runners.inside import InsideExecution
-from django_backwave.worker.runners.runner import Inheritance
-from django_backwave.worker.runners.shared import SharedPage
-from django_backwave.worker.runners.signal_state import SignalState
 from django_backwave.worker.running import forks, leftovers
 from django_backwave.worker.running.threads import base_context
 

@@ -15,13 +15,13 @@ from contextlib import ExitStack, suppress
 from typing import IO, NamedTuple, Self
 
 from django_backwave import __version__
+from django_backwave.features.runners import programs, shared
+from django_backwave.features.runners.messages import Channel, Disconnect, Message
+from django_backwave.features.runners.permits import Permits
 from django_backwave.worker import clock
 from django_backwave.worker.database import shortage
 from django_backwave.worker.processes import memory
 from django_backwave.worker.processes.child import own_command_line
-from django_backwave.worker.runners import programs, shared
-from django_backwave.worker.runners.messages import Channel, Disconnect, Message
-from django_backwave.worker.runners.permits import Permits
 
 #: The environment variable that makes a process a runner. It holds the ``Inheritance``.
 VARIABLE = "BACKWAVE_RUNNER"

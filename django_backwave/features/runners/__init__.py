@@ -1,0 +1,10 @@
+"""``@job(process=True)``: the handler runs in a *runner*, a child process that its worker can kill.
+
+The slot's thread keeps the attempt, and the worker renews its lease. The runner has an ordinary ``Execution``
+and connections of its own, so ``atomic`` and ``once`` meet the same fence as in a thread.
+
+- In the worker, ``add_on.py`` has such a job run by ``watching.py``, which takes a ``runner.py`` from
+  ``pool.py``. ``batches.py`` adds quick jobs to follow, and ``programs.py`` kills what a runner has started.
+- In the runner, ``serving.py`` runs each attempt by ``inside.py``, with ``guard.py`` and ``signal_state.py``.
+- The two sides talk by ``messages.py``, ``shared.py`` and ``permits.py``.
+"""
