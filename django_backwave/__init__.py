@@ -11,10 +11,10 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from django_backwave.amqp.first_time import first_time
     from django_backwave.client.backend import BackWaveBackend
     from django_backwave.client.context import JobContext
     from django_backwave.client.handles import JobHandle
-    from django_backwave.client.inbox import first_time
     from django_backwave.client.jobs import aenqueue_many, enqueue_many, job
     from django_backwave.client.limits import Limit
     from django_backwave.client.prepared import PreparedEnqueue
@@ -72,7 +72,7 @@ _HOMES = {
     "awhy": "django_backwave.client.why",
     "current_shard": "django_backwave.shards",
     "enqueue_many": "django_backwave.client.jobs",
-    "first_time": "django_backwave.client.inbox",
+    "first_time": "django_backwave.amqp.first_time",
     "job": "django_backwave.client.jobs",
     "on_shard": "django_backwave.shards",
     "rabbitmq_from_url": "django_backwave.core.broker_url",

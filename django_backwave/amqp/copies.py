@@ -7,8 +7,9 @@ from uuid import UUID
 
 from django_backwave.amqp.incoming import Message
 from django_backwave.amqp.links import logger
+from django_backwave.amqp.store import inbox
 from django_backwave.core.bridge import PROPERTIES
-from django_backwave.store import inbox, tally
+from django_backwave.store import tally
 
 
 class Copy(NamedTuple):

@@ -9,6 +9,9 @@ from functools import partial
 from typing import Any
 
 from django_backwave.amqp import links
+from django_backwave.amqp import reads as messages
+from django_backwave.amqp.store import sequences as outgoing
+from django_backwave.amqp.store.sequences import Step
 from django_backwave.client.builtin import builtin, new_job
 from django_backwave.client.context import JobContext
 from django_backwave.core.bounds import MOST_FAILURES
@@ -17,11 +20,8 @@ from django_backwave.core.keys import Intent, OnConflict, Window
 from django_backwave.core.work import NewJob
 from django_backwave.durations import seconds_between
 from django_backwave.models import Outgoing
-from django_backwave.store import outgoing
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.outgoing import Step
-from django_backwave.store.reads import messages
 
 #: Seconds to wait for a confirm. A transaction is open meanwhile.
 CONFIRM_WITHIN = 5.0

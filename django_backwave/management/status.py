@@ -3,6 +3,7 @@
 from dataclasses import asdict
 from typing import Any
 
+from django_backwave.amqp import reads as messages
 from django_backwave.core import bridge
 from django_backwave.core.states import GIVEN_UP
 from django_backwave.durations import seconds_between
@@ -11,7 +12,7 @@ from django_backwave.instants import to_utc
 from django_backwave.models import Worker
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import schedules_of
-from django_backwave.store.reads import limits, messages
+from django_backwave.store.reads import limits
 from django_backwave.store.reads.figures import Figures
 
 #: The longest lanes that are listed.

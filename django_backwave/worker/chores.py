@@ -7,11 +7,12 @@ from datetime import datetime
 from functools import partial
 
 from django_backwave.amqp import sequences
+from django_backwave.amqp.store import inbox
 from django_backwave.core.driver.chores import PRUNE, SWEEP
 from django_backwave.core.protocol import Chore, Event, Woken
 from django_backwave.core.states import JobState
 from django_backwave.features.steps.store import events
-from django_backwave.store import expire, inbox, retention, rewind
+from django_backwave.store import expire, retention, rewind
 from django_backwave.store.latches import stranded
 from django_backwave.store.latches.sweep import Sweeper
 from django_backwave.store.limits import gates

@@ -11,13 +11,13 @@ import pytest
 
 from django_backwave import job
 from django_backwave.amqp import Message, on_message, receivers
+from django_backwave.amqp.consuming.applier import Applier
 from django_backwave.client import discovery, registry
 from django_backwave.core.states import UNFINISHED, JobState
 from django_backwave.models import Job
 from django_backwave.store.database import failpoint
 from django_backwave.testing import run_jobs
 from django_backwave.testing.messages import Recorder
-from django_backwave.worker.consuming.applier import Applier
 from tests import processes
 from tests.app.models import Entry
 from tests.processes import wait_until

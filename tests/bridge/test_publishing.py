@@ -10,10 +10,10 @@ from django.db import transaction
 
 from django_backwave import operations
 from django_backwave.amqp import Message, publish, publish_many, publishing, sequences
+from django_backwave.amqp import reads as messages
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import BrokerUnavailable, ForeignTransaction, InvalidJob, InvalidMessage
 from django_backwave.models import Job, Outgoing
-from django_backwave.store.reads import messages
 from tests.bridge.support import bodies, sent
 from tests.databases import child_environment
 

@@ -17,13 +17,14 @@ from hypothesis import strategies as st
 from django_backwave import first_time, operations
 from django_backwave.amqp import Message, on_message
 from django_backwave.amqp.incoming import as_instant, as_json
+from django_backwave.amqp.store import inbox
 from django_backwave.client.payload import plain_json
 from django_backwave.core.bridge import received_id
 from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import DuplicateJobName, InvalidJob, NotAtomic
 from django_backwave.models import Job, Received
-from django_backwave.store import inbox, retention
+from django_backwave.store import retention
 from django_backwave.testing import receive, run_jobs
 from django_backwave.worker import clock as worker_clock
 from tests.app.models import Entry

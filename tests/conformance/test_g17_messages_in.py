@@ -6,8 +6,8 @@ import pytest
 from django.db import transaction
 
 from django_backwave import first_time
+from django_backwave.amqp.store import inbox
 from django_backwave.models import Job
-from django_backwave.store import inbox
 from django_backwave.testing import run_jobs
 from tests.bridge.support import Crash, crashing_at, delivery, effects, payments  # noqa: F401
 from tests.factories import second_connection

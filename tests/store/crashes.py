@@ -16,6 +16,7 @@ from typing import Any
 from django.db import connection
 
 from django_backwave.amqp import publish
+from django_backwave.amqp.store import inbox
 from django_backwave.core.bridge import received_id
 from django_backwave.core.jsontext import encode_json
 from django_backwave.core.latches import Parent
@@ -27,7 +28,7 @@ from django_backwave.features.schedules.decide import Row
 from django_backwave.features.schedules.store import enqueue as schedules
 from django_backwave.features.schedules.store.operate import set_paused
 from django_backwave.models import Attempt, Job, Pause
-from django_backwave.store import inbox, keys, marks, prepared, retention
+from django_backwave.store import keys, marks, prepared, retention
 from django_backwave.store.atomic import CompletionState, completing
 from django_backwave.store.database import failpoint
 from django_backwave.store.enqueue import insert_children, insert_many, insert_one

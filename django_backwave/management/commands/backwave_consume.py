@@ -29,7 +29,7 @@ from django_backwave.worker.processes import signals
 from django_backwave.worker.processes.ending import end_process
 
 if TYPE_CHECKING:
-    from django_backwave.worker.consuming.consumer import Consumer
+    from django_backwave.amqp.consuming.consumer import Consumer
 
 
 class Command(ShardSafeCommand):
@@ -126,7 +126,7 @@ class Command(ShardSafeCommand):
             connections[usable_database(using)].close()
         try_heartbeat_file(options["heartbeat_file"])
         _require_queues(broker, list(receivers), declare=options["declare"])
-        from django_backwave.worker.consuming.consumer import Consumer  # it needs pika
+        from django_backwave.amqp.consuming.consumer import Consumer  # it needs pika
 
         names = ("prefetch", "batch", "shutdown_timeout", "declare", "heartbeat_file")
         given, most = {name: options[name] for name in names}, enough_memory(options["max_memory"])

@@ -6,11 +6,12 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from django_backwave import conf
+from django_backwave.amqp.store import inbox
 from django_backwave.features.steps.store import events
 from django_backwave.management import arguments
 from django_backwave.management.database import usable_database
 from django_backwave.management.sharding import ShardedCommand
-from django_backwave.store import inbox, retention
+from django_backwave.store import retention
 from django_backwave.store.doctor.results import counted
 from django_backwave.store.retention import forget_idle, forgettable, prunable
 

@@ -8,6 +8,7 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from django_backwave import conf
+from django_backwave.amqp.reads import Stuck, stuck_reason
 from django_backwave.core.tally import DIFFERENT
 from django_backwave.core.typed import without_lists
 from django_backwave.durations import duration
@@ -21,7 +22,6 @@ from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import Concern, ask_why
 from django_backwave.reasons import reason, visible
 from django_backwave.store.reads.figures import Bounds, Figures
-from django_backwave.store.reads.messages import Stuck, stuck_reason
 from django_backwave.store.reads.queues import MOST
 
 #: A bound that no count reaches.

@@ -15,6 +15,7 @@ from django.db import connections
 from django.db.models import QuerySet
 
 from django_backwave import conf, shards
+from django_backwave.amqp import reads as messages
 from django_backwave.core.bridge import DELIVER, MESSAGES, OUTBOX
 from django_backwave.core.outcome import short_class
 from django_backwave.core.states import GIVEN_UP, JobState
@@ -34,16 +35,7 @@ from django_backwave.store.latches.rows import AFTER_OTHERS
 from django_backwave.store.limits.lanes import queues_with_waiting
 from django_backwave.store.operate.pause import Pauses, pauses
 from django_backwave.store.pending import ready_jobs, waiting_jobs
-from django_backwave.store.reads import (
-    backlog,
-    children,
-    lane_waits,
-    locks,
-    messages,
-    monitor,
-    tally,
-    unroutable,
-)
+from django_backwave.store.reads import backlog, children, lane_waits, locks, monitor, tally, unroutable
 from django_backwave.store.reads.backlog import Backlog, Counts
 from django_backwave.store.reads.failures import last_error_path
 from django_backwave.store.reads.lane_waits import Wait

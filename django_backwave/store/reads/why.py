@@ -18,6 +18,7 @@ from django.db import OperationalError
 from django.db.models import Case, Value, When
 
 from django_backwave import conf
+from django_backwave.amqp import reads as messages
 from django_backwave.core import celery
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.bridge import MESSAGES
@@ -52,7 +53,6 @@ from django_backwave.store.reads import (
     latches,
     limits,
     locks,
-    messages,
     monitor,
     outbox,
     queues,

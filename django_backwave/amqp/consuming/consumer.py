@@ -11,14 +11,14 @@ from pathlib import Path
 from django.db import connections
 
 from django_backwave.amqp.broker import Broker
+from django_backwave.amqp.consuming.applier import Applier
+from django_backwave.amqp.consuming.presence import Doing, Presence
 from django_backwave.amqp.links import logger
 from django_backwave.amqp.rabbit.intake import Delivery, Intake
 from django_backwave.amqp.receivers import Receiver
 from django_backwave.core.driver.driver import STOP_GRACE
 from django_backwave.store.doctor.results import listed
 from django_backwave.worker import clock
-from django_backwave.worker.consuming.applier import Applier
-from django_backwave.worker.consuming.presence import Doing, Presence
 from django_backwave.worker.database.connections import separate_at_forks
 from django_backwave.worker.processes import memory, signals
 from django_backwave.worker.processes.probe import HeartbeatFile

@@ -13,20 +13,20 @@ from uuid import UUID
 from django.utils import timezone
 
 from django_backwave.amqp import copies
+from django_backwave.amqp.consuming.calls import call
 from django_backwave.amqp.incoming import Message
 from django_backwave.amqp.links import logger
 from django_backwave.amqp.receivers import Receiver
+from django_backwave.amqp.store import inbox
 from django_backwave.client import hooks
 from django_backwave.core import retry_after
 from django_backwave.exceptions import GiveUp, Retry, SlowDown, Snooze, TimedOut
 from django_backwave.instants import to_utc
-from django_backwave.store import inbox
 from django_backwave.store.atomic import DatabaseBusy, cause_of
 from django_backwave.store.database.errors import is_outage, one_line
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.transactions import isolate_callbacks
 from django_backwave.worker import clock
-from django_backwave.worker.consuming.calls import call
 from django_backwave.worker.database.hygiene import Hygiene
 from django_backwave.worker.database.replacing import after_error
 from django_backwave.worker.running import leftovers

@@ -35,7 +35,7 @@ def first_time(source: str, message_id: str | int | UUID, *, using: str | None =
         >>> on_payment("evt_1", 7), on_payment("evt_1", 7)
         ('new', 'a copy')
     """
-    from django_backwave.store import inbox  # this module may load before the models
+    from django_backwave.amqp.store import inbox  # this module may load before the models
 
     checked_word(source, "The source in first_time()", NAME_LENGTH, 'For example: "stripe".')
     id = received_id(source, id_as_text(message_id, "The message id in first_time()"))
