@@ -1,8 +1,11 @@
 """Runs a Celery project unchanged: the jobs' table is its broker, and ``backwave_worker`` its worker.
 
-A message goes from ``transport.py`` through ``sending.py`` into a job, and ``running.py`` hands it to
-Celery's tracer. ``definitions.py`` gives each task its job.
-Importing this package makes ``backwave://`` known.
+- Set-up: ``project.py`` finds the app, ``discovery.py`` and ``definitions.py`` give each task its job, and
+  ``beat.py`` makes schedules. ``command.py``, ``cli.py`` and ``lifecycle.py`` adapt the worker's command.
+- Sending: ``transport.py`` hands one of the ``messages.py`` to ``sending.py``, over a ``connection.py``.
+- Running: ``running.py`` reads the task's ``history.py``, writes a mark with ``starts.py``, and calls
+  Celery's tracer. ``follow_ups.py`` holds what the task sends, and ``ends.py`` stores an end from outside.
+- ``control.py`` and ``revoke.py`` answer ``app.control``. Importing this package makes ``backwave://`` known.
 """
 
 from kombu.transport import TRANSPORT_ALIASES

@@ -20,6 +20,7 @@ from django_backwave import shards
 from django_backwave.client import discovery, placement
 from django_backwave.conf import jobs_database
 from django_backwave.contrib.celery import project
+from django_backwave.contrib.celery import revoke as revoking
 from django_backwave.contrib.celery.messages import Message, tag_of
 from django_backwave.core import celery
 from django_backwave.core.states import PENDING, UNFINISHED, JobState
@@ -31,7 +32,6 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.silence import unless_silent
 from django_backwave.store.database.transactions import will_write
 from django_backwave.store.operate import actions
-from django_backwave.store.operate import revoke as revoking
 from django_backwave.store.reads.monitor import live_workers
 
 logger = get_logger("celery")

@@ -21,7 +21,7 @@ from celery.worker.request import Request
 from django_backwave.audience import reporting_attempt
 from django_backwave.client.context import Completion, JobContext
 from django_backwave.contrib.celery import definitions, ends, history, private, project, sending, starts
-from django_backwave.contrib.celery.held import UNLOCK, Held
+from django_backwave.contrib.celery.follow_ups import UNLOCK, Held
 from django_backwave.contrib.celery.history import Past, TaskRejected, TaskRetry
 from django_backwave.contrib.celery.messages import Message
 from django_backwave.contrib.celery.soft_limit import soft_limit
