@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from django_backwave.client.prepared import PreparedEnqueue
     from django_backwave.client.receipts import Receipt, atomic
     from django_backwave.client.results import JobResult
-    from django_backwave.client.why import awhy, why
     from django_backwave.core.actions import CancelResult
     from django_backwave.core.broker_url import rabbitmq_from_url
     from django_backwave.core.operation import Disposition, Resolution
@@ -38,6 +37,7 @@ if TYPE_CHECKING:
     )
     from django_backwave.features.schedules.declared import schedule
     from django_backwave.features.steps.events import asend_event, send_event
+    from django_backwave.monitoring.why import awhy, why
     from django_backwave.shards import current_shard, on_shard
 
 __version__ = "0.4.0.dev1"
@@ -69,7 +69,7 @@ _HOMES = {
     "aenqueue_many": "django_backwave.client.jobs",
     "asend_event": "django_backwave.features.steps.events",
     "atomic": "django_backwave.client.receipts",
-    "awhy": "django_backwave.client.why",
+    "awhy": "django_backwave.monitoring.why",
     "current_shard": "django_backwave.shards",
     "enqueue_many": "django_backwave.client.jobs",
     "first_time": "django_backwave.amqp.first_time",
@@ -78,7 +78,7 @@ _HOMES = {
     "rabbitmq_from_url": "django_backwave.core.broker_url",
     "schedule": "django_backwave.features.schedules.declared",
     "send_event": "django_backwave.features.steps.events",
-    "why": "django_backwave.client.why",
+    "why": "django_backwave.monitoring.why",
 }
 
 __all__ = [

@@ -688,3 +688,9 @@ SUMMARIES = {
         _("Look for action=message_left in its log. Remove the cause, and restart it."),
     ),
 }
+
+
+def listed(names: list[str], most: int = 3) -> str:
+    """Name the first few of them."""
+    shown = ", ".join(names[:most])
+    return f"{shown} and {len(names) - most:,} more" if len(names) > most else shown

@@ -33,6 +33,7 @@ from django_backwave.features.schedules.schedule import (
     task_to_schedule,
 )
 from django_backwave.logs import get_logger, warn_once
+from django_backwave.monitoring.reads.why import reasons_of
 from django_backwave.reasons import ScheduleAnswer, reason
 from django_backwave.store.database.transactions import will_write
 
@@ -272,13 +273,13 @@ def why(name: str, *, using: str | None = None) -> ScheduleAnswer:
         'schedule-paused'
     """
     from django_backwave.features.schedules.reads import Survey
-    from django_backwave.store.reads.why import collecting, on_sqlite
+    from django_backwave.monitoring.reads.why import collecting, on_sqlite
 
     using = using or shard_of(name) or conf.jobs_database()
     survey = Survey(declared_rules(using), using=using)
     with collecting(using) as found:
         try:
-            found += survey.reasons(find(name, survey))
+            found += survey.reasons(find(name, survey), reasons_of)
         except ScheduleNotFound:
             wording = "no-schedule/shards" if conf.shards() else "no-schedule"
             found.append(reason(wording, name=name, database=using))

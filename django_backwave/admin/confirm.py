@@ -18,7 +18,7 @@ from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import MOST_PARENTS, NOTE_LENGTH
 from django_backwave.core.states import GIVEN_UP, TERMINAL
 from django_backwave.models import Job
-from django_backwave.store.reads import latches
+from django_backwave.monitoring.reads import latches
 
 if TYPE_CHECKING:
     from django_backwave.admin.jobs import JobAdmin

@@ -8,7 +8,7 @@ from django.http import HttpRequest
 from django_backwave.conf import jobs_database
 from django_backwave.models import Job
 from django_backwave.models.job import STATE_LABELS
-from django_backwave.store.reads import listed
+from django_backwave.monitoring.reads import listed
 
 
 class StateCount(NamedTuple):

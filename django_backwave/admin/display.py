@@ -22,7 +22,7 @@ from django_backwave.durations import NOTHING, duration, seconds_between
 from django_backwave.instants import to_utc
 from django_backwave.models import Job
 from django_backwave.models.job import STATE_LABELS
-from django_backwave.store.reads.figures import TIME_LIMIT, Figures
+from django_backwave.monitoring.reads.figures import TIME_LIMIT, Figures
 
 # Tones are classes of the style sheet; the words say the same without any colour.
 _TONES = {

@@ -14,7 +14,7 @@ from django_backwave.client.notes import Word
 from django_backwave.core.outcome import short_class
 from django_backwave.core.typed import Name, cleaned, exact_name
 from django_backwave.models import Job
-from django_backwave.store.reads import listed
+from django_backwave.monitoring.reads import listed
 
 
 def for_error(typed: str, visible: QuerySet[Job]) -> str:

@@ -16,7 +16,7 @@ from django_backwave.core.states import REQUEUEABLE
 from django_backwave.durations import NOTHING
 from django_backwave.models import Job
 from django_backwave.models.job import STATE_LABELS
-from django_backwave.store.reads import latches
+from django_backwave.store.reads import relatives
 
 #: The relatives that a list shows.
 SHOWN = 10
@@ -39,7 +39,7 @@ def parts(job_id: UUID, visible: QuerySet[Job], *, site: str) -> list[RelativesP
 
 
 def _part(job_id: UUID, side: Side, visible: Any, site: str) -> RelativesPart | None:
-    found = latches.of(job_id, side, using=visible.db)
+    found = relatives.of(job_id, side, using=visible.db)
     rows = list(found.values_list(side.value, "state", "ended_as", "if_failed")[: MOST_PARENTS + 1])
     if not rows:
         return None

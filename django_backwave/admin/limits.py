@@ -19,7 +19,6 @@ from django_backwave.admin.links import address, job_link, linked
 from django_backwave.admin.numbers import FractionField, WholeField
 from django_backwave.admin.operations import OPERATE, actor_of
 from django_backwave.admin.table import TEXT, Table
-from django_backwave.client import gates as typed
 from django_backwave.client.limits import checked_numbers
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import TENANT_LENGTH
@@ -29,11 +28,12 @@ from django_backwave.durations import NOTHING, duration
 from django_backwave.exceptions import InvalidJob
 from django_backwave.instants import for_users
 from django_backwave.models import Job, Limit
+from django_backwave.monitoring.reads import limits
+from django_backwave.operations import limit_names as typed
 from django_backwave.store.database import clock
 from django_backwave.store.limits.gates import under
 from django_backwave.store.operate import limits as store
 from django_backwave.store.pending import in_lane
-from django_backwave.store.reads import limits
 
 #: The rows of each table on a limit's page.
 SHOWN = 20

@@ -24,8 +24,8 @@ from django_backwave.core.steps import Kind
 from django_backwave.features.steps import reads as steps
 from django_backwave.models import Job
 from django_backwave.models.job import STATE_LABELS
+from django_backwave.monitoring.reads import discarded, excerpts, latches
 from django_backwave.store.operate.pause import Pauses, pauses
-from django_backwave.store.reads import discarded, excerpts, latches
 from django_backwave.store.reads.failures import last_errors
 
 #: The characters that are shown of one value, and of a whole line.

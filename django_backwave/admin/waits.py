@@ -13,10 +13,10 @@ from django_backwave.core.bounds import LANE_LENGTH
 from django_backwave.core.limits import limit_of
 from django_backwave.core.states import READY, WAITING
 from django_backwave.core.typed import cleaned
+from django_backwave.monitoring.reads import latches, limits
+from django_backwave.monitoring.reads.listed import of_lane
 from django_backwave.store.database import clock
 from django_backwave.store.latches.rows import AFTER_OTHERS
-from django_backwave.store.reads import latches, limits
-from django_backwave.store.reads.listed import of_lane
 
 WAITS = {
     "due": _("a worker"),

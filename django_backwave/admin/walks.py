@@ -11,7 +11,8 @@ from django_backwave.admin.times import SinceFilter, UntilFilter
 from django_backwave.admin.waits import waiting_for
 from django_backwave.conf import jobs_database
 from django_backwave.core.states import JobState
-from django_backwave.store.reads import listed, monitor
+from django_backwave.monitoring.reads import listed
+from django_backwave.store.reads import monitor
 from django_backwave.store.reads.failures import failed_with
 
 type Values = Mapping[str, str | None]

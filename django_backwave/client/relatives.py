@@ -43,9 +43,9 @@ class Relatives(Sequence["JobResult"]):
 
     def counts(self) -> Counter[JobState]:
         """Return how many are in each state now, by one query that reads no arguments or outputs."""
-        from django_backwave.store.reads import latches
+        from django_backwave.store.reads import relatives
 
-        return latches.counts(self._job_id, self._side, using=self._using)
+        return relatives.counts(self._job_id, self._side, using=self._using)
 
     async def acounts(self) -> Counter[JobState]:
         """The async version of ``counts``."""
@@ -73,9 +73,9 @@ class Relatives(Sequence["JobResult"]):
 
     @cached_property
     def _ids(self) -> list[UUID]:
-        from django_backwave.store.reads import latches
+        from django_backwave.store.reads import relatives
 
-        found = latches.of(self._job_id, self._side, using=self._using)
+        found = relatives.of(self._job_id, self._side, using=self._using)
         pairs = sorted(found.values_list("pk", self._side.value))  # latches are written in the order of after
         ids = [id for _, id in pairs]
         return ids if self._as_given else sorted(ids)

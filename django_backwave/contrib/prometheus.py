@@ -17,10 +17,10 @@ from django_backwave.core.tally import DIFFERENT, MOST_QUEUES, SAME, UNTIMED, su
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import consumers_of
 from django_backwave.monitoring.health import with_kept_dead
+from django_backwave.monitoring.reads.figures import Figures
+from django_backwave.monitoring.reads.lane_waits import Cause
 from django_backwave.store.database.aliases import watched
 from django_backwave.store.reads import tally
-from django_backwave.store.reads.figures import Figures
-from django_backwave.store.reads.lane_waits import Cause
 
 #: The type, the labels besides "database", and the help text of each metric.
 METRICS = {

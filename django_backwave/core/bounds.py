@@ -57,3 +57,9 @@ MOST_AT_ONCE, MOST_STARTS, LONGEST_PERIOD = 1000, 10**9, 31 * 24 * 3600
 
 #: The limits of one job.
 MOST_LIMITS = 10
+
+#: Seconds after which a wait needs attention.
+LATE = 60.0
+
+#: Seconds within which even a busy worker looks at the head of its queue again.
+SOON = 15.0

@@ -12,8 +12,8 @@ from django_backwave.instants import to_utc
 from django_backwave.models import Worker
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import schedules_of
-from django_backwave.store.reads import limits
-from django_backwave.store.reads.figures import Figures
+from django_backwave.monitoring.reads import limits
+from django_backwave.monitoring.reads.figures import Figures
 
 #: The longest lanes that are listed.
 MOST_LANES = 20

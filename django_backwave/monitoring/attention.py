@@ -11,8 +11,8 @@ from django.utils.translation import gettext_lazy, ngettext
 from django_backwave.core.states import JobState
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import Concern
+from django_backwave.monitoring.reads.figures import Figures
 from django_backwave.store.reads.failures import is_class_name
-from django_backwave.store.reads.figures import Figures
 from django_backwave.store.reads.queues import Number
 
 #: The worst first.

@@ -11,12 +11,12 @@ from django_backwave.amqp.broker import configured
 from django_backwave.amqp.receivers import declared
 from django_backwave.core.bridge import INBOX, MESSAGES, QUEUES
 from django_backwave.exceptions import BrokerUnavailable
+from django_backwave.monitoring.doctor_checks import Limits, Result, Severity
+from django_backwave.monitoring.doctor_checks.results import counted
+from django_backwave.monitoring.reads.figures import Figures
 from django_backwave.store.database.aliases import watched
 from django_backwave.store.database.timeouts import time_limit
-from django_backwave.store.doctor import Limits, Result, Severity
-from django_backwave.store.doctor.results import counted
 from django_backwave.store.pending import ready_jobs
-from django_backwave.store.reads.figures import Figures
 
 
 def examine_bridge(limits: Limits) -> Iterator[Result]:

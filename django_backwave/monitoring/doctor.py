@@ -6,16 +6,16 @@ from datetime import datetime
 from functools import partial
 
 from django_backwave.client import registry
+from django_backwave.core.bounds import LATE
 from django_backwave.monitoring import rules
+from django_backwave.monitoring.doctor_checks import Limits, Result, Severity, steps
+from django_backwave.monitoring.doctor_checks.examine import Group, answers, groups
+from django_backwave.monitoring.doctor_checks.results import Unavailable
 from django_backwave.monitoring.findings import Concern, ask_why
+from django_backwave.monitoring.reads.figures import Bounds, Figures
 from django_backwave.reasons import reason
-from django_backwave.store.doctor import Limits, Result, Severity, steps
-from django_backwave.store.doctor.examine import Group, answers, groups
-from django_backwave.store.doctor.results import Unavailable
-from django_backwave.store.reads.figures import Bounds, Figures
+from django_backwave.store.reads.pauses import MOST_NAMED
 from django_backwave.store.reads.queues import MOST
-from django_backwave.store.reads.verdicts import LATE
-from django_backwave.store.reads.why import MOST_NAMED
 
 #: The checks that find what this package never writes itself.
 ERRORS = {"stranded-children"}

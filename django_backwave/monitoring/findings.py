@@ -20,12 +20,14 @@ from django_backwave.durations import seconds_between
 from django_backwave.features.schedules.declared import declared_rules
 from django_backwave.features.schedules.reads import Condition, Status
 from django_backwave.models import Job
+from django_backwave.monitoring.reads import children, limits, locks, verdicts
+from django_backwave.monitoring.reads.figures import MOST_READ, Figures
+from django_backwave.monitoring.reads.lane_waits import Cause, Wait
 from django_backwave.reasons import Reason, for_sqlite, reason, visible
 from django_backwave.store.database.locking import has_row_locks
-from django_backwave.store.reads import children, limits, locks, tally, verdicts, why
+from django_backwave.store.reads import tally
 from django_backwave.store.reads.failures import failed_with, is_class_name
-from django_backwave.store.reads.figures import MOST_READ, Figures
-from django_backwave.store.reads.lane_waits import Cause, Wait
+from django_backwave.store.reads.pauses import MOST_NAMED, all_paused
 from django_backwave.store.reads.queues import MOST
 
 #: A job is failing from this many equal errors in an hour, if they are this share of its tries.
@@ -66,7 +68,7 @@ def ask_why(concerns: Iterable[Concern], database: str | None = None) -> str:
     ``database``: where the jobs are, if that is not the database which the command was asked about.
     """
     command = f"backwave_why --database {database}" if database else "backwave_why"
-    jobs = dict.fromkeys(str(job) for each in islice(concerns, why.MOST_NAMED) if (job := each.example()))
+    jobs = dict.fromkeys(str(job) for each in islice(concerns, MOST_NAMED) if (job := each.example()))
     text = _("Ask %(command)s about %(jobs)s.")
     return text % {"command": command, "jobs": ", ".join(jobs)} if jobs else ""
 
@@ -317,7 +319,7 @@ def _in_lane(said: Reason, value: float, wait: Wait) -> Concern:
 
 def paused(figures: Figures) -> Iterator[Concern]:
     """The age of each pause, and the queues of which only paused jobs could be read."""
-    for pause in why.all_paused(using=figures.using, now=figures.at) if any(figures.paused) else ():
+    for pause in all_paused(using=figures.using, now=figures.at) if any(figures.paused) else ():
         queue, name = pause.values.get("queue"), pause.values.get("name")
         example = partial(_waiting_job, figures, queue, name)
         yield _of(pause, pause.values["seconds"], "pause", example=example, queue=queue)

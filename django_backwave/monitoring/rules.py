@@ -8,10 +8,10 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
+from django_backwave.core.bounds import LATE
 from django_backwave.monitoring import findings
 from django_backwave.monitoring.findings import Concern
-from django_backwave.store.reads.figures import Figures
-from django_backwave.store.reads.verdicts import LATE
+from django_backwave.monitoring.reads.figures import Figures
 
 #: The highest value that passes, by the name of a threshold or of one rule. A rule without one is not asked.
 type Thresholds = Mapping[str, float]

@@ -15,6 +15,7 @@ from django.db import DatabaseError, connections
 
 from django_backwave import __version__
 from django_backwave.amqp.links import Link
+from django_backwave.core.bounds import LATE
 from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.driver.driver import Driver
 from django_backwave.core.protocol import Paused, Renewal, Renewed
@@ -25,8 +26,7 @@ from django_backwave.store.database import clock as database_clock
 from django_backwave.store.database.errors import one_line
 from django_backwave.store.heartbeat import announce, renew, withdraw
 from django_backwave.store.operate.pause import Pauses, pauses
-from django_backwave.store.reads.verdicts import LATE
-from django_backwave.store.reads.why import MOST_NAMED, all_paused
+from django_backwave.store.reads.pauses import MOST_NAMED, all_paused
 from django_backwave.worker import clock
 from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.database import trouble

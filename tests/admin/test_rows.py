@@ -16,7 +16,7 @@ from django_backwave.admin import walks
 from django_backwave.admin.jobs import JobAdmin
 from django_backwave.admin.rows import arguments_line
 from django_backwave.models import Action, Job
-from django_backwave.store.reads import listed as reads
+from django_backwave.monitoring.reads import listed as reads
 from tests.admin.conftest import SECRETS, VIEWS, secretive, staff, told, url
 from tests.admin.test_operate import form_of
 from tests.factories import after, ready

@@ -21,9 +21,9 @@ from kombu.common import Broadcast
 from django_backwave import Limit, audience
 from django_backwave.checks import check_celery, check_handlers
 from django_backwave.client import discovery, limits, registry
-from django_backwave.client.names import known_queues
 from django_backwave.features.schedules import declared as declarations
 from django_backwave.management.arguments import looked_up
+from django_backwave.operations.names import known_queues
 
 BEAT = "django_backwave.contrib.celery.beat"
 

@@ -13,7 +13,7 @@ from django_backwave import JobState, first_time, operations, send_event, why
 from django_backwave.models import Job, Mark, Outgoing
 from django_backwave.models.readable import is_sound
 from django_backwave.monitoring.doctor import examine
-from django_backwave.store.doctor import Limits, Severity
+from django_backwave.monitoring.doctor_checks import Limits, Severity
 from django_backwave.testing import run_jobs, run_schedules, virtual_clock
 from tests.docs.blocks import DOCS, blocks
 from tests.kept import rows, story

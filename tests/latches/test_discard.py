@@ -7,12 +7,12 @@ from django.test import override_settings
 from django_backwave import JobState, operations, why
 from django_backwave.exceptions import InvalidJob, JobCancelled
 from django_backwave.models import Action, Attempt, Job
+from django_backwave.monitoring.doctor_checks import rows as doctor
+from django_backwave.monitoring.doctor_checks.results import Limits
+from django_backwave.monitoring.reads.latches import held_by_failures
 from django_backwave.operations import DiscardResult, RequeueResult
 from django_backwave.store import retention
-from django_backwave.store.doctor import rows as doctor
-from django_backwave.store.doctor.results import Limits
 from django_backwave.store.operate import matching
-from django_backwave.store.reads.latches import held_by_failures
 from tests.factories import ready
 from tests.latches.support import FATAL, finish, one, start, states, sweep
 from tests.store.races import race

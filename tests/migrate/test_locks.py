@@ -14,7 +14,7 @@ from django.db import OperationalError, connection, connections, transaction
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store.doctor.schema import check_migrations, check_schema
+from django_backwave.monitoring.doctor_checks.schema import check_migrations, check_schema
 from tests.databases import described
 from tests.migrate.support import NAMES, OLD, alias, ask, database_at, migrate, reader
 from tests.postgres import PostgresServer

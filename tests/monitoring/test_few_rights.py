@@ -16,8 +16,8 @@ from django.urls import reverse
 import django_backwave
 from django_backwave import schedules
 from django_backwave.models import Job
+from django_backwave.monitoring.doctor_checks import Severity, server
 from django_backwave.store.database.errors import in_doubt
-from django_backwave.store.doctor import Severity, server
 from django_backwave.store.migrate import blockers
 from tests.admin.conftest import staff, url
 from tests.app.jobs import add

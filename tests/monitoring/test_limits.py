@@ -10,8 +10,8 @@ from django_backwave import JobState, Limit, enqueue_many, operations
 from django_backwave.core.outcome import Snoozed
 from django_backwave.models import Job
 from django_backwave.monitoring.doctor import examine
-from django_backwave.store.doctor import Severity
-from django_backwave.store.reads import limits
+from django_backwave.monitoring.doctor_checks import Severity
+from django_backwave.monitoring.reads import limits
 from tests.factories import after
 from tests.latches.support import end
 from tests.limits.handlers import both, export, push, resize, single, text

@@ -14,8 +14,8 @@ from django_backwave.admin.overview import choices
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Pause, Tally
 from django_backwave.monitoring.findings import Concern
+from django_backwave.monitoring.reads import figures
 from django_backwave.store import tally
-from django_backwave.store.reads import figures
 from tests.admin.conftest import staff, url
 from tests.factories import FAILED, NOW, after, claimed, ready, report, send
 from tests.monitoring import handlers

@@ -69,7 +69,7 @@ LATER = timedelta(days=2)
 def _quick_doctor(monkeypatch):
     """Its looks at migrations and indexes would take half of the time."""
     for check in ("check_migrations", "check_schema"):
-        monkeypatch.setattr(f"django_backwave.store.doctor.schema.{check}", lambda **_: ())
+        monkeypatch.setattr(f"django_backwave.monitoring.doctor_checks.schema.{check}", lambda **_: ())
 
 
 class Scene:
@@ -294,7 +294,7 @@ def behind_a_paused_name(scene):
 
 
 def behind_many_paused(scene):
-    scene.fixture("monkeypatch").setattr("django_backwave.store.reads.figures.MOST_READ", 1)
+    scene.fixture("monkeypatch").setattr("django_backwave.monitoring.reads.figures.MOST_READ", 1)
     for _ in range(2):
         echo.enqueue(1)
     job = scene.wait(one(queue_name="default"))

@@ -4,11 +4,11 @@ import pytest
 from django.db import transaction
 
 from django_backwave.models import Job
+from django_backwave.monitoring.reads.why import explain
 from django_backwave.store import claim, expire
 from django_backwave.store.claim_types import ClaimRequest
 from django_backwave.store.operate.pause import pauses
 from django_backwave.store.reads import monitor
-from django_backwave.store.reads.why import explain
 from tests.simulation.database import ALIAS
 from tests.simulation.faults import Plan
 from tests.simulation.runs import run

@@ -19,8 +19,8 @@ from django_backwave.core.states import JobState
 from django_backwave.exceptions import CannotResolve, OperationExpired, OperationMismatch
 from django_backwave.models import Job, Key, Operation
 from django_backwave.monitoring.doctor import examine
+from django_backwave.monitoring.doctor_checks import Limits, Severity
 from django_backwave.store import keys, prepared, retention
-from django_backwave.store.doctor import Limits, Severity
 from django_backwave.store.enqueue import insert_many, insert_one
 from django_backwave.store.operate.actions import requeue
 from django_backwave.store.prepared import Command, carry_out, resolve

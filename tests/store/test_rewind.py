@@ -16,9 +16,9 @@ from django_backwave.core.states import JobState
 from django_backwave.ids import new_id
 from django_backwave.models import Consumer, Job, Worker
 from django_backwave.monitoring.doctor import examine
+from django_backwave.monitoring.doctor_checks import Severity
 from django_backwave.store import heartbeat, rewind
 from django_backwave.store.database import clock
-from django_backwave.store.doctor import Severity
 from django_backwave.store.limits import gates
 from django_backwave.store.operate.adjust import reschedule
 from tests.factories import (

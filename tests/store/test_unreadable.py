@@ -7,8 +7,8 @@ import pytest
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
 from django_backwave.monitoring.doctor import examine
+from django_backwave.monitoring.doctor_checks import Severity
 from django_backwave.store.claim import scan
-from django_backwave.store.doctor import Severity
 from django_backwave.store.expire import expire, expire_dead
 from django_backwave.store.operate import actions
 from django_backwave.store.unreadable import set_aside

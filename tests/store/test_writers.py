@@ -8,11 +8,11 @@ from django.db import OperationalError, connection
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave.models import Job
+from django_backwave.monitoring.doctor_checks import Limits, Severity
+from django_backwave.monitoring.doctor_checks import writers as doctor
+from django_backwave.monitoring.doctor_checks.examine import Group, answers
 from django_backwave.store import generations
 from django_backwave.store.database import writers
-from django_backwave.store.doctor import Limits, Severity
-from django_backwave.store.doctor import writers as doctor
-from django_backwave.store.doctor.examine import Group, answers
 from django_backwave.worker import clock
 from django_backwave.worker.chores import SWEEP
 from tests.api.handlers import send_receipt

@@ -19,12 +19,12 @@ from django_backwave.core.steps import Step
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.ids import made_at
 from django_backwave.models import Job, Key
+from django_backwave.monitoring.reads import why as reading
 from django_backwave.reasons import WORDINGS
 from django_backwave.store import expire
 from django_backwave.store.database import clock
 from django_backwave.store.enqueue import insert_children
 from django_backwave.store.heartbeat import withdraw
-from django_backwave.store.reads import why as reading
 from tests.api import handlers
 from tests.factories import (
     FAILED,

@@ -8,7 +8,7 @@ from django_backwave import operations, why
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Latch
 from django_backwave.monitoring.doctor import examine
-from django_backwave.store.doctor import Severity
+from django_backwave.monitoring.doctor_checks import Severity
 from tests.admin.conftest import staff, told, url
 from tests.latches.support import FATAL, finish, many, one, start, sweep
 from tests.why.support import serve

@@ -9,7 +9,7 @@ from django_backwave import operations, why
 from django_backwave.core.outcome import Snoozed
 from django_backwave.models import Action, Worker
 from django_backwave.monitoring.doctor import examine
-from django_backwave.store.doctor import Severity
+from django_backwave.monitoring.doctor_checks import Severity
 from tests.admin.conftest import staff, told, url
 from tests.latches.support import end
 from tests.limits.handlers import export, push, text

@@ -6,7 +6,7 @@ import pytest
 from django.db import connection, connections, transaction
 
 from django_backwave.models import Job
-from django_backwave.store.reads import locks
+from django_backwave.monitoring.reads import locks
 from tests.admin.conftest import VIEWS, staff, url
 from tests.factories import NOW, WORKER, after, claim, lapsed, ready, row, second_connection
 from tests.why.support import codes, reasons, serve

@@ -13,9 +13,9 @@ from django.test import Client
 from django_backwave import operations, schedules
 from django_backwave import why as why_not
 from django_backwave.monitoring.doctor import examine
+from django_backwave.monitoring.doctor_checks import Limits, server
+from django_backwave.monitoring.reads import locks, why
 from django_backwave.store.database.locking import patience
-from django_backwave.store.doctor import Limits, server
-from django_backwave.store.reads import locks, why
 from tests.admin.conftest import VIEWS, staff, url
 from tests.api import handlers
 from tests.factories import after, claimed, lapsed, ready, row, second_connection

@@ -9,7 +9,7 @@ from django.db import OperationalError
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.monitoring.doctor import examine
-from django_backwave.store.doctor import Severity
+from django_backwave.monitoring.doctor_checks import Severity
 from tests.postgres import CONFIGURATION, PostgresServer
 from tests.processes import wait_until
 from tests.worker.servers import alias_on, ask, environment

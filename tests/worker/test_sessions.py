@@ -8,7 +8,7 @@ from django.db import connection
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.store.doctor.schema import MODELS
+from django_backwave.monitoring.doctor_checks.schema import MODELS
 from django_backwave.worker.database import sessions
 from tests.worker.servers import ask
 from tests.worker.support import enqueue, read, run_worker

@@ -22,9 +22,9 @@ from django_backwave.admin.routing import outside
 from django_backwave.core.tally import Span
 from django_backwave.monitoring.attention import WORDS, concerns, tone
 from django_backwave.monitoring.findings import Concern
+from django_backwave.monitoring.reads.figures import Figures
 from django_backwave.store.database.aliases import watched
 from django_backwave.store.reads import tally
-from django_backwave.store.reads.figures import Figures
 
 #: The lines of "needs attention".
 MOST_LINES = 5

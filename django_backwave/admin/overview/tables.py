@@ -18,10 +18,10 @@ from django_backwave.core.typed import without_lists
 from django_backwave.durations import NOTHING, duration, seconds_between
 from django_backwave.models import Worker
 from django_backwave.monitoring.attention import WORDS, error_label, group_query, tone
+from django_backwave.monitoring.reads.figures import Figures
 from django_backwave.reasons import reason
 from django_backwave.store.reads import tally
 from django_backwave.store.reads.failures import is_class_name
-from django_backwave.store.reads.figures import Figures
 from django_backwave.store.reads.queues import Number
 
 #: The usual rows of queues and of workers, of failure groups, and of running jobs.

@@ -13,9 +13,9 @@ from django_backwave.admin.overview import pictures
 from django_backwave.admin.overview.choices import address_with
 from django_backwave.core.tally import Span, start_of
 from django_backwave.durations import NOTHING, duration
+from django_backwave.monitoring.reads.backlog import Backlog
+from django_backwave.monitoring.reads.figures import Figures
 from django_backwave.store.reads import tally
-from django_backwave.store.reads.backlog import Backlog
-from django_backwave.store.reads.figures import Figures
 from django_backwave.store.reads.queues import Number
 
 #: The successes and the failures of each step.

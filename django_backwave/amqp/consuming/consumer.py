@@ -17,7 +17,7 @@ from django_backwave.amqp.links import logger
 from django_backwave.amqp.rabbit.intake import Delivery, Intake
 from django_backwave.amqp.receivers import Receiver
 from django_backwave.core.driver.driver import STOP_GRACE
-from django_backwave.store.doctor.results import listed
+from django_backwave.reasons import listed
 from django_backwave.worker import clock
 from django_backwave.worker.database.connections import separate_at_forks
 from django_backwave.worker.processes import memory, signals

@@ -1,6 +1,6 @@
 """Reads how schedules are doing, for the admin, the status command, the doctor and ``why``."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -15,6 +15,7 @@ from django.db.models.functions import Lower
 
 from django_backwave import shards
 from django_backwave.conf import jobs_database
+from django_backwave.core.bounds import SOON
 from django_backwave.core.states import GIVEN_UP, UNFINISHED
 from django_backwave.durations import seconds_between
 from django_backwave.exceptions import InvalidSchedule
@@ -28,10 +29,13 @@ from django_backwave.models.fields import by_instant
 from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
 from django_backwave.reasons import Reason, reason
 from django_backwave.store.database import clock
-from django_backwave.store.reads import monitor, why
+from django_backwave.store.reads import monitor
+from django_backwave.store.reads.pauses import MOST_NAMED
 
 #: The most stored schedules that a status lists of each kind, and the most that are searched for some kinds.
 MOST_STORED, MOST_SEARCHED = 100, 10_000
+
+type ReasonsOfJob = Callable[..., Iterable[Reason]]
 
 
 class Condition(StrEnum):
@@ -185,8 +189,8 @@ class Survey:
         jobs = Job.objects.filter(blocking, pk=OuterRef("job_id")).values("state")
         yield first.alias(blocker=Subquery(jobs)).filter(blocker__isnull=False)
 
-    def reasons(self, status: Status) -> Iterator[Reason]:
-        """Say why a schedule makes no job now."""
+    def reasons(self, status: Status, of_job: ReasonsOfJob) -> Iterator[Reason]:
+        """Say why a schedule makes no job now. ``of_job`` explains a job that is in its way."""
         row = status.row
         if row.paused_at:
             yield status.pause()
@@ -194,15 +198,15 @@ class Survey:
             yield reason("no-worker")
         elif not status.served:
             yield status.unserved()
-        if status.condition is Condition.FAILING or status.late_by >= why.SOON:
+        if status.condition is Condition.FAILING or status.late_by >= SOON:
             yield status.lateness()
         if status.other_times:
             yield status.dispute()
-        yield from self._last_job(status)
+        yield from self._last_job(status, of_job)
         for occurrence in status.upcoming(1):
             yield reason("schedule-next", until=occurrence, seconds=seconds_between(self.at, occurrence))
 
-    def _last_job(self, status: Status) -> Iterator[Reason]:
+    def _last_job(self, status: Status, of_job: ReasonsOfJob) -> Iterator[Reason]:
         row = status.row
         jobs = Job.objects.using(self._using).filter(
             pk__in=[row.job_id] if row.job_id else [], state__in=STATE_LABELS
@@ -222,7 +226,7 @@ class Survey:
                 yield reason("schedule-given-up", job=str(job.pk))
             else:
                 continue
-            yield from why.reasons_of(job, self.at, using=self._using)
+            yield from of_job(job, self.at, using=self._using)
 
     @cached_property
     def _workers(self) -> list[Worker]:
@@ -278,4 +282,4 @@ class Survey:
     def _other_times(self, row: Row) -> tuple[str, ...]:
         workers = self._workers if row.is_disputed(self.at) and not row.override else []
         hosts = {rule: each.host for each in workers if (rule := each.rule_of(row.id)) and rule != row.rule}
-        return tuple(f"{rule} on {hosts[rule]}" for rule in sorted(hosts)[: why.MOST_NAMED])
+        return tuple(f"{rule} on {hosts[rule]}" for rule in sorted(hosts)[:MOST_NAMED])

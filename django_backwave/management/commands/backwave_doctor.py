@@ -12,7 +12,7 @@ from django_backwave.management.database import other_databases, usable_database
 from django_backwave.management.sharding import ShardedCommand, named
 from django_backwave.monitoring.bridge import examine_bridge
 from django_backwave.monitoring.doctor import examine
-from django_backwave.store.doctor import Limits, Result, Severity
+from django_backwave.monitoring.doctor_checks import Limits, Result, Severity
 
 #: The exit codes of monitoring plugins, where 3 means unknown.
 EXIT_CODES = {Severity.WARNING: 1, Severity.ERROR: 2}

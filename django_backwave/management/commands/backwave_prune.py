@@ -11,8 +11,8 @@ from django_backwave.features.steps.store import events
 from django_backwave.management import arguments
 from django_backwave.management.database import usable_database
 from django_backwave.management.sharding import ShardedCommand
+from django_backwave.monitoring.doctor_checks.results import counted
 from django_backwave.store import retention
-from django_backwave.store.doctor.results import counted
 from django_backwave.store.retention import forget_idle, forgettable, prunable
 
 DAY = 24 * 3600.0  # seconds

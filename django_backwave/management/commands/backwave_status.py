@@ -20,8 +20,8 @@ from django_backwave.management.sharding import ShardedCommand
 from django_backwave.management.status import numbers
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import Concern, ask_why
+from django_backwave.monitoring.reads.figures import Bounds, Figures
 from django_backwave.reasons import reason, visible
-from django_backwave.store.reads.figures import Bounds, Figures
 from django_backwave.store.reads.queues import MOST
 
 #: A bound that no count reaches.

@@ -27,7 +27,8 @@ from django_backwave.models import (
     Tally,
     Worker,
 )
-from django_backwave.store.doctor.results import Result, Severity, Unavailable, counted, listed
+from django_backwave.monitoring.doctor_checks.results import Result, Severity, Unavailable, counted
+from django_backwave.reasons import listed
 
 APP = "django_backwave"
 MODELS: tuple[type[Model], ...] = (

@@ -27,6 +27,9 @@ from django_backwave.logs import get_logger
 from django_backwave.models import Consumer, Job, Lease, Tally, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.models.readable import Readable, is_unreadable
+from django_backwave.monitoring.reads import backlog, children, lane_waits, locks, unroutable
+from django_backwave.monitoring.reads.backlog import Backlog, Counts
+from django_backwave.monitoring.reads.lane_waits import Wait
 from django_backwave.store.database import clock
 from django_backwave.store.database.aliases import address_of
 from django_backwave.store.database.errors import is_of_database, lock_timed_out, one_line, took_too_long
@@ -35,10 +38,8 @@ from django_backwave.store.latches.rows import AFTER_OTHERS
 from django_backwave.store.limits.lanes import queues_with_waiting
 from django_backwave.store.operate.pause import Pauses, pauses
 from django_backwave.store.pending import ready_jobs, waiting_jobs
-from django_backwave.store.reads import backlog, children, lane_waits, locks, monitor, tally, unroutable
-from django_backwave.store.reads.backlog import Backlog, Counts
+from django_backwave.store.reads import monitor, tally
 from django_backwave.store.reads.failures import last_error_path
-from django_backwave.store.reads.lane_waits import Wait
 from django_backwave.store.reads.queues import MOST, Number, count
 
 logger = get_logger("monitoring")

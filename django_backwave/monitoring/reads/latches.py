@@ -1,6 +1,5 @@
-"""Reads a job's parents and children, and what holds a waiting job up."""
+"""Reads what holds up a job that comes after others."""
 
-from collections import Counter
 from collections.abc import Collection
 from datetime import datetime
 from itertools import batched
@@ -14,7 +13,6 @@ from django_backwave.core.states import (
     CANCELLED,
     GIVEN_UP,
     REQUEUEABLE,
-    TERMINAL,
     UNFINISHED,
     WAITING,
     JobState,
@@ -23,37 +21,16 @@ from django_backwave.durations import seconds_between
 from django_backwave.instants import to_utc
 from django_backwave.models import Job, Latch
 from django_backwave.models.job import STATE_LABELS
+from django_backwave.monitoring.reads import discarded
 from django_backwave.reasons import Reason, reason
 from django_backwave.store.latches import rows
-from django_backwave.store.reads import discarded
+from django_backwave.store.reads import relatives
 
 #: Seconds after which a sweep should have told a child.
 UNTOLD = 60.0
 
 #: How far up a chain the job is looked for that holds everything up.
 MOST_LEVELS = 1000
-
-
-def of(job_id: UUID, side: Side, *, using: str) -> QuerySet[Any]:
-    """Return the latches to a job's parents or children, each with the ``state`` of that relative.
-
-    A pruned parent has the state None.
-    """
-    latches = Latch.objects.using(using).readable().annotate(state=rows.column_of(side.value))
-    if side is Side.PARENTS:
-        return latches.filter(child_id=job_id)
-    return latches.filter(parent_id=job_id, state__isnull=False)
-
-
-def counts(job_id: UUID, side: Side, *, using: str) -> Counter[JobState]:
-    """Count relatives by state. A pruned parent counts as it had ended."""
-    found = Counter[JobState]()
-    for (state, ended_as), number in Counter(
-        of(job_id, side, using=using).values_list("state", "ended_as")
-    ).items():
-        last_known = ended_as if ended_as in TERMINAL else CANCELLED
-        found[JobState(last_known if state is None else state)] += number
-    return found
 
 
 def held_by_failures(*, using: str) -> QuerySet[Job]:
@@ -106,7 +83,7 @@ def holders(child_ids: Collection[UUID], *, using: str) -> dict[UUID, Holder]:
 def why_waiting(job: Job, at: datetime, *, using: str) -> list[Reason]:
     """Say which parents hold a job, the worst first."""
     columns = [rows.column_of("parent_id", name) for name in ("name", "finished_at")]
-    shut = of(job.pk, Side.PARENTS, using=using).filter(ended_as=None)
+    shut = relatives.of(job.pk, Side.PARENTS, using=using).filter(ended_as=None)
     groups: dict[str, list[dict[str, Any]]] = {"after-lost": [], "after-dead": [], "after": []}
     untold, behind = [], set[UUID]()
     for parent, if_failed, fresh, state, name, end in sorted(

@@ -20,7 +20,7 @@ from django.db.models import Case, Value, When
 from django_backwave import conf
 from django_backwave.amqp import reads as messages
 from django_backwave.core import celery
-from django_backwave.core.bounds import LAST_ATTEMPT
+from django_backwave.core.bounds import LAST_ATTEMPT, LATE, SOON
 from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.latches import Side
 from django_backwave.core.outcome import (
@@ -38,37 +38,25 @@ from django_backwave.durations import seconds_between
 from django_backwave.features.steps import reads as steps
 from django_backwave.ids import made_at
 from django_backwave.instants import to_utc
-from django_backwave.models import Attempt, Job, Key, Lease, Pause, Worker
+from django_backwave.models import Attempt, Job, Key, Lease, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
+from django_backwave.monitoring.reads import discarded, lane_waits, latches, limits, locks, verdicts
+from django_backwave.monitoring.reads.lane_waits import Cause
 from django_backwave.reasons import Answer, Reason, for_celery, for_sqlite, for_write_lock, reason
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.database.timeouts import time_limit
-from django_backwave.store.reads import (
-    discarded,
-    generations,
-    lane_waits,
-    latches,
-    limits,
-    locks,
-    monitor,
-    outbox,
-    queues,
-    verdicts,
-)
+from django_backwave.store.reads import generations, monitor, outbox, queues, relatives
 from django_backwave.store.reads.failures import error_of
-from django_backwave.store.reads.lane_waits import Cause
+from django_backwave.store.reads.pauses import MOST_NAMED, age, paused
 
 #: Seconds that one statement may take.
 TIME_LIMIT = 2.0
 
-#: Seconds within which even a busy worker looks at the head of its queue again.
-SOON = 15.0
-
-#: The most jobs that are counted, and the most workers or actions that are named.
-MOST_COUNTED, MOST_NAMED = 10_000, 5
+#: The most jobs that are counted.
+MOST_COUNTED = 10_000
 
 #: Under SQLite's write lock, these reasons are false.
 _NOTHING_HOLDS_IT = {"any-moment", "not-known"}
@@ -128,24 +116,6 @@ def write_lock(seconds: float, at: datetime | None, *, using: str) -> Reason:
     return reason("database-locked/brief" if is_brief else "database-locked", seconds=seconds)
 
 
-def paused(pause: Pause, at: datetime) -> Reason:
-    """Return the reason that a pause gives its jobs."""
-    by, values = "/by" if pause.actor else "", {"actor": pause.actor or None, "seconds": _age(pause.at, at)}
-    if pause.kind == Pause.Kind.QUEUE:
-        return reason(f"queue-paused{by}", until=None, queue=pause.target, **values)
-    return reason(f"name-paused{by}", until=None, name=pause.target, **values)
-
-
-def all_paused(*, using: str, now: datetime | None = None) -> list[Reason]:
-    """Return a reason for every pause, queues first."""
-    at = clock.read(using, now)
-    return [paused(each, at) for each in Pause.objects.using(using).order_by("-kind", "target").readable()]
-
-
-def _age(since: datetime | None, at: datetime) -> float | None:
-    return None if since is None else max(0.0, seconds_between(since, at))
-
-
 def _missing(job_id: UUID, at: datetime, using: str) -> Iterator[Reason]:
     if found := outbox.undelivered(job_id, to=using):
         yield reason("on-its-way", database=found[0])
@@ -157,12 +127,12 @@ def _missing(job_id: UUID, at: datetime, using: str) -> Iterator[Reason]:
     seconds = None
     with suppress(OverflowError):
         if job_id.version == 7 and made_at(job_id) <= at:
-            seconds = _age(made_at(job_id), at)
+            seconds = age(made_at(job_id), at)
     said = reason("no-row" if seconds is None else "no-row/dated", database=using, seconds=seconds)
     yield for_celery(said) if conf.has_celery() else said
     for each in monitor.actions_on(job_id, limit=MOST_NAMED, using=using):
         wording, actor = ("operated", each.actor) if each.actor else ("operated/anonymous", None)
-        yield reason(wording, actor=actor, verb=each.verb, result=each.result, seconds=_age(each.at, at))
+        yield reason(wording, actor=actor, verb=each.verb, result=each.result, seconds=age(each.at, at))
 
 
 class _Inquiry:
@@ -198,14 +168,11 @@ class _Inquiry:
 
     def _verdict(self) -> Iterator[Reason]:
         job, seconds = self.job, seconds_between(self.job.due_at, self.at)
-        if (
-            job.name in verdicts.PUT_OFF
-            and (age := seconds_between(job.enqueued_at, self.at)) > verdicts.LATE
-        ):
+        if job.name in verdicts.PUT_OFF and (age := seconds_between(job.enqueued_at, self.at)) > LATE:
             yield reason(verdicts.PUT_OFF[job.name], seconds=age)
-        elif seconds > verdicts.LATE and job.state == JobState.READY:
+        elif seconds > LATE and job.state == JobState.READY:
             yield reason("late", queue=job.queue, seconds=seconds)
-        elif seconds > verdicts.LATE:
+        elif seconds > LATE:
             for wait in lane_waits.of_lane(job.queue, job.lane or "", self.at, using=self.using):
                 if wait.cause is Cause.FULL:
                     yield replace(wait, age=seconds).behind()
@@ -213,7 +180,7 @@ class _Inquiry:
                     yield reason("late", queue=job.queue, seconds=seconds)
 
     def _since(self, instant: datetime | None) -> float | None:
-        return _age(instant, self.at)
+        return age(instant, self.at)
 
     def _is_past(self, instant: datetime | None) -> bool:
         return instant is not None and to_utc(instant) <= self.at
@@ -322,7 +289,7 @@ class _Inquiry:
         moved = Job.objects.using(self.using).filter(pk=self.job.pk).exclude(state=self.job.state)
         if moved.exists():
             return [reason("after-untold", seconds=0.0)]
-        if latches.of(self.job.pk, Side.PARENTS, using=self.using).exists():
+        if relatives.of(self.job.pk, Side.PARENTS, using=self.using).exists():
             return [reason("after-untold/stranded", seconds=0.0)]
         return [reason("waiting")]
 

@@ -3,9 +3,10 @@
 from collections.abc import Iterator
 from datetime import datetime
 
+from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity, counted
+from django_backwave.monitoring.reads import limits as reads
+from django_backwave.reasons import listed
 from django_backwave.store.database import clock
-from django_backwave.store.doctor.results import Limits, Result, Severity, counted, listed
-from django_backwave.store.reads import limits as reads
 
 
 def check_lanes(limits: Limits, *, using: str, now: datetime | None) -> Iterator[Result]:

@@ -7,11 +7,11 @@ from typing import Any
 from django.db import connections
 
 from django_backwave.models import Job
+from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity, Unavailable, counted
+from django_backwave.monitoring.reads import why
+from django_backwave.monitoring.reads.locks import write_lock_lasts
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.transactions import is_pending
-from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable, counted
-from django_backwave.store.reads import why
-from django_backwave.store.reads.locks import write_lock_lasts
 
 _READ_ALL_STATS = "The check needs the role pg_read_all_stats."
 

@@ -15,7 +15,7 @@ from django_backwave.core.states import JobState
 from django_backwave.core.typed import Name, cleaned, exact_name
 from django_backwave.models import Attempt, Job
 from django_backwave.models.fields import by_instant
-from django_backwave.store.reads import limits, listed, tenants
+from django_backwave.monitoring.reads import limits, listed, tenants
 from django_backwave.store.tags import tagged
 
 

@@ -40,7 +40,7 @@ def why(job: UUID | str | HasId, *, using: str | None = None) -> Answer:
         >>> reason.code, reason.operation
         ('given-up', 'requeue')
     """
-    from django_backwave.store.reads.why import explain  # this module may load before the models
+    from django_backwave.monitoring.reads.why import explain  # this module may load before the models
 
     given, using = getattr(job, "id", job), using or shards.known(getattr(job, "database", None))
     for alias in [using] if using else placement.searched():

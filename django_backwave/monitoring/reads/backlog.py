@@ -15,12 +15,12 @@ from django_backwave.durations import seconds_between
 from django_backwave.models import Job
 from django_backwave.models.fields import InstantField
 from django_backwave.models.readable import Readable
+from django_backwave.monitoring.reads.limits import unless_unreadable
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.pending import ready_jobs
 from django_backwave.store.postgres.scan import scan
 from django_backwave.store.reads import monitor
-from django_backwave.store.reads.limits import unless_unreadable
 from django_backwave.store.reads.queues import MOST, Number
 from django_backwave.store.unreadable import require
 

@@ -12,8 +12,8 @@ from django_backwave.core.latches import BLOCKING, concerned
 from django_backwave.core.states import REQUEUEABLE, TERMINAL, WAITING
 from django_backwave.durations import seconds_between
 from django_backwave.models import Job
+from django_backwave.monitoring.reads.backlog import Counts
 from django_backwave.store.latches import rows
-from django_backwave.store.reads.backlog import Counts
 
 
 class Forgotten(NamedTuple):

@@ -3,9 +3,9 @@
 import time
 from collections.abc import Iterator
 
+from django_backwave.monitoring.doctor_checks.results import Result, Severity, counted
 from django_backwave.store.database import writers
 from django_backwave.store.database.writers import HARM, ONE_NODE, ONE_PRIMARY, Cluster
-from django_backwave.store.doctor.results import Result, Severity, counted
 
 
 def check_writers(*, using: str) -> Iterator[Result]:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from uuid import UUID
 
 from django_backwave import conf
-from django_backwave.client import conditions, limits, placement
+from django_backwave.client import limits, placement
 from django_backwave.client.notes import Tag, words
 from django_backwave.client.payload import (
     check_name,
@@ -46,6 +46,7 @@ from django_backwave.core.limits import Numbers
 from django_backwave.core.states import GIVEN_UP, REQUEUEABLE, JobState
 from django_backwave.core.typed import Name, exact_name, read_name, text_in
 from django_backwave.exceptions import InvalidJob
+from django_backwave.operations import conditions
 from django_backwave.store.database.transactions import will_write
 
 if TYPE_CHECKING:
@@ -336,15 +337,15 @@ def set_limit(
         >>> operations.set_limit("crm", at_once=2, actor="ana")
         True
     """
-    from django_backwave.client import gates
+    from django_backwave.operations import limit_names
     from django_backwave.store.operate import limits as store
 
     numbers = limits.checked_numbers(at_once, starts, per, f"set_limit({shown(name)})", fewest=0)
     if numbers == Numbers():
         raise InvalidJob("set_limit() needs at_once, or starts and per. reset_limit() removes numbers.")
     using = placement.for_operation(using, "set_limit()")
-    key = gates.key_of(name, each, using)
-    gates.log(key, gates.doubts(key, using))
+    key = limit_names.key_of(name, each, using)
+    limit_names.log(key, limit_names.doubts(key, using))
     return store.set_numbers(key, numbers, keep=True, actor=actor, using=using)
 
 
@@ -365,12 +366,12 @@ def reset_limit(name: str, *, each: str | None = None, actor: str = "", using: s
         >>> operations.reset_limit("crm", actor="ana")  # back to 5 at once
         True
     """
-    from django_backwave.client import gates
+    from django_backwave.operations import limit_names
     from django_backwave.store.operate import limits as store
 
     using = placement.for_operation(using, "reset_limit()")
-    key = gates.key_of(name, each, using)
-    gates.log(key, gates.if_unused(key, using))
+    key = limit_names.key_of(name, each, using)
+    limit_names.log(key, limit_names.if_unused(key, using))
     return store.set_numbers(key, Numbers(), keep=False, actor=actor, using=using)
 
 
@@ -393,12 +394,12 @@ def open_limit(name: str, *, each: str | None = None, actor: str = "", using: st
         >>> operations.open_limit("crm", actor="ana")
         True
     """
-    from django_backwave.client import gates
+    from django_backwave.operations import limit_names
     from django_backwave.store.operate import limits as store
 
     using = placement.for_operation(using, "open_limit()")
-    key = gates.key_of(name, each, using)
-    gates.log(key, gates.if_unused(key, using))
+    key = limit_names.key_of(name, each, using)
+    limit_names.log(key, limit_names.if_unused(key, using))
     return store.reopen(key, actor=actor, using=using)
 
 
@@ -594,7 +595,7 @@ def _target(queue: str | None, name: str | None) -> tuple[Pause.Kind, str]:
 
 def _looked_up(kind: str, typed: str, using: str, read: Callable[..., Name] = read_name) -> str:
     """Return a queue or job name cleaned, and log a warning if it is unknown."""
-    from django_backwave.client import names
+    from django_backwave.operations import names
 
     known = names.known_queues(using) if kind == "queue" else names.known_names(using)
     return names.warn_if_unknown(read(text_in(typed), known), kind)
@@ -610,8 +611,8 @@ def _explained(
     error: str | None = None,
 ) -> Matched:
     """Warn about misspelt filters if nothing matched."""
-    from django_backwave.client import names
-    from django_backwave.store.reads import spelling
+    from django_backwave.monitoring.reads import similar_values
+    from django_backwave.operations import names
 
     if matched.counts or matched.before is not None:
         return matched
@@ -619,17 +620,17 @@ def _explained(
         if typed is not None:
             _looked_up(kind, typed, using, exact_name)
     if tag is not None:
-        names.warn_if_unknown(spelling.of_tag(*words([tag])[0], using=using), "tag")
+        names.warn_if_unknown(similar_values.of_tag(*words([tag])[0], using=using), "tag")
     if lane is not None:
-        names.warn_if_unknown(spelling.of_lane(text_in(lane), using=using), "lane")
+        names.warn_if_unknown(similar_values.of_lane(text_in(lane), using=using), "lane")
     if error is not None:
-        names.warn_if_unknown(spelling.of_error(text_in(error), using=using), "error")
+        names.warn_if_unknown(similar_values.of_error(text_in(error), using=using), "error")
     return matched
 
 
 def _warn_of_state(state: JobState, advice: str) -> None:
     """Warn about a state in which the operation takes no job. Another state would be dangerous advice."""
-    from django_backwave.client import names
+    from django_backwave.operations import names
 
     names.warn_if_unknown(Name(state.name, False), "state", advice)
 

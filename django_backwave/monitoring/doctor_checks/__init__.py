@@ -4,6 +4,6 @@
 ``limits``, ``workers``, ``server``, ``writers`` and ``schema``. ``monitoring/doctor.py`` adds what is stuck.
 """
 
-from django_backwave.store.doctor.results import Limits, Result, Severity
+from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity
 
 __all__ = ["Limits", "Result", "Severity"]

@@ -7,8 +7,8 @@ from itertools import batched
 from django.db.models import Q
 
 from django_backwave.models import Job, Limit, Worker
-from django_backwave.store.doctor.results import Result, Severity, counted
-from django_backwave.store.doctor.rows import SLICE, Row
+from django_backwave.monitoring.doctor_checks.results import Result, Severity, counted
+from django_backwave.monitoring.doctor_checks.rows import SLICE, Row
 from django_backwave.store.rewind import horizon
 
 

@@ -6,10 +6,10 @@ from django.db.models import Q, QuerySet
 
 from django_backwave.core.limits import lane_of, tenant_of
 from django_backwave.models import Limit, Place
+from django_backwave.monitoring.reads.limits import rules
 from django_backwave.store.limits.gates import under
 from django_backwave.store.limits.lanes import listing, queues_with_waiting
 from django_backwave.store.pending import waiting_jobs
-from django_backwave.store.reads.limits import rules
 
 #: The tenants that are read from each source, and the statements that list lanes.
 MOST, MOST_PAGES = 2000, 20

@@ -10,7 +10,8 @@ from django_backwave.core.steps import PREFIX, word_of
 from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Job
-from django_backwave.store.doctor.results import Limits, Result, Severity, counted, listed
+from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity, counted
+from django_backwave.reasons import listed
 
 #: So many times ``Limits.rows`` are looked at, because few of the jobs that have begun may have steps.
 MORE = 100

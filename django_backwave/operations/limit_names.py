@@ -12,10 +12,10 @@ from django_backwave.core.routes import can_give
 from django_backwave.core.typed import cleaned, exact_name, read_name, text_in
 from django_backwave.exceptions import InvalidJob
 from django_backwave.logs import get_logger
+from django_backwave.monitoring.reads import limits as reads
+from django_backwave.monitoring.reads import tenants
 from django_backwave.store.database import clock
 from django_backwave.store.limits import declarations
-from django_backwave.store.reads import limits as reads
-from django_backwave.store.reads import tenants
 
 logger = get_logger("names")
 

@@ -16,12 +16,13 @@ from django_backwave.core.limits import Gate, Head, lane_of, limit_of
 from django_backwave.durations import seconds_between
 from django_backwave.instants import to_utc
 from django_backwave.models import Lease, Limit
+from django_backwave.monitoring.reads import limits
 from django_backwave.reasons import Reason, reason
 from django_backwave.store.engines import engine
 from django_backwave.store.limits.lanes import PAGE, queues_with_waiting
 from django_backwave.store.operate.pause import Pauses
 from django_backwave.store.pending import in_lane
-from django_backwave.store.reads import limits, monitor
+from django_backwave.store.reads import monitor
 
 #: The statements that list the lanes of one limit, and those of one queue.
 PAGES_OF_A_LIMIT, PAGES_OF_A_QUEUE = 10, 50

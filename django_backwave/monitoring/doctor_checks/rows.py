@@ -21,8 +21,9 @@ from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.states import FAILURES, PENDING, TERMINAL, UNFINISHED, AttemptOutcome, JobState
 from django_backwave.models import Attempt, Job, Lease
 from django_backwave.models.fields import by_instant
+from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity, counted
+from django_backwave.reasons import listed
 from django_backwave.store import unreadable
-from django_backwave.store.doctor.results import Limits, Result, Severity, counted, listed
 from django_backwave.store.reads import monitor
 
 #: Jobs whose history is read by one statement.

@@ -10,11 +10,11 @@ from django.db import DatabaseError, connections
 
 from django_backwave.core.states import TERMINAL
 from django_backwave.models.readable import is_unreadable
+from django_backwave.monitoring.doctor_checks import future, rows, schema, server, steps, workers, writers
+from django_backwave.monitoring.doctor_checks.limits import check_lanes
+from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity, Unavailable
 from django_backwave.store.database.errors import lacks_privilege
 from django_backwave.store.database.timeouts import time_limit
-from django_backwave.store.doctor import future, rows, schema, server, steps, workers, writers
-from django_backwave.store.doctor.limits import check_lanes
-from django_backwave.store.doctor.results import Limits, Result, Severity, Unavailable
 
 #: Steps of SQLite's machine that stand for one second there: it has no time-out for statements.
 STEPS = 20_000_000

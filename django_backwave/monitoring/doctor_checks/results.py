@@ -54,9 +54,3 @@ def counted(number: int, one: str, many: str = "", *, most: int | None = None) -
     """Return how many: ``1 job``, ``3 jobs``; ``at least 1,000 jobs`` if that is the ``most`` looked at."""
     word = one if number == 1 else many or f"{one}s"
     return f"{number:,} {word}" if most is None or number <= most else f"at least {most:,} {word}"
-
-
-def listed(names: list[str], most: int = 3) -> str:
-    """Name the first few of them."""
-    shown = ", ".join(names[:most])
-    return f"{shown} and {len(names) - most:,} more" if len(names) > most else shown

@@ -1,0 +1,30 @@
+"""Says in words what is paused, for ``why()`` and for the worker's log."""
+
+from datetime import datetime
+
+from django_backwave.durations import seconds_between
+from django_backwave.models import Pause
+from django_backwave.reasons import Reason, reason
+from django_backwave.store.database import clock
+
+#: The most pauses, workers or actions that one text names.
+MOST_NAMED = 5
+
+
+def paused(pause: Pause, at: datetime) -> Reason:
+    """Return the reason that a pause gives its jobs."""
+    by, values = "/by" if pause.actor else "", {"actor": pause.actor or None, "seconds": age(pause.at, at)}
+    if pause.kind == Pause.Kind.QUEUE:
+        return reason(f"queue-paused{by}", until=None, queue=pause.target, **values)
+    return reason(f"name-paused{by}", until=None, name=pause.target, **values)
+
+
+def all_paused(*, using: str, now: datetime | None = None) -> list[Reason]:
+    """Return a reason for every pause, queues first."""
+    at = clock.read(using, now)
+    return [paused(each, at) for each in Pause.objects.using(using).order_by("-kind", "target").readable()]
+
+
+def age(since: datetime | None, at: datetime) -> float | None:
+    """Return the seconds since a stored instant, or None if that could not be read."""
+    return None if since is None else max(0.0, seconds_between(since, at))

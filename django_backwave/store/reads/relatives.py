@@ -1,0 +1,38 @@
+"""Reads the parents and children of a job."""
+
+from collections import Counter
+from typing import Any
+from uuid import UUID
+
+from django.db.models import QuerySet
+
+from django_backwave.core.latches import Side
+from django_backwave.core.states import (
+    CANCELLED,
+    TERMINAL,
+    JobState,
+)
+from django_backwave.models import Latch
+from django_backwave.store.latches import rows
+
+
+def of(job_id: UUID, side: Side, *, using: str) -> QuerySet[Any]:
+    """Return the latches to a job's parents or children, each with the ``state`` of that relative.
+
+    A pruned parent has the state None.
+    """
+    latches = Latch.objects.using(using).readable().annotate(state=rows.column_of(side.value))
+    if side is Side.PARENTS:
+        return latches.filter(child_id=job_id)
+    return latches.filter(parent_id=job_id, state__isnull=False)
+
+
+def counts(job_id: UUID, side: Side, *, using: str) -> Counter[JobState]:
+    """Count relatives by state. A pruned parent counts as it had ended."""
+    found = Counter[JobState]()
+    for (state, ended_as), number in Counter(
+        of(job_id, side, using=using).values_list("state", "ended_as")
+    ).items():
+        last_known = ended_as if ended_as in TERMINAL else CANCELLED
+        found[JobState(last_known if state is None else state)] += number
+    return found
