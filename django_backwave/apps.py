@@ -18,13 +18,14 @@ class BackWaveConfig(AppConfig):
 
     def ready(self) -> None:
         """Register the system checks, and keep our migrations from blocking workers."""
-        from django_backwave import audience, checks, compat, conf  # noqa: F401 - importing registers them
+        from django_backwave import checks, compat, conf  # noqa: F401 - importing registers them
+        from django_backwave.base import internal_signals
 
         pre_migrate.connect(_before_migrate, sender=self)
         if conf.has_celery():
             # Its package makes backwave:// a broker.
             import_module("django_backwave.contrib.celery.other_brokers")
-            audience.cut_short.connect(_tell_celery)
+            internal_signals.cut_short.connect(_tell_celery)
         if django.VERSION < (6, 0) and apps.is_installed("django.contrib.auth"):
             compat.spare_endpoints_the_session()
 

@@ -13,11 +13,12 @@ from datetime import datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Any
 
 from django_backwave import conf, shards
+from django_backwave.base.wordings import reason
 from django_backwave.client import discovery, placement
 from django_backwave.client.lookup import backend_for
 from django_backwave.client.options import PER_ENQUEUE
 from django_backwave.compat import AnyTask
-from django_backwave.core.typed import text_in
+from django_backwave.core.user_input import text_in
 from django_backwave.exceptions import InvalidSchedule, ScheduleNotFound
 from django_backwave.features.schedules.crontab import Cron, doubts, rule_of, stored_rule
 from django_backwave.features.schedules.decide import STORED, Rule
@@ -34,7 +35,7 @@ from django_backwave.features.schedules.schedule import (
 )
 from django_backwave.logs import get_logger, warn_once
 from django_backwave.monitoring.reads.why import reasons_of
-from django_backwave.reasons import ScheduleAnswer, reason
+from django_backwave.reasons import ScheduleAnswer
 from django_backwave.store.database.transactions import will_write
 
 if TYPE_CHECKING:

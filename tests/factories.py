@@ -15,11 +15,11 @@ from uuid import UUID
 
 from django.db import connections
 
+from django_backwave.base.ids import new_id
 from django_backwave.core.outcome import ErrorInfo, Failed, Outcome, Succeeded
 from django_backwave.core.policy import Backoff
 from django_backwave.core.protocol import Report, Verdict
 from django_backwave.core.work import Claimed, NewJob
-from django_backwave.ids import new_id
 from django_backwave.models import Attempt, Job
 from django_backwave.store.claim import claim as store_claim
 from django_backwave.store.claim_types import ClaimRequest

@@ -77,7 +77,7 @@ IMPURE = (
 )
 # File or folder → why it may: everybody else is handed an instant, a random number or an id.
 IMPURE_EXCEPTIONS = {
-    "ids.py": "makes the ids of jobs",
+    "base/ids.py": "makes the ids of jobs",
     "management/reloader.py": "compares the times of files, which the host gives them, with that of a start",
     "store/database/clock.py": "asks for the time where the database is a file and its clock is ours",
     "worker/": "the shell that feeds the pure driver with time and chance",

@@ -12,14 +12,14 @@ from django.utils.safestring import SafeString, mark_safe
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_backwave.base.durations import NOTHING, duration, seconds_between
+from django_backwave.base.instants import to_utc
 from django_backwave.client.arguments.showing import call_text
 from django_backwave.client.arguments.tags import is_typed, read_call
 from django_backwave.client.notes import Progress, Word
 from django_backwave.core import celery
 from django_backwave.core.states import JobState
-from django_backwave.core.typed import SHORT_ID, Name
-from django_backwave.durations import NOTHING, duration, seconds_between
-from django_backwave.instants import to_utc
+from django_backwave.core.user_input import SHORT_ID, Name
 from django_backwave.models import Job
 from django_backwave.models.job import STATE_LABELS
 from django_backwave.monitoring.reads.figures import TIME_LIMIT, Figures

@@ -12,7 +12,7 @@ from django.utils.translation import gettext as _
 from django_backwave.admin import display
 from django_backwave.client.notes import Word
 from django_backwave.core.outcome import short_class
-from django_backwave.core.typed import Name, cleaned, exact_name
+from django_backwave.core.user_input import Name, cleaned, exact_name
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import listed
 

@@ -14,8 +14,8 @@ from django.utils.translation import gettext as _
 
 from django_backwave.admin import display
 from django_backwave.admin.links import address, linked
+from django_backwave.base.durations import NOTHING, seconds_between
 from django_backwave.core.states import TERMINAL
-from django_backwave.durations import NOTHING, seconds_between
 from django_backwave.models import Job, Key
 from django_backwave.store.reads import generations
 

@@ -10,10 +10,10 @@ from django.utils.translation import gettext as _
 
 from django_backwave.admin import display
 from django_backwave.admin.links import address, linked
+from django_backwave.base.durations import NOTHING
 from django_backwave.core.bounds import MOST_PARENTS
 from django_backwave.core.latches import BY_HAND, IfFailed, Side
 from django_backwave.core.states import REQUEUEABLE
-from django_backwave.durations import NOTHING
 from django_backwave.models import Job
 from django_backwave.models.job import STATE_LABELS
 from django_backwave.store.reads import relatives

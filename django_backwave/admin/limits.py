@@ -19,14 +19,14 @@ from django_backwave.admin.links import address, job_link, linked
 from django_backwave.admin.numbers import FractionField, WholeField
 from django_backwave.admin.operations import OPERATE, actor_of
 from django_backwave.admin.table import TEXT, Table
+from django_backwave.base.durations import NOTHING, duration
+from django_backwave.base.instants import for_users
 from django_backwave.client.limits import checked_numbers
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import TENANT_LENGTH
 from django_backwave.core.limits import Gate, Numbers, lane_of, limit_of, tenant_of
-from django_backwave.core.typed import cleaned
-from django_backwave.durations import NOTHING, duration
+from django_backwave.core.user_input import cleaned
 from django_backwave.exceptions import InvalidJob
-from django_backwave.instants import for_users
 from django_backwave.models import Job, Limit
 from django_backwave.monitoring.reads import limits
 from django_backwave.operations import limit_names as typed

@@ -5,7 +5,7 @@ from typing import Any
 from django import forms
 from django.core.exceptions import ValidationError
 
-from django_backwave.core.typed import like_thousands
+from django_backwave.core.user_input import like_thousands
 
 
 class WholeField(forms.IntegerField):

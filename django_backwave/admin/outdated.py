@@ -17,9 +17,9 @@ from django_backwave.admin import display, keyed, rows
 from django_backwave.admin.links import job_link
 from django_backwave.admin.operations import REQUEUE, RUN_AGAIN, Operation
 from django_backwave.admin.table import TEXT, Table
+from django_backwave.base.durations import NOTHING
 from django_backwave.conf import jobs_database
 from django_backwave.core.states import TERMINAL
-from django_backwave.durations import NOTHING
 from django_backwave.models import Job
 from django_backwave.store.ends import DISCARDED
 from django_backwave.store.operate import outdated

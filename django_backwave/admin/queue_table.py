@@ -10,9 +10,9 @@ from django.utils.translation import gettext as _
 from django_backwave.admin import display
 from django_backwave.admin.links import linked
 from django_backwave.admin.table import COUNT, TEXT, Table
+from django_backwave.base.durations import duration
 from django_backwave.core.states import JobState
 from django_backwave.core.tally import OTHER, Span, percentile, start_of
-from django_backwave.durations import duration
 from django_backwave.monitoring.attention import WORDS, queue_words, tone
 from django_backwave.monitoring.reads.backlog import Backlog
 from django_backwave.monitoring.reads.figures import Bounds, Figures

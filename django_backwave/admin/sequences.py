@@ -18,9 +18,9 @@ from django_backwave.admin.operations import actor_of
 from django_backwave.admin.paging import Walk
 from django_backwave.amqp.sequences import flush_of
 from django_backwave.amqp.store import sequences as outgoing
+from django_backwave.base.durations import NOTHING
 from django_backwave.conf import jobs_database
 from django_backwave.core.bridge import SEQUENCE_LENGTH
-from django_backwave.durations import NOTHING
 from django_backwave.models import Outgoing
 
 #: The characters of a body that the list shows.

@@ -8,9 +8,9 @@ from django.utils.translation import gettext as _
 
 from django_backwave.admin import display
 from django_backwave.admin.table import COUNT, TEXT, Table
+from django_backwave.base.durations import NOTHING, duration, seconds_between
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.steps import PREFIX, Kind
-from django_backwave.durations import NOTHING, duration, seconds_between
 from django_backwave.features.steps import reads as steps
 from django_backwave.models import Job
 

@@ -9,8 +9,8 @@ from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
 from django_backwave.admin.filters import TypedFilter
-from django_backwave.core.typed import cleaned
-from django_backwave.instants import to_utc
+from django_backwave.base.instants import to_utc
+from django_backwave.core.user_input import cleaned
 
 EXAMPLE = "2026-03-01 14:30"
 

@@ -12,7 +12,7 @@ from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import LANE_LENGTH
 from django_backwave.core.limits import limit_of
 from django_backwave.core.states import READY, WAITING
-from django_backwave.core.typed import cleaned
+from django_backwave.core.user_input import cleaned
 from django_backwave.monitoring.reads import latches, limits
 from django_backwave.monitoring.reads.listed import of_lane
 from django_backwave.store.database import clock

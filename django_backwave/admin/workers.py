@@ -13,8 +13,8 @@ from django_backwave.admin import display
 from django_backwave.admin.base import ReadOnlyAdmin
 from django_backwave.admin.links import address, linked
 from django_backwave.admin.paging import Walk
-from django_backwave.core.typed import without_lists
-from django_backwave.durations import seconds_between
+from django_backwave.base.durations import seconds_between
+from django_backwave.core.user_input import without_lists
 from django_backwave.models import Worker
 from django_backwave.store.reads.monitor import SILENCE
 

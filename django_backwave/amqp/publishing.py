@@ -9,6 +9,7 @@ from django_backwave.amqp import outbound, sequences
 from django_backwave.amqp.outbound import Properties
 from django_backwave.amqp.sending import send, traced
 from django_backwave.amqp.store import sequences as outgoing
+from django_backwave.base.ids import new_id
 from django_backwave.client import builtin, hooks, placement
 from django_backwave.client.options import database_alias
 from django_backwave.client.payload import checked_word, shown
@@ -16,7 +17,6 @@ from django_backwave.client.receipts import Enqueuing, in_thread
 from django_backwave.core.bridge import SEQUENCE_LENGTH, Outbound
 from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.exceptions import InvalidMessage
-from django_backwave.ids import new_id
 
 #: The most messages in one job. They are in flight together.
 PER_JOB = 1_000

@@ -13,6 +13,7 @@ from django_backwave.amqp.first_time import id_as_text
 from django_backwave.amqp.incoming import Message
 from django_backwave.amqp.outbound import SHORT
 from django_backwave.amqp.store import inbox
+from django_backwave.base.ids import new_id
 from django_backwave.client import hooks, options
 from django_backwave.client.builtin import builtin, new_job
 from django_backwave.client.context import JobContext
@@ -26,7 +27,6 @@ from django_backwave.core.policy import Backoff
 from django_backwave.core.states import AttemptOutcome
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import DuplicateJobName, GiveUp, InvalidJob, MissingMessageId
-from django_backwave.ids import new_id
 
 #: The header of a job whose handler has given up in the consumer: the job's id, a reason and a traceback.
 _GAVE_UP = "backwave-gave-up"

@@ -12,13 +12,13 @@ from django_backwave.amqp import links
 from django_backwave.amqp import reads as messages
 from django_backwave.amqp.store import sequences as outgoing
 from django_backwave.amqp.store.sequences import Step
+from django_backwave.base.durations import seconds_between
 from django_backwave.client.builtin import builtin, new_job
 from django_backwave.client.context import JobContext
 from django_backwave.core.bounds import MOST_FAILURES
 from django_backwave.core.bridge import FLUSH, MESSAGES, SEQUENCE, Outbound
 from django_backwave.core.keys import Intent, OnConflict, Window
 from django_backwave.core.work import NewJob
-from django_backwave.durations import seconds_between
 from django_backwave.models import Outgoing
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint

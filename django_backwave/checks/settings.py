@@ -16,7 +16,7 @@ from django_backwave.client.backend import BackWaveBackend
 from django_backwave.client.options import alias_defaults
 from django_backwave.compat import InvalidTaskBackend, task_backends
 from django_backwave.core.policy import duration
-from django_backwave.core.typed import misread_warning
+from django_backwave.core.user_input import misread_warning
 from django_backwave.store import reactions
 
 #: Keys whose values no message repeats.

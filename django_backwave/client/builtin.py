@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import Any
 
+from django_backwave.base.ids import new_id
 from django_backwave.client import hooks, registry
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.lookup import OURS
@@ -11,7 +12,6 @@ from django_backwave.client.prepared import of_plain
 from django_backwave.client.receipts import Enqueuing
 from django_backwave.core.jsontext import encode_json
 from django_backwave.core.work import NewJob
-from django_backwave.ids import new_id
 from django_backwave.store import enqueue
 
 

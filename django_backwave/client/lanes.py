@@ -14,7 +14,7 @@ from django_backwave.core.limits import Numbers, Rule, lane_of
 from django_backwave.core.policy import duration
 from django_backwave.core.routes import JobLimits, Routes
 from django_backwave.core.states import READY, WAITING
-from django_backwave.core.typed import text_in
+from django_backwave.core.user_input import text_in
 from django_backwave.exceptions import InvalidArguments, InvalidJob
 
 if TYPE_CHECKING:

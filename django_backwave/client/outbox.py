@@ -11,6 +11,8 @@ from typing import NoReturn
 from django.db import connections
 
 from django_backwave import shards
+from django_backwave.base.ids import made_at
+from django_backwave.base.instants import to_utc
 from django_backwave.client import results
 from django_backwave.client.builtin import builtin, insert, new_job
 from django_backwave.client.context import JobContext
@@ -33,8 +35,6 @@ from django_backwave.exceptions import (
     OperationMismatch,
     Snooze,
 )
-from django_backwave.ids import made_at
-from django_backwave.instants import to_utc
 from django_backwave.logs import get_logger
 from django_backwave.store import outbox as store
 from django_backwave.store.database import clock

@@ -11,6 +11,8 @@ from uuid import UUID
 from asgiref.sync import sync_to_async
 
 from django_backwave import conf
+from django_backwave.base.ids import made_at
+from django_backwave.base.instants import for_users
 from django_backwave.client.lookup import by_alias
 from django_backwave.client.payload import shown
 from django_backwave.client.receipts import in_thread
@@ -19,8 +21,6 @@ from django_backwave.core.operation import DEADLINE, REMEMBERED, Resolution
 from django_backwave.core.policy import duration
 from django_backwave.core.work import NewJob, from_json, to_json
 from django_backwave.exceptions import InvalidJob
-from django_backwave.ids import made_at
-from django_backwave.instants import for_users
 
 if TYPE_CHECKING:
     from django_backwave.client.results import JobResult

@@ -15,7 +15,7 @@ import sentry_sdk
 import sentry_sdk.scope
 import sentry_sdk.tracing_utils
 
-from django_backwave.audience import GivenUp, given_up, reporting_attempt
+from django_backwave.base.internal_signals import GivenUp, given_up, reporting_attempt
 from django_backwave.client.context import JobContext
 from django_backwave.compat import AnyTask, tasks_logger
 from django_backwave.contrib import tracing

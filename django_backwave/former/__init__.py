@@ -1,1 +1,1 @@
-"""Paths that only pickles of earlier releases name: ``django_backwave`` looks here, too."""
+"""Paths that only migrations and pickles of earlier releases name: ``django_backwave`` looks here, too."""

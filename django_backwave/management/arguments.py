@@ -9,7 +9,7 @@ from django.core.management.base import CommandError
 
 from django_backwave.client.payload import check_new_queue, shown
 from django_backwave.core.bounds import QUEUE_LENGTH
-from django_backwave.core.typed import can_name_queue, misread_warning, queues_in, read_name
+from django_backwave.core.user_input import can_name_queue, misread_warning, queues_in, read_name
 from django_backwave.logs import get_logger
 from django_backwave.operations.names import known_queues, warn_if_unknown
 

@@ -10,7 +10,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import DatabaseError, InterfaceError
 
 from django_backwave import conf, shards
-from django_backwave.core.typed import cleaned
+from django_backwave.core.user_input import cleaned
 from django_backwave.store.database.errors import one_line
 
 

@@ -4,11 +4,11 @@ from dataclasses import asdict
 from typing import Any
 
 from django_backwave.amqp import reads as messages
+from django_backwave.base.durations import seconds_between
+from django_backwave.base.instants import to_utc
 from django_backwave.core import bridge
 from django_backwave.core.states import GIVEN_UP
-from django_backwave.durations import seconds_between
 from django_backwave.features.schedules.reads import Status
-from django_backwave.instants import to_utc
 from django_backwave.models import Worker
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import schedules_of

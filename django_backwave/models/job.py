@@ -7,6 +7,7 @@ from django.db import models
 from django.db.models import F
 from django.utils.translation import gettext_lazy as _
 
+from django_backwave.base.ids import new_id
 from django_backwave.core import work
 from django_backwave.core.bounds import (
     KEY_LENGTH,
@@ -19,7 +20,6 @@ from django_backwave.core.bounds import (
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import TERMINAL, UNFINISHED, JobState
 from django_backwave.core.work import NewJob
-from django_backwave.ids import new_id
 from django_backwave.models.fields import (
     EncodedJSON,
     ExactCharField,

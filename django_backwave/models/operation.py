@@ -3,7 +3,7 @@
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.ids import new_id
+from django_backwave.base.ids import new_id
 from django_backwave.models.fields import InstantField
 from django_backwave.models.readable import Readable
 

@@ -5,6 +5,7 @@ from dataclasses import replace
 from datetime import datetime
 from functools import partial
 
+from django_backwave.base.wordings import reason
 from django_backwave.client import registry
 from django_backwave.core.bounds import LATE
 from django_backwave.monitoring import rules
@@ -13,7 +14,6 @@ from django_backwave.monitoring.doctor_checks.examine import Group, answers, gro
 from django_backwave.monitoring.doctor_checks.results import Unavailable
 from django_backwave.monitoring.findings import Concern, ask_why
 from django_backwave.monitoring.reads.figures import Bounds, Figures
-from django_backwave.reasons import reason
 from django_backwave.store.reads.pauses import MOST_NAMED
 from django_backwave.store.reads.queues import MOST
 

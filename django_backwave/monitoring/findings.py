@@ -12,18 +12,19 @@ from django.utils.translation import ngettext
 
 from django_backwave import conf
 from django_backwave.amqp import receivers
+from django_backwave.base.durations import seconds_between
+from django_backwave.base.wordings import for_sqlite, reason, visible
 from django_backwave.client import discovery
 from django_backwave.core.bridge import MESSAGES, OUTBOX
 from django_backwave.core.states import GIVEN_UP
 from django_backwave.core.tally import Span
-from django_backwave.durations import seconds_between
 from django_backwave.features.schedules.declared import declared_rules
 from django_backwave.features.schedules.reads import Condition, Status
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import children, limits, locks, verdicts
 from django_backwave.monitoring.reads.figures import MOST_READ, Figures
 from django_backwave.monitoring.reads.lane_waits import Cause, Wait
-from django_backwave.reasons import Reason, for_sqlite, reason, visible
+from django_backwave.reasons import Reason
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.reads import tally
 from django_backwave.store.reads.failures import failed_with, is_class_name

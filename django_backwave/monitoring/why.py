@@ -13,7 +13,7 @@ from django_backwave.client.payload import shown
 from django_backwave.conf import has_celery, jobs_database
 from django_backwave.core import celery
 from django_backwave.core.bounds import TAG_VALUE_LENGTH
-from django_backwave.core.typed import cleaned, ids_in
+from django_backwave.core.user_input import cleaned, ids_in
 from django_backwave.reasons import Answer
 from django_backwave.store.database.silence import unless_silent
 

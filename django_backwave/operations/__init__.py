@@ -44,7 +44,7 @@ from django_backwave.core.actions import (
 from django_backwave.core.bounds import HIGHEST, LOWEST
 from django_backwave.core.limits import Numbers
 from django_backwave.core.states import GIVEN_UP, REQUEUEABLE, JobState
-from django_backwave.core.typed import Name, exact_name, read_name, text_in
+from django_backwave.core.user_input import Name, exact_name, read_name, text_in
 from django_backwave.exceptions import InvalidJob
 from django_backwave.operations import conditions
 from django_backwave.store.database.transactions import will_write

@@ -9,7 +9,7 @@ from django_backwave.client.payload import checked_word, shown
 from django_backwave.core.bounds import LANE_LENGTH
 from django_backwave.core.limits import Numbers, Rule, lane_of, limit_of, tenant_of
 from django_backwave.core.routes import can_give
-from django_backwave.core.typed import cleaned, exact_name, read_name, text_in
+from django_backwave.core.user_input import cleaned, exact_name, read_name, text_in
 from django_backwave.exceptions import InvalidJob
 from django_backwave.logs import get_logger
 from django_backwave.monitoring.reads import limits as reads

@@ -14,9 +14,9 @@ from django.db import OperationalError, connections
 from django.db.models import Exists, F, Func, IntegerField, OuterRef, Q, QuerySet, Subquery
 from django.db.models.lookups import Exact
 
+from django_backwave.base.instants import to_utc
 from django_backwave.core.keys import Standing
 from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, AttemptOutcome, JobState
-from django_backwave.instants import to_utc
 from django_backwave.models import Attempt, Job, Key
 from django_backwave.store.database import compiled
 from django_backwave.store.database.compiled import Statement, loading, selecting

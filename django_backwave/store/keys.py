@@ -19,6 +19,7 @@ from uuid import UUID
 
 from django.db import connections
 
+from django_backwave.base.instants import to_utc
 from django_backwave.core.bounds import STEP_BACK
 from django_backwave.core.keys import (
     FAR_BACK,
@@ -35,7 +36,6 @@ from django_backwave.core.keys import (
 )
 from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, JobState
 from django_backwave.core.work import NewJob
-from django_backwave.instants import to_utc
 from django_backwave.models import Job, Key, Tag
 from django_backwave.store import generations
 from django_backwave.store.database import clock, compiled, held_keys

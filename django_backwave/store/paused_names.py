@@ -13,8 +13,8 @@ from uuid import UUID
 
 from django.db.models import QuerySet
 
+from django_backwave.base.instants import to_utc
 from django_backwave.core.protocol import QueuePosition
-from django_backwave.instants import to_utc
 from django_backwave.models import Job
 from django_backwave.models.fields import by_instant
 from django_backwave.store.database import clock

@@ -12,13 +12,13 @@ from uuid import UUID
 
 from django.db import IntegrityError, OperationalError, connections
 
+from django_backwave.base.instants import to_utc
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.keys import Admission, OnConflict
 from django_backwave.core.operation import RESOLVED_CAUSE, Disposition, Resolution
 from django_backwave.core.states import JobState
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import CannotResolve, OperationExpired, OperationMismatch
-from django_backwave.instants import to_utc
 from django_backwave.models import Job, Key, Operation
 from django_backwave.store import keys
 from django_backwave.store.database import clock

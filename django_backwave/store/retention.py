@@ -11,9 +11,9 @@ from django.db import IntegrityError, OperationalError, connections, models
 from django.db.models import Case, Exists, ForeignObjectRel, OuterRef, Q, QuerySet, When
 from django.db.models.lookups import Exact, IsNull
 
+from django_backwave.base.instants import to_utc
 from django_backwave.core.operation import REMEMBERED
 from django_backwave.core.states import REQUEUEABLE, TERMINAL, UNFINISHED, JobState
-from django_backwave.instants import to_utc
 from django_backwave.models import Consumer, Job, Key, Latch, Operation, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.models.readable import Readable

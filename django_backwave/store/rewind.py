@@ -17,10 +17,10 @@ from uuid import UUID
 from django.db import connections
 from django.db.models import F, Q, QuerySet
 
+from django_backwave.base.instants import to_utc
 from django_backwave.core.bounds import STEP_BACK
 from django_backwave.core.bridge import FLUSH
 from django_backwave.core.states import PENDING, AttemptOutcome
-from django_backwave.instants import to_utc
 from django_backwave.models import Action, Attempt, Consumer, Job, Lease, Limit, Worker
 from django_backwave.models.fields import InstantField, by_instant
 from django_backwave.store.database import clock, notify

@@ -14,7 +14,7 @@ from django.db import connections
 from django.db.models import Case, F, Field, FloatField, Func, IntegerField, Max, Q, When
 from django.db.models.expressions import RawSQL
 
-from django_backwave.audience import GivenUp, given_up
+from django_backwave.base.internal_signals import GivenUp, given_up
 from django_backwave.core.states import PENDING, RUNNING, JobState
 from django_backwave.logs import get_logger
 from django_backwave.models import Attempt, Job

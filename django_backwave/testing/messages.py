@@ -12,10 +12,10 @@ from django_backwave.amqp.incoming import Message
 from django_backwave.amqp.links import Answers, Link
 from django_backwave.amqp.receivers import Handler, Receiver, declared
 from django_backwave.amqp.store import inbox
+from django_backwave.base.ids import new_id
 from django_backwave.client import discovery, hooks
 from django_backwave.client.payload import shown
 from django_backwave.core.bridge import Outbound
-from django_backwave.ids import new_id
 from django_backwave.testing.autocommit import as_in_autocommit
 
 

@@ -11,7 +11,7 @@ from django.utils.crypto import constant_time_compare
 
 from django_backwave import conf
 from django_backwave.client.payload import shown
-from django_backwave.core.typed import misread_warning
+from django_backwave.core.user_input import misread_warning
 from django_backwave.logs import get_logger, warn_once
 from django_backwave.monitoring.health import problems
 from django_backwave.monitoring.rules import thresholds_of

@@ -29,7 +29,7 @@ from django_backwave.store.operate.pause import Pauses, pauses
 from django_backwave.store.reads.pauses import MOST_NAMED, all_paused
 from django_backwave.worker import clock
 from django_backwave.worker.attempts import Attempts
-from django_backwave.worker.database import trouble
+from django_backwave.worker.database import outages
 from django_backwave.worker.database.connections import drop_connection
 from django_backwave.worker.database.replacing import after_error, tidy
 from django_backwave.worker.database.sessions import own_connection
@@ -118,7 +118,7 @@ class Heartbeat(Watched):
         except Exception as error:
             if progress:
                 self._timer.beat_soon()
-            trouble.met(error, runtime.using)
+            outages.met(error, runtime.using)
             after_error(error, runtime.using)
             self._has_failed = True
             runtime.reporter.log(

@@ -13,7 +13,7 @@ from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import one_line
 from django_backwave.store.database.notify import ANYWHERE, Subscription, alias_to_listen, cannot_listen
 from django_backwave.worker import clock
-from django_backwave.worker.database import shortage, trouble
+from django_backwave.worker.database import outages, shortage
 from django_backwave.worker.database.connections import drop_connection, is_old
 from django_backwave.worker.database.replacing import replace
 from django_backwave.worker.database.sessions import own_connection, route_of
@@ -125,7 +125,7 @@ class Listener(Watched):
     def _wait_to_retry(self, error: Exception, began: float) -> None:
         """Log once that the worker only polls, and wait before the next try."""
         if not self._silent:
-            trouble.met(error, self._alias)
+            outages.met(error, self._alias)
             logger.warning(
                 "action=notify_unavailable worker=%s database=%s error=%s: %s: the worker only polls for now",
                 self._runtime.name,
@@ -139,4 +139,4 @@ class Listener(Watched):
             self._failures = 0  # only a connection that has lasted resets the back-off
         wait = min(RETRY_CAP, RETRY_FIRST * 2.0 ** min(self._failures, 32))
         self._failures += 1
-        trouble.back_off(wait * (0.5 + 0.5 * clock.random()), since=began, exited=self._runtime.exited)
+        outages.back_off(wait * (0.5 + 0.5 * clock.random()), since=began, exited=self._runtime.exited)

@@ -33,7 +33,7 @@ from django_backwave.store.settle import settle, settle_and_claim
 from django_backwave.worker import clock
 from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.chores import Chores
-from django_backwave.worker.database import trouble
+from django_backwave.worker.database import outages
 from django_backwave.worker.database.connections import drop_connection, drop_if_dead
 from django_backwave.worker.database.replacing import after_error, tidy
 from django_backwave.worker.database.sessions import own_connection
@@ -53,7 +53,7 @@ class Poller(Watched):
     """Carries out the driver's commands for the store, one at a time. ``run`` is the body of its thread."""
 
     def __init__(
-        self, runtime: Runtime, attempts: Attempts, *, lanes: Lanes, failover: trouble.Failover
+        self, runtime: Runtime, attempts: Attempts, *, lanes: Lanes, failover: outages.Failover
     ) -> None:
         super().__init__("poller")
         self._runtime = runtime
@@ -195,7 +195,7 @@ class Poller(Watched):
 
     def _failed(self, command: StoreCommand, error: Exception) -> None:
         self._failing.add(_name(command))
-        trouble.met(error, self._runtime.using)  # all threads reconnect, in case of a failover
+        outages.met(error, self._runtime.using)  # all threads reconnect, in case of a failover
         after_error(error, self._runtime.using)
         self._runtime.reporter.log(
             logging.WARNING,

@@ -12,13 +12,8 @@ from functools import partial
 
 from django.db import DatabaseError
 
-from django_backwave.audience import (
-    GivenUp,
-    given_up,
-    reporting_attempt,
-    starts_are_heard,
-    successes_are_heard,
-)
+from django_backwave.base.internal_signals import GivenUp, given_up, reporting_attempt
+from django_backwave.base.task_receivers import starts_are_heard, successes_are_heard
 from django_backwave.core import celery
 from django_backwave.core.outcome import (
     Decision,

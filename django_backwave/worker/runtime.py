@@ -9,7 +9,7 @@ from django_backwave import conf
 from django_backwave.core.driver.driver import WorkerOptions
 from django_backwave.core.protocol import DatabaseBack, Woken
 from django_backwave.worker import clock
-from django_backwave.worker.database import trouble
+from django_backwave.worker.database import outages
 from django_backwave.worker.database.sqlite import WriteLock
 from django_backwave.worker.heartbeat_timer import HeartbeatTimer
 from django_backwave.worker.poller_queue import PollerQueue
@@ -47,6 +47,6 @@ class Runtime:
 
     def database_is_back(self) -> None:
         """End the wait of every thread that has failed, because a statement has succeeded again."""
-        trouble.is_over()
+        outages.is_over()
         self.poller_queue.put(DatabaseBack(clock.monotonic()))
         self.heartbeat_timer.beat_now()

@@ -19,8 +19,8 @@ from django.test import Client, override_settings
 from django_backwave.admin import matching as pages
 from django_backwave.admin.jobs import JobAdmin
 from django_backwave.admin.operations import CANCEL
+from django_backwave.base.ids import new_id
 from django_backwave.core.states import JobState
-from django_backwave.ids import new_id
 from django_backwave.models import Action, Job, Pause
 from django_backwave.store.operate import matching, pause
 from tests.admin.conftest import VIEWS, staff, told, url

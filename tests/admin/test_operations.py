@@ -9,8 +9,8 @@ from django.db import connections
 from django.test import Client, override_settings
 
 from django_backwave.admin import JobAdmin
+from django_backwave.base.ids import new_id
 from django_backwave.core.states import TERMINAL, JobState
-from django_backwave.ids import new_id
 from django_backwave.models import Action, Job
 from tests.admin.conftest import VIEWS, staff, told, url
 from tests.factories import claimed, contents, ready, report, row, send

@@ -24,10 +24,10 @@ from django.urls import include, path, reverse
 
 from django_backwave import conf, current_shard, on_shard, schedules
 from django_backwave.admin import JobAdmin, databases, shards
+from django_backwave.base.ids import new_id
 from django_backwave.core.bridge import DELIVER
 from django_backwave.core.outcome import ErrorInfo, Failed
 from django_backwave.core.states import JobState
-from django_backwave.ids import new_id
 from django_backwave.models import Job, Limit, Pause
 from django_backwave.store.database import silence
 from tests.admin.conftest import staff, told

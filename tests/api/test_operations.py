@@ -8,9 +8,9 @@ import pytest
 from django.test import override_settings
 
 from django_backwave import operations
+from django_backwave.base.ids import new_id
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import InvalidJob
-from django_backwave.ids import new_id
 from django_backwave.models import Action, Job, Pause
 from tests.app.jobs import add
 from tests.factories import claimed, ready, row

@@ -23,7 +23,7 @@ from django_backwave.exceptions import InvalidJob, InvalidOutput, NotAtomic
 from django_backwave.models import Job, Received
 from django_backwave.store.reads import tally
 from django_backwave.testing import receive, run_jobs
-from django_backwave.worker.running import leftovers
+from django_backwave.worker.running import stray_loops
 from tests.app.models import Entry
 from tests.bridge.support import Delivery, delivery, effects, sent
 from tests.factories import NOW
@@ -184,11 +184,11 @@ def test_a_transaction_ends_also_if_its_handler_stops_a_loop_that_was_kept(monke
 
     def work():
         leave_a_loop()
-        with transaction.atomic(), leftovers.same_loop("a job"):
+        with transaction.atomic(), stray_loops.same_loop("a job"):
             Entry.objects.create(key="stopped", value=1)
             asyncio._set_running_loop(None)
         connections.close_all()
-        return leftovers.is_spoiled()
+        return stray_loops.is_spoiled()
 
     with ThreadPoolExecutor(1) as thread:
         assert (thread.submit(work).result(), effects()) == (True, [1])

@@ -12,7 +12,8 @@ import pytest
 from django.db import connections, transaction
 from django.test.utils import CaptureQueriesContext
 
-from django_backwave import PreparedEnqueue, enqueue_many, ids, operations, why
+from django_backwave import PreparedEnqueue, enqueue_many, operations, why
+from django_backwave.base import ids
 from django_backwave.client import outbox
 from django_backwave.core.keys import Intent, OnConflict, Window
 from django_backwave.core.states import JobState

@@ -6,7 +6,8 @@ from unittest import mock
 
 import pytest
 
-from django_backwave import apps, audience
+from django_backwave import apps
+from django_backwave.base import internal_signals
 from django_backwave.client import discovery, registry
 from django_backwave.features.schedules import declared as declarations
 
@@ -28,12 +29,12 @@ def tasks(folder, settings):
     known = registry._registry
     # Other tests' jobs may have the names of these tasks.
     others = {name: task for name, task in known._tasks.items() if name not in project.app.tasks}
-    audience.cut_short.connect(apps._tell_celery)
+    internal_signals.cut_short.connect(apps._tell_celery)
     with (
         mock.patch.multiple(known, _tasks=others, _builtin=known._builtin),
         mock.patch.dict(declarations._declared),
     ):
         discovery.discover()
         yield project
-    audience.cut_short.disconnect(apps._tell_celery)
+    internal_signals.cut_short.disconnect(apps._tell_celery)
     discovery._done_for = None

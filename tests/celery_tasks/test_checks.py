@@ -18,7 +18,8 @@ from django.core.management import CommandError, call_command, load_command_clas
 from kombu import Queue
 from kombu.common import Broadcast
 
-from django_backwave import Limit, audience
+from django_backwave import Limit
+from django_backwave.base import internal_signals
 from django_backwave.checks import check_celery, check_handlers
 from django_backwave.client import discovery, limits, registry
 from django_backwave.features.schedules import declared as declarations
@@ -236,7 +237,7 @@ def test_a_set_up_receiver_can_deselect_queues(app):
     options = {"concurrency": 1, "logfile": None, "queues": None, "excluded": ["a,b"]}
     with (
         mock.patch.object(signals.celeryd_after_setup, "receivers", []),
-        mock.patch.object(audience.worker_event, "receivers", []),
+        mock.patch.object(internal_signals.worker_event, "receivers", []),
     ):
         signals.celeryd_after_setup.connect(choose)
         app.amqp.queues.add("mail")

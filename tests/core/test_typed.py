@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from django_backwave.core.typed import cleaned, ids_in, read_name
+from django_backwave.core.user_input import cleaned, ids_in, read_name
 
 KNOWN = {"mail", "parcels", "shop.jobs.pack_parcel", " old "}
 seeded = settings(derandomize=True, deadline=None)

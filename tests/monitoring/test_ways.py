@@ -17,6 +17,7 @@ from django.test import Client
 
 from django_backwave import enqueue_many, operations, schedules, send_event, why
 from django_backwave.amqp import publish, receivers
+from django_backwave.base.wordings import WORDINGS
 from django_backwave.client import registry
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.bridge import DELIVER
@@ -37,7 +38,6 @@ from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Job, Latch, Schedule
 from django_backwave.models.worker import Unleased
 from django_backwave.monitoring.rules import RULES
-from django_backwave.reasons import WORDINGS
 from django_backwave.store import heartbeat, tally
 from django_backwave.store.database import clock as time
 from django_backwave.testing import run_jobs

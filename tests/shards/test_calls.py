@@ -29,6 +29,7 @@ from django_backwave import (
     why,
 )
 from django_backwave.amqp import on_message
+from django_backwave.base.ids import new_id
 from django_backwave.checks.databases import check_databases
 from django_backwave.compat import TaskResultDoesNotExist
 from django_backwave.exceptions import (
@@ -39,7 +40,6 @@ from django_backwave.exceptions import (
     NotAtomic,
 )
 from django_backwave.features.schedules import declared as declarations
-from django_backwave.ids import new_id
 from django_backwave.models import Job, Pause
 from django_backwave.testing import (
     assert_enqueued,

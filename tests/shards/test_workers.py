@@ -11,8 +11,8 @@ from itertools import cycle, pairwise
 import pytest
 from django.db import OperationalError, connections, transaction
 
+from django_backwave.base.ids import new_id
 from django_backwave.core.states import UNFINISHED
-from django_backwave.ids import new_id
 from django_backwave.models import Job
 from django_backwave.monitoring import health
 from tests import processes

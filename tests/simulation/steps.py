@@ -23,7 +23,7 @@ from django_backwave.features.steps.store import events
 from django_backwave.models import Job, Mark
 from django_backwave.store import atomic
 from django_backwave.store.postgres import plans
-from django_backwave.worker.database import trouble
+from django_backwave.worker.database import outages
 from tests.app.models import Entry
 from tests.simulation.database import ALIAS, STEP_LINE
 from tests.simulation.workload import HORIZON
@@ -71,7 +71,7 @@ def in_virtual_time():
     """Switch off what goes by the real clock, or by what a connection has done in an earlier run."""
     with (
         mock.patch.object(step_marks, "drop_if_dead"),
-        mock.patch.object(trouble, "met_by_handler"),
+        mock.patch.object(outages, "met_by_handler"),
         mock.patch.object(atomic, "LAST_BOUNDS", "SELECT 1"),
         mock.patch.object(plans, "_may_prepare", return_value=False),
     ):

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from django.db import transaction
 
+from django_backwave.base.ids import new_id
 from django_backwave.core.actions import ChangeResult, RescheduleResult
 from django_backwave.core.states import JobState
-from django_backwave.ids import new_id
 from django_backwave.models import Action, Job
 from django_backwave.store.operate import adjust
 from tests.factories import NOW, WORKER, after, claim, claimed, contents, ready, row, second_connection

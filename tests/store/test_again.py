@@ -6,11 +6,11 @@ import pytest
 from django.db import transaction
 
 from django_backwave import operations
+from django_backwave.base.ids import new_id
 from django_backwave.core.actions import RequeueResult, RunAgain, RunAgainResult
 from django_backwave.core.keys import Intent, OnConflict, Window
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import TERMINAL, JobState
-from django_backwave.ids import new_id
 from django_backwave.models import Action, Job, Key, Tag
 from django_backwave.store import keys
 from django_backwave.store.operate import actions

@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from hypothesis.extra.django import TestCase
 
-from django_backwave.ids import new_id
+from django_backwave.base.ids import new_id
 from django_backwave.store.postgres import arrays
 
 on_postgres = pytest.mark.only_on("postgres")

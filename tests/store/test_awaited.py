@@ -9,9 +9,9 @@ import pytest
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
+from django_backwave.base.ids import new_id
 from django_backwave.core.outcome import Snoozed, Succeeded, Unroutable
 from django_backwave.core.states import JobState
-from django_backwave.ids import new_id
 from django_backwave.models import Job
 from django_backwave.store import waits
 from django_backwave.store.atomic import CompletionState, completing

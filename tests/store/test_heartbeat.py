@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from django_backwave.base.ids import new_id
 from django_backwave.core.actions import CancelResult
 from django_backwave.core.protocol import Renewal
 from django_backwave.core.states import JobState
 from django_backwave.core.work import AttemptKey
-from django_backwave.ids import new_id
 from django_backwave.models import Job, Worker
 from django_backwave.store import heartbeat
 from django_backwave.store.expire import expire

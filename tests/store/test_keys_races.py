@@ -8,11 +8,11 @@ from threading import Barrier, Event
 import pytest
 from django.db import OperationalError, connection, connections, transaction
 
+from django_backwave.base.ids import new_id
 from django_backwave.core.actions import RequeueResult, RescheduleResult
 from django_backwave.core.keys import Admission
 from django_backwave.core.protocol import Renewal
 from django_backwave.core.states import JobState
-from django_backwave.ids import new_id
 from django_backwave.models import Job, Key
 from django_backwave.store import keys, retention
 from django_backwave.store.heartbeat import renew

@@ -6,8 +6,8 @@ import pytest
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
+from django_backwave.base.ids import new_id
 from django_backwave.core.states import JobState
-from django_backwave.ids import new_id
 from django_backwave.models import Job, Key
 from django_backwave.store.database.locking import skip_locked, waiting, writing
 from django_backwave.store.operate.actions import cancel, requeue

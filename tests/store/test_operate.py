@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from django.db import transaction
 
+from django_backwave.base.ids import new_id
 from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.outcome import Released
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import MOVES, REQUEUEABLE, TERMINAL, JobState
-from django_backwave.ids import new_id
 from django_backwave.models import Action, Job
 from django_backwave.store.expire import expire
 from django_backwave.store.operate import actions

@@ -7,8 +7,8 @@ from copy import copy
 import pytest
 from django.db import connection
 
+from django_backwave.base.ids import new_id
 from django_backwave.core.states import JobState
-from django_backwave.ids import new_id
 from django_backwave.models import Attempt, Job, Key
 from django_backwave.store import keys, retention
 from django_backwave.store.operate.actions import cancel, requeue

@@ -8,12 +8,12 @@ import pytest
 from django.db import transaction
 
 from django_backwave import Limit, job, models
+from django_backwave.base.ids import new_id
 from django_backwave.core.bridge import FLUSH
 from django_backwave.core.driver.chores import SWEEP
 from django_backwave.core.keys import Admission, Call
 from django_backwave.core.outcome import Released, Snoozed, Unroutable
 from django_backwave.core.states import JobState
-from django_backwave.ids import new_id
 from django_backwave.models import Consumer, Job, Worker
 from django_backwave.monitoring.doctor import examine
 from django_backwave.monitoring.doctor_checks import Severity

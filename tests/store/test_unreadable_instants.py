@@ -8,7 +8,7 @@ import pytest
 from django.db import connection
 from django.db.models import Max, Min
 
-from django_backwave.instants import to_utc
+from django_backwave.base.instants import to_utc
 from django_backwave.models import Job
 from django_backwave.models.fields import by_instant
 from tests.factories import ready

@@ -11,16 +11,16 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from django_backwave import operations, why
+from django_backwave.base.ids import made_at
+from django_backwave.base.wordings import WORDINGS
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.latches import Parent
 from django_backwave.core.outcome import NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE, Snoozed, Unroutable
 from django_backwave.core.states import JobState
 from django_backwave.core.steps import Step
 from django_backwave.features.steps.store import marks as steps
-from django_backwave.ids import made_at
 from django_backwave.models import Job, Key
 from django_backwave.monitoring.reads import why as reading
-from django_backwave.reasons import WORDINGS
 from django_backwave.store import expire
 from django_backwave.store.database import clock
 from django_backwave.store.enqueue import insert_children

@@ -22,7 +22,7 @@ from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.outcome import BUSY_CAUSE, NO_CONNECTION_CAUSE, Failed, Released, Succeeded
 from django_backwave.store.database import locking
 from django_backwave.worker.database import connections as module
-from django_backwave.worker.database import hygiene, trouble
+from django_backwave.worker.database import hygiene, outages
 from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.running.coroutines import _Threads
 from django_backwave.worker.running.execution import Execution
@@ -265,12 +265,12 @@ def test_an_atomic_job_whose_connection_is_dead_and_gets_no_new_one_is_put_off(t
 def test_another_threads_trouble_with_the_server_replaces_the_connection_once(
     thread, monkeypatch, error, kept
 ):
-    monkeypatch.setattr(trouble, "_met_at", float("-inf"))
-    monkeypatch.setattr(trouble, "SAME_TROUBLE", PATIENCE)
+    monkeypatch.setattr(outages, "_met_at", float("-inf"))
+    monkeypatch.setattr(outages, "SAME_TROUBLE", PATIENCE)
     seen = []
     thread.run(remember(seen, raw_connection))
     for _ in range(2):
-        trouble.met_by_handler(error, "default")
+        outages.met_by_handler(error, "default")
         thread.run(remember(seen, raw_connection))
 
     assert (seen[0] is seen[1], seen[1] is seen[2]) == (kept, True)
@@ -280,7 +280,7 @@ def test_another_threads_trouble_with_the_server_replaces_the_connection_once(
 def test_handlers_follow_the_poller_to_a_new_connection(thread):
     seen, poller = [], connections["default"]
     poller.close()
-    failover = trouble.Failover(worker="w", using="default", keep_done=None, keep_dead=None, log=print)
+    failover = outages.Failover(worker="w", using="default", keep_done=None, keep_dead=None, log=print)
     for reconnects in (False, False, True):
         if reconnects:
             poller.close()

@@ -7,7 +7,7 @@ import pytest
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.worker.running import leftovers
+from django_backwave.worker.running import stray_loops
 from tests.app.models import Entry
 from tests.worker import leaving
 from tests.worker.support import run_worker
@@ -33,8 +33,8 @@ def test_a_loop_that_is_left_running_fails_no_other_job(kind):
 def test_a_project_that_allows_it_keeps_its_loop(monkeypatch):
     def handler():
         leaving.leave_a_loop()
-        leftovers.clear("scrape")
-        return asyncio._get_running_loop() is leaving.local.loop, leftovers.is_spoiled()
+        stray_loops.clear("scrape")
+        return asyncio._get_running_loop() is leaving.local.loop, stray_loops.is_spoiled()
 
     monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
     with ThreadPoolExecutor(1) as thread:

@@ -9,7 +9,7 @@ from django.db import connection
 
 from django_backwave.core.driver.chores import SWEEP
 from django_backwave.core.protocol import Scan, Withdrawn
-from django_backwave.worker.database import trouble
+from django_backwave.worker.database import outages
 from tests.factories import second_connection
 from tests.worker.servers import ask
 from tests.worker.support import idle_worker
@@ -50,7 +50,7 @@ def test_a_connection_outlasts_a_time_out_unless_the_server_ends_it_in_the_back_
         ask("default", "SET statement_timeout = 1; SELECT pg_sleep(60)")
 
     monkeypatch.setattr("django_backwave.worker.poller.scan", times_out)
-    monkeypatch.setattr(trouble, "met", Mock())  # which would have it replaced, where there is room
+    monkeypatch.setattr(outages, "met", Mock())  # which would have it replaced, where there is room
     connection.close()
     with idle_worker() as worker:
 
@@ -66,4 +66,4 @@ def test_a_connection_outlasts_a_time_out_unless_the_server_ends_it_in_the_back_
                 ask(other, f"SELECT pg_terminate_backend({first[0]}, 60000)")
 
         assert (do(SWEEP) != first) is is_ended
-        assert trouble.met.call_count == 1
+        assert outages.met.call_count == 1

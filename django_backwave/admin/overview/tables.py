@@ -12,14 +12,14 @@ from django_backwave.admin.overview.choices import Part
 from django_backwave.admin.overview.viewer import Viewer
 from django_backwave.admin.overview.work import percent
 from django_backwave.admin.table import BUTTONS, COUNT, TEXT, Table
+from django_backwave.base.durations import NOTHING, duration, seconds_between
+from django_backwave.base.wordings import reason
 from django_backwave.client.notes import Progress
 from django_backwave.core.tally import KEPT, OTHER, Span, minute_of, start_of
-from django_backwave.core.typed import without_lists
-from django_backwave.durations import NOTHING, duration, seconds_between
+from django_backwave.core.user_input import without_lists
 from django_backwave.models import Worker
 from django_backwave.monitoring.attention import WORDS, error_label, group_query, tone
 from django_backwave.monitoring.reads.figures import Figures
-from django_backwave.reasons import reason
 from django_backwave.store.reads import tally
 from django_backwave.store.reads.failures import is_class_name
 from django_backwave.store.reads.queues import Number

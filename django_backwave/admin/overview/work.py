@@ -11,8 +11,8 @@ from django.utils.translation import gettext_lazy, ngettext
 
 from django_backwave.admin.overview import pictures
 from django_backwave.admin.overview.choices import address_with
+from django_backwave.base.durations import NOTHING, duration
 from django_backwave.core.tally import Span, start_of
-from django_backwave.durations import NOTHING, duration
 from django_backwave.monitoring.reads.backlog import Backlog
 from django_backwave.monitoring.reads.figures import Figures
 from django_backwave.store.reads import tally

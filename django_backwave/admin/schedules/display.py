@@ -14,13 +14,13 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.admin import display
 from django_backwave.admin.links import address, linked
-from django_backwave.durations import NOTHING
+from django_backwave.base.durations import NOTHING
+from django_backwave.base.instants import for_users
 from django_backwave.exceptions import InvalidSchedule
 from django_backwave.features.schedules.crontab.times import Every
 from django_backwave.features.schedules.decide import Row
 from django_backwave.features.schedules.reads import Condition, Status
 from django_backwave.features.schedules.schedule import Schedule
-from django_backwave.instants import for_users
 from django_backwave.models import Job
 
 _BADGES = {

@@ -20,10 +20,10 @@ from django_backwave.admin.links import address, back_or
 from django_backwave.admin.operations import OPERATE, actor_of
 from django_backwave.admin.schedules.display import Shown, time_cells
 from django_backwave.admin.schedules.forms import StoredForm, TimeForm
+from django_backwave.base.durations import NOTHING
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import NAME_LENGTH
-from django_backwave.core.typed import cleaned
-from django_backwave.durations import NOTHING
+from django_backwave.core.user_input import cleaned
 from django_backwave.exceptions import InvalidJob, ScheduleNotFound
 from django_backwave.features.schedules.crontab import doubts, zone_names
 from django_backwave.features.schedules.declared import declared, declared_rules, find

@@ -18,10 +18,10 @@ from django_backwave.amqp.incoming import Message
 from django_backwave.amqp.links import logger
 from django_backwave.amqp.receivers import Receiver
 from django_backwave.amqp.store import inbox
+from django_backwave.base.instants import to_utc
 from django_backwave.client import hooks
 from django_backwave.core import retry_after
 from django_backwave.exceptions import GiveUp, Retry, SlowDown, Snooze, TimedOut
-from django_backwave.instants import to_utc
 from django_backwave.store.atomic import DatabaseBusy, cause_of
 from django_backwave.store.database.errors import is_outage, one_line
 from django_backwave.store.database.failpoint import failpoint
@@ -29,7 +29,7 @@ from django_backwave.store.database.transactions import isolate_callbacks
 from django_backwave.worker import clock
 from django_backwave.worker.database.hygiene import Hygiene
 from django_backwave.worker.database.replacing import after_error
-from django_backwave.worker.running import leftovers
+from django_backwave.worker.running import stray_loops
 from django_backwave.worker.running.execution import alone, describe
 from django_backwave.worker.running.threads import base_context
 
@@ -271,7 +271,7 @@ class Applier[Delivery: Delivered]:
         while True:
             self._hygiene.before()
             try:
-                with leftovers.same_loop(self._receiver.task.job_name):  # of an on_commit function
+                with stray_loops.same_loop(self._receiver.task.job_name):  # of an on_commit function
                     return step()
             except Exception as error:
                 setbacks += not isinstance(error, DatabaseBusy)

@@ -9,15 +9,15 @@ from django.utils import timezone
 from django_backwave import shards
 from django_backwave.amqp.incoming import Message
 from django_backwave.amqp.receivers import Receiver, headers_of
+from django_backwave.base.instants import to_utc
 from django_backwave.client.builtin import new_job
 from django_backwave.client.context import JobContext, StopSwitch
 from django_backwave.client.hooks import Hook
 from django_backwave.core.jsontext import encode_json
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import NotAtomic
-from django_backwave.instants import to_utc
 from django_backwave.worker import clock
-from django_backwave.worker.running import leftovers
+from django_backwave.worker.running import stray_loops
 from django_backwave.worker.running.around import surrounded
 from django_backwave.worker.running.writes import writing_only_to
 
@@ -27,11 +27,11 @@ def call(receiver: Receiver, message: Message, id: str, around: Sequence[Hook]) 
     name = receiver.task.job_name
 
     def within_hooks() -> None:
-        with leftovers.same_loop(name):  # before the hooks end, because they may use the database
+        with stray_loops.same_loop(name):  # before the hooks end, because they may use the database
             receiver.handle(message, id)
 
     using = receiver.database
-    with shards.in_database(shards.known(using)), writing_only_to(using), leftovers.same_loop(name):
+    with shards.in_database(shards.known(using)), writing_only_to(using), stray_loops.same_loop(name):
         if around:
             surrounded(around, _context(receiver, message, id), within_hooks)
         else:

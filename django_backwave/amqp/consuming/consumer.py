@@ -16,13 +16,13 @@ from django_backwave.amqp.consuming.presence import Doing, Presence
 from django_backwave.amqp.links import logger
 from django_backwave.amqp.rabbit.intake import Delivery, Intake
 from django_backwave.amqp.receivers import Receiver
+from django_backwave.base.wordings import listed
 from django_backwave.core.driver.driver import STOP_GRACE
-from django_backwave.reasons import listed
 from django_backwave.worker import clock
 from django_backwave.worker.database.connections import separate_at_forks
 from django_backwave.worker.processes import memory, signals
 from django_backwave.worker.processes.probe import HeartbeatFile
-from django_backwave.worker.running import leftovers
+from django_backwave.worker.running import stray_loops
 from django_backwave.worker.runtime import new_name
 
 #: Seconds between two looks at signals and threads, and for which an idle round waits.
@@ -65,7 +65,7 @@ class Consumer:
     def run(self) -> str | None:
         """Work until a signal comes, the process grows too large, or something is wrong."""
         applying = threading.Thread(
-            target=leftovers.replacing_spoiled, args=[self._apply], name="backwave-applier", daemon=True
+            target=stray_loops.replacing_spoiled, args=[self._apply], name="backwave-applier", daemon=True
         )
         name, databases = new_name(), {each.database for each in self._receivers.values()}
         presences = [Presence(name, self._doing, using=using) for using in databases]
@@ -145,7 +145,7 @@ class Consumer:
             for queue, receiver in self._receivers.items()
         }
         try:
-            while clock.monotonic() < self._stop_at and not leftovers.is_spoiled():
+            while clock.monotonic() < self._stop_at and not stray_loops.is_spoiled():
                 self._touch()
                 taken = self._intake.take({queue: each.size for queue, each in appliers.items()}, wait=IDLE)
                 if taken is not None:

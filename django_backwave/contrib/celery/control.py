@@ -24,7 +24,7 @@ from django_backwave.contrib.celery import revoke as revoking
 from django_backwave.contrib.celery.messages import Message, tag_of
 from django_backwave.core import celery
 from django_backwave.core.states import PENDING, UNFINISHED, JobState
-from django_backwave.core.typed import SHORT_ID
+from django_backwave.core.user_input import SHORT_ID
 from django_backwave.logs import get_logger
 from django_backwave.models import Job, Worker
 from django_backwave.store import celery as store

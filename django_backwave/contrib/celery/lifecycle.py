@@ -9,7 +9,7 @@ from celery.utils.nodenames import node_format
 from django.core.management.base import CommandError
 from django.db import close_old_connections
 
-from django_backwave import audience
+from django_backwave.base import internal_signals
 from django_backwave.contrib.celery import private, project, sending
 
 
@@ -67,8 +67,8 @@ def set_up(options: dict[str, Any], *, owns_process: bool) -> None:
         app.log.redirect_stdouts(app.conf.worker_redirect_stdouts_level)
     project.is_worker = owns_process
     sending.never_drains()
-    audience.worker_event.disconnect(dispatch_uid=__name__)
-    audience.worker_event.connect(worker.tell, weak=False, dispatch_uid=__name__)
+    internal_signals.worker_event.disconnect(dispatch_uid=__name__)
+    internal_signals.worker_event.connect(worker.tell, weak=False, dispatch_uid=__name__)
 
     if (after := list(queues.consume_from)) != before:
         if served and not after:  # for our worker, no queue would mean all

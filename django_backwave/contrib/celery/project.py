@@ -14,7 +14,7 @@ from kombu.serialization import prepare_accept_content
 
 from django_backwave import conf
 from django_backwave.contrib.celery import private
-from django_backwave.core.typed import queues_in, text_in
+from django_backwave.core.user_input import queues_in, text_in
 
 #: The pools whose tasks share a process.
 THREAD_POOLS = ("threads", "gevent", "eventlet")

@@ -18,7 +18,7 @@ from celery.app import trace
 from celery.exceptions import Ignore, TimeLimitExceeded, WorkerLostError
 from celery.worker.request import Request
 
-from django_backwave.audience import reporting_attempt
+from django_backwave.base.internal_signals import reporting_attempt
 from django_backwave.client.context import Completion, JobContext
 from django_backwave.contrib.celery import definitions, ends, history, private, project, sending, starts
 from django_backwave.contrib.celery.follow_ups import UNLOCK, Held

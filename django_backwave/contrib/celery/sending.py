@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from celery import signals
 
 from django_backwave import conf
+from django_backwave.base.ids import new_id
 from django_backwave.client import builtin, discovery, hooks, keys, lanes, limits, payload, placement
 from django_backwave.client.lookup import first_of_ours
 from django_backwave.client.receipts import Enqueuing
@@ -20,7 +21,6 @@ from django_backwave.core.jsontext import encode_json
 from django_backwave.core.keys import Intent
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import ForeignTransaction, InvalidJob
-from django_backwave.ids import new_id
 from django_backwave.logs import get_logger, warn_once
 from django_backwave.store import enqueue
 from django_backwave.worker.running.execution import storable

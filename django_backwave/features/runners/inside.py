@@ -10,7 +10,7 @@ from typing import Any
 
 from django.db import connections
 
-from django_backwave.audience import given_up
+from django_backwave.base.internal_signals import given_up
 from django_backwave.client import hooks
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core import celery

@@ -15,7 +15,7 @@ from django_backwave.core.policy import Backoff
 from django_backwave.features.runners.runner import START_WITHIN, Launch, Runner
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
-from django_backwave.worker.database import trouble
+from django_backwave.worker.database import outages
 from django_backwave.worker.processes.ending import EXIT_GRACE
 from django_backwave.worker.processes.memory import MEGABYTE
 from django_backwave.worker.untraced import own_thread
@@ -147,7 +147,7 @@ class RunnerPool:
                 if all_idle or now - since >= self._lifetime.idle or runner.has_ended
             ]
             over = [runner for runner, end in self._ending.items() if now >= end or runner.has_ended]
-            if self._failures and trouble.is_over_since(self._failed_at):
+            if self._failures and outages.is_over_since(self._failed_at):
                 self._start_at = min(self._start_at, now)  # the start may have needed the database
             trial_is_due = self._failures > 0 and now >= self._start_at
             for runner in old:

@@ -27,7 +27,7 @@ from django_backwave.worker.database.connections import doubt_older, doubted_at,
 from django_backwave.worker.database.hygiene import Hygiene, close_all
 from django_backwave.worker.loggers import Loggers
 from django_backwave.worker.processes import memory, signals
-from django_backwave.worker.running import forks, leftovers
+from django_backwave.worker.running import forks, stray_loops
 from django_backwave.worker.running.threads import base_context
 
 
@@ -138,7 +138,7 @@ class _Loop:
         context = self._context.copy()
         may_begin = self._hygiene.before(execution.needed_database)
         report = context.run(execution.run if may_begin else execution.put_off)
-        leftovers.clear(name)  # hooks and on_commit functions run after the handler
+        stray_loops.clear(name)  # hooks and on_commit functions run after the handler
         forks.exit_if_forked(self._pid)
         self._signals.restore()
         if self._directory is not None:
@@ -156,7 +156,7 @@ class _Loop:
             settled=report.settled,
             tags=report.tags,
             error_tracked=error_tracked,
-            spoiled=leftovers.is_spoiled(),
+            spoiled=stray_loops.is_spoiled(),
             step=execution.step,
             step_errors=execution.step_errors,
         )

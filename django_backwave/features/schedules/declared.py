@@ -16,7 +16,7 @@ from django_backwave.client.payload import shown
 from django_backwave.compat import AnyTask
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import SCHEDULE_ID_LENGTH
-from django_backwave.core.typed import cleaned, exact_name
+from django_backwave.core.user_input import cleaned, exact_name
 from django_backwave.exceptions import InvalidSchedule, ScheduleNotFound
 from django_backwave.features.schedules.crontab import rule_of
 from django_backwave.features.schedules.decide import CODE, STORED, Rule

@@ -14,20 +14,21 @@ from django.db.models import OuterRef, Q, QuerySet, Subquery
 from django.db.models.functions import Lower
 
 from django_backwave import shards
+from django_backwave.base.durations import seconds_between
+from django_backwave.base.ids import made_at
+from django_backwave.base.instants import to_utc
+from django_backwave.base.wordings import reason
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import SOON
 from django_backwave.core.states import GIVEN_UP, UNFINISHED
-from django_backwave.durations import seconds_between
 from django_backwave.exceptions import InvalidSchedule
 from django_backwave.features.schedules.crontab import stored_rule
 from django_backwave.features.schedules.decide import CODE, LATE, NEVER, STORED, Row, Rule, key_of
 from django_backwave.features.schedules.store.enqueue import by_ids, rows_of
-from django_backwave.ids import made_at
-from django_backwave.instants import to_utc
 from django_backwave.models import Job, Schedule, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
-from django_backwave.reasons import Reason, reason
+from django_backwave.reasons import Reason
 from django_backwave.store.database import clock
 from django_backwave.store.reads import monitor
 from django_backwave.store.reads.pauses import MOST_NAMED

@@ -13,6 +13,7 @@ from typing import Any
 from django.db import DEFAULT_DB_ALIAS
 
 from django_backwave import conf
+from django_backwave.base.ids import new_id
 from django_backwave.client import discovery, hooks, keys, lanes, placement, registry
 from django_backwave.client.arguments.reading import rebuilt, rows_in
 from django_backwave.client.arguments.tags import Call, call_in, has_tags, read_call
@@ -24,12 +25,11 @@ from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import MOST_OCCURRENCES, NAME_LENGTH, SCHEDULE_NAME_LENGTH
 from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.keys import OnConflict, Window
-from django_backwave.core.typed import exact_name
+from django_backwave.core.user_input import exact_name
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob, InvalidSchedule
 from django_backwave.features.schedules.crontab import stored_rule
 from django_backwave.features.schedules.decide import CODE, STORED, Row, Rule, key_of
-from django_backwave.ids import new_id
 
 #: Stands for an occurrence when a definition is checked.
 _SAMPLE = datetime(2000, 1, 1, tzinfo=UTC)

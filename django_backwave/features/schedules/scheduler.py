@@ -18,7 +18,7 @@ from django_backwave.features.schedules.declared import declared
 from django_backwave.features.schedules.timetable import Look, Timetable
 from django_backwave.store.database.errors import one_line
 from django_backwave.worker import clock
-from django_backwave.worker.database import trouble
+from django_backwave.worker.database import outages
 from django_backwave.worker.database.connections import drop_connection, drop_if_dead
 from django_backwave.worker.database.replacing import after_error, tidy
 from django_backwave.worker.database.sessions import own_connection
@@ -95,7 +95,7 @@ class Scheduler(Watched):
                 pause = min(1.0, YIELD * (time.thread_time() - spent))
                 self.round_at = max(due, clock.monotonic() + pause)
                 if self._backoff:
-                    trouble.back_off(self.round_at - clock.monotonic(), since=began, exited=runtime.exited)
+                    outages.back_off(self.round_at - clock.monotonic(), since=began, exited=runtime.exited)
                 else:
                     runtime.exited.wait(self.round_at - clock.monotonic())
         finally:
@@ -112,7 +112,7 @@ class Scheduler(Watched):
             self._retire(timetable)
             look = timetable.look()
         except Exception as error:
-            trouble.met_by_handler(error, runtime.using)
+            outages.met_by_handler(error, runtime.using)
             after_error(error, runtime.using)
             self._close(own=False)
             line = "action=schedules_unavailable error=%s: %s"

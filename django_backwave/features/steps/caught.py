@@ -1,6 +1,6 @@
 """Tells the log, the trace and error trackers of a step's failure that its handler has caught."""
 
-from django_backwave.audience import GivenUp, given_up, reporting_attempt
+from django_backwave.base.internal_signals import GivenUp, given_up, reporting_attempt
 from django_backwave.client.notes import Notes
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import GiveUp

@@ -23,7 +23,7 @@ from django_backwave.worker.database.connections import (
     drop_if_dead,
     in_transaction,
 )
-from django_backwave.worker.running import leftovers
+from django_backwave.worker.running import stray_loops
 from django_backwave.worker.running.marks import MarkWriter
 from django_backwave.worker.running.writes import writing_only_to
 
@@ -135,7 +135,7 @@ class StepMarks:
                 waits=attempt.stop_if_requested,
             ):
                 attempt.switch.safe = not has_row_locks(attempt.using)
-                with writing_only_to(attempt.using), leftovers.same_loop(attempt.job.name):
+                with writing_only_to(attempt.using), stray_loops.same_loop(attempt.job.name):
                     made.append(work())
         except Exception:
             if not landed:

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, NoReturn
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import DatabaseError, InterfaceError
 
+from django_backwave.base.durations import seconds_between
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.payload import check_step_name, encode_result, end_of_wait, shown
 from django_backwave.core.bounds import LONGEST, MARK_LENGTH, NAME_LENGTH
@@ -36,7 +37,6 @@ from django_backwave.core.outcome import (
 )
 from django_backwave.core.protocol import StopReason
 from django_backwave.core.steps import MOST_BYTES, MOST_STEPS, PREFIX, Kind, Step, word_of
-from django_backwave.durations import seconds_between
 from django_backwave.exceptions import (
     InvalidOutput,
     InvalidStep,
@@ -54,7 +54,7 @@ from django_backwave.logs import get_logger
 from django_backwave.store.atomic import DatabaseBusy, LeaseGone
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import is_outage, one_line, reads_old_snapshot
-from django_backwave.worker.database import pools, trouble
+from django_backwave.worker.database import outages, pools
 
 logger = get_logger("worker")
 
@@ -117,7 +117,7 @@ class Steps:
             except (DatabaseError, InterfaceError) as error:
                 if not is_outage(error):
                     raise
-                trouble.met_by_handler(error, self._attempt.using)
+                outages.met_by_handler(error, self._attempt.using)
 
     def held_back(self) -> Unroutable | None:
         """Return why the handler must not start: the job has recorded a word that it doesn't declare."""
@@ -367,7 +367,7 @@ class Steps:
         except (DatabaseError, InterfaceError) as error:
             if not is_outage(error) or pools.starved(error):
                 raise
-            trouble.met_by_handler(error, self._attempt.using)
+            outages.met_by_handler(error, self._attempt.using)
             again = Retry(1, f"the step {self._inside!r} could not be recorded: {one_line(error)}")
             again.__cause__ = error
             self._end(again)

@@ -9,9 +9,10 @@ from django.core.management.base import CommandParser
 
 from django_backwave import conf
 from django_backwave.amqp.reads import Stuck, stuck_reason
+from django_backwave.base.durations import duration
+from django_backwave.base.wordings import reason, visible
 from django_backwave.core.tally import DIFFERENT
-from django_backwave.core.typed import without_lists
-from django_backwave.durations import duration
+from django_backwave.core.user_input import without_lists
 from django_backwave.features.schedules.reads import MOST_STORED
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.arguments import seconds, whole
@@ -21,7 +22,6 @@ from django_backwave.management.status import numbers
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import Concern, ask_why
 from django_backwave.monitoring.reads.figures import Bounds, Figures
-from django_backwave.reasons import reason, visible
 from django_backwave.store.reads.queues import MOST
 
 #: A bound that no count reaches.

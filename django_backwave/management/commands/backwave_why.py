@@ -10,10 +10,11 @@ from django.db import DatabaseError
 from django.utils.connection import ConnectionDoesNotExist
 
 from django_backwave import schedules
+from django_backwave.base.wordings import visible
 from django_backwave.management.answering import AnsweringCommand
 from django_backwave.management.database import usable_database
 from django_backwave.monitoring.why import why
-from django_backwave.reasons import Answer, ScheduleAnswer, visible
+from django_backwave.reasons import Answer, ScheduleAnswer
 
 
 class Command(AnsweringCommand):

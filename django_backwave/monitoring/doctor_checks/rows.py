@@ -17,12 +17,12 @@ from uuid import UUID
 
 from django.db.models import Count, F, Max, Min, Q, QuerySet
 
+from django_backwave.base.wordings import listed
 from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.states import FAILURES, PENDING, TERMINAL, UNFINISHED, AttemptOutcome, JobState
 from django_backwave.models import Attempt, Job, Lease
 from django_backwave.models.fields import by_instant
 from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity, counted
-from django_backwave.reasons import listed
 from django_backwave.store import unreadable
 from django_backwave.store.reads import monitor
 

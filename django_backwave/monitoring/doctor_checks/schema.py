@@ -7,6 +7,7 @@ from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import Model
 
+from django_backwave.base.wordings import listed
 from django_backwave.models import (
     Action,
     Attempt,
@@ -28,7 +29,6 @@ from django_backwave.models import (
     Worker,
 )
 from django_backwave.monitoring.doctor_checks.results import Result, Severity, Unavailable, counted
-from django_backwave.reasons import listed
 
 APP = "django_backwave"
 MODELS: tuple[type[Model], ...] = (

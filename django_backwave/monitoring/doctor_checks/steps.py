@@ -5,13 +5,13 @@ from collections.abc import Collection, Iterator, Mapping
 from itertools import batched
 from uuid import UUID
 
+from django_backwave.base.wordings import listed
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.steps import PREFIX, word_of
 from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Job
 from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity, counted
-from django_backwave.reasons import listed
 
 #: So many times ``Limits.rows`` are looked at, because few of the jobs that have begun may have steps.
 MORE = 100

@@ -4,10 +4,10 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from datetime import datetime
 
+from django_backwave.base.wordings import WORDINGS, listed
 from django_backwave.models import Worker
 from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity, Unavailable, counted
 from django_backwave.monitoring.doctor_checks.rows import Row
-from django_backwave.reasons import WORDINGS, listed
 from django_backwave.store.database import clock
 from django_backwave.store.reads import monitor
 from django_backwave.store.reads.monitor import SILENCE

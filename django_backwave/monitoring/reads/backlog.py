@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 from django.db import connections
 from django.db.models import Min, QuerySet
 
+from django_backwave.base.durations import seconds_between
 from django_backwave.core.states import READY
-from django_backwave.durations import seconds_between
 from django_backwave.models import Job
 from django_backwave.models.fields import InstantField
 from django_backwave.models.readable import Readable

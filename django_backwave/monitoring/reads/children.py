@@ -8,9 +8,9 @@ from uuid import UUID
 from django.db import connections
 from django.db.models import OuterRef, Q, Subquery
 
+from django_backwave.base.durations import seconds_between
 from django_backwave.core.latches import BLOCKING, concerned
 from django_backwave.core.states import REQUEUEABLE, TERMINAL, WAITING
-from django_backwave.durations import seconds_between
 from django_backwave.models import Job
 from django_backwave.monitoring.reads.backlog import Counts
 from django_backwave.store.latches import rows

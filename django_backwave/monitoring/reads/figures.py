@@ -16,11 +16,11 @@ from django.db.models import QuerySet
 
 from django_backwave import conf, shards
 from django_backwave.amqp import reads as messages
+from django_backwave.base.durations import seconds_between
 from django_backwave.core.bridge import DELIVER, MESSAGES, OUTBOX
 from django_backwave.core.outcome import short_class
 from django_backwave.core.states import GIVEN_UP, JobState
 from django_backwave.core.tally import Span, minute_of
-from django_backwave.durations import seconds_between
 from django_backwave.features.schedules.decide import Rule
 from django_backwave.features.schedules.reads import Status, Survey
 from django_backwave.logs import get_logger

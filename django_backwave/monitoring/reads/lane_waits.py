@@ -12,12 +12,13 @@ from uuid import UUID
 
 from django.db.models import Count
 
+from django_backwave.base.durations import seconds_between
+from django_backwave.base.instants import to_utc
+from django_backwave.base.wordings import reason
 from django_backwave.core.limits import Gate, Head, lane_of, limit_of
-from django_backwave.durations import seconds_between
-from django_backwave.instants import to_utc
 from django_backwave.models import Lease, Limit
 from django_backwave.monitoring.reads import limits
-from django_backwave.reasons import Reason, reason
+from django_backwave.reasons import Reason
 from django_backwave.store.engines import engine
 from django_backwave.store.limits.lanes import PAGE, queues_with_waiting
 from django_backwave.store.operate.pause import Pauses

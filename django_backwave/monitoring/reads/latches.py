@@ -8,6 +8,9 @@ from uuid import UUID
 
 from django.db.models import OuterRef, QuerySet, Subquery
 
+from django_backwave.base.durations import seconds_between
+from django_backwave.base.instants import to_utc
+from django_backwave.base.wordings import reason
 from django_backwave.core.latches import BLOCKING, HOLD, IfFailed, Side, concerned
 from django_backwave.core.states import (
     CANCELLED,
@@ -17,12 +20,10 @@ from django_backwave.core.states import (
     WAITING,
     JobState,
 )
-from django_backwave.durations import seconds_between
-from django_backwave.instants import to_utc
 from django_backwave.models import Job, Latch
 from django_backwave.models.job import STATE_LABELS
 from django_backwave.monitoring.reads import discarded
-from django_backwave.reasons import Reason, reason
+from django_backwave.reasons import Reason
 from django_backwave.store.latches import rows
 from django_backwave.store.reads import relatives
 

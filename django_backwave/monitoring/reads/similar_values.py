@@ -12,7 +12,7 @@ from django.db.models import F
 from django_backwave.core.limits import lane_of, limit_of, tenant_of
 from django_backwave.core.outcome import short_class
 from django_backwave.core.states import JobState
-from django_backwave.core.typed import Name, cleaned, exact_name
+from django_backwave.core.user_input import Name, cleaned, exact_name
 from django_backwave.models import Attempt, Job
 from django_backwave.models.fields import by_instant
 from django_backwave.monitoring.reads import limits, listed, tenants

@@ -13,9 +13,9 @@ from uuid import UUID
 from django.db import connections
 from django.db.models.expressions import RawSQL
 
+from django_backwave.base.durations import seconds_between
 from django_backwave.core.policy import UNROUTABLE_CAP
 from django_backwave.core.states import READY, RUNNING, WAITING
-from django_backwave.durations import seconds_between
 from django_backwave.models import Job
 from django_backwave.models.fields import InstantField, readable
 from django_backwave.monitoring.reads.verdicts import UNROUTABLE_IN_LANE

@@ -2,10 +2,11 @@
 
 from collections.abc import Sequence
 
+from django_backwave.base.wordings import reason
 from django_backwave.core.bounds import LATE
 from django_backwave.core.bridge import DELIVER, PUBLISH
 from django_backwave.models import Worker
-from django_backwave.reasons import Reason, reason
+from django_backwave.reasons import Reason
 
 #: Seconds for which a limited job still counts as unroutable once it is due again. After that it only waits
 #: for its limit, and whether a worker can run it is unknown until its next start.

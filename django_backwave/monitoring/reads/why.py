@@ -19,6 +19,10 @@ from django.db.models import Case, Value, When
 
 from django_backwave import conf
 from django_backwave.amqp import reads as messages
+from django_backwave.base.durations import seconds_between
+from django_backwave.base.ids import made_at
+from django_backwave.base.instants import to_utc
+from django_backwave.base.wordings import for_celery, for_sqlite, for_write_lock, reason
 from django_backwave.core import celery
 from django_backwave.core.bounds import LAST_ATTEMPT, LATE, SOON
 from django_backwave.core.bridge import MESSAGES
@@ -34,16 +38,13 @@ from django_backwave.core.outcome import (
 from django_backwave.core.policy import UNROUTABLE_CAP
 from django_backwave.core.states import FAILURES, GIVEN_UP, PENDING, UNFINISHED, AttemptOutcome, JobState
 from django_backwave.core.steps import Kind, word_of
-from django_backwave.durations import seconds_between
 from django_backwave.features.steps import reads as steps
-from django_backwave.ids import made_at
-from django_backwave.instants import to_utc
 from django_backwave.models import Attempt, Job, Key, Lease, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
 from django_backwave.monitoring.reads import discarded, lane_waits, latches, limits, locks, verdicts
 from django_backwave.monitoring.reads.lane_waits import Cause
-from django_backwave.reasons import Answer, Reason, for_celery, for_sqlite, for_write_lock, reason
+from django_backwave.reasons import Answer, Reason
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
 from django_backwave.store.database.locking import has_row_locks

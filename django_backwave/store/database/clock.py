@@ -16,8 +16,8 @@ from typing import Any
 from django.db import connections
 from django.db.models import Expression, Func, Value
 
+from django_backwave.base.instants import to_utc
 from django_backwave.core.bounds import LONGEST
-from django_backwave.instants import to_utc
 from django_backwave.models.fields import InstantField
 
 #: Replaces the databases' clocks in tests.

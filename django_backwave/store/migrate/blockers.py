@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from django.db import DatabaseError, connections
 
-from django_backwave.durations import duration
+from django_backwave.base.durations import duration
 from django_backwave.store.database.locking import is_postgres
 
 

@@ -15,7 +15,7 @@ from typing import Any
 from django.core.management import CommandError
 from django.db import DatabaseError, InterfaceError, InternalError, connections, transaction
 
-from django_backwave.durations import duration
+from django_backwave.base.durations import duration
 from django_backwave.store.database.errors import (
     exists_already,
     lock_timed_out,

@@ -12,7 +12,7 @@ from uuid import UUID
 from django.db.models import Q
 from django.db.models.functions import Coalesce
 
-from django_backwave.audience import cut_short
+from django_backwave.base.internal_signals import cut_short
 from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.bounds import ACTOR_LENGTH, LAST_ATTEMPT
 from django_backwave.core.states import PENDING, REQUEUEABLE, UNFINISHED, JobState

@@ -6,10 +6,10 @@ from enum import Enum
 from typing import Any
 from uuid import UUID
 
+from django_backwave.base.instants import to_utc
 from django_backwave.core.actions import ChangeResult, RescheduleResult
 from django_backwave.core.states import PENDING, READY, WAITING, JobState
 from django_backwave.features.steps.store import marks as steps
-from django_backwave.instants import to_utc
 from django_backwave.models import Job
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint

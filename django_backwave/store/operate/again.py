@@ -8,12 +8,12 @@ from datetime import datetime
 from typing import Any
 from uuid import UUID
 
+from django_backwave.base.ids import new_ids
+from django_backwave.base.instants import to_utc
 from django_backwave.core.actions import RunAgain, RunAgainResult
 from django_backwave.core.keys import Intent, OnConflict, Window
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.work import STORED, NewJob
-from django_backwave.ids import new_ids
-from django_backwave.instants import to_utc
 from django_backwave.models import Job, Key, Tag
 from django_backwave.store import keys
 from django_backwave.store.database import clock

@@ -17,9 +17,9 @@ from uuid import UUID
 
 from django.db.models import Q, QuerySet
 
+from django_backwave.base.instants import to_utc
 from django_backwave.core.latches import IfFailed
 from django_backwave.core.states import CANCELLED, GIVEN_UP, REQUEUEABLE, UNFINISHED, JobState
-from django_backwave.instants import to_utc
 from django_backwave.models import Job, Latch
 from django_backwave.models.fields import by_instant
 from django_backwave.models.readable import Readable

@@ -9,10 +9,10 @@ from uuid import UUID
 
 from django.db.models import QuerySet
 
+from django_backwave.base.instants import to_utc
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.core.work import CLAIMED, Claimed
-from django_backwave.instants import to_utc
 from django_backwave.models import Job, Lease
 from django_backwave.models.fields import by_instant
 from django_backwave.models.job import JSON_COLUMNS

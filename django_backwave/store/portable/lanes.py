@@ -10,12 +10,12 @@ from uuid import UUID
 from django.db import connections
 from django.db.models import Q
 
+from django_backwave.base.instants import to_utc
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.limits import Grant, Head, LimitRow, LimitSnapshot, PlaceRow
 from django_backwave.core.protocol import QueuePosition
 from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.core.work import Claimed
-from django_backwave.instants import to_utc
 from django_backwave.models import Job, Limit, Place
 from django_backwave.models.fields import InstantField
 from django_backwave.store.claim_types import ClaimRequest, Started

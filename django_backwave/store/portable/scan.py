@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from datetime import datetime
 from itertools import chain
 
-from django_backwave.instants import to_utc
+from django_backwave.base.instants import to_utc
 from django_backwave.models.fields import by_instant
 from django_backwave.store.database import clock
 from django_backwave.store.pending import priorities, ready_jobs, ready_queues

@@ -2,9 +2,10 @@
 
 from datetime import datetime
 
-from django_backwave.durations import seconds_between
+from django_backwave.base.durations import seconds_between
+from django_backwave.base.wordings import reason
 from django_backwave.models import Pause
-from django_backwave.reasons import Reason, reason
+from django_backwave.reasons import Reason
 from django_backwave.store.database import clock
 
 #: The most pauses, workers or actions that one text names.

@@ -18,7 +18,7 @@ from django_backwave.store.database.silence import cut
 from django_backwave.store.expire import SLICE, ExpiredLease, expire_dead
 from django_backwave.store.heartbeat import withdraw
 from django_backwave.store.release import holds_unknown
-from django_backwave.worker.database import trouble
+from django_backwave.worker.database import outages
 from django_backwave.worker.database.connections import drop_connection
 from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.database.sqlite import WriteLock
@@ -120,7 +120,7 @@ class DeadWorkers:
         try:
             yield
         except Exception as error:
-            trouble.met(error, self._using)
+            outages.met(error, self._using)
             raise
         finally:
             late.cancel()

@@ -23,9 +23,9 @@ from django_backwave.core.policy import Backoff
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
 from django_backwave.worker.processes import signals
-from django_backwave.worker.processes.apart import Apart
 from django_backwave.worker.processes.child import Child, End
 from django_backwave.worker.processes.dead_workers import DeadWorkers
+from django_backwave.worker.processes.dead_workers_thread import Apart
 from django_backwave.worker.processes.probe import HeartbeatFile
 
 logger = get_logger("worker")

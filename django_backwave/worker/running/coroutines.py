@@ -21,7 +21,7 @@ from django_backwave.core.protocol import Report
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
 from django_backwave.worker.database.hygiene import Hygiene, close_all
-from django_backwave.worker.running import leftovers
+from django_backwave.worker.running import stray_loops
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.threads import touch_shared
 
@@ -80,7 +80,7 @@ def _fit[T](name: str, function: Callable[[], T]) -> T:
     try:
         return function()
     finally:
-        leftovers.clear(name)
+        stray_loops.clear(name)
         _kept.hygiene.after()
 
 
@@ -264,9 +264,9 @@ class Coroutines:
 
 def _clean_up(hygiene: Hygiene, execution: Execution, report: Report) -> bool:
     """Make a slot's thread fit for the next job, and return whether it is spoiled."""
-    leftovers.clear(execution.job.name)
+    stray_loops.clear(execution.job.name)
     hygiene.after(failed_on=execution.using if isinstance(report.outcome, Failed) else None)
-    return leftovers.is_spoiled()
+    return stray_loops.is_spoiled()
 
 
 def _has_thread(context: ThreadSensitiveContext) -> bool:

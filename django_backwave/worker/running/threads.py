@@ -15,7 +15,7 @@ from django_backwave.compat import task_backends
 from django_backwave.core.outcome import Failed, Released
 from django_backwave.core.protocol import Report
 from django_backwave.worker.database.hygiene import Hygiene, close_all
-from django_backwave.worker.running import forks, leftovers
+from django_backwave.worker.running import forks, stray_loops
 from django_backwave.worker.running.execution import Execution
 
 
@@ -75,7 +75,7 @@ class HandlerThreads:
         self._work = Work()
         self.threads = [
             threading.Thread(
-                target=leftovers.replacing_spoiled,
+                target=stray_loops.replacing_spoiled,
                 args=[self._serve],
                 name=f"backwave-handler-{n}",
                 daemon=True,
@@ -106,13 +106,13 @@ class HandlerThreads:
             run = execution.run if hygiene.before(execution.needed_database) else execution.put_off
             # Each job gets a copy, so that its language and time zone don't reach the next.
             report = base.copy().run(run)
-            leftovers.clear(execution.job.name)  # hooks and on_commit functions run after the handler
+            stray_loops.clear(execution.job.name)  # hooks and on_commit functions run after the handler
             forks.exit_if_forked(process)
             # An atomic job that gets no connection is put off, and has not failed.
             in_vain = isinstance(report.outcome, (Failed, Released))
             hygiene.after(failed_on=execution.using if in_vain else None)
             following = self._ended(report)
-            if leftovers.is_spoiled():
+            if stray_loops.is_spoiled():
                 if following is not None:
                     self._work.put(following)
                 break

@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 from django.conf import settings
 
 from django_backwave.core.bounds import LONGEST, RULE_LENGTH
-from django_backwave.core.typed import cleaned
+from django_backwave.core.user_input import cleaned
 from django_backwave.exceptions import InvalidSchedule
 from django_backwave.features.schedules.crontab.crontab import long_steps, plain_fields
 from django_backwave.features.schedules.crontab.times import UNITS, Cron, Every

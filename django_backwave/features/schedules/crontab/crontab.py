@@ -13,7 +13,7 @@ from typing import NamedTuple
 from cronsim import CronSim, CronSimError
 
 from django_backwave.core.bounds import RULE_LENGTH
-from django_backwave.core.typed import cleaned
+from django_backwave.core.user_input import cleaned
 from django_backwave.exceptions import InvalidSchedule
 from django_backwave.features.schedules.crontab.wording import MONTHS, WEEKDAYS
 from django_backwave.features.schedules.crontab.zones import zone_names

@@ -8,7 +8,7 @@ from functools import cache
 from zoneinfo import ZoneInfo, available_timezones
 
 from django_backwave.core.bounds import RULE_LENGTH
-from django_backwave.core.typed import cleaned
+from django_backwave.core.user_input import cleaned
 from django_backwave.exceptions import InvalidSchedule
 
 _NAME_A_CITY = "Name a large city that has your time, in the form Region/City."

@@ -10,11 +10,11 @@ from uuid import UUID
 
 from django.db.models import F, OuterRef, Q, QuerySet, Subquery, Value
 
+from django_backwave.base.instants import to_utc
 from django_backwave.core.keys import Admission
 from django_backwave.core.states import UNFINISHED, AttemptOutcome, JobState
 from django_backwave.core.work import NewJob
 from django_backwave.features.schedules.decide import CLOCK_ERROR, Row, key_of
-from django_backwave.instants import to_utc
 from django_backwave.models import Attempt, Job, Schedule
 from django_backwave.models.fields import by_instant
 from django_backwave.store import enqueue, keys

@@ -1,42 +1,12 @@
-"""Whether a task signal has receivers, and the signals for the adapters in ``contrib``."""
+"""Whether anybody receives one of Django's task signals. Building a result for nobody would cost each job."""
 
 import logging
-from contextvars import ContextVar
-from dataclasses import dataclass, field
-from typing import Any
 
 from django.dispatch import Signal
 from django.utils.log import RequireDebugFalse, RequireDebugTrue
 
 from django_backwave.compat import LOG_RECEIVERS, task_enqueued, task_finished, task_started, tasks_logger
 from django_backwave.core.states import JobState
-
-#: Sent with ``job``, a ``GivenUp``, after the write; but before it by a runner that has the exception. Unlike
-#: ``task_finished`` it reads nothing. Not public.
-given_up = Signal()
-
-#: Sent with ``job_ids``, ``using`` and ``killed`` for jobs that were just cancelled, or given up with a
-#: failure that their handlers have not reported; in the transaction if there is one. Not public.
-cut_short = Signal()
-
-#: Sent in a worker's main thread with ``event``: "ready" before its first claim, "alive" each second while it
-#: is healthy, "stopping" with the signal's name as ``reason``, and "stopped". Not public.
-worker_event = Signal()
-
-#: True while the log lines and signals about an attempt's end are sent.
-reporting_attempt = ContextVar("reporting_attempt", default=False)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GivenUp:
-    """A dead-lettered or quarantined job, or a failed step. ``scopes`` are from its attempt's ``Notes``."""
-
-    id: str
-    name: str
-    outcome: str
-    cause: str
-    error: BaseException | None = field(default=None, repr=False)
-    scopes: Any = field(default=None, repr=False)
 
 
 def enqueues_are_heard() -> bool:

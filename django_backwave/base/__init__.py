@@ -1,0 +1,1 @@
+"""Small modules that every layer above the core may use."""

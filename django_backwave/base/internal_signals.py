@@ -1,0 +1,34 @@
+"""The signals by which the adapters in ``contrib`` hear from the kernel. They are not public."""
+
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any
+
+from django.dispatch import Signal
+
+#: Sent with ``job``, a ``GivenUp``, after the write; but before it by a runner that has the exception. Unlike
+#: ``task_finished`` it reads nothing.
+given_up = Signal()
+
+#: Sent with ``job_ids``, ``using`` and ``killed`` for jobs that were just cancelled, or given up with a
+#: failure that their handlers have not reported; in the transaction if there is one.
+cut_short = Signal()
+
+#: Sent in a worker's main thread with ``event``: "ready" before its first claim, "alive" each second while it
+#: is healthy, "stopping" with the signal's name as ``reason``, and "stopped".
+worker_event = Signal()
+
+#: True while the log lines and signals about an attempt's end are sent.
+reporting_attempt = ContextVar("reporting_attempt", default=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GivenUp:
+    """A dead-lettered or quarantined job, or a failed step. ``scopes`` are from its attempt's ``Notes``."""
+
+    id: str
+    name: str
+    outcome: str
+    cause: str
+    error: BaseException | None = field(default=None, repr=False)
+    scopes: Any = field(default=None, repr=False)
