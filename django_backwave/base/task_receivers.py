@@ -6,7 +6,16 @@ from django.dispatch import Signal
 from django.utils.log import RequireDebugFalse, RequireDebugTrue
 
 from django_backwave.compat import LOG_RECEIVERS, task_enqueued, task_finished, task_started, tasks_logger
+from django_backwave.core import celery
 from django_backwave.core.states import JobState
+
+
+def is_signalled(schema: str | None) -> bool:
+    """Whether Django's task signals are sent for jobs with this schema. A Celery task has Celery's.
+
+    The row decides, and not the task, because a worker that doesn't know the task may end its job.
+    """
+    return schema != celery.SCHEMA
 
 
 def enqueues_are_heard() -> bool:

@@ -15,6 +15,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import module_has_submodule
 
 from django_backwave import conf
+from django_backwave.add_ons import CELERY
 from django_backwave.client import registry
 from django_backwave.client.jobs import BackWaveTask, adopt
 from django_backwave.compat import Task
@@ -27,9 +28,6 @@ APP_MODULES = ("jobs", "tasks")
 
 #: The modules with the package's own jobs.
 BUILTIN = ("django_backwave.client.outbox", "django_backwave.amqp.sending", "django_backwave.amqp.sequences")
-
-#: The module that makes jobs of a Celery app's tasks.
-CELERY = "django_backwave.contrib.celery.discovery"
 
 _lock = threading.RLock()
 _done_for: list[str] | None = None  # the modules that ``discover_once`` has been through

@@ -10,7 +10,7 @@ from enum import Enum
 from typing import NamedTuple
 from uuid import UUID
 
-from django_backwave.core.outcome import DATA_REFUSED, Outcome, Released
+from django_backwave.core.outcome import DATA_REFUSED, Failed, Outcome, Released
 from django_backwave.core.work import AttemptKey, Claimed
 
 
@@ -32,6 +32,16 @@ class Report(NamedTuple):
     def withdrawn(self) -> bool:
         """Whether the job is handed back before anybody has looked for its handler."""
         return self.took is None and self.started_after is None and isinstance(self.outcome, Released)
+
+    @property
+    def was_logged(self) -> bool:
+        """Whether the handler has logged and stored this failure itself."""
+        return isinstance(self.outcome, Failed) and self.outcome.reported
+
+    @property
+    def is_expected(self) -> bool:
+        """Whether the handler has declared that this failure is nothing for error trackers."""
+        return isinstance(self.outcome, Failed) and self.outcome.expected
 
     def as_written(self, verdict: Verdict) -> Report:
         """Return the report as the store wrote it: a failure, if the database refused the outcome."""

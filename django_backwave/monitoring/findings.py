@@ -159,11 +159,11 @@ def _failed_job(figures: Figures, name: str, error: str) -> UUID | None:
 def late(figures: Figures) -> Iterator[Concern]:
     """The wait of each queue's oldest due job, and of an older one that is paused."""
     for queue, age in sorted(figures.ages.items(), key=lambda item: -item[1]):
-        in_lane = [each for each in figures.lane_waits if (each.queue, each.age) == (queue, age)]
-        known = in_lane or [each for each in figures.put_off if (each.queue, each.age) == (queue, age)]
+        in_lane = [each.job_id for each in figures.lane_waits if (each.queue, each.age) == (queue, age)]
+        known = in_lane or [each.job_id for each in figures.put_off if (each.queue, each.age) == (queue, age)]
         yield _late(figures, queue, age)._replace(
             query={"state": "waiting" if in_lane else "ready", "queue": queue},
-            example=_the(known[0].job_id) if known else partial(_waiting_job, figures, queue),
+            example=_the(known[0]) if known else partial(_waiting_job, figures, queue),
         )
     for queue, age in figures.ages_with_paused.items():
         if age > figures.ages.get(queue, -1):

@@ -7,15 +7,18 @@ from datetime import datetime, timedelta
 from django_backwave import conf
 from django_backwave.client import hooks
 from django_backwave.client.context import StopSwitch
+from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.driver.holding import TIMEOUT_GRACE
 from django_backwave.core.outcome import Outcome, timed_out
 from django_backwave.core.protocol import Renewal, Report, StopReason
 from django_backwave.core.work import Claimed
+from django_backwave.features.steps.run import Steps
 from django_backwave.store.database import clock as store_clock
 from django_backwave.store.heartbeat import renew
 from django_backwave.testing import clock
 from django_backwave.worker import clock as worker_clock
 from django_backwave.worker.running.execution import Execution
+from django_backwave.worker.running.state import Host
 
 #: The share of a lease after which it is renewed while the clock is moved.
 BEAT_AFTER = 0.5
@@ -33,17 +36,8 @@ class Attempt(Execution):
         # Heartbeats keep the lease; the driver's clock is not asked about it.
         switch = StopSwitch(lease_ends=1.0, clock=lambda: 0.0)
         now = worker_clock.monotonic()
-        super().__init__(
-            job,
-            worker,
-            switch,
-            now,
-            using=using,
-            completed=lambda _: None,
-            began=began,
-            replays=replays,
-            around=hooks.around(),
-        )
+        super().__init__(job, Host(worker, using, around=hooks.around()), switch, now, began)
+        self._replays = replays
         self._began_at: datetime | None = None
         self._beats: list[datetime] = []
         self.caught: list[BaseException] = []  # the errors of steps whose StepFailed the handler has caught
@@ -79,8 +73,14 @@ class Attempt(Execution):
         # Always the longest backoff, so that a test knows how far to move the clock.
         return super()._report(outcome, settled=settled)._replace(jitter=0.0)
 
+    def _find_steps(self, task: BackWaveTask | None) -> Steps | None:
+        if not isinstance(steps := super()._find_steps(task), Steps):
+            return None
+        steps.replays = self._replays
+        return steps
+
     def _ended(self, outcome: Outcome) -> Report:
-        self.caught = [] if self.steps is None else self.steps.caught
+        self.caught = self.steps.caught if isinstance(self.steps, Steps) else []
         return super()._ended(outcome)
 
     def _begin(self) -> None:
@@ -100,7 +100,7 @@ class Attempt(Execution):
     def _renew(self, at: datetime) -> Renewal:
         key = self.job.key
         held = {key: self._began_at}
-        return renew(held, worker=self.worker, lease=self._lease, using=self.using, now=at)[key]
+        return renew(held, worker=self.host.worker, lease=self._lease, using=self.using, now=at)[key]
 
     def _learn(self, renewal: Renewal) -> None:
         if renewal is Renewal.CANCEL_REQUESTED:

@@ -8,7 +8,7 @@ from django_backwave.amqp.incoming import Message
 from django_backwave.client.results import JobResult
 from django_backwave.core.outcome import Failed, Outcome, TimedOut, Unroutable
 from django_backwave.exceptions import GiveUp, Retry, Stopped
-from django_backwave.worker.running.execution import alone
+from django_backwave.worker.running.errors import alone
 
 #: These count as a handler's failure, like every Exception. Others, such as Ctrl-C, end the test.
 _OF_HANDLERS = (Exception, BaseExceptionGroup, CancelledError, GeneratorExit, Stopped, SystemExit)

@@ -2,21 +2,19 @@
 
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from functools import partial
 
-from django_backwave.amqp import sequences
-from django_backwave.amqp.store import inbox
 from django_backwave.core.driver.chores import PRUNE, SWEEP
 from django_backwave.core.protocol import Chore, Event, Woken
 from django_backwave.core.states import JobState
-from django_backwave.features.steps.store import events
 from django_backwave.store import expire, retention, rewind
 from django_backwave.store.latches import stranded
 from django_backwave.store.latches.sweep import Sweeper
 from django_backwave.store.limits import gates
 from django_backwave.worker import clock
+from django_backwave.worker.add_on import AddOn
 from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.watched import Watched
 from django_backwave.worker.writers import WritersWatch
@@ -29,15 +27,16 @@ NEXT_SLICE, NEXT_WALK = 6.0, 60.0
 class Chores:
     """One method for each chore."""
 
-    def __init__(self, runtime: Runtime, *, feed: Callable[[Event], None], poller: Watched) -> None:
+    def __init__(
+        self, runtime: Runtime, add_ons: Sequence[AddOn], *, feed: Callable[[Event], None], poller: Watched
+    ) -> None:
         """``feed`` gives the driver an event at once."""
         self._runtime, self._feed, self._poller = runtime, feed, poller
-        self._latches, self._events = Sweeper(), events.Sweeper()
+        self._latches, self._add_ons = Sweeper(), add_ons
         self._walk, self._walk_at = stranded.Walk(), -math.inf
         self._rewinding, self._rewind_at = rewind.Walk(runtime.options.lease), -math.inf
         self._writers = WritersWatch(runtime.using, log=runtime.reporter.log)
         self._pruned: dict[JobState, datetime] = {}  # how far earlier prunes have come
-        self._sequence = ""  # how far the search for sequences without a flush has come
 
     def do(self, chore: Chore) -> bool:
         """Do one slice of a chore, and return whether there may be more."""
@@ -49,7 +48,7 @@ class Chores:
             self._feed(Woken(clock.monotonic(), None))
 
     def _sweep(self) -> bool:
-        """End expired leases, cancel expired jobs, unblock children, and wake the jobs that have events."""
+        """End expired leases, cancel expired jobs, unblock children, and let each add-on sweep."""
         runtime = self._runtime
         leases = expire.expire(jitter=clock.random, using=runtime.using)
         runtime.reporter.leases_expired(leases)
@@ -60,12 +59,12 @@ class Chores:
         runtime.reporter.jobs_expired(expired)
         freed = self._free_stranded()  # first, as it may cancel jobs that have children
         swept = self._latches.sweep(using=runtime.using)
-        woke, more = self._events.sweep(using=runtime.using)
+        others = [each.sweep() for each in self._add_ons]
         rewound = self._rewind()
-        if freed or swept.unblocked or woke or rewound:
+        if freed or swept.unblocked or rewound or any(each.woke for each in others):
             self._feed(Woken(clock.monotonic(), None))  # not queued, or a drain could exit first
         self._writers.look_if_due()
-        more |= runtime.options.drain and self._rewinding.is_under_way
+        more = any(each.more for each in others) or (runtime.options.drain and self._rewinding.is_under_way)
         return swept.more or more or expire.SLICE in (len(leases), len(expired))
 
     def _rewind(self) -> bool:
@@ -122,7 +121,6 @@ class Chores:
             counts.append(part(using=runtime.using))
             self._poller.round_at = clock.monotonic()  # or the watchdog would take a long prune for a hang
         retention.prune_workers(using=runtime.using)
-        received = inbox.prune(keep=runtime.keep_received, using=runtime.using)
-        self._sequence = sequences.revive(after=self._sequence, using=runtime.using)
+        more = [each.prune() for each in self._add_ons]
         # Half a slice counts as full, because locked rows were skipped.
-        return max(counts) > retention.SLICE // 2 or received >= inbox.SLICE
+        return max(counts) > retention.SLICE // 2 or any(more)

@@ -7,16 +7,15 @@ Each beat also writes the handlers' progress, reads cancels and pauses, and keep
 import logging
 import os
 import socket
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
+from typing import Any
 
 from django.db import DatabaseError, connections
 
 from django_backwave import __version__
-from django_backwave.amqp.links import Link
 from django_backwave.core.bounds import LATE
-from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.driver.driver import Driver
 from django_backwave.core.protocol import Paused, Renewal, Renewed
 from django_backwave.core.work import AttemptKey
@@ -28,6 +27,7 @@ from django_backwave.store.heartbeat import announce, renew, withdraw
 from django_backwave.store.operate.pause import Pauses, pauses
 from django_backwave.store.reads.pauses import MOST_NAMED, all_paused
 from django_backwave.worker import clock
+from django_backwave.worker.add_on import AddOn
 from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.database import outages
 from django_backwave.worker.database.connections import drop_connection
@@ -46,29 +46,19 @@ class Heartbeat(Watched):
     """Beats until the worker has exited. ``run`` is the body of its thread."""
 
     def __init__(
-        self,
-        runtime: Runtime,
-        attempts: Attempts,
-        *,
-        link: Link,
-        schedules: dict[str, str] | None,
-        limits: Collection[str],
+        self, runtime: Runtime, attempts: Attempts, add_ons: Sequence[AddOn], *, limits: Collection[str]
     ) -> None:
-        """``limits`` and ``schedules`` are what the code declares, for the worker's row.
-
-        ``schedules`` has the rule of each id. It is None if the worker has no scheduler.
-        """
+        """``limits``: those that the code declares, for the worker's row."""
         super().__init__("heartbeat")
         self._runtime = runtime
         self._attempts = attempts
-        self._link = link
-        self._schedules = schedules
+        self._add_ons = add_ons
         self._limits = limits
         self._timer = runtime.heartbeat_timer
         self._timer.interval = self._interval()
         self._started_at: datetime | None = None
         self._announced_at = -ANNOUNCE_EVERY
-        self._announced_away: float | None = None
+        self._announced: dict[str, Any] = {}  # by the add-ons
         self._pauses = Pauses(frozenset(), frozenset())
         self._unleased: dict[AttemptKey, Unleased] = {}
         self._followed_at = clock.monotonic()
@@ -143,15 +133,14 @@ class Heartbeat(Watched):
                 logging.INFO, "action=pauses_changed queues=%s names=%s why=%s", queues, names, why
             )
         self._pauses = paused
-        # While RabbitMQ is away, the queue of messages counts as paused: each would take a slot in vain.
-        closed = {MESSAGES} if self._link.away_since else set()
+        closed = {queue for each in self._add_ons for queue in each.closed_queues()}
         self._attempts.feed(Paused(clock.monotonic(), paused.queues | closed, paused.names))
 
     def _announce(self) -> None:
-        """Write the worker's row, if that is due or RabbitMQ has gone away or come back."""
+        """Write the worker's row, if that is due or an add-on has news."""
         runtime, now = self._runtime, clock.monotonic()
-        away_since = self._link.away_since
-        if now - self._announced_at >= ANNOUNCE_EVERY or away_since != self._announced_away:
+        news = {name: value for each in self._add_ons for name, value in each.announced().items()}
+        if now - self._announced_at >= ANNOUNCE_EVERY or news.keys() != self._announced.keys():
             self._started_at = self._started_at or database_clock.read(runtime.using)
             self._follow_unleased()
             with self._write_lock():
@@ -163,16 +152,14 @@ class Heartbeat(Watched):
                     queues=runtime.options.queues,
                     excluded=sorted(runtime.options.excluded),
                     names=self._attempts.served_names(),
-                    schedules=None if self._schedules is None else sorted(self._schedules),
-                    rules=self._schedules,
                     limits=sorted(self._limits),
-                    link_away_for=now - away_since if away_since else None,
                     unleased=list(self._unleased.values()),
                     concurrency=runtime.options.concurrency,
                     version=__version__,
                     using=runtime.using,
+                    **news,
                 )
-            self._announced_at, self._announced_away = now, away_since
+            self._announced_at, self._announced = now, news
 
     def _follow_unleased(self) -> None:
         """Time the handlers that run without a lease, and log each once when that has lasted too long."""

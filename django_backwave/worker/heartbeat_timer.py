@@ -31,7 +31,7 @@ class HeartbeatTimer:
             self._wake.set()
 
     def beat_now(self) -> None:
-        """Beat at once, because the database is back, or RabbitMQ has gone away or come back."""
+        """Beat at once, because the database is back, or an add-on has news."""
         self._beat_at = -math.inf
         self._wake.set()
 

@@ -5,6 +5,7 @@ It feeds events to the driver, and sends the driver's commands to the store. Eac
 
 import logging
 import threading
+from collections.abc import Sequence
 
 from django.db import DatabaseError, InterfaceError, connections
 
@@ -31,6 +32,7 @@ from django_backwave.store.engines import engine
 from django_backwave.store.release import holds_unknown, release_unknown
 from django_backwave.store.settle import settle, settle_and_claim
 from django_backwave.worker import clock
+from django_backwave.worker.add_on import AddOn
 from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.chores import Chores
 from django_backwave.worker.database import outages
@@ -53,7 +55,13 @@ class Poller(Watched):
     """Carries out the driver's commands for the store, one at a time. ``run`` is the body of its thread."""
 
     def __init__(
-        self, runtime: Runtime, attempts: Attempts, *, lanes: Lanes, failover: outages.Failover
+        self,
+        runtime: Runtime,
+        attempts: Attempts,
+        add_ons: Sequence[AddOn],
+        *,
+        lanes: Lanes,
+        failover: outages.Failover,
     ) -> None:
         super().__init__("poller")
         self._runtime = runtime
@@ -62,7 +70,7 @@ class Poller(Watched):
         self._failover = failover
         self._poller_queue = runtime.poller_queue
         self._throttle = WriteThrottle(runtime.using)
-        self._chores = Chores(runtime, feed=attempts.feed, poller=self)
+        self._chores = Chores(runtime, add_ons, feed=attempts.feed, poller=self)
         self._can_combine = engine(runtime.using).settle_and_claim is not None
         self._failing: set[str] = set()  # the kinds of command that have failed since the last recovery
 

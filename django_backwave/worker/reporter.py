@@ -14,7 +14,6 @@ from django.db import DatabaseError
 
 from django_backwave.base.internal_signals import GivenUp, given_up, reporting_attempt
 from django_backwave.base.task_receivers import starts_are_heard, successes_are_heard
-from django_backwave.core import celery
 from django_backwave.core.outcome import (
     Decision,
     Failed,
@@ -27,7 +26,6 @@ from django_backwave.core.outcome import (
 )
 from django_backwave.core.protocol import Report, Verdict
 from django_backwave.core.states import GIVEN_UP, AttemptOutcome, JobState
-from django_backwave.features.schedules.store.enqueue import Dealt
 from django_backwave.logs import get_logger, quoted
 from django_backwave.store.ends import ExpiredJob
 from django_backwave.store.expire import ExpiredLease
@@ -79,7 +77,7 @@ class Reporter:
 
     def log(self, level: int, text: str, *values: object, exc_info: BaseException | None = None) -> None:
         """Queue a log line, so that the calling thread never waits for a log handler."""
-        self._put(lambda _: logger.log(level, text, *values, exc_info=exc_info))
+        self.put(lambda _: logger.log(level, text, *values, exc_info=exc_info))
 
     def settled(self, ends: Iterable[tuple[Execution, Verdict]], *, grace: float) -> None:
         """Queue a log line and the signals for each attempt that has been settled."""
@@ -94,12 +92,12 @@ class Reporter:
             if usual and not (heard and execution.is_signalled):
                 execution.error = None
                 if logged:
-                    self._put(partial(_report_success, execution), execution.context, usual=True)
+                    self.put(partial(_report_success, execution), execution.context, usual=True)
                 continue
             if self._queue.qsize() > MOST_ERRORS:
                 execution.error = None
             call = partial(_report_end, execution, report, verdict, grace)
-            self._put(call, execution.context, usual=usual)
+            self.put(call, execution.context, usual=usual)
 
     def check_receivers(self) -> None:
         """Check once for a whole claim whether ``task_started`` has a receiver."""
@@ -110,30 +108,25 @@ class Reporter:
         heard = starts_are_heard() if self.hears_starts is None else self.hears_starts
         if heard and execution.is_signalled:
             context = contextvars.copy_context()
-            self._put(lambda signaller: signaller.started(execution), context, usual=True)
+            self.put(lambda signaller: signaller.started(execution), context, usual=True)
 
     def leases_expired(self, leases: list[ExpiredLease]) -> None:
         """Report leases that have run out."""
         if leases:
-            self._put(partial(_report_expired_leases, leases))
+            self.put(partial(_report_expired_leases, leases))
 
     def jobs_expired(self, jobs: list[ExpiredJob]) -> None:
         """Report jobs that have not started in time."""
         if jobs:
-            self._put(lambda _: _log_expired_jobs(jobs))
-
-    def scheduled(self, dealt: list[Dealt]) -> None:
-        """Report the jobs that schedules have enqueued, or skipped because of their keys."""
-        if dealt:
-            self._put(partial(_report_scheduled, dealt), usual=True)
+            self.put(lambda _: _log_expired_jobs(jobs))
 
     def overdue(self, execution: Execution) -> None:
         """Report a handler that ignores its time-out."""
-        self._put(lambda _: _log_overdue(execution))
+        self.put(lambda _: _log_overdue(execution))
 
     def too_late(self, execution: Execution, report: Report) -> None:
         """Report a handler that has ended after it was reported as timed out."""
-        self._put(lambda _: _log_too_late(execution, report))
+        self.put(lambda _: _log_too_late(execution, report))
 
     def log_if_hanging(self) -> None:
         """Log once that a receiver or log handler hangs. This never blocks."""
@@ -144,14 +137,17 @@ class Reporter:
             line += " and signals about jobs are delayed, but jobs keep running"
             threading.Thread(target=logger.error, args=[line], daemon=True).start()
 
-    def _put(
+    def put(
         self,
         call: Callable[[Signaller], None],
         context: contextvars.Context | None = None,
         *,
         usual: bool = False,
     ) -> None:
-        """Queue a call, or drop it if the queue is full. ``usual`` ones are dropped first."""
+        """Queue a call for the reporter's thread, or drop it if the queue is full.
+
+        ``usual`` ones are dropped first.
+        """
         if self._queue.qsize() >= (MOST_QUEUED // 2 if usual else MOST_QUEUED):
             self._dropped += 1
         else:
@@ -213,7 +209,7 @@ def _report_end(
     if execution.error is not None:
         forget_variables(execution.error)
     written = verdict in (Verdict.APPLIED, Verdict.REFUSED)
-    if decision.state in GIVEN_UP and written and not (execution.error_tracked or celery.is_expected(report)):
+    if decision.state in GIVEN_UP and written and not (execution.notes.error_tracked or report.is_expected):
         # Before the log line: Sentry takes an exception only the first time that it sees it.
         given_up.send_robust(None, job=as_given_up(execution, decision))
     _log_end(execution, report, verdict, decision)
@@ -235,17 +231,6 @@ def _report_expired_leases(leases: list[ExpiredLease], signaller: Signaller) -> 
         signaller.abandoned(lease)
 
 
-def _report_scheduled(dealt: list[Dealt], signaller: Signaller) -> None:
-    for schedule_id, occurrence, job, landed in dealt:
-        values = schedule_id, occurrence.isoformat(), landed.job_id
-        if landed.job_id == job.id:
-            late = (landed.enqueued_at - occurrence).total_seconds()
-            logger.info("action=scheduled schedule=%s occurrence=%s job=%s late=%.3f", *values, late)
-            signaller.enqueued(job._replace(generation=landed.generation), landed.enqueued_at)
-        else:
-            logger.info("action=schedule_skipped schedule=%s occurrence=%s job=%s: it has the key", *values)
-
-
 def _log_end(execution: Execution, report: Report, verdict: Verdict, decision: Decision) -> None:
     job, outcome = report.job, report.outcome
     level, note = logging.INFO, ""
@@ -264,7 +249,7 @@ def _log_end(execution: Execution, report: Report, verdict: Verdict, decision: D
         dead = decision.state is JobState.DEAD_LETTERED
         level = logging.ERROR if dead else logging.WARNING
         error = execution.error
-        if celery.has_logged(report):  # at the level that the task wants, and for error trackers
+        if report.was_logged:  # at the level that the task wants, and for error trackers
             level, error = logging.WARNING, None
         note = f" failures={decision.failures}/{job.max_attempts} next={_next(decision.due_in, dead)}"
         note += " note=refused_by_the_database" if verdict is Verdict.REFUSED else ""
@@ -281,8 +266,8 @@ def _log_attempt(
     execution: Execution, level: int, outcome_name: str, note: str = "", error: BaseException | None = None
 ) -> None:
     job = execution.job
-    if execution.step is not None:
-        note = f" step={quoted(execution.step)}{note}"
+    if execution.notes.step is not None:
+        note = f" step={quoted(execution.notes.step)}{note}"
     logger.log(
         level,
         "action=attempt_ended job=%s name=%s queue=%s attempt=%s outcome=%s seconds=%.3f%s",

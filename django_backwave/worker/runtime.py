@@ -4,6 +4,8 @@ import os
 import secrets
 import socket
 import threading
+from collections.abc import Mapping
+from typing import Any
 
 from django_backwave import conf
 from django_backwave.core.driver.driver import WorkerOptions
@@ -25,15 +27,25 @@ def new_name() -> str:
 class Runtime:
     """Each thread gets this in place of the worker, and reaches other threads only through it."""
 
-    def __init__(self, options: WorkerOptions, *, name: str, using: str, reporter: Reporter) -> None:
-        """``using``: the alias of the jobs' database for the worker's own connections."""
+    def __init__(
+        self,
+        options: WorkerOptions,
+        *,
+        name: str,
+        using: str,
+        reporter: Reporter,
+        handlers_using: str | None = None,
+        given: Mapping[str, Any] | None = None,
+    ) -> None:
+        """The arguments are those of ``Worker``."""
         self.options = options
         self.name = name
         self.using = using
+        self.handlers_using = handlers_using or using
+        self.given = given or {}
         self.unroutable_grace = conf.seconds("UNROUTABLE_GRACE")
         self.keep_done = conf.seconds_or_none("KEEP_DONE")
         self.keep_dead = conf.seconds_or_none("KEEP_DEAD")
-        self.keep_received = conf.seconds_or_none("KEEP_RECEIVED")
         self.exited = threading.Event()  # each thread ends when this is set
         self.write_lock = WriteLock(using)
         self.reporter = reporter

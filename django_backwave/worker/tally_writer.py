@@ -46,7 +46,7 @@ class TallyWriter(Watched):
         self._lock = threading.Lock()
         self._sums: defaultdict[tuple[Any, ...], list[float]] = defaultdict(lambda: [0, 0.0, 0.0])
         self._stopped = threading.Event()
-        self.thread = own_thread(self.name, self._run)
+        self.thread = own_thread(self.name, self.run)
 
     def settled(self, ends: Sequence[tuple[Execution, Verdict]], *, grace: float) -> None:
         """Count a settle's verdicts, in the minute that the database's clock has now."""
@@ -57,7 +57,9 @@ class TallyWriter(Watched):
         with self._lock:
             for execution, verdict in self._count_successes(ends, minute):
                 report, job, seconds = execution.overdue or execution.report, execution.job, execution.seconds
-                for error in execution.step_errors:  # the job may succeed, so nothing else would count them
+                for (
+                    error
+                ) in execution.notes.step_errors:  # the job may succeed, so nothing else would count them
                     self._add(
                         (minute, job.name, job.queue, AttemptOutcome.FAILED.value, error, UNTIMED), 1, 0, 0
                     )
@@ -76,7 +78,7 @@ class TallyWriter(Watched):
         applied, succeeded = Verdict.APPLIED, AttemptOutcome.SUCCEEDED.value
         name = queue = last_bucket = claimed = due = None
         for execution, verdict in ends:
-            is_special = execution.overdue or execution.step_errors
+            is_special = execution.overdue or execution.notes.step_errors
             if verdict is not applied or is_special or type(execution.report.outcome) is not Succeeded:
                 yield execution, verdict
                 continue
@@ -138,7 +140,8 @@ class TallyWriter(Watched):
         self._stopped.set()
         self.thread.join(AT_THE_END)
 
-    def _run(self) -> None:
+    def run(self) -> None:
+        """Write now and then, until ``stop``."""
         own_connection(self._using, lease=WRITE_EVERY + AT_THE_END)
         rest = WRITE_EVERY
         while not self._stopped.wait(rest):

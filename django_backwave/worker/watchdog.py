@@ -1,4 +1,4 @@
-"""The watchdog: the main thread's checks for hanging threads and handlers, memory, and idle runners."""
+"""The watchdog: the main thread's checks for hanging threads and handlers, and for memory."""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -68,7 +68,6 @@ class Watchdog:
         self._cut_silent()
         self._runtime.reporter.log_if_hanging()
         self._check_memory()
-        self._attempts.runners.tidy()
         return True
 
     def _database_is_held(self) -> bool:

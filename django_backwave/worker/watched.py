@@ -12,3 +12,7 @@ class Watched:
         self.name = name
         self.round_at = clock.monotonic()  # when it last made progress, or when a planned wait ends
         self.connection: Any = None  # the watchdog cuts this if the thread waits on it for too long
+
+    def run(self) -> None:
+        """Be the body of the thread, until the worker has exited."""
+        raise NotImplementedError

@@ -84,12 +84,12 @@ def test_a_missing_table_holds_up_no_job_and_looks_go_on_afterwards():
 def test_the_rests_between_looks():
     looks = [Look(rest=2.0), Look(rest=900.0), *[OperationalError()] * 8, Look(rest=None), OperationalError()]
     with idle_worker() as idle, mock.patch.object(scheduler, "trouble"):
-        idle._scheduler._timetable.look = mock.Mock(side_effect=looks)
+        scheduler_of(idle)._timetable.look = mock.Mock(side_effect=looks)
         rests = []
         for _ in looks:
             connection.ensure_connection()
             rests.append(
-                (idle._scheduler._round(idle._scheduler._timetable), connection.connection is not None)
+                (scheduler_of(idle)._round(scheduler_of(idle)._timetable), connection.connection is not None)
             )
 
     assert rests == [(2, True), (5, True), *((rest, False) for rest in (1, 2, 4, 8, 16, 32, 60, 60, 60, 1))]
@@ -101,7 +101,7 @@ def test_a_worker_retires_schedules_only_after_others_had_time_to_start():
         id="code:gone", rule="@daily", since=long_ago, done_until=long_ago, next_at=long_ago
     )
     with idle_worker() as idle:
-        keeper, retired = idle._scheduler, []
+        keeper, retired = scheduler_of(idle), []
         for _ in range(2):
             keeper._round(keeper._timetable)
             retired.append(Schedule.objects.get(pk="code:gone").retired_at is not None)
@@ -170,3 +170,7 @@ def measure(count):
     ]
     before, during = (1000 * median(wait for busy, wait in waits if busy == which) for which in (False, True))
     print(f"{count} in {took:.2f} s; others start after {during:.1f} ms, before {before:.1f} ms")
+
+
+def scheduler_of(worker):
+    return next(each for each in worker._others if each.name == "scheduler")

@@ -21,7 +21,9 @@ from django_backwave.core.outcome import (
     Unroutable,
 )
 from django_backwave.core.protocol import StopReason
-from django_backwave.worker.running.execution import MESSAGE_LENGTH, TRACEBACK_LENGTH, Execution
+from django_backwave.worker.running.errors import MESSAGE_LENGTH, TRACEBACK_LENGTH
+from django_backwave.worker.running.execution import Execution
+from django_backwave.worker.running.state import Host
 from tests.core.bench import claimed
 
 NAME = "shop.send_receipt"
@@ -41,7 +43,7 @@ def attempt(monkeypatch):
             switch.request_stop(reason)
         name = options.get("job_name", NAME)
         job = claimed(name=name, payload=payload, timeout_seconds=timeout_seconds)
-        return Execution(job, "host:1:a", switch, claimed_at=0.0, using="default", completed=bool).run()
+        return Execution(job, Host("host:1:a", "default"), switch, claimed_at=0.0).run()
 
     return run
 
@@ -83,7 +85,7 @@ def test_a_reason_that_comes_while_an_async_handler_is_being_placed_cancels_it()
             return super().request_stop(reason)
 
     switch = Placed(lease_ends=60.0, clock=lambda: 0.0)
-    attempt = Execution(claimed(), "host:1:a", switch, claimed_at=0.0, using="default", completed=bool)
+    attempt = Execution(claimed(), Host("host:1:a", "default"), switch, claimed_at=0.0)
     attempt.request_stop(StopReason.CANCEL)
 
     assert cancelled == [StopReason.CANCEL]
@@ -334,7 +336,7 @@ def test_an_unknown_name_is_no_failure(attempt, monkeypatch):
     monkeypatch.setattr(registry, "resolve", {}.get)
     job = claimed(name="shop.gone")
     switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
-    report = Execution(job, "host:1:a", switch, claimed_at=0.0, using="default", completed=bool).run()
+    report = Execution(job, Host("host:1:a", "default"), switch, claimed_at=0.0).run()
 
     assert report.outcome == Unroutable("no handler here is named 'shop.gone'")
     assert report.started_after is None

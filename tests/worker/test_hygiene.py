@@ -26,6 +26,7 @@ from django_backwave.worker.database import hygiene, outages
 from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.running.coroutines import _Threads
 from django_backwave.worker.running.execution import Execution
+from django_backwave.worker.running.state import Host
 from django_backwave.worker.running.threads import HandlerThreads
 from tests.app.models import Entry
 from tests.core.bench import claimed
@@ -56,9 +57,7 @@ class Thread:
         self._tasks["handler"] = BackWaveTask.unchecked(func=handler, job_name="handler", **options)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
         self._threads.submit(
-            Execution(
-                claimed(name="handler"), "host:1:a", switch, claimed_at=0.0, using="default", completed=bool
-            )
+            Execution(claimed(name="handler"), Host("host:1:a", "default"), switch, claimed_at=0.0)
         )
         return self._reports.get(timeout=PATIENCE).outcome
 

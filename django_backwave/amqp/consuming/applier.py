@@ -30,7 +30,7 @@ from django_backwave.worker import clock
 from django_backwave.worker.database.hygiene import Hygiene
 from django_backwave.worker.database.replacing import after_error
 from django_backwave.worker.running import stray_loops
-from django_backwave.worker.running.execution import alone, describe
+from django_backwave.worker.running.errors import alone, describe
 from django_backwave.worker.running.threads import base_context
 
 #: The seconds that the handlers of one batch should take together. Their locks are held for so long.

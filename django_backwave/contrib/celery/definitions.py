@@ -39,6 +39,16 @@ class CeleryJob(BackWaveTask):
         """The task's name, by which people know it."""
         return self.job_name
 
+    @property
+    def has_hard_timeout(self) -> bool:
+        """Celery's worker has a time limit for all tasks, and a task can't see a request to stop."""
+        return True
+
+    @property
+    def needs_connection(self) -> bool:
+        """The mark of its start is written first. A failure to write that would cost it an attempt."""
+        return True
+
 
 class Definition(NamedTuple):
     """``job`` is what workers run. ``call`` has the task's own parameters, for its key and its tenant."""

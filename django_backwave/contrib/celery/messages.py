@@ -15,7 +15,7 @@ from django_backwave.contrib.celery import project
 from django_backwave.core.bounds import TAG_VALUE_LENGTH
 from django_backwave.core.jsontext import decode_json
 from django_backwave.models import Job
-from django_backwave.worker.running.execution import storable
+from django_backwave.worker.running.errors import storable
 
 #: How the headers begin that differ in each retry, and say nothing of what is to be done.
 _VOLATILE = (

@@ -35,7 +35,8 @@ from django_backwave.store.database.errors import in_doubt, is_of_database, one_
 from django_backwave.worker import clock
 from django_backwave.worker.database.connections import drop_broken
 from django_backwave.worker.database.replacing import after_error
-from django_backwave.worker.running.execution import EndAsCancelled, storable
+from django_backwave.worker.running.errors import storable
+from django_backwave.worker.running.outcomes import EndAsCancelled
 
 logger = get_logger("celery")
 

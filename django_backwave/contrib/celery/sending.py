@@ -23,7 +23,7 @@ from django_backwave.core.work import NewJob
 from django_backwave.exceptions import ForeignTransaction, InvalidJob
 from django_backwave.logs import get_logger, warn_once
 from django_backwave.store import enqueue
-from django_backwave.worker.running.execution import storable
+from django_backwave.worker.running.errors import storable
 
 logger = get_logger("celery")
 

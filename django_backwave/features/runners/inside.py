@@ -11,9 +11,8 @@ from typing import Any
 from django.db import connections
 
 from django_backwave.base.internal_signals import given_up
-from django_backwave.client import hooks
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.core import celery
+from django_backwave.client.notes import Notes
 from django_backwave.core.outcome import Failed, Outcome, Succeeded, TimedOut, Unroutable, decide
 from django_backwave.core.protocol import Report, StopReason
 from django_backwave.core.states import GIVEN_UP
@@ -23,8 +22,9 @@ from django_backwave.features.runners.shared import MirroredSwitch, SharedPage
 from django_backwave.store.database.transactions import when_committed
 from django_backwave.worker.reporter import as_given_up
 from django_backwave.worker.running import forks
-from django_backwave.worker.running.execution import SILENT, BoundCall, Execution
+from django_backwave.worker.running.execution import BoundCall, Execution
 from django_backwave.worker.running.frames import forget_variables
+from django_backwave.worker.running.state import SILENT, Host
 
 
 class InsideExecution(Execution):
@@ -36,26 +36,13 @@ class InsideExecution(Execution):
         self,
         job: Claimed,
         claimed_at: float,
-        order: messages.Run,
+        host: Host,
         *,
         channel: messages.Channel,
         page: SharedPage,
         stop_timers: Callable[[], None],
-        around: tuple[hooks.Hook, ...],
     ) -> None:
-        super().__init__(
-            job,
-            order.worker,
-            MirroredSwitch(page),
-            claimed_at,
-            using=order.using,
-            marks_using=order.marks_using,
-            completed=lambda _: self._send(messages.Completed()),
-            recounted=lambda _, failures: self._send(messages.Recounted(failures)),
-            began=self._share_start,
-            on_progress=self._share_progress,
-            around=around,
-        )
+        super().__init__(job, host, MirroredSwitch(page), claimed_at, self._share_start)
         self._channel = channel
         self._page = page
         self._stop_timers = stop_timers
@@ -66,11 +53,7 @@ class InsideExecution(Execution):
 
         The worker would do it after the write, but it has only the exception's text.
         """
-        if (
-            self.error is None
-            or not isinstance(report.outcome, Failed | TimedOut)
-            or celery.is_expected(report)
-        ):
+        if self.error is None or not isinstance(report.outcome, Failed | TimedOut) or report.is_expected:
             return False
         decision = decide(report.outcome, self.job, jitter=0.0, unroutable_grace=0.0)
         if decision.state not in GIVEN_UP or self.switch.reason in (StopReason.LEASE_LOST, StopReason.CANCEL):
@@ -92,14 +75,24 @@ class InsideExecution(Execution):
         In a cycle, the payload would stay in memory for hundreds of jobs, until garbage is collected.
         """
         self.switch.detach()
-        self.began = self.on_progress = self.recounted = self.error = None
-        self.completed = lambda _: None
+        self.began = self.error = None
         self.notes = SILENT
+
+    def count_from(self, failures: int) -> None:
+        """Tell the worker too."""
+        super().count_from(failures)
+        self._send(messages.Recounted(failures))
 
     def before_mark(self) -> None:
         """Record no step of a handler that is about to be killed."""
         forks.exit_if_forked(self._pid)
         self._end_if_doomed()
+
+    def _completed(self) -> None:
+        self._send(messages.Completed())
+
+    def _new_notes(self) -> Notes:
+        return Notes(on_progress=self._share_progress)
 
     def _route(self, task: BackWaveTask | None, *, on_loop: bool) -> BoundCall | Outcome:
         if self.is_async:  # the runner's code may be newer than the worker's

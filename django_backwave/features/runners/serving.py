@@ -28,6 +28,7 @@ from django_backwave.worker.database.hygiene import Hygiene, close_all
 from django_backwave.worker.loggers import Loggers
 from django_backwave.worker.processes import memory, signals
 from django_backwave.worker.running import forks, stray_loops
+from django_backwave.worker.running.state import Host
 from django_backwave.worker.running.threads import base_context
 
 
@@ -108,17 +109,17 @@ class _Loop:
 
     def _run_batch(self, order: messages.Run) -> None:
         last = len(order.jobs) - 1
+        host = Host(order.worker, order.using, order.marks_using, self._around)
         for number, (job, claimed_at) in enumerate(order.jobs):
             if 0 < number == last:  # the worker can read the other reports while this job runs
                 permits.take_no_more(self._permits)
             execution = InsideExecution(
                 job,
                 claimed_at,
-                order,
+                host,
                 channel=self._channel,
                 page=self._page,
                 stop_timers=self._signals.stop_timers,
-                around=self._around,
             )
             end = self._attempt(execution)
             # Before the report, after which the worker may give out the permits of its next batch.
@@ -157,6 +158,6 @@ class _Loop:
             tags=report.tags,
             error_tracked=error_tracked,
             spoiled=stray_loops.is_spoiled(),
-            step=execution.step,
-            step_errors=execution.step_errors,
+            step=execution.notes.step,
+            step_errors=execution.notes.step_errors,
         )

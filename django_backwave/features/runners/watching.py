@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.client.notes import Notes, Progress
+from django_backwave.client.notes import Progress
 from django_backwave.core.outcome import (
     SLOW_RUNNER_CAUSE,
     ErrorInfo,
@@ -30,7 +30,9 @@ from django_backwave.store.atomic import turn
 from django_backwave.worker import clock
 from django_backwave.worker.database import connections, sessions
 from django_backwave.worker.processes.memory import MEGABYTE
-from django_backwave.worker.running.execution import Execution, NotItsTurn, describe, storable
+from django_backwave.worker.running import outcomes
+from django_backwave.worker.running.errors import describe, storable
+from django_backwave.worker.running.execution import Execution, NotItsTurn
 
 logger = get_logger("worker")
 
@@ -63,11 +65,10 @@ class WatchingExecution(Execution):
         run_batch: Callable[["WatchingExecution", Runner, float], Report],
         is_paused: Callable[[Claimed], bool],
         *args: Any,
-        **kwargs: Any,
     ) -> None:
         """The other arguments are those of ``Execution``."""
-        super().__init__(*args, **kwargs)
-        self.notes = Notes(on_progress=self.on_progress)
+        super().__init__(*args)
+        self.notes = self._new_notes()
         self._task = task
         self._pool = pool
         self._run_batch = run_batch
@@ -113,7 +114,7 @@ class WatchingExecution(Execution):
         except NoRunner as error:
             return self._ended(Unroutable(storable(str(error)), workers_fault=True))
         if runner is None:
-            return self._withdrawn() if self._is_wanted() else self._ended(self._stopped())
+            return self._withdrawn() if self._is_wanted() else self._ended(outcomes.stopped(self))
         outcome: Outcome
         if self._limit is not None and runner.fresh_size >= self._limit:
             outcome = Unroutable(
@@ -133,7 +134,7 @@ class WatchingExecution(Execution):
             except NotItsTurn:
                 outcome = Released()
             except Stopped:
-                outcome = self._stopped()
+                outcome = outcomes.stopped(self)
         self._pool.give_back(runner)
         return self._ended(outcome)
 
@@ -186,12 +187,12 @@ class WatchingExecution(Execution):
         self._earlier_start, self._sent_at = runner.page.started_at, clock.monotonic()
         runner.jobs += 1
         runner.page.write_stop(self.switch)
-        marks_using = self.marks_using or self.using
+        marks_using = self.host.marks_using or self.using
         try:
             runner.channel.send(
                 messages.Run(
                     jobs=[(each.job, each.claimed_at) for each in (self, *followers)],
-                    worker=self.worker,
+                    worker=self.host.worker,
                     using=self.using,
                     marks_using=marks_using,
                     doubted_at=connections.doubted_at(),
@@ -277,7 +278,7 @@ class WatchingExecution(Execution):
                 self.landed = True
                 self._turn.close()
             case messages.Completed():
-                self.completed(self.job.key)
+                self._completed()
             case messages.Recounted(failures):
                 self.count_from(failures)
             case messages.Ended():
@@ -314,7 +315,7 @@ class WatchingExecution(Execution):
     def _why_kill(self, runner: Runner, reason: StopReason | None) -> str | None:
         now = clock.monotonic()
         self._stopped_at = None if reason is None else self._stopped_at or now
-        if reason is StopReason.TIMEOUT and self._task.is_celery:  # it can't see a request to stop
+        if reason is StopReason.TIMEOUT and self._task.has_hard_timeout:
             return "reached its time limit"
         if reason is not None and now - (self._stopped_at or now) >= KILL_AFTER:
             return f"did not stop within {KILL_AFTER:g} s ({reason.value})"
@@ -355,14 +356,15 @@ class WatchingExecution(Execution):
             return InDoubt(error)  # only the history knows whether the COMMIT has landed
         if death.reason is StopReason.TIMEOUT:
             return TimedOut(error)
-        return Failed(error) if death.reason is None else self._stopped()
+        return Failed(error) if death.reason is None else outcomes.stopped(self)
 
     def report_of_end(self) -> Report:
         """Return the runner's report. The exception stays there, so logs and signals get a stand-in."""
         end = self._end
         assert end is not None and self.taken_at is not None  # noqa: S101, PT018 - it has run
         self.ended_at = end.ended_at
-        self.error_tracked, self.step, self.step_errors = end.error_tracked, end.step, end.step_errors
+        notes = self.notes
+        notes.error_tracked, notes.step, notes.step_errors = end.error_tracked, end.step, end.step_errors
         if isinstance(end.outcome, Failed | TimedOut | InDoubt):
             error = end.outcome.error
             self.error = _with_note(FailedInProcess(f"{error.class_path}: {error.message}"), error.traceback)

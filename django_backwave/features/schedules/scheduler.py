@@ -15,7 +15,9 @@ from django.db import connections
 
 from django_backwave.features.schedules.builds import Builds
 from django_backwave.features.schedules.declared import declared
+from django_backwave.features.schedules.store.enqueue import Dealt
 from django_backwave.features.schedules.timetable import Look, Timetable
+from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import one_line
 from django_backwave.worker import clock
 from django_backwave.worker.database import outages
@@ -24,8 +26,11 @@ from django_backwave.worker.database.replacing import after_error, tidy
 from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.database.sqlite import WriteThrottle
 from django_backwave.worker.runtime import Runtime
+from django_backwave.worker.signalling import Signaller
 from django_backwave.worker.untraced import own_thread
 from django_backwave.worker.watched import Watched
+
+logger = get_logger("worker")
 
 #: The most seconds between two looks: somebody may have stored or changed a schedule.
 LOOK_EVERY = 5.0
@@ -150,7 +155,8 @@ class Scheduler(Watched):
         runtime = self._runtime
         for queue in {each.job.queue for each in look.dealt}:
             runtime.wake(queue)
-        runtime.reporter.scheduled(look.dealt)
+        if look.dealt:
+            runtime.reporter.put(partial(_report_scheduled, look.dealt), usual=True)
         for schedule_id, error in look.failures.items():
             line = "action=schedule_failed schedule=%s error=%s: its job is not enqueued; workers try again"
             runtime.reporter.log(logging.ERROR, line, schedule_id, type(error).__name__, exc_info=error)
@@ -164,3 +170,15 @@ class Scheduler(Watched):
                 "so these schedules count from now",
                 look.rewound,
             )
+
+
+def _report_scheduled(dealt: list[Dealt], signaller: Signaller) -> None:
+    """Log and signal the jobs that schedules have enqueued, or skipped because of their keys."""
+    for schedule_id, occurrence, job, landed in dealt:
+        values = schedule_id, occurrence.isoformat(), landed.job_id
+        if landed.job_id == job.id:
+            late = (landed.enqueued_at - occurrence).total_seconds()
+            logger.info("action=scheduled schedule=%s occurrence=%s job=%s late=%.3f", *values, late)
+            signaller.enqueued(job._replace(generation=landed.generation), landed.enqueued_at)
+        else:
+            logger.info("action=schedule_skipped schedule=%s occurrence=%s job=%s: it has the key", *values)

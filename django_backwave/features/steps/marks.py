@@ -3,14 +3,10 @@
 from collections.abc import Callable
 from datetime import datetime
 from functools import partial
-from typing import Protocol
 
 from django.db import connections
 
-from django_backwave.client.context import StopSwitch
-from django_backwave.client.notes import Notes
 from django_backwave.core.steps import Step
-from django_backwave.core.work import Claimed
 from django_backwave.features.steps.store import marks as store
 from django_backwave.logs import get_logger
 from django_backwave.store.atomic import LeaseGone, bound, stepping
@@ -24,7 +20,7 @@ from django_backwave.worker.database.connections import (
     in_transaction,
 )
 from django_backwave.worker.running import stray_loops
-from django_backwave.worker.running.marks import MarkWriter
+from django_backwave.worker.running.state import AttemptState
 from django_backwave.worker.running.writes import writing_only_to
 
 logger = get_logger("worker")
@@ -33,39 +29,10 @@ logger = get_logger("worker")
 IDLE = 1.0
 
 
-class Attempt(Protocol):
-    """What steps need of their ``Execution``."""
-
-    job: Claimed
-    worker: str
-    using: str
-    switch: StopSwitch
-    notes: Notes
-    landed: bool
-    step: str | None
-    step_errors: tuple[str, ...]
-
-    @property
-    def mark_writer(self) -> MarkWriter:
-        """What writes a mark by itself."""
-
-    def count_from(self, failures: int) -> None:
-        """Take this number for the job's failures before this attempt."""
-
-    def before_mark(self) -> None:
-        """Called when a step's function has returned."""
-
-    def stop_if_requested(self) -> None:
-        """Raise Stopped if the handler is to stop."""
-
-    def now(self) -> datetime:
-        """Return about the database's time, without asking for it."""
-
-
 class StepMarks:
     """``known`` has the job's steps by name. Each write raises LeaseGone if the fence refuses it."""
 
-    def __init__(self, attempt: Attempt) -> None:
+    def __init__(self, attempt: AttemptState) -> None:
         self._attempt = attempt
         self.known: dict[str, Step] = {}
         self.bytes = 0  # of all results
@@ -130,7 +97,7 @@ class StepMarks:
             with stepping(
                 attempt.job,
                 write,
-                worker=attempt.worker,
+                worker=attempt.host.worker,
                 using=attempt.using,
                 waits=attempt.stop_if_requested,
             ):
@@ -156,7 +123,7 @@ class StepMarks:
             self._attempt.count_from(0)
 
     def _put(self, step: Step, now: datetime | None = None, *, using: str) -> bool:
-        return store.put(step, self._attempt.job.key, worker=self._attempt.worker, using=using, now=now)
+        return store.put(step, self._attempt.job.key, worker=self._attempt.host.worker, using=using, now=now)
 
     def _put_afresh(self, step: Step, *, using: str) -> bool:
         with writing(using):
@@ -166,7 +133,7 @@ class StepMarks:
         return written
 
     def _start_afresh(self, now: datetime | None = None, *, using: str) -> None:
-        store.start_afresh(self._attempt.job.key, worker=self._attempt.worker, using=using, now=now)
+        store.start_afresh(self._attempt.job.key, worker=self._attempt.host.worker, using=using, now=now)
 
     def _note(self, step: Step) -> None:
         self.known[step.name] = step

@@ -48,13 +48,16 @@ from django_backwave.exceptions import (
     Suspended,
 )
 from django_backwave.features.steps.caught import report_caught_step
-from django_backwave.features.steps.marks import Attempt, StepMarks
+from django_backwave.features.steps.marks import StepMarks
 from django_backwave.features.steps.store import events
 from django_backwave.logs import get_logger
 from django_backwave.store.atomic import DatabaseBusy, LeaseGone
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import is_outage, one_line, reads_old_snapshot
 from django_backwave.worker.database import outages, pools
+from django_backwave.worker.running import outcomes
+from django_backwave.worker.running.errors import alone
+from django_backwave.worker.running.state import AttemptState
 
 logger = get_logger("worker")
 
@@ -79,11 +82,9 @@ class _Failure(NamedTuple):
 class Steps:
     """Implements the context's ``step``, ``sleep`` and ``receive``."""
 
-    def __init__(
-        self, attempt: Attempt, task: BackWaveTask, *, judge: Callable[[Exception], Outcome], replays: bool
-    ) -> None:
-        """``judge``: what an error would make of the attempt. ``replays``: end it after each step."""
-        self._attempt, self._task, self._judge, self._replays = attempt, task, judge, replays
+    def __init__(self, attempt: AttemptState, task: BackWaveTask) -> None:
+        self._attempt, self._task = attempt, task
+        self.replays = False  # a test wants the attempt to end after each step
         self._marks = StepMarks(attempt)
         self.is_loaded = attempt.job.attempt == 1
         self._outer = sys.exception()  # a test may run jobs in an ``except`` block
@@ -129,6 +130,10 @@ class Steps:
                 )
         return None
 
+    def outcome_of(self, error: BaseException) -> Outcome | None:
+        """Return the attempt's outcome, if a step has ended it with this error and has decided that."""
+        return self.ending.outcome if self.ending is not None and self.ending.error is error else None
+
     def call(self, handler: Callable[[], Any]) -> Any:
         """Run the handler. If a step has ended the attempt, that counts, whatever the handler made of it."""
         value = None
@@ -158,7 +163,7 @@ class Steps:
                 raise
         finally:
             classes = (short_class(each.outcome.error.class_path) for each in self._failures.values())
-            self._attempt.step_errors = tuple(each[:NAME_LENGTH] for each in classes)
+            self._attempt.notes.step_errors = tuple(each[:NAME_LENGTH] for each in classes)
             self._report_caught()
 
     def _report_caught(self) -> None:
@@ -169,7 +174,7 @@ class Steps:
 
     def _not_caught(self, error: StepFailed) -> None:
         """Record the step's own exception, so that filters and alerts find it."""
-        self._attempt.step, self.ending = error.step, Ending(error)
+        self._attempt.notes.step, self.ending = error.step, Ending(error)
         self._unreported.pop(error.step, None)
         if (failure := self._failures.pop(error.step, None)) is not None:
             self.ending = Ending(failure.error, replace(failure.outcome, final=True))
@@ -278,7 +283,7 @@ class Steps:
 
     def _advance(self, step: Step, advance: Callable[[Step], Step], handled: BaseException | None) -> Step:
         attempt = self._attempt
-        attempt.step = step.name
+        attempt.notes.step = step.name
         attempt.stop_if_requested()
         if handled is not None and handled is not self._outer and _may_pass(handled):
             _note(
@@ -296,9 +301,9 @@ class Steps:
             self._inside = None
         # A replay must not hide that the handler has stopped waiting for the step.
         is_awaited = not (self._abandoned or (self._coroutine and self._coroutine.cancelling()))
-        if self._replays and step.error is None and is_awaited:
+        if self.replays and step.error is None and is_awaited:
             self._end(Snooze(1), Released())
-        attempt.step, self._follows_failure = None, False
+        attempt.notes.step, self._follows_failure = None, False
         return step
 
     def _admit(self, kind: Kind, name: str) -> Step:
@@ -371,6 +376,17 @@ class Steps:
             again = Retry(1, f"the step {self._inside!r} could not be recorded: {one_line(error)}")
             again.__cause__ = error
             self._end(again)
+
+    def _judge(self, error: Exception) -> Outcome:
+        """Return what a step's error would make of the attempt."""
+        attempt, task = self._attempt, self._task
+        outcome = outcomes.of_error(attempt, task, error)
+        # An outage is retried whatever ``retry_on`` says. Otherwise a failover would fail each job in a step.
+        if isinstance(outcome, Failed) and is_outage(alone(error)):
+            outcome = replace(outcome, final=isinstance(alone(error), task.give_up_on))
+        outcome = outcomes.with_backoff(attempt, outcome, task)
+        attempt.error = None  # the handler may yet go on
+        return outcome
 
     def _refuse(self, text: str) -> NoReturn:
         self._end(InvalidStep(text))

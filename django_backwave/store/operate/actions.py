@@ -12,11 +12,11 @@ from uuid import UUID
 from django.db.models import Q
 from django.db.models.functions import Coalesce
 
+from django_backwave import add_ons
 from django_backwave.base.internal_signals import cut_short
 from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.bounds import ACTOR_LENGTH, LAST_ATTEMPT
 from django_backwave.core.states import PENDING, REQUEUEABLE, UNFINISHED, JobState
-from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Action, Job
 from django_backwave.store import celery, keys
 from django_backwave.store.database import clock, notify
@@ -116,7 +116,7 @@ def requeue(
         )
         requeued = [job_id for job_id in going if states[job_id] in _REQUEUEABLE]
         celery.mark_requeued(requeued, using=using)
-        steps.reopen_failed(requeued, using=using)
+        add_ons.call("requeued", requeued, using=using)
         shut.for_requeued(requeued, using=using)
         for children in _children_let_go(requeued, using):
             shut.call_back(requeued, children, using=using)

@@ -6,10 +6,10 @@ from enum import Enum
 from typing import Any
 from uuid import UUID
 
+from django_backwave import add_ons
 from django_backwave.base.instants import to_utc
 from django_backwave.core.actions import ChangeResult, RescheduleResult
 from django_backwave.core.states import PENDING, READY, WAITING, JobState
-from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Job
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
@@ -92,7 +92,7 @@ def _adjust(
     failpoint("adjust: rows written")
     done = {job_id: told for job_id, state in states.items() if state in PENDING}
     if "due_at" in values:
-        steps.move_waits(list(done), values["due_at"], using=using)
+        add_ons.call("rescheduled", list(done), values["due_at"], using=using)
     if done:
         notify.wake({notify.ANYWHERE}, using=using)
     record(verb, done, queue=queue, actor=actor, at=clock.instant(using, now), using=using)

@@ -1,0 +1,46 @@
+"""The one place in which the kernel names its add-ons. They are imported on first use.
+
+The list is private and fixed: there is no setting for it, and no entry point.
+"""
+
+from functools import cache
+from typing import Any, Literal
+
+from django.utils.module_loading import import_string
+
+type Hook = Literal["worker", "steps", "receiving", "requeued", "rescheduled"]
+
+#: Each hook's classes or functions, in the order in which they are called.
+HOOKS: dict[Hook, tuple[str, ...]] = {
+    # Subclasses of ``AddOn`` in ``worker/add_on.py``. Each worker makes one of each.
+    "worker": (
+        "django_backwave.features.runners.add_on.Runners",
+        "django_backwave.features.schedules.add_on.Schedules",
+        "django_backwave.features.steps.add_on.Events",
+        "django_backwave.amqp.add_on.Messages",
+    ),
+    # ``Steps(attempt, task)``: the steps of one attempt, if its task declares any.
+    "steps": ("django_backwave.features.steps.run.Steps",),
+    # The store calls the others inside its transaction, when it has locked and written the jobs' rows.
+    # ``(job_ids, using=, now=)``: a settle has made these jobs wait for an event.
+    "receiving": ("django_backwave.features.steps.store.events.wake",),
+    # ``(job_ids, using=)``: these jobs were requeued.
+    "requeued": ("django_backwave.features.steps.store.marks.reopen_failed",),
+    # ``(job_ids, due_at, using=)``: these jobs have got another due time, which may be an SQL expression.
+    "rescheduled": ("django_backwave.features.steps.store.marks.move_waits",),
+}
+
+#: The module that makes jobs of a Celery app's tasks. Discovery imports it if the project has ``CELERY_APP``.
+CELERY = "django_backwave.contrib.celery.discovery"
+
+
+@cache
+def of(hook: Hook) -> tuple[Any, ...]:
+    """Return the classes or functions of a hook."""
+    return tuple(map(import_string, HOOKS[hook]))
+
+
+def call(hook: Hook, *args: Any, **kwargs: Any) -> None:
+    """Call each function of a hook."""
+    for function in of(hook):
+        function(*args, **kwargs)

@@ -1,0 +1,53 @@
+"""Gives a worker its link to RabbitMQ, and prunes what messages leave behind."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from django_backwave import conf
+from django_backwave.amqp import links, sequences
+from django_backwave.amqp.store import inbox
+from django_backwave.core.bridge import MESSAGES
+from django_backwave.worker import clock
+from django_backwave.worker.add_on import AddOn
+from django_backwave.worker.attempts import Attempts
+from django_backwave.worker.runtime import Runtime
+
+#: Seconds for which a drain waits for RabbitMQ at its start. Without the link it sends no messages.
+LINK_WITHIN = 10.0
+
+
+class Messages(AddOn):
+    """The link tells the heartbeat when RabbitMQ has gone away or come back."""
+
+    def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
+        super().__init__(runtime, attempts)
+        self._link = links.from_settings(runtime.heartbeat_timer.beat_now)
+        self._keep_received = conf.seconds_or_none("KEEP_RECEIVED")
+        self._sequence = ""  # how far the search for sequences without a flush has come
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Let this process's jobs send over the link."""
+        with links.in_use(self._link):
+            yield
+
+    def start(self) -> None:
+        """Connect, if the worker sends messages."""
+        if self.runtime.options.serves(MESSAGES):
+            self._link.open(wait=LINK_WITHIN if self.runtime.options.drain else 0.0)
+
+    def prune(self) -> bool:
+        """Forget old messages, and give a flush to the sequences that have lost theirs."""
+        received = inbox.prune(keep=self._keep_received, using=self.runtime.using)
+        self._sequence = sequences.revive(after=self._sequence, using=self.runtime.using)
+        return received >= inbox.SLICE
+
+    def closed_queues(self) -> set[str]:
+        """Return the queue of messages while RabbitMQ is away, because each would take a slot in vain."""
+        return {MESSAGES} if self._link.away_since else set()
+
+    def announced(self) -> dict[str, Any]:
+        """Return for how long RabbitMQ has been away, if it is."""
+        since = self._link.away_since
+        return {"link_away_for": clock.monotonic() - since} if since else {}

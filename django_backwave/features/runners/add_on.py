@@ -1,0 +1,47 @@
+"""Makes a worker run the jobs with ``process=True`` in its runners."""
+
+from functools import partial
+from typing import Any
+
+from django_backwave.client.jobs import BackWaveTask
+from django_backwave.features.runners import batches
+from django_backwave.features.runners.pool import Lifetime, RunnerPool
+from django_backwave.features.runners.watching import WatchingExecution
+from django_backwave.worker.add_on import AddOn
+from django_backwave.worker.attempts import Attempts
+from django_backwave.worker.runtime import Runtime
+
+
+class Runners(AddOn):
+    """Keeps the pool. Only a command line can start runners, so the command gives it as ``runners``."""
+
+    def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
+        super().__init__(runtime, attempts)
+        self._pool: RunnerPool = runtime.given.get("runners") or RunnerPool(None, Lifetime())
+        self._run_batch, self._is_paused = partial(batches.run, attempts.slots), attempts.is_paused
+        attempts.executor = self
+
+    def takes(self, task: BackWaveTask) -> bool:
+        """Whether a task's attempts need a runner."""
+        return task.process
+
+    @property
+    def is_unable(self) -> bool:
+        """Whether such an attempt would get no runner now."""
+        return self._pool.has_none
+
+    def execution_for(self, task: BackWaveTask, *args: Any) -> WatchingExecution:
+        """Return the execution that hands an attempt to a runner."""
+        return WatchingExecution(task, self._pool, self._run_batch, self._is_paused, *args)
+
+    def watch(self) -> None:
+        """End the runners that have long been idle, and try again if starts have failed."""
+        self._pool.tidy()
+
+    def stop(self) -> None:
+        """Ask the idle runners to end, so that they do it while the worker's threads do."""
+        self._pool.tidy(all_idle=True)
+
+    def close(self) -> None:
+        """Wait for their end."""
+        self._pool.close()

@@ -1,0 +1,191 @@
+"""What a worker knows of one attempt. ``execution.py`` runs it, and the other threads read this."""
+
+from __future__ import annotations
+
+import contextvars
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, NamedTuple, Protocol
+
+from django.core.exceptions import SynchronousOnlyOperation
+from django.db import DatabaseError, InterfaceError
+
+from django_backwave.base.task_receivers import is_signalled
+from django_backwave.client import hooks, registry
+from django_backwave.client.context import Steps as HandlersSteps
+from django_backwave.client.context import StopSwitch
+from django_backwave.client.notes import Notes, Progress
+from django_backwave.core.outcome import (
+    Outcome,
+)
+from django_backwave.core.protocol import Report, StopReason
+from django_backwave.core.work import AttemptKey, Claimed
+from django_backwave.exceptions import Stopped
+from django_backwave.models import Attempt
+from django_backwave.store.atomic import CompletionState
+from django_backwave.store.database import clock as database_clock
+from django_backwave.store.reads.monitor import attempts_before
+from django_backwave.worker import clock
+from django_backwave.worker.running.marks import MarkWriter
+
+#: The notes of all handlers without a context. They can't set tags or progress, so one empty object serves.
+SILENT = Notes()
+
+
+class Steps(HandlersSteps, Protocol):
+    """What an execution needs of its steps. The add-on's class describes the methods."""
+
+    is_loaded: bool
+
+    def load(self) -> None: ...  # noqa: D102
+    def held_back(self) -> Outcome | None: ...  # noqa: D102
+    def call(self, handler: Callable[[], Any]) -> Any: ...  # noqa: D102
+    def acall(self, handler: Callable[[], Any]) -> Awaitable[Any]: ...  # noqa: D102
+    def outcome_of(self, error: BaseException) -> Outcome | None: ...  # noqa: D102
+    def refuse_completion(self) -> None: ...  # noqa: D102
+    def recording(self) -> AbstractContextManager[None]: ...  # noqa: D102
+
+
+def _nothing(*_: object) -> None:
+    pass
+
+
+class Host(NamedTuple):
+    """What all attempts of one worker share."""
+
+    worker: str
+    using: str  # the handlers' alias for the jobs' database
+    marks_using: str | None = None  # the worker's own alias for it, if that is another
+    around: tuple[hooks.Hook, ...] = ()
+    completed: Callable[[AttemptKey], None] = _nothing  # called after ``context.atomic()`` commits
+    recounted: Callable[[AttemptKey, int], None] = _nothing  # called by ``count_from``
+    on_progress: Callable[[], object] = _nothing
+
+
+@dataclass(slots=True, repr=False, eq=False)
+class AttemptState:
+    """An attempt that this worker holds. Its instants are monotonic seconds."""
+
+    job: Claimed
+    host: Host
+    switch: StopSwitch
+    claimed_at: float
+    began: Callable[[Any], object] | None = None  # called with the attempt at ``started_at``
+    # While it runs.
+    taken_at: float | None = None  # when it got its slot
+    started_at: float | None = None  # when the handler was called
+    interrupt: Callable[[], object] | None = None  # cancels an async handler
+    notes: Notes = SILENT  # what the handler has said: tags, progress and the like
+    steps: Steps | None = None
+    # Its atomic transaction.
+    completion: CompletionState | None = None
+    recorded: Report | None = None  # what that has written
+    landed: bool = False  # it has committed the success
+    # Its end.
+    ended_at: float | None = None
+    error: BaseException | None = None
+    report: Report | None = None
+    overdue: Report | None = None  # made for a handler that ignored its time-out
+    context: contextvars.Context | None = None  # a copy of the handler's
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.job.job_id} attempt {self.job.attempt}>"
+
+    @property
+    def using(self) -> str:
+        """The handler's alias for the jobs' database."""
+        return self.host.using
+
+    @property
+    def started_after(self) -> float | None:
+        """Seconds from the claim to the handler's start, None if it has not started."""
+        return None if self.started_at is None else self.started_at - self.claimed_at
+
+    @property
+    def seconds(self) -> float:
+        """Return how long the handler ran, or has been running by now."""
+        if self.started_at is None:
+            return 0.0
+        return (clock.monotonic() if self.ended_at is None else self.ended_at) - self.started_at
+
+    @property
+    def new_cause(self) -> str | None:
+        """What replaces the job's cause during the attempt, if anything. A start disproves a hand-back's."""
+        return "" if self.started_at is not None and self.job.unroutable_for is not None else None
+
+    @property
+    def is_async(self) -> bool:
+        """Whether the handler is a coroutine function and belongs on the event loop."""
+        task = registry.resolve(self.job.name)
+        return task is not None and registry.is_async(task)
+
+    @property
+    def is_signalled(self) -> bool:
+        """Whether Django's task signals are sent for it."""
+        return is_signalled(self.job.schema)
+
+    @property
+    def needed_database(self) -> str | None:
+        """The alias without which the handler must not begin."""
+        task = registry.resolve(self.job.name)
+        return self.using if task is not None and task.needs_connection else None
+
+    @property
+    def mark_writer(self) -> MarkWriter:
+        """What writes the marks of ``context.once()`` and of plain steps."""
+        return MarkWriter(self.using, self.host.marks_using or self.using, self.job.lease_seconds)
+
+    @property
+    def has_written_success(self) -> bool:
+        """Whether an atomic transaction has written the job's success, so that its COMMIT may land."""
+        return self.completion is not None and self.completion.written
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether the COMMIT of an atomic success raised, so that nobody knows whether it was applied."""
+        return self.has_written_success and not self.landed
+
+    def request_stop(self, reason: StopReason) -> None:
+        """Give the handler a reason to stop; an async one is cancelled, too."""
+        # The loop sets ``interrupt`` and then reads the reason, so the opposite order here misses no stop.
+        if self.switch.request_stop(reason) and (interrupt := self.interrupt) is not None:
+            interrupt()
+
+    def worker_stops(self) -> None:
+        """Learn that the worker's shutdown has begun. A handler has its time to finish, or its step."""
+        self.switch.leaving = True
+
+    def count_from(self, failures: int) -> None:
+        """Take this number for the job's failures before this attempt: a new step gives it all its tries."""
+        self.job = self.job._replace(failures=failures)
+        self.host.recounted(self.job.key, failures)
+
+    def before_mark(self) -> None:
+        """Called when a step's function has returned."""
+
+    def now(self) -> datetime:
+        """Return about the database's time, without asking for it."""
+        return database_clock.after(self.job.claimed_at, clock.monotonic() - self.claimed_at)
+
+    def stop_if_requested(self) -> None:
+        """Raise Stopped if the handler is to stop."""
+        if self.switch.reason is not None:
+            raise Stopped(self.switch.reason)
+
+    def last_progress(self) -> str | None:
+        """Return the progress that has not been written yet, as JSON text."""
+        news = self.notes.news
+        return None if news is None else self.encoded_progress(news)
+
+    def encoded_progress(self, progress: Progress) -> str:
+        """Return a progress as JSON text, with the database's time of now."""
+        return progress.encoded(self.now())
+
+    def earlier(self) -> list[Attempt]:
+        """Return the job's attempts before this one; none where the database cannot be asked now."""
+        if self.job.attempt > 1:
+            with suppress(DatabaseError, InterfaceError, SynchronousOnlyOperation):
+                return attempts_before(self.job.job_id, self.job.attempt, using=self.using)
+        return []
