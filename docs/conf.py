@@ -18,9 +18,10 @@ author = "django-backwave contributors"
 project_copyright = "django-backwave contributors; BSD-3-Clause"
 version = release = __version__
 
-extensions = ["myst_parser"]
+extensions = ["myst_parser", "sphinxcontrib.mermaid"]
 source_suffix = {".md": "markdown"}
 myst_enable_extensions = ["attrs_block", "colon_fence", "deflist"]
+myst_fence_as_directive = ["mermaid"]  # GitHub draws such a fence too
 myst_heading_anchors = 3  # links to headings are those of GitHub, so that pages read well there, too
 exclude_patterns: list[str] = []
 

@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 import django_backwave
+from django_backwave import add_ons
 
 PACKAGE = Path(django_backwave.__file__).parent
 
@@ -44,7 +45,10 @@ WRITING_CALLS = {
     "select_for_update",
 }
 # The core cannot reach a database at all, as other tests here show, and may use these names.
-MAY_WRITE = ("store/", "migrations/", "core/")
+MAY_WRITE = re.compile(r"(.*/)?store/|migrations/|core/")
+# These may send SQL of their own and try a lock, but write no row.
+MAY_ASK = ("monitoring/reads/", "monitoring/doctor_checks/")
+ASKING_CALLS = {"atomic", "cursor", "execute", "select_for_update"}
 # File → the calls it may make although it is no writer, and why.
 WRITING_EXCEPTIONS: dict[str, tuple[set[str], str]] = {
     "amqp/sending.py": ({"atomic"}, "a handler's `context.atomic()`, whose transaction the store opens"),
@@ -82,6 +86,9 @@ IMPURE_EXCEPTIONS = {
     "store/database/clock.py": "asks for the time where the database is a file and its clock is ours",
     "worker/": "the shell that feeds the pure driver with time and chance",
 }
+
+KERNEL = ("base/", "client/", "core/", "models/", "store/", "worker/")
+IMPORTING_CALLS = {"import_module", "import_string", "__import__"}
 
 # The only module that knows where Django keeps its tasks, so that a backport needs one change.
 TASKS_MODULE = "compat.py"
@@ -125,6 +132,14 @@ def imports(tree: ast.Module) -> Iterator[tuple[ast.AST, str, str]]:
                 yield node, alias.asname or alias.name, f"{module}.{alias.name}"
 
 
+def imported_by_name(tree: ast.Module) -> Iterator[tuple[ast.AST, str]]:
+    """Yield each import of a dotted path that is written as a string."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.Call(func, [ast.Constant(str(path)), *_]) if last_name(func) in IMPORTING_CALLS:
+                yield node, path
+
+
 def dotted(node: ast.AST) -> str | None:
     """Return `a.b.c` for an expression of just names and dots, else None."""
     if isinstance(node, ast.Name):
@@ -153,7 +168,7 @@ def last_name(node: ast.expr) -> str:
 def writing_calls(within: str = "") -> Iterator[Use]:
     """Yield the calls that write, outside the folders that may."""
     for file, tree in modules().items():
-        if file.startswith(MAY_WRITE) or not file.startswith(within):
+        if MAY_WRITE.match(file) or not file.startswith(within):
             continue
         for node in ast.walk(tree):
             if isinstance(node, ast.Call) and last_name(node.func) in WRITING_CALLS:
@@ -203,10 +218,11 @@ def test_core_does_not_load_django() -> None:
 
 
 def test_core_imports_only_the_standard_library_and_itself() -> None:
+    """The same holds for an add-on's `decide.py`."""
     found = [
         Use(file=file, line=node.lineno, name=origin)
         for file, tree in modules().items()
-        if file.startswith("core/")
+        if file.startswith("core/") or file.endswith("/decide.py")
         for node, _, origin in imports(tree)
         if origin.partition(".")[0] not in sys.stdlib_module_names
         # One dot is the core itself, two are the package around it.
@@ -230,9 +246,27 @@ def test_the_worker_hides_no_import_from_its_layers() -> None:
     assert listed(hidden) == []
 
 
+def test_the_kernel_names_add_ons_only_in_its_list_of_hooks() -> None:
+    """import-linter overlooks imports under `TYPE_CHECKING`, and dotted paths in strings."""
+    above = tuple(f"django_backwave.{name}." for name in ("amqp", "contrib", "features", "monitoring"))
+    found = [
+        Use(file=file, line=node.lineno, name=origin)
+        for file, tree in modules().items()
+        if file.startswith(KERNEL)
+        for node, origin in [*((node, origin) for node, _, origin in imports(tree)), *imported_by_name(tree)]
+        if f"{origin}.".startswith(above)
+    ]
+
+    assert listed(found) == []
+    assert all(map(add_ons.of, add_ons.HOOKS))
+
+
 def test_only_the_store_writes() -> None:
     found = [
-        use for use in writing_calls() if use.name not in WRITING_EXCEPTIONS.get(use.file, (set(), ""))[0]
+        use
+        for use in writing_calls()
+        if use.name not in WRITING_EXCEPTIONS.get(use.file, (set(), ""))[0]
+        and not (use.file.startswith(MAY_ASK) and use.name in ASKING_CALLS)
     ]
 
     assert listed(found) == []
@@ -243,7 +277,7 @@ def test_whatever_ends_a_job_goes_through_one_door() -> None:
     by_hand = [
         Use(file=file, line=node.lineno, name="finished_at")
         for file, tree in modules().items()
-        if file.startswith("store/") and file != "store/ends.py"
+        if "/store/" in f"/{file}" and file != "store/ends.py"
         for node in ast.walk(tree)
         if sets_finished_at(node)
     ]
@@ -289,16 +323,7 @@ def test_django_tasks_is_imported_in_one_place() -> None:
     found = []
     for file, tree in modules().items():
         names = [(node.lineno, origin) for node, _, origin in imports(tree)]
-        # Also what is imported by name, as a string.
-        names += [
-            (node.args[0].lineno, node.args[0].value)
-            for node in ast.walk(tree)
-            if isinstance(node, ast.Call)
-            and node.args
-            and isinstance(node.args[0], ast.Constant)
-            and isinstance(node.args[0].value, str)
-            and last_name(node.func) in {"import_module", "import_string", "__import__"}
-        ]
+        names += [(node.lineno, path) for node, path in imported_by_name(tree)]
         found += [
             Use(file=file, line=line, name=name)
             for line, name in names
