@@ -27,9 +27,9 @@ from django_backwave.store.database.errors import is_outage, one_line
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.transactions import isolate_callbacks
 from django_backwave.worker import clock
-from django_backwave.worker.database.hygiene import Hygiene
 from django_backwave.worker.database.replacing import after_error
 from django_backwave.worker.running import stray_loops
+from django_backwave.worker.running.clean_up import CleanUp
 from django_backwave.worker.running.errors import alone, describe
 from django_backwave.worker.running.threads import base_context
 
@@ -75,7 +75,7 @@ class Applier[Delivery: Delivered]:
     def __init__(self, receiver: Receiver, *, most: int, pause: Callable[[float], object]) -> None:
         self._receiver, self._using = receiver, receiver.database
         self._most, self._pause = most, pause
-        self._hygiene, self._context = Hygiene(), base_context()
+        self._clean_up, self._context = CleanUp(), base_context()
         self._around = hooks.around()
         self._calls, self._seconds = 0, 0.0
         self._verdicts: dict[UUID, BaseException] = {}  # of this batch: the handler has said what it wants
@@ -269,19 +269,17 @@ class Applier[Delivery: Delivered]:
         """Repeat a step until the database takes it. The rows decide about a commit without an answer."""
         setbacks, pause = 0, FIRST_PAUSE
         while True:
-            self._hygiene.before()
-            try:
-                with stray_loops.same_loop(self._receiver.task.job_name):  # of an on_commit function
-                    return step()
-            except Exception as error:
-                setbacks += not isinstance(error, DatabaseBusy)
-                if not (isinstance(error, DatabaseBusy) or is_outage(error)) or setbacks >= MOST_SETBACKS:
-                    raise
-                line = "action=consumer_waits database=%s error=%s: %s"
-                logger.warning(line, self._using, type(error).__name__, one_line(error))
-                after_error(cause_of(error), self._using)
-            finally:
-                self._hygiene.after()
+            with self._clean_up:
+                try:
+                    with stray_loops.same_loop(self._receiver.task.job_name):  # of an on_commit function
+                        return step()
+                except Exception as error:
+                    setbacks += not isinstance(error, DatabaseBusy)
+                    if not (isinstance(error, DatabaseBusy) or is_outage(error)) or setbacks >= MOST_SETBACKS:
+                        raise
+                    line = "action=consumer_waits database=%s error=%s: %s"
+                    logger.warning(line, self._using, type(error).__name__, one_line(error))
+                    after_error(cause_of(error), self._using)
             self._pause(pause)
             pause = min(2 * pause, LONGEST_PAUSE)
 

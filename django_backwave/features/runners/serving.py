@@ -12,7 +12,6 @@ from django.db.backends.signals import connection_created
 
 from django_backwave.client import hooks
 from django_backwave.client.backend import BackWaveBackend
-from django_backwave.core.outcome import Failed, Released
 from django_backwave.features.runners import messages, permits
 from django_backwave.features.runners.guard import Guard
 from django_backwave.features.runners.inside import InsideExecution
@@ -24,10 +23,11 @@ from django_backwave.store.database.timeouts import end_statements_with_client
 from django_backwave.worker import clock
 from django_backwave.worker.database import pools, sessions, shortage
 from django_backwave.worker.database.connections import doubt_older, doubted_at, in_use, separate_at_forks
-from django_backwave.worker.database.hygiene import Hygiene, close_all
+from django_backwave.worker.database.hygiene import close_all
 from django_backwave.worker.loggers import Loggers
 from django_backwave.worker.processes import memory, signals
-from django_backwave.worker.running import forks, stray_loops
+from django_backwave.worker.running import stray_loops
+from django_backwave.worker.running.clean_up import CleanUp
 from django_backwave.worker.running.state import Host
 from django_backwave.worker.running.threads import base_context
 
@@ -87,8 +87,7 @@ class _Loop:
         self._page = SharedPage(inheritance.page)
         self._signals = SignalState(inheritance.stack)
         self._permits = inheritance.permits
-        self._pid = os.getpid()
-        self._hygiene = Hygiene()
+        self._clean_up = CleanUp(self._restore_process)
         self._around = around
         self._context = base_context()
         self._directory: str | None = None
@@ -132,23 +131,22 @@ class _Loop:
             if not goes_on:
                 return
 
+    def _restore_process(self) -> None:
+        self._signals.restore()
+        if self._directory is not None:
+            with suppress(OSError):
+                os.chdir(self._directory)
+
     def _attempt(self, execution: InsideExecution) -> messages.Ended:
         name = execution.job.name
         self._guard.switch = execution.switch
         # Each job gets a copy, so that its language and time zone don't reach the next.
         context = self._context.copy()
-        may_begin = self._hygiene.before(execution.needed_database)
-        report = context.run(execution.run if may_begin else execution.put_off)
-        stray_loops.clear(name)  # hooks and on_commit functions run after the handler
-        forks.exit_if_forked(self._pid)
-        self._signals.restore()
-        if self._directory is not None:
-            with suppress(OSError):
-                os.chdir(self._directory)
-        in_vain = isinstance(report.outcome, Failed | Released)
-        self._hygiene.after(failed_on=execution.using if in_vain else None)
+        # Log handlers and error trackers may query: they come after the roll-back, and before the lending.
+        report = self._clean_up.run(execution, context, lend=False)
         self._loggers.restore(lambda: [name])
         error_tracked = context.run(execution.track_error, report)
+        self._clean_up.hygiene.lend()
         self._guard.switch = None
         return messages.Ended(
             started_at=execution.started_at,

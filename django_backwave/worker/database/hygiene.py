@@ -51,10 +51,11 @@ class Hygiene:
         self._refused = None
         return True
 
-    def after(self, *, failed_on: str | None = None) -> None:
+    def after(self, *, failed_on: str | None = None, lend: bool = True) -> None:
         """Roll back what the handler left open, and replace connections that are old or have had errors.
 
         ``failed_on``: the alias of the jobs' database, if the handler has failed or was put off.
+        ``lend``: whether to end with ``lend``.
         """
         self._used_at = clock.monotonic()
         for connection in known.in_use():
@@ -70,6 +71,11 @@ class Hygiene:
                 self._refused = failed_on
         for alias in pools.too_small:
             connections[alias].close()  # which gives it back
+        if lend:
+            self.lend()
+
+    def lend(self) -> None:
+        """Offer this thread's connections to other threads. It must not query until the next ``before``."""
         shortage.lend(known.in_use())
 
 

@@ -20,8 +20,9 @@ from django_backwave.core.outcome import Failed
 from django_backwave.core.protocol import Report
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
-from django_backwave.worker.database.hygiene import Hygiene, close_all
+from django_backwave.worker.database.hygiene import close_all
 from django_backwave.worker.running import stray_loops
+from django_backwave.worker.running.clean_up import CleanUp
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.threads import touch_shared
 
@@ -65,10 +66,10 @@ def _alone() -> Iterator[None]:
 
 
 class _Kept(threading.local):
-    """The ``Hygiene`` of each of the loop's threads."""
+    """The ``CleanUp`` of each of the loop's threads."""
 
     def __init__(self) -> None:
-        self.hygiene = Hygiene()
+        self.clean_up = CleanUp()
 
 
 _kept = _Kept()
@@ -76,12 +77,7 @@ _kept = _Kept()
 
 def _fit[T](name: str, function: Callable[[], T]) -> T:
     """Call a function with connections that work, and leave no open transaction or loop to the next."""
-    _kept.hygiene.before()
-    try:
-        return function()
-    finally:
-        stray_loops.clear(name)
-        _kept.hygiene.after()
+    return _kept.clean_up.call(name, function)
 
 
 class _Threads(ThreadPoolExecutor):
@@ -196,21 +192,21 @@ class Coroutines:
         following: Execution | None,
     ) -> Execution | None:
         """Run attempts until the loop stops or the slot's thread is spoiled; return the next one, if any."""
-        hygiene, base = Hygiene(), contextvars.copy_context()
+        clean_up, base = CleanUp(), contextvars.copy_context()
         has_thread = is_spoiled = False
         while not (self._stopping or is_spoiled):
             execution = following or await self._undisturbed(inbox.get())
             if execution is None:
                 continue
-            if has_thread and await self._undisturbed(_in_thread(hygiene.before)) is False:
+            if has_thread and await self._undisturbed(_in_thread(clean_up.hygiene.before)) is False:
                 report = execution.put_off()
             else:
                 report = await self._attempt(execution, base.copy())
             has_thread = has_thread or _has_thread(mine)
             if has_thread:
                 # This queues behind the handler's calls in that thread, so it also waits for them.
-                clean_up = partial(_clean_up, hygiene, execution, report)
-                is_spoiled = bool(await self._undisturbed(_in_thread(clean_up)))
+                after = partial(_after, clean_up, execution, report)
+                is_spoiled = bool(await self._undisturbed(_in_thread(after)))
             following = self._ended(report)
             if following is None:
                 self._idle.append(inbox)
@@ -262,10 +258,9 @@ class Coroutines:
         return None if task.cancelled() else task.result()
 
 
-def _clean_up(hygiene: Hygiene, execution: Execution, report: Report) -> bool:
+def _after(clean_up: CleanUp, execution: Execution, report: Report) -> bool:
     """Make a slot's thread fit for the next job, and return whether it is spoiled."""
-    stray_loops.clear(execution.job.name)
-    hygiene.after(failed_on=execution.using if isinstance(report.outcome, Failed) else None)
+    clean_up.after(execution, in_vain=isinstance(report.outcome, Failed))
     return stray_loops.is_spoiled()
 
 

@@ -1,7 +1,6 @@
 """The handlers' threads: each runs one attempt at a time, in a context and with connections of its own."""
 
 import contextvars
-import os
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -12,10 +11,10 @@ from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
 
 from django_backwave.compat import task_backends
-from django_backwave.core.outcome import Failed, Released
 from django_backwave.core.protocol import Report
-from django_backwave.worker.database.hygiene import Hygiene, close_all
-from django_backwave.worker.running import forks, stray_loops
+from django_backwave.worker.database.hygiene import close_all
+from django_backwave.worker.running import stray_loops
+from django_backwave.worker.running.clean_up import CleanUp
 from django_backwave.worker.running.execution import Execution
 
 
@@ -98,20 +97,12 @@ class HandlerThreads:
             self._work.put(None)
 
     def _serve(self) -> None:
-        process = os.getpid()
-        hygiene = Hygiene()
+        clean_up = CleanUp()
         base = base_context()
         following: Execution | None = None
         while (execution := self._work.get(after=following)) is not None:
-            run = execution.run if hygiene.before(execution.needed_database) else execution.put_off
             # Each job gets a copy, so that its language and time zone don't reach the next.
-            report = base.copy().run(run)
-            stray_loops.clear(execution.job.name)  # hooks and on_commit functions run after the handler
-            forks.exit_if_forked(process)
-            # An atomic job that gets no connection is put off, and has not failed.
-            in_vain = isinstance(report.outcome, (Failed, Released))
-            hygiene.after(failed_on=execution.using if in_vain else None)
-            following = self._ended(report)
+            following = self._ended(clean_up.run(execution, base.copy()))
             if stray_loops.is_spoiled():
                 if following is not None:
                     self._work.put(following)
