@@ -10,7 +10,7 @@ from django_backwave.client.payload import checked_word, shown
 from django_backwave.core.bounds import NAME_LENGTH
 from django_backwave.core.bridge import received_id
 from django_backwave.exceptions import InvalidMessage, NotAtomic
-from django_backwave.store.database.transactions import in_transaction
+from django_backwave.store.database.open_transactions import caller_has_transaction
 
 
 def first_time(source: str, message_id: str | int | UUID, *, using: str | None = None) -> bool:
@@ -40,7 +40,7 @@ def first_time(source: str, message_id: str | int | UUID, *, using: str | None =
     checked_word(source, "The source in first_time()", NAME_LENGTH, 'For example: "stripe".')
     id = received_id(source, id_as_text(message_id, "The message id in first_time()"))
     using = database_alias(using, "using of first_time()") or placement.for_write()
-    if not in_transaction(connections[using]):
+    if not caller_has_transaction(connections[using]):
         raise NotAtomic(
             f"first_time() needs a transaction on {using!r}, or a failure after it would lose the message. "
             f"Call it inside transaction.atomic(using={using!r}), together with the message's effect."

@@ -13,8 +13,9 @@ from django.db.models import Model
 from django_backwave import conf, shards
 from django_backwave.core.bridge import DELIVER
 from django_backwave.exceptions import ForeignTransaction, InvalidShard
+from django_backwave.store.database.open_transactions import caller_has_transaction
 from django_backwave.store.database.silence import unless_silent
-from django_backwave.store.database.transactions import in_transaction, will_write
+from django_backwave.store.database.transactions import will_write
 
 #: Ids per statement.
 BATCH = 500
@@ -94,7 +95,7 @@ def _implied() -> str | None:
     if chosen := conf.chosen.get():
         return chosen
     aliases, known = conf.shards(), connections.all(initialized_only=True)
-    busy = [each.alias for each in known if in_transaction(each) and each.alias in aliases]
+    busy = [each.alias for each in known if caller_has_transaction(each) and each.alias in aliases]
     committed = next((alias for alias in _just_committed() if alias in aliases), None)
     candidates = list(dict.fromkeys([*busy, *filter(None, [committed])]))
     if len(candidates) < 2:
@@ -170,7 +171,7 @@ def of_jobs(job_ids: Collection[UUID]) -> dict[str, list[UUID]]:
             there = _those_in(alias, left)
         except (DatabaseError, InterfaceError) as error:
             error.add_note(f"While looking for the job {left[0]} in the database {alias!r}.")
-            if in_transaction(connections[alias]):  # it is broken now, and its owner must know
+            if caller_has_transaction(connections[alias]):  # it is broken now, and its owner must know
                 raise
             away.append(error)
             continue
@@ -187,5 +188,5 @@ def _those_in(alias: str, job_ids: list[UUID]) -> set[UUID]:
 
     # A delivery in an outbox has the id of its job.
     jobs = Job.objects.using(alias).exclude(name=DELIVER).values_list("pk", flat=True)
-    with nullcontext() if in_transaction(connections[alias]) else unless_silent(alias):
+    with nullcontext() if caller_has_transaction(connections[alias]) else unless_silent(alias):
         return {id for batch in batched(job_ids, BATCH) for id in jobs.filter(pk__in=batch)}

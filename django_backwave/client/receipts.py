@@ -17,14 +17,13 @@ from django.db.transaction import TransactionManagementError
 from django_backwave.conf import jobs_database
 from django_backwave.core.operation import Confirmed, Disposition
 from django_backwave.store.database.errors import in_doubt, is_of_database
+from django_backwave.store.database.open_transactions import caller_has_transaction, needs_commit
 from django_backwave.store.database.transactions import (
     Note,
     Prepared,
     dispose,
     drop_lost,
-    in_transaction,
     is_durable,
-    is_pending,
     knowing,
     note,
     outcome_unknown,
@@ -70,7 +69,7 @@ class Receipt:
     def _finds_commit(self) -> bool:
         from django_backwave.store.prepared import is_applied
 
-        if self._note is None or self._written is None or in_transaction(connections[self._using]):
+        if self._note is None or self._written is None or caller_has_transaction(connections[self._using]):
             return False
         with suppress(SynchronousOnlyOperation):  # a coroutine has aconfirmed()
             self._note.committed |= is_applied(self._written, using=self._using)
@@ -109,12 +108,12 @@ class Enqueuing:
             self._call.sends(prepared)
         self._connection, self._prepared = connections[using], prepared
         # Now: a transaction that is lost leaves nothing behind that tells.
-        self._pending = is_pending(self._connection)
+        self._pending = needs_commit(self._connection)
 
     def receipt(self, written: UUID) -> Receipt:
         """Return the receipt of what was sent. ``written``: a job or operation that proves the commit."""
         self._written = True
-        pending = self._pending and in_transaction(self._connection)
+        pending = self._pending and caller_has_transaction(self._connection)
         noted = note(self._connection, self._prepared) if pending else None
         return Receipt(self._connection.alias, noted, written)
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 from uuid import UUID
 
 from asgiref.sync import sync_to_async
+from django.db import connections
 
 from django_backwave.client.payload import shown
 from django_backwave.compat import TaskResultDoesNotExist
@@ -28,6 +29,7 @@ from django_backwave.logs import get_logger
 from django_backwave.store import waits
 from django_backwave.store.database import clock
 from django_backwave.store.database.notify import alias_to_listen, cannot_listen
+from django_backwave.store.database.open_transactions import caller_has_transaction
 from django_backwave.store.reads import outbox
 
 if TYPE_CHECKING:
@@ -107,7 +109,7 @@ class _Wait:
     def begin(self) -> None:
         """Raise CannotWait if the wait could never end."""
         self._using = self._handle._using()  # not sooner: it may take queries, which a coroutine can't make
-        if waits.transaction_is_open(self._using):
+        if caller_has_transaction(connections[self._using]):
             raise CannotWait(
                 f"A transaction is open on {self._using!r}: a job that it has enqueued cannot start before "
                 "it commits, and its locks would be held during the wait. Wait after the atomic() block; "

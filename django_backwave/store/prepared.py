@@ -25,7 +25,8 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import is_postgres, patience, waiting, writing
-from django_backwave.store.database.transactions import committing, in_transaction
+from django_backwave.store.database.open_transactions import caller_has_transaction
+from django_backwave.store.database.transactions import committing
 from django_backwave.store.database.upsert import insert_new
 from django_backwave.store.enqueue import refuse_foreign_transaction, refuse_never_due, work_of, write
 from django_backwave.store.keys import Landed
@@ -223,7 +224,7 @@ def resolve(command: Command, *, timeout: float, using: str, now: datetime | Non
     Commits by itself, and waits up to ``timeout`` seconds for an insert that is still open elsewhere. Raises
     CannotResolve inside a transaction, and OperationMismatch.
     """
-    if in_transaction(connections[using]):
+    if caller_has_transaction(connections[using]):
         raise CannotResolve(
             f"Operation {command.job.id} cannot be resolved while a transaction is open on {using!r}: a "
             "rollback would undo the answer. Call it after the block."

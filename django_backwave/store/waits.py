@@ -15,7 +15,7 @@ from django_backwave.core.states import UNFINISHED, JobState
 from django_backwave.models import Job, Key
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.locking import skip_locked, writing
-from django_backwave.store.database.transactions import in_transaction, is_pooled
+from django_backwave.store.database.transactions import is_pooled
 
 #: Connections that the waits of one process listen on at most; the others look from time to time.
 MOST_LISTENERS = 8
@@ -32,11 +32,6 @@ class Newest(NamedTuple):
     generation: int
     schema: str | None
     settled_as: JobState | None
-
-
-def transaction_is_open(using: str) -> bool:
-    """Whether the caller has a transaction open; one that a TestCase wraps around a test does not count."""
-    return in_transaction(connections[using])
 
 
 def is_hidden(using: str) -> bool:

@@ -15,8 +15,8 @@ from django.db import connections
 
 from django_backwave.logs import get_logger
 from django_backwave.store.atomic import LAST_BOUNDS
+from django_backwave.store.database.open_transactions import IN_TEST
 from django_backwave.store.postgres.plans import NO_SCANS
-from django_backwave.worker.database.connections import IN_TEST
 
 logger = get_logger("testing")
 

@@ -20,7 +20,7 @@ from django_backwave.client import registry
 from django_backwave.client.context import StopSwitch
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.outcome import BUSY_CAUSE, NO_CONNECTION_CAUSE, Failed, Released, Succeeded
-from django_backwave.store.database import locking
+from django_backwave.store.database import open_transactions
 from django_backwave.worker.database import connections as module
 from django_backwave.worker.database import hygiene, outages
 from django_backwave.worker.database.sessions import own_connection
@@ -475,13 +475,13 @@ def begin_and_write():
 
 
 def assert_a_transaction_is_noticed_and_goes_on():
-    assert not module.in_transaction("default")
+    assert not open_transactions.handler_has_transaction("default")
     begin_and_write()
-    assert module.in_transaction("default")
+    assert open_transactions.handler_has_transaction("default")
     with connection.cursor() as cursor:
         cursor.execute("COMMIT")
 
-    assert not module.in_transaction("default")
+    assert not open_transactions.handler_has_transaction("default")
     assert Entry.objects.count() == 1
 
 
@@ -512,7 +512,7 @@ def test_on_mysql_it_is_found_out_by_what_is_refused(monkeypatch):
         cursor.execute("SHOW VARIABLES LIKE 'transaction_isolation'")
         if not cursor.fetchall():
             variable = "tx_isolation"  # older MariaDB
-    monkeypatch.setattr(locking, "MYSQL_ISOLATION", variable)
+    monkeypatch.setattr(open_transactions, "MYSQL_ISOLATION", variable)
 
     assert_a_transaction_is_noticed_and_goes_on()
 

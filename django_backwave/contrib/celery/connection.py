@@ -17,7 +17,7 @@ from django_backwave.client import receipts
 from django_backwave.client.results import JobResult
 from django_backwave.exceptions import EnqueueOutcomeUnknown, ForeignTransaction
 from django_backwave.store.database.errors import is_outage
-from django_backwave.store.database.transactions import is_pending
+from django_backwave.store.database.open_transactions import needs_commit
 
 #: Seconds before each further try of a write outside a transaction.
 PAUSES = (0.0, 0.2, 0.4)
@@ -85,7 +85,7 @@ def write(insert: Write, *, using: str, detached: bool = False) -> JobResult | N
     if asyncio._get_running_loop() is not None:
         return by_sender(at_once)
     connection = connections[using]
-    pending = is_pending(connection)
+    pending = needs_commit(connection)
     # A server that forks later would hand a connection that is opened here to all its children.
     unfit = (detached or _is_broken(connection)) if pending else connection.connection is None
     if unfit and connection.vendor != "sqlite":  # there a second connection would wait for the caller's lock

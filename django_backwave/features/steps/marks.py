@@ -11,13 +11,12 @@ from django_backwave.features.steps.store import marks as store
 from django_backwave.logs import get_logger
 from django_backwave.store.atomic import LeaseGone, bound, stepping
 from django_backwave.store.database.locking import has_row_locks, writing
+from django_backwave.store.database.open_transactions import autocommits, handler_has_transaction
 from django_backwave.store.database.transactions import when_committed
 from django_backwave.worker import clock
 from django_backwave.worker.database.connections import (
-    autocommits,
     drop_connection,
     drop_if_dead,
-    in_transaction,
 )
 from django_backwave.worker.running import stray_loops
 from django_backwave.worker.running.state import AttemptState
@@ -49,9 +48,10 @@ class StepMarks:
         return found is not None
 
     @property
-    def in_transaction(self) -> bool:
-        """Whether a mark would not commit by itself."""
-        return not autocommits(self._attempt.using) or in_transaction(self._attempt.using, ask_server=False)
+    def commits_at_once(self) -> bool:
+        """Whether a mark that is written now would commit by itself."""
+        using = self._attempt.using
+        return autocommits(using) and not handler_has_transaction(using, ask_server=False)
 
     def connect(self) -> None:
         """Call this before a statement, so that it is not sent over a connection that has died meanwhile."""

@@ -328,7 +328,7 @@ class Steps:
             return problem
         if self._attempt.landed:
             return "context.atomic() has completed the job. Put that block last."
-        if self._marks.in_transaction:
+        if not self._marks.commits_at_once:
             return (
                 "a step commits by itself, so it needs autocommit and no open transaction. Use atomic=True."
             )
@@ -460,7 +460,7 @@ class Steps:
         return step._replace(done=True, result=encode_result(f"the step {step.name!r}", value))
 
     def _refuse_open_transaction(self) -> None:
-        if self._marks.in_transaction:
+        if not self._marks.commits_at_once:
             self._refuse(
                 f"The step {self._inside!r} has left a transaction open. Use atomic() in a with statement."
             )
@@ -475,7 +475,7 @@ class Steps:
         is_last = job.failures + 1 >= job.max_attempts
         if stop is not None or not isinstance(outcome, Failed) or not (outcome.final or is_last):
             # Its effect may have begun, so the rule for deploys must know of it.
-            if step.name not in self._marks.known and not self._marks.in_transaction:
+            if step.name not in self._marks.known and self._marks.commits_at_once:
                 with suppress(DatabaseError, InterfaceError, LeaseGone):
                     self._marks.write(step, advances=False)
             if stop is None:

@@ -11,7 +11,7 @@ from django_backwave.monitoring.doctor_checks.results import Limits, Result, Sev
 from django_backwave.monitoring.reads import why
 from django_backwave.monitoring.reads.locks import write_lock_lasts
 from django_backwave.store.database import clock, notify
-from django_backwave.store.database.transactions import is_pending
+from django_backwave.store.database.open_transactions import needs_commit
 
 _READ_ALL_STATS = "The check needs the role pg_read_all_stats."
 
@@ -105,7 +105,7 @@ def check_transactions(limits: Limits, *, using: str, now: datetime | None = Non
 
 
 def _write_lock(seconds: float, using: str, now: datetime | None) -> Iterator[Result]:
-    if is_pending(connections[using]):
+    if needs_commit(connections[using]):
         raise Unavailable("SQLite's write lock cannot be tried inside a transaction")
     if write_lock_lasts(seconds, using=using):
         said = why.write_lock(seconds, now, using=using)

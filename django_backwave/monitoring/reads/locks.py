@@ -15,7 +15,7 @@ from django_backwave.store.database.locking import (
     waiting,
     writing,
 )
-from django_backwave.store.database.transactions import is_pending
+from django_backwave.store.database.open_transactions import needs_commit
 
 #: A lock that is younger than this many seconds is a worker at its usual work.
 BRIEF = 1.0
@@ -34,7 +34,7 @@ def lock_holder(job_id: UUID, *, using: str) -> Holder | None:
     if is_postgres(using):
         return _postgres(job_id, using)
     # MySQL would keep the trial lock until the caller's transaction ends, and so block the job itself.
-    if has_row_locks(using) and not is_pending(connections[using]):
+    if has_row_locks(using) and not needs_commit(connections[using]):
         return _mysql(job_id, using)
     return None
 
@@ -83,7 +83,7 @@ def write_lock_lasts(seconds: float, *, using: str) -> bool:
     Only a trial tells. If that gets the lock, it gives it back at once.
     """
     connection = connections[using]
-    if connection.vendor != "sqlite" or is_pending(connection):
+    if connection.vendor != "sqlite" or needs_commit(connection):
         return False
     with patience(seconds, using), connection.cursor() as cursor:
         before = cursor.execute("PRAGMA data_version").fetchone()

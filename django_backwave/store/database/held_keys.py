@@ -10,6 +10,7 @@ from weakref import WeakKeyDictionary
 
 from django.db import connections
 
+from django_backwave.store.database.open_transactions import is_of_test
 from django_backwave.store.database.transactions import committing
 
 #: The most keys that are remembered. To forget one only makes its children wait for a sweep.
@@ -43,7 +44,7 @@ def _of(connection: Any) -> set[UUID]:
 
 def _is_applications(connection: Any) -> bool:
     """Whether an application's code goes on in the open transaction, on a database with row locks."""
-    blocks = (each for each in connection.atomic_blocks if not getattr(each, "_from_testcase", False))
+    blocks = (each for each in connection.atomic_blocks if not is_of_test(each))
     # The durable one of ours is that of an atomic job.
     theirs = any(each.durable or not isinstance(each, committing) for each in blocks)
     return bool(connection.features.has_select_for_update and (theirs or not connection.commit_on_exit))

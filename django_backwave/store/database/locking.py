@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from typing import Any
 from uuid import UUID
 
-from django.db import DatabaseError, InterfaceError, OperationalError, connections, transaction
+from django.db import DatabaseError, InterfaceError, connections, transaction
 from django.db.models import Model, QuerySet
 
 from django_backwave.models import Event, Job, Key, Latch, Limit, Mark, Place, Schedule, Tally
@@ -58,32 +58,6 @@ def _locking[AnyModel: Model](
     if features.has_select_for_no_key_update:
         options["no_key"] = True  # nothing here changes a key, so inserts that point at it may go on
     return rows.select_for_update(**options)
-
-
-#: MySQL's variable with the isolation level of a session.
-MYSQL_ISOLATION = "transaction_isolation"
-
-#: MySQL's error: the isolation level cannot be changed while a transaction is in progress.
-MYSQL_REFUSES_IN_TRANSACTION = 1568
-
-
-def mysql_in_transaction(using: str) -> bool:
-    """Ask a MySQL server whether this thread has a transaction open, for drivers that do not know."""
-    connection: Any = connections[using]
-    with connection.cursor() as cursor:
-        if connection.mysql_is_mariadb:
-            cursor.execute("SELECT @@in_transaction")
-            return bool(cursor.fetchone()[0])
-        # MySQL has no such variable: try what it refuses in one, with the level that it has anyway.
-        cursor.execute(f"SELECT @@{MYSQL_ISOLATION}")
-        level = cursor.fetchone()[0].replace("-", " ")
-        try:
-            cursor.execute(f"SET TRANSACTION ISOLATION LEVEL {level}")
-        except OperationalError as error:
-            if error.args[0] != MYSQL_REFUSES_IN_TRANSACTION:
-                raise
-            return True
-    return False
 
 
 @contextmanager

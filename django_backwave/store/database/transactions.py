@@ -19,23 +19,13 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_backwave.core.operation import Disposition
 from django_backwave.exceptions import EnqueueOutcomeUnknown
 from django_backwave.store.database.errors import in_doubt, is_of_database
+from django_backwave.store.database.open_transactions import caller_has_transaction, is_of_test, needs_commit
 
 if TYPE_CHECKING:
     from django_backwave.client.prepared import PreparedEnqueue
 
 #: Builds the prepared enqueues, which are needed only after an error.
 type Prepared = Callable[[], list[PreparedEnqueue]]
-
-
-def in_transaction(connection: BaseDatabaseWrapper) -> bool:
-    """Whether the caller has a transaction open: one that a TestCase wraps around a test does not count."""
-    if connection.in_atomic_block:
-        return not all(map(_is_of_test, connection.atomic_blocks))
-    return connection.connection is not None and not connection.autocommit
-
-
-def _is_of_test(block: transaction.Atomic) -> bool:
-    return getattr(block, "_from_testcase", False)
 
 
 #: The code of Django's function that runs callbacks after a commit.
@@ -49,13 +39,6 @@ def follows_commit(connection: BaseDatabaseWrapper) -> bool:
     """
     frames = (frame for frame, _ in walk_stack(None) if frame.f_code is _CALLBACKS)
     return any(frame.f_locals["self"] is connection for frame in frames)
-
-
-def is_pending(connection: BaseDatabaseWrapper) -> bool:
-    """Whether what is written now is not committed by itself."""
-    if connection.connection is None:  # it will be opened as its settings say
-        return connection.in_atomic_block or not connection.settings_dict["AUTOCOMMIT"]
-    return connection.in_atomic_block or not connection.autocommit
 
 
 def is_pooled(connection: BaseDatabaseWrapper) -> bool:
@@ -75,7 +58,7 @@ def dispose_statement(error: BaseException, using: str) -> None:
     """Do so for the one statement of an enqueue without a transaction."""
     connection = connections[using]
     # Without a connection nothing was sent; inside a transaction nothing was committed.
-    if connection.connection is not None and not is_pending(connection) and in_doubt(error):
+    if connection.connection is not None and not needs_commit(connection) and in_doubt(error):
         dispose(error, Disposition.UNKNOWN)
 
 
@@ -84,7 +67,7 @@ def drop_lost(error: BaseException, connection: BaseDatabaseWrapper) -> None:
 
     Django would keep it until the request ends, and a command has no request.
     """
-    if is_pending(connection) or not is_of_database(error) or not in_doubt(error):
+    if needs_commit(connection) or not is_of_database(error) or not in_doubt(error):
         return
     if connection.connection is not None and not connection.is_usable():
         connection.close()
@@ -110,7 +93,7 @@ def will_write(using: str) -> None:
     SQLite waits for that lock only in a transaction that has read nothing yet. Otherwise it fails at once.
     """
     connection = connections[using]
-    if connection.vendor == "sqlite" and is_pending(connection) and not _needs_no_lock(connection):
+    if connection.vendor == "sqlite" and needs_commit(connection) and not _needs_no_lock(connection):
         with connection.cursor() as cursor:
             cursor.execute(_TAKE_WRITE_LOCK)
 
@@ -120,7 +103,7 @@ def _needs_no_lock(connection: BaseDatabaseWrapper) -> bool:
     if not connection.in_atomic_block or not connection.commit_on_exit:  # Django has sent no BEGIN
         return False
     mode = str(connection.settings_dict["OPTIONS"].get("transaction_mode")).upper()
-    return mode in ("IMMEDIATE", "EXCLUSIVE") or any(map(_is_of_test, connection.atomic_blocks))
+    return mode in ("IMMEDIATE", "EXCLUSIVE") or any(map(is_of_test, connection.atomic_blocks))
 
 
 class committing(transaction.Atomic):  # noqa: N801 - it is used as Django's function is
@@ -255,7 +238,7 @@ class knowing(transaction.Atomic):  # noqa: N801 - it is used as Django's functi
 
     def __enter__(self) -> None:
         connection = connections[self.using or DEFAULT_DB_ALIAS]
-        block = None if in_transaction(connection) else _Block()
+        block = None if caller_has_transaction(connection) else _Block()
         super().__enter__()
         _blocks.setdefault(connection, []).append(block)
         if block is not None:

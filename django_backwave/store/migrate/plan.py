@@ -13,7 +13,7 @@ from django.db.migrations.state import ProjectState
 
 from django_backwave import conf
 from django_backwave.store.database.locking import has_row_locks
-from django_backwave.store.database.transactions import is_pending
+from django_backwave.store.database.open_transactions import needs_commit
 from django_backwave.store.migrate.statements import Sender
 
 
@@ -24,7 +24,7 @@ def adapt(plan: Iterable[tuple[Migration, bool]], *, using: str, report: Callabl
     block nobody; and inside a transaction, which would keep each lock while it waits for the next.
     """
     ours = [one for one, backwards in plan if one.app_label == "django_backwave" and not backwards]
-    if any(one.initial for one in ours) or not has_row_locks(using) or is_pending(connections[using]):
+    if any(one.initial for one in ours) or not has_row_locks(using) or needs_commit(connections[using]):
         return
     for migration in ours:
         sender = Sender(str(migration), using=using, timeout=conf.seconds("MIGRATE_TIMEOUT"), report=report)

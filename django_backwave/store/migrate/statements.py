@@ -24,7 +24,8 @@ from django_backwave.store.database.errors import (
     took_too_long,
 )
 from django_backwave.store.database.locking import is_postgres
-from django_backwave.store.database.transactions import is_pending, is_pooled
+from django_backwave.store.database.open_transactions import needs_commit
+from django_backwave.store.database.transactions import is_pooled
 from django_backwave.store.migrate.blockers import blocker, describe, remedy
 
 #: Seconds for which a statement waits for its lock. PostgreSQL ends an autovacuum that is in the way only
@@ -61,7 +62,7 @@ class Sender:
     ) -> Any:
         """Send a statement; one that changes no table is sent as it is."""
         change = _CHANGE.match(sql)
-        if not change or is_pending(connections[self._using]):
+        if not change or needs_commit(connections[self._using]):
             return execute(sql, params, many, context)
         table = change["table"]
         if change["verb"] == "CREATE TABLE":

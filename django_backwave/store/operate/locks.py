@@ -17,7 +17,7 @@ from django_backwave.core.states import PENDING
 from django_backwave.models import Job, Key
 from django_backwave.store import keys
 from django_backwave.store.database.locking import is_postgres, skip_locked, waiting, writing
-from django_backwave.store.database.transactions import is_pending
+from django_backwave.store.database.open_transactions import needs_commit
 
 #: After this many tries an operation takes its locks one by one, so that busy rows can't starve it.
 TRIES = 20
@@ -38,7 +38,7 @@ def holding(key_ids: Collection[UUID], job_ids: Collection[UUID] = (), *, using:
     It holds nothing where locks can't be given back: a rollback to a savepoint keeps them on MySQL.
     """
     connection = connections[using]
-    can_let_go = is_postgres(using) or (connection.vendor == "mysql" and not is_pending(connection))
+    can_let_go = is_postgres(using) or (connection.vendor == "mysql" and not needs_commit(connection))
     in_the_way: QuerySet[Any] | None = None
     for _ in range(TRIES if can_let_go and max(len(key_ids), len(job_ids)) > 1 else 0):
         with writing(using):

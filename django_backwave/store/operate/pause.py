@@ -13,7 +13,7 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lost_deadlock
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import writing
-from django_backwave.store.database.transactions import is_pending
+from django_backwave.store.database.open_transactions import needs_commit
 
 QUEUE, NAME = Pause.Kind.QUEUE, Pause.Kind.NAME
 
@@ -45,7 +45,7 @@ def pause(
         except OperationalError as error:
             # On InnoDB, two inserts deadlock on what an earlier pause has left in the unique index. One of
             # them wins, so the next try finds its row. A caller's transaction is lost, and must be told.
-            if not lost_deadlock(error) or is_pending(connections[using]):
+            if not lost_deadlock(error) or needs_commit(connections[using]):
                 raise
 
 

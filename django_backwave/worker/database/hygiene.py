@@ -11,6 +11,7 @@ from typing import Any
 from django.db import connections
 
 from django_backwave.logs import get_logger
+from django_backwave.store.database.open_transactions import has_raw_transaction, is_lost
 from django_backwave.worker import clock
 from django_backwave.worker.database import connections as known
 from django_backwave.worker.database import pools, shortage
@@ -108,9 +109,9 @@ def _opens(alias: str) -> bool:
 
 def _is_clean(connection: Any) -> bool:
     """Return whether the next job could use a connection as it is."""
-    if known.is_lost(connection):
+    if is_lost(connection):
         return False
-    if connection.in_atomic_block or not connection.autocommit or known.is_left_open(connection):
+    if connection.in_atomic_block or not connection.autocommit or has_raw_transaction(connection):
         logger.warning(
             "action=transaction_left_open database=%s: rolled back; a handler must commit or roll back its "
             "transaction",

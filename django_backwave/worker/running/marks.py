@@ -17,7 +17,8 @@ from django_backwave.core.protocol import StopReason
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import NotOnce, Stopped
 from django_backwave.store import marks
-from django_backwave.worker.database.connections import autocommits, drop_if_dead
+from django_backwave.store.database.open_transactions import autocommits
+from django_backwave.worker.database.connections import drop_if_dead
 from django_backwave.worker.database.sessions import LONGEST_STATEMENT, second_connection
 
 

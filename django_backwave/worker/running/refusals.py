@@ -5,7 +5,7 @@ from __future__ import annotations
 from django_backwave.client import registry
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.exceptions import NotAtomic, NotOnce
-from django_backwave.worker.database.connections import in_transaction
+from django_backwave.store.database.open_transactions import handler_has_transaction
 from django_backwave.worker.running.state import AttemptState
 
 
@@ -22,7 +22,7 @@ def refuse_atomic(attempt: AttemptState, task: BackWaveTask) -> None:
         )
     if attempt.has_written_success:
         raise NotAtomic(f"{task.module_path} has completed its job already: context.atomic() works once.")
-    if in_transaction(attempt.using):
+    if handler_has_transaction(attempt.using):
         raise NotAtomic(
             f"{task.module_path} has a transaction open on {attempt.using!r}: context.atomic() must be the "
             "outermost. Leave that block first."
@@ -39,7 +39,7 @@ def refuse_once(attempt: AttemptState, task: BackWaveTask, name: str) -> None:
         )
     if attempt.has_written_success:
         raise NotOnce(f"{what}: the job is completed already, so it never runs again.")
-    if in_transaction(attempt.using):
+    if handler_has_transaction(attempt.using):
         raise NotOnce(
             f"{what}: a transaction is open on {attempt.using!r}. The mark must be committed at once, "
             "whatever becomes of that transaction. Leave the transaction first."

@@ -1,0 +1,157 @@
+"""Is a transaction open? The answer depends on who asks, so each function is named for its question.
+
+- ``needs_commit`` and ``caller_has_transaction`` ask only Django.
+- ``autocommits`` also asks the driver, and sends no statement either.
+- ``handler_has_transaction`` and ``has_raw_transaction`` also find a ``BEGIN`` that was sent as SQL. With
+  mysqlclient that takes a round trip.
+
+This module needs no models, because ``transactions.py`` imports it.
+"""
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from django.db import InterfaceError, OperationalError, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+#: An attribute that a connection has while ``run_jobs()`` hides a test's transaction, which the driver would
+#: still report. It is a function that returns whether the handler has a transaction open.
+IN_TEST = "backwave_in_test"
+
+#: The bit in the status of MySQL's protocol that is set while a transaction is open.
+MYSQL_IN_TRANSACTION = 1
+
+#: MySQL's variable with the isolation level of a session.
+MYSQL_ISOLATION = "transaction_isolation"
+
+#: MySQL's error: the isolation level cannot be changed while a transaction is in progress.
+MYSQL_REFUSES_IN_TRANSACTION = 1568
+
+_OPENS_NOTHING = re.compile(r"[\s(]*(SELECT|INSERT|UPDATE|DELETE|WITH)\b", re.IGNORECASE)
+
+
+def needs_commit(connection: BaseDatabaseWrapper) -> bool:
+    """Whether a write would now wait for a COMMIT. A TestCase's transaction counts."""
+    if connection.connection is None:  # it will be opened as its settings say
+        return connection.in_atomic_block or not connection.settings_dict["AUTOCOMMIT"]
+    return connection.in_atomic_block or not connection.autocommit
+
+
+def caller_has_transaction(connection: BaseDatabaseWrapper) -> bool:
+    """Whether the caller has opened a transaction through Django. A TestCase's does not count."""
+    if connection.in_atomic_block:
+        return not all(map(is_of_test, connection.atomic_blocks))
+    return connection.connection is not None and not connection.autocommit
+
+
+def is_of_test(block: transaction.Atomic) -> bool:
+    """Whether a TestCase has wrapped this block around a test."""
+    return getattr(block, "_from_testcase", False)
+
+
+def autocommits(using: str) -> bool:
+    """Whether this thread's statements on an alias commit by themselves. It sends none to find out."""
+    connection: Any = connections[using]
+    if (
+        connection.vendor == "mysql"
+        and connection.connection is not None
+        and not hasattr(connection, IN_TEST)
+    ):
+        with suppress(Exception):  # the connection is closed
+            if not connection.connection.get_autocommit():  # somebody has turned it off by SQL
+                return False
+    return not needs_commit(connection)
+
+
+def handler_has_transaction(using: str, *, ask_server: bool = True) -> bool:
+    """Whether this thread has a transaction open on an alias, through Django or behind its back.
+
+    mysqlclient doesn't know of the second kind, so its server is asked. Without ``ask_server`` that happens
+    only after a statement that may have begun a transaction.
+    """
+    connection: Any = connections[using]
+    if connection.connection is None:
+        return bool(connection.in_atomic_block)
+    if connection.in_atomic_block or not connection.autocommit:
+        return True
+    if hasattr(connection, IN_TEST):
+        return bool(getattr(connection, IN_TEST)())
+    if is_lost(connection):
+        return False
+    try:
+        if _driver_cannot_tell(connection) and not ask_server:
+            return _ask_mysql_if_in_doubt(connection)
+        return has_raw_transaction(connection)
+    except (InterfaceError, OperationalError):  # the connection has died, and its transaction with it
+        return False
+
+
+def has_raw_transaction(connection: Any) -> bool:
+    """Whether an open connection is in a transaction, whatever Django believes."""
+    return _ask_mysql(connection.alias) if _driver_cannot_tell(connection) else _ask_driver(connection)
+
+
+def is_lost(connection: Any) -> bool:
+    """Ask the driver, without a round trip, whether a connection was closed behind Django's back."""
+    raw = connection.connection
+    if connection.vendor == "postgresql":
+        return bool(raw.closed)
+    try:
+        getattr(raw, "in_transaction", False)
+    except Exception:  # SQLite refuses even this question once the connection is closed
+        return True
+    return False
+
+
+def _driver_cannot_tell(connection: Any) -> bool:
+    """Whether the driver is one that knows nothing of transactions, such as mysqlclient."""
+    return connection.vendor == "mysql" and not hasattr(connection.connection, "server_status")
+
+
+def _ask_driver(connection: Any) -> bool:
+    raw = connection.connection
+    match connection.vendor:
+        case "postgresql":
+            return bool(raw.info.transaction_status != 0)
+        case "sqlite":
+            return bool(raw.in_transaction)
+        case "mysql":
+            return bool(raw.server_status & MYSQL_IN_TRANSACTION)
+    return False
+
+
+def _ask_mysql(using: str) -> bool:
+    connection: Any = connections[using]
+    with connection.cursor() as cursor:
+        if connection.mysql_is_mariadb:
+            cursor.execute("SELECT @@in_transaction")
+            return bool(cursor.fetchone()[0])
+        # MySQL has no such variable, but refuses to set the isolation level inside a transaction. Setting the
+        # level that the session has anyway changes nothing.
+        cursor.execute(f"SELECT @@{MYSQL_ISOLATION}")
+        level = cursor.fetchone()[0].replace("-", " ")
+        try:
+            cursor.execute(f"SET TRANSACTION ISOLATION LEVEL {level}")
+        except OperationalError as error:
+            if error.args[0] != MYSQL_REFUSES_IN_TRANSACTION:
+                raise
+            return True
+    return False
+
+
+def _ask_mysql_if_in_doubt(connection: Any) -> bool:
+    """Ask the server the first time, and after any unusual statement. That spares each step two queries."""
+    if _watch not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(0, _watch)  # at the front, because Django removes the last one
+        connection.backwave_may_be_open = True
+    if connection.backwave_may_be_open:
+        connection.backwave_may_be_open = _ask_mysql(connection.alias)
+    return bool(connection.backwave_may_be_open)
+
+
+def _watch(run: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
+    if not (isinstance(sql, str) and _OPENS_NOTHING.match(sql)):
+        context["connection"].backwave_may_be_open = True
+    return run(sql, params, many, context)
