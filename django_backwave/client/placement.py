@@ -1,9 +1,8 @@
 """Chooses the database of an enqueue, and finds that of a job. Without shards it is the jobs' database."""
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable
 from contextlib import nullcontext
 from itertools import batched
-from traceback import walk_stack
 from typing import NoReturn
 from uuid import UUID
 
@@ -15,13 +14,10 @@ from django_backwave.core.bridge import DELIVER
 from django_backwave.exceptions import ForeignTransaction, InvalidShard
 from django_backwave.store.database.open_transactions import caller_has_transaction
 from django_backwave.store.database.silence import unless_silent
-from django_backwave.store.database.transactions import will_write
+from django_backwave.store.database.transactions import calling_back, will_write
 
 #: Ids per statement.
 BATCH = 500
-
-#: Django's functions that run callbacks: after a commit, and at once if there is no transaction.
-_CALL_BACK = ("BaseDatabaseWrapper.run_and_clear_commit_hooks", "BaseDatabaseWrapper.on_commit")
 
 
 class Located(str):
@@ -96,7 +92,7 @@ def _implied() -> str | None:
         return chosen
     aliases, known = conf.shards(), connections.all(initialized_only=True)
     busy = [each.alias for each in known if caller_has_transaction(each) and each.alias in aliases]
-    committed = next((alias for alias in _just_committed() if alias in aliases), None)
+    committed = next((alias for alias in calling_back() if alias in aliases), None)
     candidates = list(dict.fromkeys([*busy, *filter(None, [committed])]))
     if len(candidates) < 2:
         return next(iter(candidates), None)
@@ -109,15 +105,6 @@ def _implied() -> str | None:
         f"The shards {first!r} and {second!r} both have a transaction or its callback under way, and a job "
         f"can belong to only one. Name it: using(database={first!r}), or with on_shard({first!r})."
     )
-
-
-def _just_committed() -> Iterator[str]:
-    """Yield the aliases whose ``on_commit`` callbacks are running, the innermost first."""
-    for frame, _ in walk_stack(None):
-        if frame.f_code.co_qualname in _CALL_BACK:
-            yield frame.f_locals["self"].alias
-        elif frame.f_code.co_qualname == "TestCase.captureOnCommitCallbacks":
-            yield frame.f_locals["using"]
 
 
 def refuse_foreign_rows(rows: Iterable[Model], using: str) -> None:

@@ -28,17 +28,22 @@ if TYPE_CHECKING:
 type Prepared = Callable[[], list[PreparedEnqueue]]
 
 
-#: The code of Django's function that runs callbacks after a commit.
-_CALLBACKS = BaseDatabaseWrapper.run_and_clear_commit_hooks.__code__
+def calling_back(*, only_after_commit: bool = False) -> Iterator[str]:
+    """Yield the aliases whose ``on_commit`` callbacks are running, the innermost first.
 
+    ``only_after_commit`` leaves out callbacks that no COMMIT has preceded: Django calls one at once if there
+    is no transaction, and a test may capture and call them.
 
-def follows_commit(connection: BaseDatabaseWrapper) -> bool:
-    """Whether the caller is a callback of a transaction that has just committed on this connection.
-
-    The stack tells: the connection's own flag stays up after a callback that has failed.
+    This reads the stack, because the connection's own flag stays set after a callback has failed.
     """
-    frames = (frame for frame, _ in walk_stack(None) if frame.f_code is _CALLBACKS)
-    return any(frame.f_locals["self"] is connection for frame in frames)
+    for frame, _ in walk_stack(None):
+        match frame.f_code.co_qualname:
+            case "BaseDatabaseWrapper.run_and_clear_commit_hooks":
+                yield frame.f_locals["self"].alias
+            case "BaseDatabaseWrapper.on_commit" if not only_after_commit:
+                yield frame.f_locals["self"].alias
+            case "TestCase.captureOnCommitCallbacks" if not only_after_commit:
+                yield frame.f_locals["using"]
 
 
 def is_pooled(connection: BaseDatabaseWrapper) -> bool:
