@@ -1,16 +1,14 @@
 """The check for classes of arguments that an annotation names, but does not declare."""
 
-import ast
 import inspect
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from functools import reduce
-from importlib.util import resolve_name
 from typing import Any
 
 from django.core.checks import CheckMessage, Warning
 
+from django_backwave.checks.imports import imports_of
 from django_backwave.client import registry
 from django_backwave.client.arguments.declared import Declared, declared_by
 from django_backwave.client.arguments.hints import Hint, Unresolved
@@ -47,16 +45,8 @@ def hidden_classes() -> Iterator[CheckMessage]:
 
 def _imports(module_name: str) -> dict[str, str]:
     """Return the dotted path of each name that a module's source imports, whether that runs or not."""
-    paths: dict[str, str] = {}
-    with suppress(ImportError, KeyError, OSError, SyntaxError, TypeError):
-        module = sys.modules[module_name]
-        for node in ast.walk(ast.parse(inspect.getsource(module))):
-            if isinstance(node, ast.Import):
-                paths |= {each.asname: each.name for each in node.names if each.asname}
-            elif isinstance(node, ast.ImportFrom):
-                base = resolve_name("." * node.level + (node.module or ""), module.__package__)
-                paths |= {each.asname or each.name: f"{base}.{each.name}" for each in node.names}
-    return paths
+    module = sys.modules.get(module_name)
+    return {} if module is None else {name: path for path, name in imports_of(module) if name}
 
 
 def _meant(unresolved: Unresolved, imports: dict[str, str]) -> Any:

@@ -1,13 +1,11 @@
 """Checks of the handlers: their names, and whether a worker finds them."""
 
 import ast
-import inspect
 import sys
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from importlib.util import resolve_name
-from types import ModuleType
+from functools import partial
 from typing import Any
 
 from django.apps import apps
@@ -18,6 +16,7 @@ from django.urls import get_resolver
 
 from django_backwave.amqp import receivers
 from django_backwave.checks.annotations import hidden_classes
+from django_backwave.checks.imports import imports_of
 from django_backwave.checks.rabbitmq import misfits
 from django_backwave.checks.schedule_times import doubtful_times
 from django_backwave.checks.settings import is_names
@@ -155,29 +154,14 @@ def _not_imported(
     It reads their sources. ``sys.modules`` can't answer this: other code may have imported a module.
     """
     led_to: set[str] = set()
-    todo = deque(first)
+    todo, statements = deque(first), partial(_statements, in_functions=in_functions)
     while todo and not wanted <= led_to:
         name = todo.popleft()
         if name not in led_to and name in sys.modules and name.partition(".")[0] in packages:
             led_to.add(name)
-            todo += _imports(sys.modules[name], in_functions=in_functions)
+            todo.append(sys.modules[name].__name__.rpartition(".")[0])  # its package is imported with it
+            todo += (path for path, _ in imports_of(sys.modules[name], statements))
     return wanted - led_to
-
-
-def _imports(module: ModuleType, *, in_functions: bool) -> Iterator[str]:
-    yield module.__name__.rpartition(".")[0]
-    try:
-        tree = ast.parse(inspect.getsource(module))
-    except (OSError, TypeError, SyntaxError):
-        return
-    for node in _statements(tree, in_functions=in_functions):
-        if isinstance(node, ast.Import):
-            yield from (alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom):
-            with suppress(ImportError):  # a relative import that leads nowhere, in a branch that never runs
-                base = resolve_name("." * node.level + (node.module or ""), module.__package__)
-                yield base
-                yield from (f"{base}.{alias.name}" for alias in node.names)
 
 
 def _statements(node: ast.AST, *, in_functions: bool) -> Iterator[ast.AST]:
