@@ -341,17 +341,17 @@ class Figures:
     @cached_property
     def undelivered(self) -> messages.Unsent | None:
         """The oldest job that this database's outbox has not delivered, unless that is paused."""
-        may_prefetch = (
+        is_delivering = (
             OUTBOX in self.heads and OUTBOX not in self.paused.queues and DELIVER not in self.paused.names
         )
-        return messages.oldest_job(OUTBOX, DELIVER, self.at, using=self.using) if may_prefetch else None
+        return messages.oldest_job(OUTBOX, DELIVER, self.at, using=self.using) if is_delivering else None
 
     @cached_property
     def unsent(self) -> messages.Unsent | None:
         """The oldest message that RabbitMQ has not taken, unless messages are paused."""
-        may_prefetch = MESSAGES in self.heads or conf.value("RABBITMQ") is not None
+        may_have_messages = MESSAGES in self.heads or conf.value("RABBITMQ") is not None
         is_paused = MESSAGES in self.paused.queues
-        return messages.oldest(self.at, using=self.using) if may_prefetch and not is_paused else None
+        return messages.oldest(self.at, using=self.using) if may_have_messages and not is_paused else None
 
     # Failures.
 
