@@ -29,7 +29,7 @@ from django_backwave.core.user_input import cleaned
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Limit
 from django_backwave.monitoring.reads import limits
-from django_backwave.operations import limit_names as typed
+from django_backwave.operations import limit_names
 from django_backwave.store.database import clock
 from django_backwave.store.limits.gates import under
 from django_backwave.store.operate import limits as store
@@ -150,7 +150,7 @@ class LimitAdmin(ReadOnlyAdmin):
         return {
             "facts": facts,
             "tables": [table for table in tables if table.rows],
-            "doubts": [doubt.text for doubt in typed.if_unused(key, using)],
+            "doubts": [doubt.text for doubt in limit_names.if_unused(key, using)],
             "is_closed": store.closings(key, gate.at, using=using).exists(),
         }
 
@@ -211,7 +211,7 @@ class LimitAdmin(ReadOnlyAdmin):
 def _found(request: HttpRequest, limit: str, tenant: str) -> str | None:
     """Return the key of a tenant that somebody has typed, and tell them what is doubtful about it."""
     try:
-        key = typed.key_of(limit, tenant, jobs_database())
+        key = limit_names.key_of(limit, tenant, jobs_database())
         _warn(request, key)
     except InvalidJob as error:
         messages.error(request, str(error))
@@ -221,9 +221,9 @@ def _found(request: HttpRequest, limit: str, tenant: str) -> str | None:
 
 def _warn(request: HttpRequest, key: str) -> None:
     """Show the doubts about a key. Raises InvalidJob for a tenant that no job can have."""
-    doubts = dict(typed.doubts(key, jobs_database()))
-    if typed.IMPOSSIBLE in doubts:
-        raise InvalidJob(doubts[typed.IMPOSSIBLE])
+    doubts = dict(limit_names.doubts(key, jobs_database()))
+    if limit_names.IMPOSSIBLE in doubts:
+        raise InvalidJob(doubts[limit_names.IMPOSSIBLE])
     for text in doubts.values():
         messages.warning(request, text)
 

@@ -1,4 +1,4 @@
-"""Reads how messages to RabbitMQ stand. Every read is bounded."""
+"""Reads the state of the messages to RabbitMQ. Every read is bounded."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -21,10 +21,10 @@ from django_backwave.store.reads import generations, tally
 from django_backwave.store.reads.failures import last_error_path
 from django_backwave.store.reads.queues import MOST, count
 
-#: The rows of one look, and the looks of one search for sequences without a flush.
+#: The most rows of one read, and the most reads in one search for sequences without a flush.
 MOST_READ, LOOKS = 1_000, 10
 
-#: The stuck sequences that are listed.
+#: The most stuck sequences that are listed.
 MOST_STUCK = 20
 
 
@@ -76,7 +76,10 @@ def status(workers: Sequence[Worker], at: datetime, *, any_dead: bool, using: st
 
 
 def oldest_job(queue: str, name: str, at: datetime, *, using: str) -> Unsent | None:
-    """Return the first enqueued of the package's own ready jobs. Those that were put off are at the end."""
+    """Return the oldest ready job of this name, which is one of the package's own.
+
+    This reads both ends of the queue, because a job that was put off is due last.
+    """
     found = []
     ready = ready_jobs(using).filter(queue=queue, priority=0).only("name", "enqueued_at").readable()
     for descending in (False, True):

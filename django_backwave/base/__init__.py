@@ -1,1 +1,6 @@
-"""Small modules that every layer above the core may use."""
+"""Small modules that the models and every layer above them may use.
+
+They are about ``ids.py``, ``instants.py`` and ``durations.py``. ``wordings.py`` has the sentences of
+``why()``. ``internal_signals.py`` has the signals for ``contrib``, and ``task_receivers.py`` says whether
+anybody receives Django's.
+"""

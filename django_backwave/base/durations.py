@@ -9,12 +9,12 @@ from django_backwave.base.instants import to_utc
 NOTHING = "\N{EN DASH}"
 
 
-#: The most seconds that are told apart; a row written by hand may say more, or NaN.
+#: Longer durations are shown as this many seconds. A row that was written by hand may say more, or NaN.
 LONGEST = 1e12
 
 
 def seconds_between(start: datetime, end: datetime) -> float:
-    """Return the seconds from one instant to another, either of them as it comes from a row."""
+    """Return the seconds from one instant to another, where each may be aware or naive, as rows have them."""
     return (to_utc(end) - to_utc(start)).total_seconds()
 
 

@@ -6,12 +6,12 @@ from typing import Any
 
 from django.dispatch import Signal
 
-#: Sent with ``job``, a ``GivenUp``, after the write; but before it by a runner that has the exception. Unlike
-#: ``task_finished`` it reads nothing.
+#: Sent with ``job``, a ``GivenUp``, after the job's end is written. A runner sends it before that write,
+#: because only the runner has the exception. Unlike ``task_finished`` it needs no query.
 given_up = Signal()
 
 #: Sent with ``job_ids``, ``using`` and ``killed`` for jobs that were just cancelled, or given up with a
-#: failure that their handlers have not reported; in the transaction if there is one.
+#: failure that their handlers have not reported. It is sent inside the transaction, if there is one.
 cut_short = Signal()
 
 #: Sent in a worker's main thread with ``event``: "ready" before its first claim, "alive" each second while it

@@ -32,7 +32,7 @@ def starts_are_heard() -> bool:
 
 
 def successes_are_heard() -> bool:
-    """Whether anybody wants to hear that a job succeeded, as ``enqueues_are_heard`` has it."""
+    """Whether a job's success has a receiver, or Django's log line for it is written."""
     return end_is_heard(JobState.SUCCEEDED)
 
 
@@ -72,5 +72,5 @@ def has_listeners(signal: Signal) -> bool:
     return any(entry[0][0] not in _LOG_KEYS for entry in signal.receivers)
 
 
-#: How a signal knows its receivers.
+#: The keys under which a signal lists the receivers that write Django's log lines.
 _LOG_KEYS = {id(receiver) for receiver in LOG_RECEIVERS}

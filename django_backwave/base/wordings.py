@@ -645,6 +645,6 @@ SUMMARIES = {
 
 
 def listed(names: list[str], most: int = 3) -> str:
-    """Name the first few of them."""
+    """Join the first few names, and count the rest."""
     shown = ", ".join(names[:most])
     return f"{shown} and {len(names) - most:,} more" if len(names) > most else shown

@@ -107,7 +107,7 @@ class Enqueuing:
         if self._call is not None:
             self._call.sends(prepared)
         self._connection, self._prepared = connections[using], prepared
-        # Now: a transaction that is lost leaves nothing behind that tells.
+        # Ask before sending. If the connection is lost, it no longer shows that a transaction was open.
         self._pending = needs_commit(self._connection)
 
     def receipt(self, written: UUID) -> Receipt:

@@ -1,1 +1,6 @@
-"""Judges the store's figures: what needs attention, and whether a health check passes."""
+"""Tells people how the jobs are doing. Nothing in the kernel or an add-on needs it.
+
+``reads/`` gets the figures, ``findings.py`` and ``rules.py`` say what counts as stuck, and ``attention.py``
+and ``health.py`` apply that to pages and probes. ``why.py`` explains one job. ``doctor.py`` runs
+``doctor_checks/``, and ``bridge.py`` has its checks of RabbitMQ.
+"""

@@ -1,10 +1,14 @@
 """The admin's operations as functions.
 
-Each takes ``actor``, who asks, for the record in Action (without one only discards, pauses and limits are),
-and ``using``, the database, by default the one in which jobs are written. Each joins the caller's
-transaction there; without one, those that go by a filter use a transaction for each slice of 1,000 jobs.
-With shards, those that take ids find each job's shard, and raise ForeignTransaction if a transaction is open
-only elsewhere. The others need ``using`` or ``on_shard``.
+Each takes ``actor`` and ``using``. The actor is who asks, for the record in Action. Without one, only
+discards, reschedules, pauses and changes of limits are recorded. ``using`` is the database, by default the
+one in which jobs are written.
+
+Each joins the caller's transaction there. Without a transaction, those that go by a filter use one for each
+slice of 1,000 jobs. With shards, those that take ids find each job's shard, and raise ForeignTransaction if a
+transaction is open only elsewhere. The others need ``using`` or ``on_shard``.
+
+``conditions.py``, ``names.py`` and ``limit_names.py`` check the input. The writes are in ``store/operate/``.
 """
 
 from __future__ import annotations
@@ -629,7 +633,7 @@ def _explained(
 
 
 def _warn_of_state(state: JobState, advice: str) -> None:
-    """Warn about a state in which the operation takes no job. Another state would be dangerous advice."""
+    """Warn about a state in which the operation takes no job. Suggest no other: that could be dangerous."""
     from django_backwave.operations import names
 
     names.warn_if_unknown(Name(state.name, False), "state", advice)

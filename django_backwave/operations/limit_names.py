@@ -22,7 +22,8 @@ logger = get_logger("names")
 #: The old lanes of a limit whose jobs are looked at.
 MOST_LANES = 20
 
-#: The doubt about a tenant that no job can have. The admin refuses it. 0.2.0 took it, so the function warns.
+#: The doubt about a tenant that no job can have. The admin refuses such a tenant. ``set_limit()`` only warns,
+#: because 0.2.0 accepted it.
 IMPOSSIBLE = "impossible_tenant"
 
 
@@ -103,7 +104,7 @@ def if_unused(key: str, using: str) -> Iterator[Doubt]:
     name, code, by_job = limit_of(key), lanes.declared(registry.tasks()), reads.limits_of_jobs(using=using)
     jobs = code[name].jobs if name in code else ()
     if any(name in its for its in by_job.values()) or any(job not in by_job for job in jobs):
-        return  # workers have it, or will when they get this code
+        return  # workers use the limit, or will when they get this code
     old = [each for each in reads.waiting(using=using) if limit_of(each[0]) == name][:MOST_LANES]
     passed = {each for its in reads.gates_of_lanes(old, clock.read(using), using=using) for each in its}
     if name not in passed:

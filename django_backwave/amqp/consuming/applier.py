@@ -70,7 +70,10 @@ type _Called[Delivery] = list[tuple[_Known[Delivery], BaseException | None]]
 
 
 class Applier[Delivery: Delivered]:
-    """``size`` is the number of messages that the next batch should have. ``pause`` sleeps for seconds."""
+    """Applies one receiver's messages, batch by batch.
+
+    ``size`` is the number of messages that the next batch should have. ``pause`` sleeps for seconds.
+    """
 
     def __init__(self, receiver: Receiver, *, most: int, pause: Callable[[float], object]) -> None:
         self._receiver, self._using = receiver, receiver.database
@@ -78,7 +81,7 @@ class Applier[Delivery: Delivered]:
         self._clean_up, self._context = CleanUp(), base_context()
         self._around = hooks.around()
         self._calls, self._seconds = 0, 0.0
-        self._verdicts: dict[UUID, BaseException] = {}  # of this batch: the handler has said what it wants
+        self._verdicts: dict[UUID, BaseException] = {}  # each Snooze, Retry or GiveUp of this batch
         self._running: tuple[_Known[Delivery], float] | None = None
         self.size = 1
 
@@ -110,7 +113,8 @@ class Applier[Delivery: Delivered]:
     def overdue(self, grace: float) -> Callable[[], object] | None:
         """If the handler still runs ``grace`` seconds after its time-out, return what hands its message over.
 
-        Both are for other threads. Should the handler return and commit after all, the job finds a copy.
+        Other threads call this method and what it returns. Should the handler return and commit after all,
+        the job finds a copy.
         """
         running, timeout = self._running, self._receiver.task.timeout
         if running is None or timeout is None or clock.monotonic() - running[1] < timeout + grace:
@@ -133,7 +137,10 @@ class Applier[Delivery: Delivered]:
         )
 
     def _apply_again(self, run: Sequence[_Known[Delivery]]) -> None:
-        """Try each alone, after noting the try. One that comes back with that note may have killed us."""
+        """Apply redelivered messages one by one, and record each try first.
+
+        A message that comes back with such a record may have killed a consumer, so it goes to a job.
+        """
         known = self._insist(partial(inbox.known, [each.row for each in run], using=self._using))
         self._leave_out([each for each in run if each.row in known])
         again: dict[UUID, list[_Known[Delivery]]] = {}
@@ -266,12 +273,16 @@ class Applier[Delivery: Delivered]:
         return is_new
 
     def _insist[T](self, step: Callable[[], T]) -> T:
-        """Repeat a step until the database takes it. The rows decide about a commit without an answer."""
+        """Repeat a step until the database takes it.
+
+        If the answer to a commit was lost, the repeated step sees from the rows whether it was applied.
+        """
         setbacks, pause = 0, FIRST_PAUSE
         while True:
             with self._clean_up:
                 try:
-                    with stray_loops.same_loop(self._receiver.task.job_name):  # of an on_commit function
+                    # An on_commit function may leave a loop running.
+                    with stray_loops.same_loop(self._receiver.task.job_name):
                         return step()
                 except Exception as error:
                     setbacks += not isinstance(error, DatabaseBusy)

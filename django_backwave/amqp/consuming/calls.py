@@ -27,7 +27,7 @@ def call(receiver: Receiver, message: Message, id: str, around: Sequence[Hook]) 
     name = receiver.task.job_name
 
     def within_hooks() -> None:
-        with stray_loops.same_loop(name):  # before the hooks end, because they may use the database
+        with stray_loops.same_loop(name):  # clear a stray loop before the hooks end: they may query
             receiver.handle(message, id)
 
     using = receiver.database

@@ -1,4 +1,7 @@
-"""The consumer's threads: for RabbitMQ, for applying messages, for its row, and the main one to watch."""
+"""The consumer's threads: one reads RabbitMQ, one applies messages, and one writes the consumer's row.
+
+The main thread watches them.
+"""
 
 import math
 import os
@@ -25,7 +28,7 @@ from django_backwave.worker.processes.probe import HeartbeatFile
 from django_backwave.worker.running import stray_loops
 from django_backwave.worker.runtime import new_name
 
-#: Seconds between two looks at signals and threads, and for which an idle round waits.
+#: Seconds between two looks at signals and threads, and seconds for which the applier waits for a message.
 WATCH_EVERY, IDLE = 0.1, 0.5
 
 #: Seconds that a batch under way gets after the shutdown's time is up.
@@ -35,7 +38,8 @@ GRACE = 3.0
 class Consumer:
     """Applies messages until it is told to stop. ``run`` returns what went wrong, if anything.
 
-    ``max_memory`` is bytes. ``parent`` is the process that watches over this one; it stops if that is gone.
+    ``max_memory`` is bytes. ``parent`` is the process that watches over this one. The consumer stops if that
+    process is gone.
     """
 
     def __init__(
@@ -59,7 +63,7 @@ class Consumer:
         self._appliers: dict[str, Applier[Delivery]] = {}
         self._signals = signals.StopSignals()
         self._has_applied = self._is_stuck = False
-        self.recycled = False  # it has ended for its memory, and a fresh one should go on
+        self.recycled = False  # it has ended at ``max_memory``, and a fresh consumer should take over
         self.exited = threading.Event()
 
     def run(self) -> str | None:
@@ -109,7 +113,8 @@ class Consumer:
             self.stop()
         if self._signals.first:
             return self._signals.first.name
-        # Not before its first batch, or a limit that is too low would restart it for ever without any work.
+        # Memory counts only after the first batch. Otherwise too low a limit would restart the consumer for
+        # ever, without any work done.
         if self._max_memory and self._has_applied and (resident := memory.resident()) > self._max_memory:
             line = (
                 "action=memory_reached megabytes=%s limit=%s: the consumer applies what it holds, and exits"
@@ -158,7 +163,7 @@ class Consumer:
             connections.close_all()
 
     def _pause(self, seconds: float) -> None:
-        self._touch()  # a restart would not bring the database back
+        self._touch()  # keep the probe green: a restart would not bring the database back
         threading.Event().wait(seconds)
 
     def _touch(self) -> None:
@@ -168,7 +173,11 @@ class Consumer:
 
 
 def _try_briefly(hand_over: Callable[[], object]) -> None:
-    """On SQLite the handler has the lock. Its message then comes back, as after a crash."""
+    """Try to hand an overdue message over to a job, for ``GRACE`` seconds at most.
+
+    On SQLite that fails, because the handler has the write lock. The message then comes back, as after a
+    crash.
+    """
 
     def run() -> None:
         with suppress(Exception):

@@ -1,4 +1,4 @@
-"""The thread that writes a consumer's row. It is one of its own, so that a handler that hangs is reported."""
+"""Writes a consumer's row. It has a thread of its own, so that it can report a handler that hangs."""
 
 import math
 import threading

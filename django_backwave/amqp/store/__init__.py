@@ -1,1 +1,1 @@
-"""The writes of messages: ``inbox.py`` remembers those that came in, ``sequences.py`` orders the others."""
+"""The writes of messages: ``inbox.py`` remembers incoming ones, ``sequences.py`` orders outgoing ones."""

@@ -1,4 +1,4 @@
-"""Remembers messages in the transaction of their effect, so that a copy has none (G17)."""
+"""Remembers messages in the transaction of their effect, so that a copy has no effect (G17)."""
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
@@ -31,7 +31,7 @@ SLICE = 10_000
 def remember(messages: Mapping[UUID, int | None], *, using: str) -> set[UUID]:
     """Insert ids with their digests in the open transaction, and return the new ids.
 
-    It waits for an open insert of one.
+    It waits while another transaction has inserted one of the ids and is still open.
     """
     at = clock.read(using)
     # Sorted, or two transactions with the same ids could deadlock.
@@ -61,7 +61,7 @@ def receiving(messages: Mapping[UUID, int], *, using: str) -> Iterator[set[UUID]
 def apply_apart(
     id: UUID, new: set[UUID], handle: Callable[[], object], *, using: str
 ) -> BaseException | None:
-    """Call a handler in a savepoint of ``receiving``. After an error, forget the message and return that."""
+    """Call a handler in a savepoint of ``receiving``. If it raises, forget the message; return the error."""
     connection = connections[using]
     try:
         with transaction.atomic(using=using), kept_open(using):
@@ -158,4 +158,4 @@ def prune(*, keep: float | None, using: str, now: datetime | None = None) -> int
     except OperationalError as error:
         if not lock_timed_out(error):
             raise
-        return 0  # another worker is deleting them
+        return 0  # another worker is deleting these rows

@@ -37,13 +37,13 @@ def append(sequence: str, message: dict[str, Any], flush: NewJob, *, using: str)
     with writing(using):
         [landed] = keys.enqueue([flush], using=using)
         if landed.admission is Admission.RETURN and first(sequence, using=using) is None:
-            hurry([flush], using=using)  # it may be due much later, for a message that is gone
+            hurry([flush], using=using)  # the existing flush may be waiting to retry a message that is gone
         Outgoing.objects.using(using).create(sequence=sequence, message=message, created_at=clock.read(using))
         failpoint("outgoing: row written")
 
 
 def ensure(flushes: Iterable[NewJob], *, using: str) -> None:
-    """Enqueue flushes, but none for a sequence that has one which has not started."""
+    """Enqueue flushes, except for sequences whose flush is still waiting to start."""
     for flush in flushes:
         keys.enqueue([flush], skip_refused=True, using=using)
 
@@ -61,7 +61,7 @@ def revive(flushes: Collection[NewJob], *, using: str) -> None:
 
 
 def hurry(flushes: Iterable[NewJob], *, using: str) -> None:
-    """Do what ``ensure`` does, and make those that are there due now."""
+    """Do what ``ensure`` does, and make the flushes that exist already due now."""
     for flush in flushes:
         intent = flush.intent and flush.intent._replace(on_conflict=OnConflict.REPLACE)
         ensure([flush._replace(intent=intent)], using=using)
@@ -78,9 +78,10 @@ def first(sequence: str, *, using: str) -> Outgoing | None:
 
 
 def send(row: Outgoing, confirmed: Callable[[], str | None], *, using: str) -> Step:
-    """Delete a message once ``confirmed`` has returned no refusal, or else store that.
+    """Send a message by calling ``confirmed``, and delete its row. If that returns a refusal, store it.
 
-    The lock only saves copies. SQLite goes without it, because there it would block all writers.
+    The row's lock only keeps two flushes from sending the same message. SQLite goes without it, because there
+    it would block all writers.
     """
     rows = Outgoing.objects.using(using).filter(pk=row.pk)
     with writing(using) if has_row_locks(using) else nullcontext():

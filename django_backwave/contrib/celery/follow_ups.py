@@ -1,4 +1,7 @@
-"""Holds back what a running task sends to follow it, so that it is written with the task's end, and once."""
+"""Holds back the retries, replacements and next steps that a running task sends.
+
+They are written together with the task's end, and so only once.
+"""
 
 from typing import Any
 
@@ -22,11 +25,15 @@ class Held:
         self._context = context
         self._request = request
         self.jobs: list[Outgoing] = []
-        self.body_has_returned = False  # what is sent from then on is a next step
+        self.body_has_returned = False  # what Celery sends after the task's function is a next step
 
     @property
     def has_next_steps(self) -> bool:
-        """Whether the task has a chain or a link. A chord's body doesn't count: its counter gets spent."""
+        """Whether the task has a chain or a link. A chord's body doesn't count.
+
+        Celery counts a chord's parts only once, so a body that was held back and lost would never be sent
+        again.
+        """
         given = self._request.request_dict
         return bool((given.get("chain") or given.get("callbacks")) and not given.get("chord"))
 
@@ -50,7 +57,7 @@ class Held:
         self.jobs = [each for each in self.jobs if not self._ends_as_revoked(each.message)]
 
     def stop_if_cancelled(self) -> bool:
-        """Drop the retries and replacements of a task that was cancelled or revoked. Return whether any."""
+        """Drop the retries and replacements of a task that was cancelled or revoked. Return if it had any."""
         if not self.continues_the_task:
             return False
         lock_job(self._context.job_id, using=self._context.database)
@@ -60,7 +67,7 @@ class Held:
         return True
 
     def _ends_as_revoked(self, message: Message) -> bool:
-        """End a task that was revoked before it had a job, and return whether it is one."""
+        """Return whether a message's task was revoked before it had a job. If so, announce its end."""
         if message.id == self._request.id:  # its result may still be REVOKED from before a requeue
             return False
         revoked: bool = project.state_of(self._request.task.backend, message.id) == states.REVOKED

@@ -13,7 +13,11 @@ from django_backwave.worker.runtime import Runtime
 
 
 class Runners(AddOn):
-    """Keeps the pool. Only a command line can start runners, so the command gives it as ``runners``."""
+    """Keeps the pool of runners.
+
+    Runners are started with the worker's command line, so the command makes the pool and gives it as
+    ``runners``.
+    """
 
     def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
         super().__init__(runtime, attempts)
@@ -39,9 +43,9 @@ class Runners(AddOn):
         self._pool.tidy()
 
     def stop(self) -> None:
-        """Ask the idle runners to end, so that they do it while the worker's threads do."""
+        """Ask the idle runners to end, so that they end side by side with the worker's threads."""
         self._pool.tidy(all_idle=True)
 
     def close(self) -> None:
-        """Wait for their end."""
+        """Wait until the runners have ended."""
         self._pool.close()

@@ -17,7 +17,7 @@ from django_backwave.worker.running.slots import Slots
 #: Seconds after which the followers that have not started wait for any slot again.
 WITHIN = 0.05
 
-#: The most characters in a follower's payload. It may have to be sent again.
+#: The most characters in a follower's payload. A follower that is taken back is sent a second time.
 FOLLOWER_LENGTH = 10_000
 
 
@@ -46,6 +46,6 @@ def _may_follow(first: Execution, other: Execution) -> bool:
         isinstance(other, WatchingExecution)
         and other.can_batch
         and other.switch.reason is None
-        and other.switch.lease_ends >= first.switch.lease_ends  # the runner knows only that one
+        and other.switch.lease_ends >= first.switch.lease_ends  # the runner knows only the first lease
         and len(other.job.payload) <= FOLLOWER_LENGTH
     )

@@ -12,20 +12,20 @@ from django_backwave.worker import clock
 #: Seconds between two checks.
 CHECK_EVERY = 0.25
 
-#: Seconds beyond ``KILL_AFTER`` that are left to the worker, which would also record the stack.
+#: Seconds beyond ``KILL_AFTER`` that the guard leaves to the worker, whose kill also records the stack.
 MARGIN = 1.0
 
 
 class Guard:
-    """Without it, a frozen worker's handler would run on after its lease, beside the job's next attempt."""
+    """Keeps a frozen worker's handler from running on after its lease, beside the job's next attempt."""
 
     def __init__(self, worker: int) -> None:
         """``worker``: the id of the worker's process."""
         self._worker = worker
-        self.switch: StopSwitch | None = None  # of the attempt that runs
+        self.switch: StopSwitch | None = None  # the switch of the attempt that runs
 
     def start(self) -> None:
-        """Start the thread. It takes no signals, so that each interrupts what the handler waits for."""
+        """Start the thread. It blocks all signals, so that they reach the handler's thread."""
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         threading.Thread(target=self._run, name="backwave-guard", daemon=True).start()
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)

@@ -28,7 +28,7 @@ from django_backwave.worker.running.state import SILENT, Host
 
 
 class InsideExecution(Execution):
-    """Tells the worker of each step that it must know of if the runner dies in the next instant."""
+    """Runs an attempt, and tells the worker at once whatever it must know if the runner dies next."""
 
     switch: MirroredSwitch
 
@@ -79,7 +79,7 @@ class InsideExecution(Execution):
         self.notes = SILENT
 
     def count_from(self, failures: int) -> None:
-        """Tell the worker too."""
+        """Set the job's failures, and tell the worker of them."""
         super().count_from(failures)
         self._send(messages.Recounted(failures))
 
@@ -103,7 +103,7 @@ class InsideExecution(Execution):
         return call
 
     def _then_stop_timers(self, function: Callable[[], Any]) -> Any:
-        """A timer that the handler has left must not interrupt the commit or the report."""
+        """Call the handler, and stop the timers that it has left: they could interrupt the commit."""
         try:
             return function()
         finally:
@@ -112,7 +112,11 @@ class InsideExecution(Execution):
             self._end_if_doomed()
 
     def _end_if_doomed(self) -> None:
-        """A handler that has caught the signal for its stack may take a call that was cut short for done."""
+        """Die now if the worker has decided to kill this runner.
+
+        The handler may have caught the signal for its stack, and taken an interrupted call for a finished
+        one.
+        """
         if self._page.is_doomed:
             os.kill(self._pid, signal.SIGKILL)
 

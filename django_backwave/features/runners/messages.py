@@ -1,7 +1,8 @@
 """The messages between a worker and its runner, and the socket that carries them.
 
 Both ends are this package, in the same version, and nobody else has the socket. So the messages are pickled.
-Each class in a pickle costs an import on both sides, so the two that most jobs need are sent without any.
+Each class in a pickle costs an import on both sides, so ``Run`` and the usual ``Ended`` are sent as built-in
+types.
 """
 
 import os
@@ -54,12 +55,12 @@ class Committing:
 
 @dataclass(frozen=True, slots=True)
 class RolledBack:
-    """That transaction has certainly not committed."""
+    """The transaction of ``Committing`` has certainly not committed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """That transaction has committed. Its ``on_commit`` functions run next."""
+    """The transaction of ``Committing`` has committed. Its ``on_commit`` functions run next."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +85,7 @@ class Ended(NamedTuple):
     tags: tuple[tuple[str, str], ...] = ()
     error_tracked: bool = False  # the runner has sent ``given_up`` with the real exception
     spoiled: bool = False  # the runner must not get another job
-    step: str | None = None  # in which the attempt has ended
+    step: str | None = None  # the step in which the attempt has ended
     step_errors: tuple[str, ...] = ()
 
 
@@ -118,7 +119,7 @@ class Channel:
         data = pickle.dumps(_packed(message))
         data = _LENGTH.pack(len(data)) + data
         with self._sending:
-            try:  # a socket with a time-out would first ask whether there is room
+            try:  # os.write is quicker: a socket with a time-out would first poll for room
                 sent = os.write(self._end.fileno(), data)
             except BlockingIOError:
                 sent = 0

@@ -28,11 +28,11 @@ class Permits:
 
     def give(self, count: int) -> None:
         """Let the runner start so many followers. Call it before their batch is sent."""
-        _read(self._ours.fileno(), _ALL)  # the end of the last batch
+        _read(self._ours.fileno(), _ALL)  # drop the wake-up that ended the last batch
         self._ours.send(bytes(count))
 
     def take_back(self) -> int:
-        """Let it start no more of them, and return how many it has not taken."""
+        """Let the runner start no more followers, and return how many permits it has not taken."""
         return _read(self.descriptor, _ALL)
 
     def wait(self, seconds: float) -> None:
@@ -59,5 +59,5 @@ def take_no_more(descriptor: int) -> None:
 def _read(descriptor: int, most: int) -> int:
     try:
         return len(os.read(descriptor, most))
-    except OSError:  # it is empty, or a handler has closed it
+    except OSError:  # the socket is empty, or a handler has closed it
         return 0

@@ -25,7 +25,7 @@ logger = get_logger("worker")
 #: Seconds without a job after which a runner is ended.
 IDLE_FOR = 300.0
 
-#: The wait for the trial after a runner has failed to start, by the failures in a row.
+#: The wait before the next trial after a runner has failed to start. It grows with the failures in a row.
 RESTART = Backoff(base=1.0, cap=30.0, jitter=0.0)
 
 #: The most jobs that ``OutOfPace`` remembers. It never learns of those that go on to run on another worker.
@@ -66,7 +66,7 @@ class OutOfPace:
             return count
 
     def forget(self, job_id: UUID) -> None:
-        """End the series of a job that runs."""
+        """Reset the count of a job, because it runs now."""
         with self._lock:
             self._counts.pop(job_id, None)
 
@@ -81,7 +81,7 @@ class RunnerPool:
     """
 
     def __init__(self, launch: Launch | None, lifetime: Lifetime) -> None:
-        """``launch``: None under ``call_command``."""
+        """``launch`` is None under ``call_command``, where no runner can be started."""
         self._launch = launch
         self._lifetime = lifetime
         self._lock = threading.Lock()
@@ -109,7 +109,7 @@ class RunnerPool:
                 return runner
             self.dismiss(runner)
         if self._launch is None:
-            self._failures = 1  # for good
+            self._failures = 1  # for good: without a command line there is no trial
             raise NoRunner(
                 "process=True needs a worker with a command line of its own, and this one runs under "
                 "call_command. Start manage.py backwave_worker; in tests, use run_jobs()"
@@ -132,7 +132,7 @@ class RunnerPool:
         return jobs - runner.jobs - 1 if runner.jobs and size == math.inf else 0
 
     def dismiss(self, runner: Runner) -> None:
-        """Ask a runner without a job to end. ``tidy`` sees to the rest."""
+        """Ask a runner without a job to end. ``tidy`` later kills it if need be, and closes its files."""
         runner.ask_to_end()
         with self._lock:
             self._ending[runner] = clock.monotonic() + EXIT_GRACE
@@ -248,7 +248,7 @@ def _why_not_ready(runner: Runner) -> str:
     runner.ask_for_stack()
     if stack := runner.stack():
         with suppress(OSError):
-            os.write(2, stack.encode())  # where its other output is
+            os.write(2, stack.encode())  # to standard error, where the runner's other output is
     return f"was not ready after {START_WITHIN:g} s"
 
 

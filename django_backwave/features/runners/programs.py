@@ -1,7 +1,8 @@
 """Kill the programs that a runner has started.
 
-All are stopped first: one that saw a pipe close would take half its input for all. The kernel wakes a stopped
-process group when its parent dies, with a SIGHUP that it may ignore. So a group is killed before its parent.
+All are stopped first. A program that saw its pipe close would take half of its input for the whole. The
+kernel wakes a stopped process group when its parent dies, with a SIGHUP that it may ignore. So a group is
+killed before its parent.
 """
 
 import os
@@ -20,13 +21,16 @@ def kill(runner: int) -> None:
 
 
 def freeze(runner: int) -> bool:
-    """Stop them, and return whether they will stay stopped if the runner dies: all are in its group."""
+    """Stop a runner's programs, and return whether they will stay stopped if the runner dies.
+
+    They will if all of them are in the runner's process group.
+    """
     return all(group == runner for group in _groups_before_their_parents(_freeze(runner)))
 
 
 def signal_group(group: int, number: signal.Signals) -> None:
     """Send a signal to a process group, unless it is gone."""
-    with suppress(ProcessLookupError, PermissionError):  # macOS says the latter of zombies
+    with suppress(ProcessLookupError, PermissionError):  # macOS raises the latter for zombies
         os.killpg(group, number)
 
 

@@ -36,17 +36,18 @@ LOOK_EVERY = 0.1
 #: Seconds in which a runner must be ready, and in which it must then call its first handler.
 START_WITHIN = 120.0
 
-#: Seconds in which it must call a later handler. A thread that an earlier one left may keep it from that.
+#: Seconds in which a runner must call each later handler. A thread that an earlier handler has left behind
+#: may block it.
 BEGIN_WITHIN = 30.0
 
 #: Seconds in which a runner must have read a job.
 SEND_WITHIN = 10.0
 
-#: At this signal a runner writes its stack and dies. A handler that caught it would go on, so it is one that
-#: programs hardly use, where the system has those.
+#: At this signal a runner writes its stack and dies. A handler that caught it would go on, so we take a
+#: real-time signal, which programs hardly use, where the system has one.
 STACK_SIGNAL: int = signal.SIGRTMIN + 9 if sys.platform == "linux" else signal.SIGUSR2
 
-#: The runner has so many seconds for that, and so many bytes are read.
+#: The seconds that a runner has to write its stack, and the most bytes that are read of it.
 STACK_WITHIN, STACK_LENGTH = 0.25, 15_000
 
 
@@ -59,7 +60,7 @@ class Launch(NamedTuple):
 
     @classmethod
     def of_this_process(cls) -> Self:
-        """Return what this process has now."""
+        """Return the present command line, environment and directory of this process."""
         try:
             directory = os.getcwd()
         except OSError:  # a deploy has deleted it
@@ -80,7 +81,10 @@ class Inheritance(NamedTuple):
 
     @classmethod
     def take(cls) -> Self | None:
-        """Return it, or None if this process is no runner. Programs that a handler starts get none of it."""
+        """Return this process's inheritance, or None if it is no runner.
+
+        Programs that a handler starts inherit neither the variable nor the descriptors.
+        """
         if (text := os.environ.pop(VARIABLE, None)) is None:
             return None
         version, *numbers = text.split()
@@ -138,8 +142,8 @@ class Runner:
             _kill_when_cut(tether, group=self.pid)
             self._files = ours.pop_all()
         self.fresh_size = 0  # its ``size`` before the first job
-        self.jobs = 0  # how many it was sent
-        self._disconnected_after: int | None = None  # after so many jobs it last closed its connections
+        self.jobs = 0  # how many jobs it was sent
+        self._disconnected_after: int | None = None  # ``jobs`` when it last closed its connections
 
     @property
     def size(self) -> int:
@@ -189,12 +193,12 @@ class Runner:
             self.channel.finish()
 
     def ask_for_stack(self) -> None:
-        """Before a kill, make it write where it is, and wait for that. This needs no interpreter lock."""
+        """Before a kill, make the runner write its stack, and wait for that. It needs no interpreter lock."""
         self.page.doom()
         before = last = self._stack_size()
         if programs.freeze(self.pid):
             self._process.send_signal(STACK_SIGNAL)
-        else:  # that signal ends the runner, which would wake them
+        else:  # STACK_SIGNAL ends the runner, and its end would wake the stopped programs
             self._process.send_signal(signal.SIGSTOP)  # the handler must not see its programs end
             programs.kill(self.pid)
             self._process.send_signal(STACK_SIGNAL)
@@ -216,10 +220,11 @@ class Runner:
         programs.signal_group(self.pid, signal.SIGSTOP)  # the handler must not see its programs end
         programs.kill(self.pid)
         programs.signal_group(self.pid, signal.SIGKILL)
-        programs.kill(self.pid)  # what it has started meanwhile
+        programs.kill(self.pid)  # the programs that it has started meanwhile
         self._process.wait()
         end = clock.monotonic() + 1.0
-        with suppress(ChildProcessError):  # there are none, unless the worker is PID 1 and inherits orphans
+        # Only a worker that is PID 1 inherits the programs, and must reap them.
+        with suppress(ChildProcessError):
             while clock.monotonic() < end:
                 if not os.waitpid(-self.pid, os.WNOHANG)[0]:
                     time.sleep(0.005)

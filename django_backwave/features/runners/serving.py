@@ -44,7 +44,8 @@ def reach_worker(inheritance: Inheritance) -> messages.Channel:
 
 def serve(inheritance: Inheritance, channel: messages.Channel, loggers: Loggers) -> None:
     """Run attempts until the worker closes the socket. Raises what a ``runner_started`` receiver raises."""
-    # A service manager may signal all processes, and the worker decides. Programs would inherit SIG_IGN.
+    # A service manager may signal all processes, but only the worker decides when a runner stops. The signals
+    # are caught and not ignored, because a handler's programs would inherit SIG_IGN.
     with signals.caught(lambda *_: None):
         guard = Guard(inheritance.worker)
         guard.start()
@@ -91,7 +92,7 @@ class _Loop:
         self._around = around
         self._context = base_context()
         self._directory: str | None = None
-        with suppress(OSError):  # a deploy has deleted it
+        with suppress(OSError):  # a deploy has deleted the directory
             self._directory = os.getcwd()
 
     def run(self) -> None:
@@ -121,7 +122,8 @@ class _Loop:
                 stop_timers=self._signals.stop_timers,
             )
             end = self._attempt(execution)
-            # Before the report, after which the worker may give out the permits of its next batch.
+            # Take the next permit before the report. After it, the worker may give out those of its next
+            # batch.
             may_go_on = number < last and not (end.spoiled or execution.ends_its_batch)
             goes_on = may_go_on and permits.take(self._permits)
             if number < last and not goes_on:

@@ -30,10 +30,10 @@ _ALL_REASONS, _NO_REASONS = tuple(StopReason), bytes(len(StopReason))
 
 
 class SharedPage:
-    """Each field has one writer, so there is no lock that a killed runner could keep."""
+    """The page. Each field has one writer, so there is no lock that a killed runner could keep."""
 
     def __init__(self, descriptor: int) -> None:
-        """``descriptor``: of a file with ``SIZE`` bytes."""
+        """Map the file of ``descriptor``, which has ``SIZE`` bytes."""
         self._memory = mmap.mmap(descriptor, SIZE)
 
     def close(self) -> None:
@@ -97,7 +97,7 @@ class SharedPage:
 
 
 def _checksum(job: Claimed, text: bytes) -> int:
-    """It covers the attempt too, so that the progress of an earlier one doesn't count."""
+    """Return a checksum of the text and the attempt, so that an earlier attempt's progress doesn't count."""
     return zlib.crc32(job.job_id.bytes + text, job.attempt)
 
 
@@ -114,12 +114,16 @@ class MirroredSwitch(StopSwitch):
         self._page = None
 
     def complete(self) -> None:
-        """The job's success is committed, whatever the worker's switch says about the lease."""
+        """Note that the job's success is committed. From now on a lost lease doesn't count."""
         self._completed = True
 
     @property
     def safe(self) -> bool:
-        """Kept in the page, or the worker would kill the handler whose lock holds up the heartbeat."""
+        """Whether the handler holds SQLite's write lock.
+
+        The worker reads this from the page. Otherwise it would kill the handler whose lock holds up the
+        heartbeat.
+        """
         return (page := self._page) is not None and page.safe
 
     @safe.setter

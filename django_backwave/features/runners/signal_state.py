@@ -17,7 +17,7 @@ def die_with_stack(stack: int) -> None:
 
     The signal interrupts system calls. If the handler went on, its C code could take that for their end.
     """
-    faulthandler.unregister(STACK_SIGNAL)  # or it would not notice that its handler was replaced
+    faulthandler.unregister(STACK_SIGNAL)  # or faulthandler would not notice that its handler was replaced
     _signal.signal(STACK_SIGNAL, _signal.SIG_DFL)
     faulthandler.register(STACK_SIGNAL, stack, all_threads=False, chain=True)
 
@@ -28,7 +28,8 @@ class SignalState:
     def __init__(self, stack: int) -> None:
         """``stack``: the descriptor to which the stack is written at a crash, or when the worker asks."""
         self._stack = stack
-        self._timers = [timer for timer in _TIMERS if not signal.getitimer(timer)[0]]  # a profiler's stay
+        # A timer that runs already, such as a profiler's, is left alone.
+        self._timers = [timer for timer in _TIMERS if not signal.getitimer(timer)[0]]
         handlers = {number: _signal.getsignal(number) for number in _signal.valid_signals() - {STACK_SIGNAL}}
         # None is a handler that was not set from Python, and can't be set again.
         self._handlers = {number: handler for number, handler in handlers.items() if handler is not None}
@@ -41,7 +42,7 @@ class SignalState:
             signal.setitimer(timer, 0)
 
     def restore(self) -> None:
-        """Put all of it back."""
+        """Restore the timers, the signal handlers and the mask."""
         self.stop_timers()
         for number in _signal.sigpending() - self._mask:
             signal.signal(number, signal.SIG_IGN)  # drops a signal that the handler has kept blocked

@@ -37,7 +37,8 @@ from django_backwave.worker.running.execution import Execution, NotItsTurn
 logger = get_logger("worker")
 
 #: A job is out of its pace if its runner's start took this share of the time between two starts, and this
-#: many seconds. A slow pace doesn't notice a start, and could lose much by a hand-back that gets no refund.
+#: many seconds. Under a slow pace a runner's start hardly matters, and a hand-back would cost much, because
+#: the start that it has spent is not refunded.
 PACE_SHARE, PACE_SECONDS = 0.1, 0.1
 
 #: After so many hand-backs for its pace, a job runs even out of it. Otherwise it could starve, if other jobs
@@ -78,14 +79,14 @@ class WatchingExecution(Execution):
         self._earlier_start = 0.0  # what the page has from the runner's last job
         self._stopped_at: float | None = None  # since when the handler has had a reason to stop
         self._end: messages.Ended | None = None
-        self._waits_since: float | None = None  # for a runner
+        self._waits_since: float | None = None  # since when it has been waiting for a runner
         self._waited = 0.0  # seconds, once that wait is over
         self._sent_at: float | None = None
         self._turn = ExitStack()
 
     @property
     def new_cause(self) -> str | None:
-        """Tell of a runner that is slow to start, or to call the handler, for as long as that lasts."""
+        """The cause that a job shows while its runner is slow to start, or to call the handler."""
         now, sent_at, started_at = clock.monotonic(), self._sent_at, self.started_at
         if (since := self._waits_since) is not None and now - since >= SLOW_START:
             return SLOW_RUNNER_CAUSE
@@ -95,7 +96,7 @@ class WatchingExecution(Execution):
 
     @property
     def needed_database(self) -> None:
-        """The runner connects, and not the thread that watches it."""
+        """None, because the runner connects, and not the thread that watches it."""
 
     def worker_stops(self) -> None:
         """Give up the wait for a runner: its start may hang, and the handler would have little time left."""
@@ -215,7 +216,7 @@ class WatchingExecution(Execution):
         return self._ended(Released())
 
     def read_end(self, runner: Runner) -> Death | None:
-        """Read the messages of an attempt that the runner has left behind, or return why that has to go."""
+        """Read the messages of an attempt that is over, or return why the runner has to go."""
         before: list[messages.Message] = []
         since = clock.monotonic()
         try:
@@ -303,7 +304,7 @@ class WatchingExecution(Execution):
 
     def _mirror_switch(self, runner: Runner) -> StopReason | None:
         """Bring both switches up to date, and return the reason to stop."""
-        if self.landed:  # at each look, because a heartbeat takes the finished job for a lost one
+        if self.landed:  # repeated at each look, because a heartbeat takes the finished job for a lost one
             self.switch.complete()
             # The driver's time-out ends with the success, but this handler would keep its slot for ever.
             if (timeout := self.job.timeout_seconds) is not None and self.seconds >= timeout:
@@ -328,7 +329,7 @@ class WatchingExecution(Execution):
 
     def _after_death(self, runner: Runner, death: Death) -> Report:
         runner.kill()
-        # It may have begun, committed or ended between the last look and the kill.
+        # The handler may have begun, committed or ended between the last look and the kill.
         self._read_start(runner)
         with suppress(Exception):
             while self._end is None and (message := runner.channel.receive(0.0)) is not None:

@@ -10,7 +10,10 @@ from django_backwave.worker.runtime import Runtime
 
 
 class Schedules(AddOn):
-    """A drain has no scheduler. Nor has a worker of a second database, which would enqueue each job again."""
+    """Runs the scheduler's thread.
+
+    A drain has no scheduler. Nor has a worker of a second database, which would enqueue each job again.
+    """
 
     def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
         super().__init__(runtime, attempts)

@@ -13,8 +13,8 @@ from typing import NamedTuple
 #: Seconds after which a build that has not ended makes its schedule fail.
 HANGS_AFTER = 30.0
 
-#: Each build that is left behind keeps a thread and a connection. These many may be of one job name; from
-#: the second number in all, only one; and at the third, no job is built any more.
+#: Each build that is left behind keeps a thread and a connection. One job name may have MOST_OF_A_NAME of
+#: them. With MANY in all it may have only one, and with MOST no job is built any more.
 MOST_OF_A_NAME, MANY, MOST = 4, 16, 50
 
 #: Seconds from which a job name's builds count as slow.

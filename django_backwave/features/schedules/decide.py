@@ -17,7 +17,8 @@ ABANDONED = LATE / 2
 #: For so long workers that declare different times each follow their own. Then one time wins.
 DEPLOY = timedelta(minutes=15)
 
-#: A schedule is retired if an occurrence has waited this long, and workers live of which none declares it.
+#: A schedule is retired if an occurrence has waited this long, and there are live workers, but none declares
+#: it.
 RETIRED_AFTER = timedelta(hours=1)
 
 #: A clock that goes back by more than this was wrong, or is wrong now.
@@ -126,7 +127,10 @@ class Row(NamedTuple):
 
     @property
     def is_retired(self) -> bool:
-        """Whether no code had it, and nothing has happened to it since: 0.2.0 leaves ``retired_at`` alone."""
+        """Whether the schedule was retired, and nothing has happened to it since.
+
+        ``retired_at`` alone can't tell, because workers of 0.2.0 don't clear it.
+        """
         return self.retired_at is not None and self.last_change <= self.retired_at
 
     @property
@@ -165,7 +169,7 @@ class Declared(NamedTuple):
     live: frozenset[str | None] = frozenset()
 
     def yields_to(self, row: Row, at: datetime) -> bool:
-        """Whether the row's time has won over this one."""
+        """Whether a dispute has ended in favour of the row's rule, so that this worker follows it too."""
         return row.is_disputed(at) and self.rule.text != row.rule and bool(self.live & {row.rule, None})
 
 
@@ -180,7 +184,7 @@ def advance(
     if own is None:
         return _follow(row, in_force, row.done_until, catch_up, at)
     if row.is_retired:
-        row = row._replace(done_until=max(row.done_until, at))  # no code had it, so nothing is owed
+        row = row._replace(done_until=max(row.done_until, at))  # nothing is owed for the time in retirement
     if row.override or own.yields_to(row, at):
         start = row.done_until if row.override else max(row.done_until, row.since)
         owed, after = _follow(row, in_force, start, catch_up, at)
@@ -215,7 +219,10 @@ def _follow_own(
 
 
 def _takes_over(row: Row, own: Declared, at: datetime) -> bool:
-    """Whether a worker's rule replaces the row's: it has just started, or those with the other are gone."""
+    """Whether a worker's rule replaces the row's.
+
+    It does if the worker has just started, or if the workers with the row's rule are gone.
+    """
     if own.rule.text == row.rule or own.yields_to(row, at):
         return False
     return own.seen_at is None or at - row.next_at >= ABANDONED or row.is_disputed(at)
@@ -238,7 +245,10 @@ def _looked(row: Row, rule: Rule, at: datetime) -> Row:
 
 
 def inherited(former: Row, own: Row | None) -> Row:
-    """Return the row of a schedule whose job was moved. To one in use, only newer changes follow."""
+    """Return the row of a schedule whose job was moved.
+
+    If its own row is in use already, it takes only a newer pause or override from the former one.
+    """
     if own is None or own.has_moved:
         return former
     if former.paused_at and former.paused_at > own.done_until:

@@ -126,7 +126,7 @@ def all_declared() -> dict[str, Schedule]:
 
 
 def declared(using: str | None = None) -> dict[str, Schedule]:
-    """Return those that belong to a database, by default the jobs'. Without shards these are all."""
+    """Return the declared schedules of a database, by default the jobs'. Without shards that is all."""
     here = shards.known(using) or jobs_database()
     return {id: made for id, made in all_declared().items() if made.shard in (None, here)}
 
@@ -173,7 +173,7 @@ def find(name: str, survey: Survey | None = None) -> Status:
 
 
 def _until_moved(status: Status, survey: Survey) -> Status:
-    """Return the schedule of a moved job under its other name, while workers still run it by that."""
+    """Return the schedule of a moved job under its other name, while workers still use that name."""
     from django_backwave.features.schedules.reads import Condition
 
     if status.row.id not in _declared:

@@ -33,7 +33,8 @@ from django_backwave.store.database import clock
 from django_backwave.store.reads import monitor
 from django_backwave.store.reads.pauses import MOST_NAMED
 
-#: The most stored schedules that a status lists of each kind, and the most that are searched for some kinds.
+#: The most stored schedules that a status lists of each kind, and the most that are searched for unknown or
+#: blocking jobs.
 MOST_STORED, MOST_SEARCHED = 100, 10_000
 
 type ReasonsOfJob = Callable[..., Iterable[Reason]]
@@ -73,12 +74,12 @@ class Status:
     served: bool
     late_by: float
     at: datetime
-    other_times: tuple[str, ...] = ()  # that live workers declare, each with a host, if they disagree
+    other_times: tuple[str, ...] = ()  # in a dispute, the other rules of live workers, each with a host
     last_job: LastJob | None = None
 
     @property
     def last_at(self) -> datetime | None:
-        """The last occurrence that got a job. For one that did not, when the job in its way was enqueued."""
+        """The last occurrence that got a job. If it was skipped, when the job in its way was enqueued."""
         row, job = self.row, self.last_job
         if row.last_at is None or row.job_id is None:
             return row.last_at
@@ -248,7 +249,8 @@ class Survey:
         batches = batched(filter(None, (row.job_id for row in rows)), 1000)
         last = {job[0]: LastJob(*job) for batch in batches for job in jobs.filter(pk__in=batch)}
         found = {row.id: self._status(row, last.get(row.job_id), seen=True) for row in rows}
-        if self._using == jobs_database() or shards.known(self._using):  # no other ever gets their rows
+        # No other database ever gets their rows.
+        if self._using == jobs_database() or shards.known(self._using):
             for id in (self._declared.keys() & ids) - found.keys():
                 found[id] = self._status(Row.new(id, self._declared[id], self.at), None, seen=False)
         return [found[id] for id in sorted(found)]

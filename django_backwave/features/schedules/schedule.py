@@ -60,13 +60,13 @@ class Schedule:
     def shard(self) -> str | None:
         """Where a declared schedule makes its jobs: in the shard that its task names, or the usual database.
 
-        Not in the first shard: adding or reordering shards would move it, and lose its pause.
+        The default is not the first shard: adding or reordering shards would move it, and lose its pause.
         """
         return (self.task.database or conf.usual_database()) if conf.shards() else None
 
     @property
     def one_at_a_time(self) -> bool:
-        """Whether its jobs get the schedule's key. A job's own key takes that one's place."""
+        """Whether its jobs get the schedule's key. A job with a key of its own keeps that."""
         return not self.overlap and self.task.key is None
 
     @property
@@ -108,7 +108,7 @@ class Schedule:
         return jobs
 
     def _own_key(self) -> str:
-        """Return the key of its jobs. That of a former name counts while a job with it is unfinished."""
+        """Return the key of its jobs. A former name's key is used while an unfinished job has that."""
         from django_backwave.store.reads import generations  # this module may load before the models
 
         former = map(key_of, self.former_ids)
@@ -224,7 +224,7 @@ def checked(schedule: Schedule, *, using: str | None = None) -> Schedule:
         raise InvalidSchedule(f'kwargs must be a dict, such as {{"customer": 7}}, got {shown(kwargs)}.')
     if task.run_after is not None or task.after:
         raise InvalidSchedule("A schedule says itself when its job is due. Leave out run_after and after.")
-    # Not by the router: a schedule may be declared before the models are loaded.
+    # This doesn't ask the router, because a schedule may be declared before the models are loaded.
     if task.database not in (None, *conf.shards(), conf.value("DATABASE") or DEFAULT_DB_ALIAS):
         raise InvalidSchedule(f'{task.database!r} is no shard. List it in BACKWAVE["SHARDS"].')
     if isinstance(task.expires, datetime):
@@ -293,7 +293,7 @@ def _check_key(schedule: Schedule) -> None:
 
 
 def repeated_key(schedule: Schedule) -> str | None:
-    """Return a warning if a key comes back after others, when the job of its first time still has it."""
+    """Return a warning if a later occurrence would get a key that an earlier one's job still holds."""
     task, window = schedule.task, schedule.task.unique_for
     if not (schedule.occurrence and isinstance(task.key, keys.KeyFormat)):
         return None

@@ -38,7 +38,8 @@ LOOK_EVERY = 5.0
 #: The most seconds between two looks while there is no schedule at all, and after repeated errors.
 LONGEST_REST = 60.0
 
-#: Seconds until the next look after an error. It doubles with each, and ends when the database is back.
+#: Seconds until the next look after an error. The wait doubles with each error, and ends when the database is
+#: back.
 FIRST_BACKOFF = 1.0
 
 #: The rest after a look, as a multiple of its processor time. So handlers get the GIL even while thousands of
@@ -94,7 +95,8 @@ class Scheduler(Watched):
             while not runtime.exited.is_set():
                 began, spent = clock.monotonic(), time.thread_time()
                 self.round_at = began
-                due = began + self._round(timetable)  # from before the look, or it would delay the next one
+                # Counted from before the look, or a slow look would delay the next one.
+                due = began + self._round(timetable)
                 if timetable is not self._timetable:
                     return
                 pause = min(1.0, YIELD * (time.thread_time() - spent))

@@ -36,10 +36,11 @@ from django_backwave.store.reads import monitor
 #: A transaction takes this many schedules, and no further one after so many jobs, characters or seconds.
 SLICE, SLICE_JOBS, SLICE_TEXT, SLICE_SECONDS = 100, 1000, 2**20, 0.5
 
-#: The wait before a schedule is looked at again that somebody else held.
+#: The wait before the next look at a schedule that somebody else had locked.
 AGAIN = timedelta(seconds=0.5)
 
-#: The same for one that workers disagree about, and for one that they still know by a former name.
+#: The same wait for a schedule that workers disagree about, and for one that they still know by a former
+#: name.
 WHILE_DISPUTED, WHILE_MOVING = timedelta(minutes=1), timedelta(seconds=5)
 
 
@@ -51,7 +52,8 @@ class Look:
     dealt: list[Dealt] = field(default_factory=list)
     failures: dict[str, BaseException] = field(default_factory=dict)
     rewound: int = 0
-    outvoted: dict[str, str] = field(default_factory=dict)  # the other time that now counts, told once
+    # By id, the rule that has won over this worker's; it is logged once.
+    outvoted: dict[str, str] = field(default_factory=dict)
 
 
 class Timetable:
@@ -73,9 +75,9 @@ class Timetable:
         self._at = NEVER  # the database's time at the latest look
         self._due: dict[str, datetime] = {}  # when each declared one needs a look
         self._seen: dict[str, datetime] = {}  # when each declared one last owed nothing more
-        self._put_off: dict[str, datetime] = {}  # until when
+        self._put_off: dict[str, datetime] = {}  # until when each schedule is put off
         self._suspects: dict[str, datetime] = {}  # when their transaction failed; each now goes alone
-        self._outvoted: dict[str, str] = {}  # by which time
+        self._outvoted: dict[str, str] = {}  # the rule that has won over each declared one
         self._workers: list[Worker] | None = None  # the live ones, if this look has read them
         self._builds = builds or Builds()
 
@@ -128,7 +130,7 @@ class Timetable:
         return Look(rewound=rewound)
 
     def _slice(self, ready: set[str]) -> list[str]:
-        """Choose at random, so that workers share the work. Code's come before the many stored ones."""
+        """Choose at random, so that workers share the work. Declared schedules come first."""
         ids = sorted(sorted(ready), key=lambda id: (id not in self._declared, self._random()))
         sound = [id for id in ids if id not in self._suspects]
         return sound[:SLICE] or [min(ids, key=self._suspects.__getitem__)]
@@ -186,7 +188,8 @@ class Timetable:
     def _is_moving(self, schedule_id: str, own: Row | None) -> bool:
         """Whether a declared schedule has last run under another name. If so, take over for the next look.
 
-        As long as workers declare that name, they enqueue, or each occurrence would get two jobs.
+        As long as live workers declare that name, only they enqueue. Otherwise each occurrence would get two
+        jobs.
         """
         if schedule_id not in self._declared:
             return False
@@ -257,7 +260,8 @@ class Timetable:
     def _recover(self, moves: list[Move], error: Exception, look: Look) -> None:
         """Narrow a failed transaction down to the schedule that causes it."""
         locked = errors.lock_timed_out(error) or errors.lost_deadlock(error)
-        in_doubt = errors.in_doubt(error) and not is_unreadable(error)  # such as the row of one key
+        # An unreadable row, such as a key's, concerns only one schedule.
+        in_doubt = errors.in_doubt(error) and not is_unreadable(error)
         if in_doubt or errors.is_read_only(error) or errors.notify_queue_full(error):
             raise error
         self._suspects |= {move.before.id: self._at for move in moves}

@@ -13,7 +13,10 @@ _LINE = "action=step_failed job=%s name=%s step=%s: the handler has caught StepF
 
 
 def report_caught_step(job: Claimed, notes: Notes, step: str, error: BaseException) -> None:
-    """Call this in a copy of the handler's context. A ``GiveUp`` was meant, and gets only a warning."""
+    """Report a caught failure. Call this in a copy of the handler's context.
+
+    A ``GiveUp`` is raised on purpose, and gets only a warning.
+    """
     if isinstance(error, GiveUp):
         logger.warning(_LINE, job.job_id, job.name, step, exc_info=error)
         return

@@ -29,12 +29,15 @@ IDLE = 1.0
 
 
 class StepMarks:
-    """``known`` has the job's steps by name. Each write raises LeaseGone if the fence refuses it."""
+    """The marks of one attempt's steps.
+
+    ``known`` has the job's steps by name. Each write raises LeaseGone if the fence refuses it.
+    """
 
     def __init__(self, attempt: AttemptState) -> None:
         self._attempt = attempt
         self.known: dict[str, Step] = {}
-        self.bytes = 0  # of all results
+        self.bytes = 0  # the size of all results
         self._used_at = clock.monotonic()
         self._expires = attempt.job.expires_in is not None
 
@@ -74,7 +77,7 @@ class StepMarks:
     def write_with(self, work: Callable[[], Step], *, then: Callable[[], object] = lambda: None) -> Step:
         """Call a function, and write the step that it returns, in one transaction.
 
-        ``then`` is called in it after the mark, when the job's row is locked.
+        ``then`` is called in that transaction after the mark, when the job's row is locked.
         """
         attempt, made, landed = self._attempt, list[Step](), list[Step]()
 

@@ -39,7 +39,10 @@ def was_woken(job_id: UUID, name: str, *, using: str) -> bool:
 
 
 def timeline(job_id: UUID, *, secrets: bool, using: str) -> tuple[list[Any], list[Any]]:
-    """Return a job's steps, and the events that it has not received. Each has a ``text`` with ``secrets``."""
+    """Return a job's steps, and the events that it has not received.
+
+    Without ``secrets`` the ``text`` of each is empty.
+    """
 
     def excerpt(*columns: str) -> Any:
         texts = map(as_text, columns)

@@ -65,7 +65,10 @@ _NO_LOOP = re.compile("no (current|running) event loop")
 
 
 class Ending(NamedTuple):
-    """How a step has ended the attempt. Hooks see the ``error``; without an ``outcome``, it also decides."""
+    """How a step has ended the attempt.
+
+    Hooks see the ``error``. Without an ``outcome``, the error also decides the attempt's outcome.
+    """
 
     error: BaseException
     outcome: Outcome | None = None
@@ -91,9 +94,9 @@ class Steps:
         self._reached: set[str] = set()
         self._failures: dict[str, _Failure] = {}
         self._unreported: dict[str, BaseException] = {}
-        self._follows_failure = False  # the handler has met one, and no step has run since
+        self._follows_failure = False  # the handler has met a failure, and no step has run since
         self._inside: str | None = None  # the step that is under way
-        self._coroutine: asyncio.Task[Any] | None = None  # that of an async handler
+        self._coroutine: asyncio.Task[Any] | None = None  # the task of an async handler
         self._unawaited: list[str] = []  # the steps of coroutines that have not started
         self._abandoned: str | None = None  # the step for which the handler has stopped waiting
         self.ending: Ending | None = None
@@ -167,7 +170,11 @@ class Steps:
             self._report_caught()
 
     def _report_caught(self) -> None:
-        """A bug in a step would otherwise refund every order, and each job would succeed."""
+        """Report the failures of steps that the handler has caught.
+
+        Otherwise a bug in a step would go unnoticed: each job would take its fallback, such as a refund, and
+        succeed.
+        """
         while self._unreported:
             name, error = self._unreported.popitem()
             copy_context().run(report_caught_step, self._attempt.job, self._attempt.notes, name, error)
@@ -195,7 +202,7 @@ class Steps:
         return value
 
     def refuse_completion(self) -> None:
-        """Called before ``context.atomic()``."""
+        """End the attempt if ``context.atomic()`` must not complete the job now."""
         if self.ending is not None:
             raise Suspended
         if problem := self._not_awaited():
@@ -240,13 +247,17 @@ class Steps:
         return self._reach(Kind.RECEIVE, name, partial(self._receive, timeout))
 
     def in_thread(self, name: str, call: Callable[[], Any]) -> Coroutine[Any, Any, Any]:
-        """Make one of those calls for a coroutine. Without ``await``, ``if areceive(…)`` would be true."""
+        """Make a call of ``step``, ``sleep`` or ``receive`` for a coroutine.
+
+        The name is noted to detect a missing ``await``, without which ``if areceive(…)`` would be true.
+        """
         self._unawaited.append(name)
         return self._in_thread(name, call)
 
     async def _in_thread(self, name: str, call: Callable[[], Any]) -> Any:
         self._unawaited.remove(name)
-        # The handler could return before such a task, and of two waits side by side only one would be heard.
+        # Only the handler's own task may await a step. The handler could return before another task, and of
+        # two waits side by side only one would count.
         if (own := self._coroutine) is None or asyncio.current_task() is not own:
             self._refuse(
                 f"{self._task.module_path} awaits the step {shown(name)} in another task or event loop. "
@@ -257,7 +268,7 @@ class Steps:
         try:
             return await sync_to_async(call)()
         finally:
-            # Its thread goes on, so the handler must not act as if the step had failed.
+            # A cancelled step's thread goes on, so the handler must not act as if the step had failed.
             if own.cancelling() > cancels and self._attempt.switch.reason is None:
                 self._abandoned = self._abandoned or name
 
@@ -269,7 +280,7 @@ class Steps:
             raise Suspended
         handled = sys.exception()
         try:
-            self._report_caught()  # now, because a crash in this step would lose it
+            self._report_caught()  # first, because a crash in this step would lose the report
             step = self._admit(kind, name)
             if not step.done:
                 step = self._advance(step, advance, handled)
@@ -415,7 +426,8 @@ class Steps:
             done = marks.write_with(work) if atomic else work()
             self._refuse_open_transaction()
         except DatabaseBusy as error:
-            if reads_old_snapshot(error.__cause__ or error):  # each attempt may get here, so it must count
+            # This may recur in each attempt, so it must count as a failure.
+            if reads_old_snapshot(error.__cause__ or error):
                 raise Retry(
                     1,
                     f"the atomic step {step.name!r} can't begin while a query is being read: on SQLite, "
@@ -474,7 +486,7 @@ class Steps:
         stop = self._attempt.switch.reason if isinstance(outcome, Failed) else None
         is_last = job.failures + 1 >= job.max_attempts
         if stop is not None or not isinstance(outcome, Failed) or not (outcome.final or is_last):
-            # Its effect may have begun, so the rule for deploys must know of it.
+            # The step's effect may have begun. Mark it, so that code which drops the step holds the job back.
             if step.name not in self._marks.known and self._marks.commits_at_once:
                 with suppress(DatabaseError, InterfaceError, LeaseGone):
                     self._marks.write(step, advances=False)
@@ -501,7 +513,8 @@ class Steps:
         if (event := events.oldest(self._attempt.job.job_id, word, using=using)) is not None:
             event_id, value = event
             received = partial(step._replace, done=True, result=value)
-            # The job is locked before its event, as by those who wake it. They then skip it, and don't wait.
+            # Lock the job before its event, in the same order as ``events.wake``. That then skips the job,
+            # and doesn't wait.
             return self._marks.write_with(received, then=partial(events.remove, event_id, using=using))
         if left > 0:
             self._wait(step, left)
@@ -527,7 +540,7 @@ def _note(error: BaseException, text: str) -> None:
 
 
 def _may_pass(error: BaseException) -> bool:
-    """Whether the next try may not meet an error, and so take another branch than this one."""
+    """Whether an error may be gone at the next try, which would then take another branch."""
     if isinstance(error, BaseExceptionGroup):
         return any(map(_may_pass, error.exceptions))
     return isinstance(error, Exception) and not isinstance(error, StepFailed)

@@ -1,4 +1,4 @@
-"""Make all checks, each group of them within its bounds, and answer for each."""
+"""Lists the doctor's checks in their order, and runs each group of them under a time limit."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
@@ -16,7 +16,7 @@ from django_backwave.monitoring.doctor_checks.results import Limits, Result, Sev
 from django_backwave.store.database.errors import lacks_privilege
 from django_backwave.store.database.timeouts import time_limit
 
-#: Steps of SQLite's machine that stand for one second there: it has no time-out for statements.
+#: SQLite has no time-out for statements, so this many steps of its virtual machine count as one second.
 STEPS = 20_000_000
 
 
@@ -120,7 +120,7 @@ def _failed(check: str, error: DatabaseError) -> Result:
 def _bounded(using: str, seconds: float) -> Iterator[None]:
     """Give each statement a time-out, and refuse to write where the database can.
 
-    Inside a transaction of the caller's, that one's bounds hold.
+    Inside a transaction of the caller's, this sets nothing, and the caller's own time-outs apply.
     """
     connection: Any = connections[using]
     connection.ensure_connection()

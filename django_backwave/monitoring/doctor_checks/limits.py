@@ -10,7 +10,7 @@ from django_backwave.store.database import clock
 
 
 def check_lanes(limits: Limits, *, using: str, now: datetime | None) -> Iterator[Result]:
-    """Note the limits of the longest lanes under which more runs than is allowed now."""
+    """Report the limits under which more jobs run than is allowed now. It looks at the longest lanes."""
     lanes = reads.waiting(using=using)[: limits.rows]
     found = reads.gates_of_lanes(lanes, clock.read(using, now), using=using)
     gates = [gate for its in found for gate in its.values() if gate]

@@ -26,14 +26,14 @@ class Result:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """How much is looked at, and from where on it is told. Durations are seconds."""
+    """How much the checks look at, and the thresholds from which they report. Durations are seconds."""
 
     rows: int = 1000  # of each state
     timeout: float = 5.0  # of each statement
     dead: int = 0  # of each queue
     due_age: float = 3600.0
     pause_age: float = 3600.0
-    silent_age: float = 3600.0  # what died longer ago is history
+    silent_age: float = 3600.0  # a worker that died longer ago is not reported
     transaction_age: float = 600.0
     history_length: int = 1_000_000  # InnoDB's undo records
     dead_rows: int = 10_000

@@ -68,7 +68,7 @@ class History:
 
     @property
     def most_failures(self) -> int:
-        """How many failures there can have been: of attempts that are kept no longer, all."""
+        """The most failures that the job can have had. Each attempt that is no longer kept may be one."""
         dropped = self.lowest - 1 if self.rows >= KEPT_ATTEMPTS else 0
         return self.failed + dropped
 
@@ -92,9 +92,9 @@ def running_rows(limits: Limits, *, using: str) -> list[Row]:
 
 
 def finished_rows(state: JobState, limits: Limits, *, using: str) -> list[Row]:
-    """Return the jobs of a terminal state that ended last, after those of which nobody knows when."""
+    """Return the jobs of a terminal state that have no finish time, and then those that ended last."""
     jobs = Job.objects.using(using).filter(state=state.value)
-    # In order, because that needs the index: there are ready jobs without such a time, which mislead the
+    # The ORDER BY forces the index. Ready jobs have no finish time either, and would mislead the
     # planner.
     undated = _read(jobs.filter(finished_at=None).order_by(by_instant("finished_at"))[: limits.rows])
     dated = jobs.filter(finished_at__isnull=False).order_by(by_instant("finished_at", descending=True))

@@ -61,7 +61,7 @@ _INVALID = """
 
 
 def gaps(*, using: str) -> list[str]:
-    """Return this app's tables, and columns of those that there are, that the database lacks.
+    """Return the tables and columns of this app that the database lacks.
 
     Each as "table shop_order" or "column shop_order.total". No command can do without them.
     """

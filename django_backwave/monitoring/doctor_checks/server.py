@@ -46,7 +46,7 @@ _STANDBYS = """
 
 
 def check_dead_rows(limits: Limits, *, using: str) -> Iterator[Result]:
-    """Report a jobs' table that is not vacuumed, or of InnoDB's history that is not purged."""
+    """Report a jobs' table that is not vacuumed, or an InnoDB history that is not purged."""
     vendor = connections[using].vendor
     if vendor == "postgresql":
         yield from _dead_tuples(limits, using)
@@ -129,7 +129,7 @@ def check_clock(limits: Limits, *, using: str) -> Iterator[Result]:
 
 
 def check_notifications(limits: Limits, *, using: str) -> Iterator[Result]:
-    """Report a NOTIFY queue that fills up; the question frees what all listeners have read."""
+    """Report a NOTIFY queue that fills up. Asking for its size also frees what all listeners have read."""
     if connections[using].vendor != "postgresql" or not notify.enabled():
         return
     share = notify.queue_usage(using)

@@ -13,7 +13,7 @@ from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Job
 from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity, counted
 
-#: So many times ``Limits.rows`` are looked at, because few of the jobs that have begun may have steps.
+#: The check reads this many times ``Limits.rows``, because perhaps only a few of the started jobs have steps.
 MORE = 100
 
 

@@ -24,14 +24,14 @@ from django_backwave.store.reads import monitor
 from django_backwave.store.reads.queues import MOST, Number
 from django_backwave.store.unreadable import require
 
-#: The most looks at names.
+#: The most statements with which ``names`` samples the queues.
 MOST_SAMPLES = 50
 
 
 class Backlog(NamedTuple):
     """A queue's waiting jobs: ready ones, those in lanes, and those that come ``after`` others.
 
-    ``soon`` are those of the later ones that come due within an hour. ``held`` are those of the last kind
+    ``soon`` are those of the later ones that come due within an hour. ``held`` are those of ``after``
     that wait for a failed job.
     """
 
@@ -74,7 +74,7 @@ def _grouped(jobs: Readable[Job], columns: list[str], most: int) -> list[Any]:
 def heads(at: datetime, *, using: str) -> dict[str, tuple[float, list[int]]]:
     """Return all queues with ready jobs: the seconds since the first came due, and their priorities."""
     if not is_postgres(using):
-        # Checking each row costs much more than reading it, so that is for after a failure.
+        # Checking each row costs much more than reading it, so rows are checked only after a read has failed.
         jobs = ready_jobs(using).only("queue", "priority", "due_at")
         found = unless_unreadable(partial(_grouped_heads, jobs, at), None)
         return _grouped_heads(jobs.readable(), at) if found is None else found
@@ -86,7 +86,7 @@ def heads(at: datetime, *, using: str) -> dict[str, tuple[float, list[int]]]:
 
 
 def _grouped_heads(jobs: QuerySet[Job], at: datetime) -> dict[str, tuple[float, list[int]]]:
-    """MySQL skips through the index by itself, and SQLite reads only the index."""
+    """Read the heads with one GROUP BY. MySQL skips through the index for it; SQLite reads only the index."""
     found: dict[str, tuple[float, list[int]]] = {}
     for queue, priority, first in jobs.values_list("queue", "priority").annotate(Min("due_at")):
         require(isinstance(queue, str) and isinstance(priority, int))
@@ -131,5 +131,5 @@ def names(jobs: Readable[Job], size: int) -> Iterator[tuple[str, str]]:
         yield from ((queue, name) for queue, name, _ in rows)
         if sum(count for *_, count in rows) < size:
             return
-        last = rows[-1][0]  # a queue that had only a part of this look gets a whole one
+        last = rows[-1][0]  # a queue that got only a part of this sample gets the next one
         rest = jobs.filter(queue__gt=last) if rows[0][0] == last else jobs.filter(queue__gte=last)

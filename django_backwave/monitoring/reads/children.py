@@ -17,7 +17,11 @@ from django_backwave.store.latches import rows
 
 
 class Forgotten(NamedTuple):
-    """``stranded``: no latch is shut, or a parent is gone. ``untold``: the seconds since a parent ended."""
+    """The children that wait although no parent holds them.
+
+    ``stranded`` have no shut latch, or a parent that is gone. ``untold`` have a parent that has ended, and
+    come with the seconds since then.
+    """
 
     stranded: list[UUID]
     untold: dict[UUID, float]
@@ -33,7 +37,7 @@ def forgotten(at: datetime, *, most: int, using: str) -> Forgotten:
     due = Q()
     for state in sorted(TERMINAL):
         due |= Q(state=state.value, if_failed__in=concerned(state))
-    # Each in one statement with the job's state, because a worker may be telling it just now.
+    # Latches and the job's state are read in one statement, because a worker may be freeing the job now.
     sample: Any = waiting.filter(pk__in=ids).alias(
         shut=rows.any_of(shut, "child_id"),
         lost=rows.any_of(shut.filter(state=None, fresh=None), "child_id"),

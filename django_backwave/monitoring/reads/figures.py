@@ -59,11 +59,11 @@ class Bounds(NamedTuple):
     waiting: int = 10_000  # limited jobs and children of each queue; held and running jobs of all
     dead: int = 10_000  # of each state
     names: int = 200  # the jobs of each queue whose names are looked at
-    children: int = 1_000  # those whose latches are checked
+    children: int = 1_000  # the children whose latches are checked
 
 
 class Figures:
-    """Reads each number when it is first asked for. Ask inside ``read``, unless you may wait for ever."""
+    """Reads each number when it is first asked for. Only inside ``read`` is there a time limit."""
 
     def __init__(
         self, using: str, bounds: Bounds | None = None, *, is_main: bool = False, now: datetime | None = None
@@ -216,7 +216,7 @@ class Figures:
 
     @cached_property
     def ages_with_paused(self) -> dict[str, float]:
-        """The same with the ready jobs that a pause holds."""
+        """Like ``ages``, but ready jobs that a pause holds count too."""
         ages = {queue: age for queue, (age, _) in self.heads.items() if age >= 0}
         return lane_waits.with_lanes(_with_put_off(ages, self.put_off), self.lane_waits)
 
@@ -232,7 +232,7 @@ class Figures:
 
     @property
     def put_off(self) -> list[unroutable.HandedBack]:
-        """Those of them that count as late. An unroutable job has a rule of its own."""
+        """The jobs of ``handed_back`` that count as late. An unroutable job has a rule of its own."""
         return [each for each in self.handed_back if not each.is_unroutable]
 
     @property
@@ -387,7 +387,7 @@ class Figures:
     def last_dead(self, queue: str | None = None) -> UUID | None:
         """Return the newest dead-lettered job, or else quarantined one, of a queue or of all."""
         for state, counts in self.dead.items():
-            # Only where ``dead`` has found one, so that this reads no further.
+            # Query only where ``dead`` has found a job, so that this read is bounded as that one is.
             if counts.by_queue.get(queue) if queue is not None else counts.by_queue:
                 jobs = self._ended(state) if queue is None else self._ended(state).filter(queue=queue)
                 return jobs.values_list("pk", flat=True).first()

@@ -25,13 +25,13 @@ from django_backwave.store.operate.pause import Pauses
 from django_backwave.store.pending import in_lane
 from django_backwave.store.reads import monitor
 
-#: The statements that list the lanes of one limit, and those of one queue.
+#: The most statements that list the lanes of one limit, and of one queue.
 PAGES_OF_A_LIMIT, PAGES_OF_A_QUEUE = 10, 50
 
 #: The jobs of a lane that are looked through for one whose name is not paused.
 BEHIND_PAUSED = 200
 
-#: If not all lanes are listed, those of so many of the longest running jobs are added.
+#: If not all lanes are listed, the lanes of this many of the longest running jobs are added.
 HOLDERS = 20
 
 #: Seconds for which a spent pace or a taken place still explains a wait.
@@ -88,7 +88,7 @@ def waits(at: datetime, paused: Pauses, *, using: str) -> list[Wait]:
 
 
 def _behind(queue: str, head: Head, paused: Pauses, at: datetime, using: str) -> list[Head]:
-    """Return the first job of a lane whose name is not paused, if it is among the first many."""
+    """Return the first job of a lane whose name is not paused, if it is among the first ``BEHIND_PAUSED``."""
     jobs = in_lane(queue, head.lane, using).only("name", "due_at").readable()
     first = jobs.values_list("pk", "name", "due_at")
     found = (each for each in first[:BEHIND_PAUSED] if each[1] not in paused.names)
@@ -139,7 +139,10 @@ def with_lanes(ages: dict[str, float], found: Iterable[Wait]) -> dict[str, float
 
 
 def _some_lanes(queue: str, stopped: Callable[[], list[str]], using: str) -> list[str]:
-    """Return a queue's lanes; of many, the last ones, the stopped ones, and those of long-running jobs."""
+    """Return a queue's lanes.
+
+    If there are too many, return the last ones, the stopped ones, and those of long-running jobs.
+    """
     found, below, pages, is_all = list[str](), None, Counter[str](), True
     for _ in range(PAGES_OF_A_QUEUE):
         lanes, more = limits.unless_unreadable(
@@ -189,7 +192,7 @@ def _causes(gates: list[Gate], rooms: Counter[str], free_slots: int | None) -> I
     yield from ((Cause.STOPPED, gate) for gate in gates if gate.numbers.at_once == 0)
     yield from ((Cause.CLOSED, gate) for gate in gates if gate.closed_for > 0)
     yield from ((Cause.PACE, gate) for gate in gates if gate.opens_in > SOON)
-    if free_slots is not None:  # else nobody would sweep a dead holder, or use its place
+    if free_slots is not None:  # without workers, nobody would sweep a dead holder or use its place
         yield from ((Cause.FULL, gate) for gate in gates if gate.held >= (gate.numbers.at_once or math.inf))
     # A busy gate is open for a moment between two starts. It is to blame if workers have slots to spare.
     if free_slots:
@@ -200,7 +203,7 @@ def _causes(gates: list[Gate], rooms: Counter[str], free_slots: int | None) -> I
 
 
 def _was_out_of_starts(gate: Gate) -> bool:
-    """Whether the last start left none, and the next was not allowed until lately."""
+    """Whether the last start used up the gate's pace, and no further start was allowed until lately."""
     rate, idle = gate.numbers.rate, seconds_between(gate.row.spent_at, gate.at)
     return bool(rate) and gate.row.spent > gate.numbers.burst - 1 + max(0.0, idle - LATELY) * rate
 

@@ -27,10 +27,10 @@ from django_backwave.reasons import Reason
 from django_backwave.store.latches import rows
 from django_backwave.store.reads import relatives
 
-#: Seconds after which a sweep should have told a child.
+#: Seconds after a parent's end by which a sweep should have opened its child's latch.
 UNTOLD = 60.0
 
-#: How far up a chain the job is looked for that holds everything up.
+#: The most levels of parents that are searched for the job that holds up a chain.
 MOST_LEVELS = 1000
 
 

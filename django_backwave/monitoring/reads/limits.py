@@ -21,7 +21,7 @@ from django_backwave.store.engines import engine
 from django_backwave.store.pending import in_lane, waiting_jobs
 from django_backwave.store.portable.lanes import read_gates
 
-#: The jobs before one that are counted.
+#: The most jobs that are counted ahead of a job in its lane.
 MOST_AHEAD = 1000
 
 #: The gate under each limit of a job, by the limit's name; None if no worker has declared it.
@@ -75,7 +75,7 @@ def limits_of_jobs(*, using: str) -> dict[str, list[str]]:
 def gates_of_jobs(
     jobs: Collection[tuple[str, str]], at: datetime, *, using: str
 ) -> dict[tuple[str, str], Gates]:
-    """Return the gates that jobs must pass, by lane and job name. An unknown name has its lane's."""
+    """Return the gates that jobs must pass, by lane and job name. An unknown name gets its lane's gate."""
     declared, routes = limits_of_jobs(using=using), {}
     for lane, name in jobs:
         names = sorted(declared.get(name, [limit_of(lane)]), key=lambda each: each != limit_of(lane))
@@ -100,7 +100,7 @@ def gates_of_lanes(lanes: Sequence[tuple[str, str, int]], at: datetime, *, using
 
 
 def waiting_by_limit(at: datetime, *, using: str) -> dict[str, list[tuple[str, str, int]]]:
-    """Return what ``waiting`` does under each limit that the jobs must pass.
+    """Return the lanes of ``waiting``, grouped by each limit that their jobs must pass.
 
     The first job of a limit's longest lane speaks for all its lanes in that queue.
     """
@@ -120,7 +120,10 @@ def heads(queue: str, lanes: Sequence[str], at: datetime, *, using: str) -> list
 
 
 def unless_unreadable[Found](read: Callable[[], Found], nothing: Found) -> Found:
-    """Read as a worker does. It quarantines a job that was edited by hand, but a reader writes nothing."""
+    """Call one of a worker's reads, and return ``nothing`` if it meets an unreadable row.
+
+    A worker would quarantine that job, but a reader writes nothing.
+    """
     try:
         return read()
     except Exception as error:
@@ -166,7 +169,7 @@ def why_shut(limit: str, gate: Gate | None) -> Iterator[Reason]:
 
 
 def why_in_lane(job: Job, at: datetime, *, using: str) -> Iterator[Reason]:
-    """Say what its limits mean for a job."""
+    """Say which limits hold a job up, and how many jobs of its lane come first."""
     lane = job.lane or ""
     for limit, gate in gates_of_jobs([(lane, job.name)], at, using=using)[lane, job.name].items():
         yield from why_shut(limit, gate)

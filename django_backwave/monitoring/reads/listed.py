@@ -14,7 +14,7 @@ from django_backwave.store.reads.failures import error_of
 from django_backwave.store.reads.queues import Number
 from django_backwave.store.tags import tagged
 
-#: Where the count of a state ends, and among how many jobs it looks for those of a user who sees only some.
+#: The most jobs that are counted of a state, and the most that are searched for a user who may see only some.
 MOST_COUNTED, MOST_SEEN = 1_000, 5_000
 
 #: The newest rows in which errors and tags are looked up.
@@ -48,7 +48,7 @@ def count(state: JobState, limited_to: QuerySet[Job] | None, *, using: str) -> N
 
 
 def _by_index(state: JobState, using: str) -> QuerySet[Job]:
-    """Return a state's jobs in the order of its index. Without one, PostgreSQL may read the whole table."""
+    """Return a state's jobs in the order of its index. Unordered, PostgreSQL may read the whole table."""
     jobs = Job.objects.using(using).filter(state=state.value)
     if state in PENDING:
         return jobs.order_by("queue")

@@ -20,7 +20,7 @@ from django_backwave.store.tags import tagged
 
 
 def of_error(typed: str, *, using: str) -> Name:
-    """Look up an error's class. For the cause of another error, that other one is the nearest."""
+    """Look up an error's class. If it has only caused another error, suggest that other one."""
     paths = listed.recent_errors(Job.objects.using(using))
     classes, short = {short_class(path) for path in paths}, short_class(typed)
     if typed in classes or typed in paths:
@@ -39,7 +39,7 @@ def _raised_from(error: str, using: str) -> str | None:
 
 
 def of_tag(key: str, value: str, *, using: str) -> Name:
-    """Look up a tag. The nearest has another spelling of its key, or of a label with the same numbers."""
+    """Look up a tag. Suggest only another spelling of its key, or of a label with the same numbers."""
     typed = f"{key}={value}" if key else value
     if tagged(key, value, limit=1, using=using):
         return Name(typed, True)
@@ -58,7 +58,10 @@ def _numbers(text: str) -> list[str]:
 
 
 def of_lane(typed: str, *, using: str) -> Name:
-    """Look up a lane or a limit. The nearest has the same tenant, but for its case or a "shop:" before it."""
+    """Look up a lane or a limit.
+
+    A suggestion has the same tenant, except for its letter case or a prefix such as "shop:".
+    """
     jobs = Job.objects.using(using).filter(pk__in=_recent(using)).only("lane").readable()
     lanes = {lane for lane in jobs.values_list("lane", flat=True) if lane}
     names = {*map(limit_of, lanes), *limits.rules(using=using).values_list("pk", flat=True)[: listed.RECENT]}

@@ -28,7 +28,7 @@ REACH = UNROUTABLE_CAP + 5.0
 #: The rows that all ranges share, and the most that one of them gets.
 ROWS, ROWS_OF_A_RANGE = 20_000, 5_000
 
-#: The most ranges, and those of one statement: SQLite joins at most 500 with UNION.
+#: The most ranges in all, and the most in one statement: SQLite joins at most 500 with UNION.
 RANGES, RANGES_OF_A_STATEMENT = 1_000, 200
 
 #: The pages that are read of a queue's limited jobs, and the rows of each.
@@ -131,7 +131,7 @@ def _read(ranges: Sequence[_Range], share: int, window: _Window, using: str) -> 
     )
     # Workers of 0.3 write only ``unroutable_since``.
     since = ", ".join(readable(each, connection.vendor) for each in ("first_due_at", "unroutable_since"))
-    # A running job keeps both until its attempt ends, even if its handler has started.
+    # A running job keeps both columns until its attempt ends, even if its handler has started.
     ids = f"""SELECT id FROM (
         SELECT id, ROW_NUMBER() OVER (
                PARTITION BY queue, name, unroutable_since IS NULL ORDER BY COALESCE({since}), id) AS place

@@ -238,7 +238,8 @@ class _Inquiry:
         state = other.state if other else key.settled_as
         label = JobState(state).label if state is not None and state in STATE_LABELS else None
         said = reason("key-newer", job=str(key.job_id), state=label, pruned=other is None)
-        return said if self.job.state in GIVEN_UP else replace(said, remedy="")  # no other can be discarded
+        # Only a given-up job can be discarded.
+        return said if self.job.state in GIVEN_UP else replace(said, remedy="")
 
     def _discarded(self) -> Reason:
         actions = monitor.actions_on(self.job.pk, using=self.using)

@@ -50,7 +50,8 @@ def is_pooled(connection: BaseDatabaseWrapper) -> bool:
     """Whether PostgreSQL is behind a pooler, which may give each transaction another session."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")
-        return bool(cursor.fetchone()[0] != connection.connection.info.backend_pid)  # it makes up its ids
+        # A pooler makes up its ids.
+        return bool(cursor.fetchone()[0] != connection.connection.info.backend_pid)
 
 
 def dispose(error: BaseException, disposition: Disposition) -> None:
@@ -60,7 +61,7 @@ def dispose(error: BaseException, disposition: Disposition) -> None:
 
 
 def dispose_statement(error: BaseException, using: str) -> None:
-    """Do so for the one statement of an enqueue without a transaction."""
+    """Set the disposition of an error in the one statement of an enqueue without a transaction."""
     connection = connections[using]
     # Without a connection nothing was sent; inside a transaction nothing was committed.
     if connection.connection is not None and not needs_commit(connection) and in_doubt(error):
@@ -152,7 +153,8 @@ def _ending(connection: BaseDatabaseWrapper, kind: type[BaseException] | None) -
     ends = connection.in_atomic_block and not connection.savepoint_ids
     commits = ends and kind is None and _is_sound(connection)
     if commits:
-        # A callback that failed earlier may have left it up: then they are called after a failed COMMIT, too.
+        # An earlier callback that failed may have left this flag set. Django would then run the callbacks
+        # after a failed COMMIT, too.
         connection.run_commit_hooks_on_set_autocommit_on = False
         when_committed(connection, partial(landed.append, True))
     try:
@@ -206,7 +208,7 @@ class _Block:
 
     def __init__(self) -> None:
         self.notes: list[Note] = []
-        self._savepoints: dict[str, int] = {}  # with how many notes there were when they were made
+        self._savepoints: dict[str, int] = {}  # each with the number of notes when it was made
 
     def watch(
         self, execute: Callable[..., Any], sql: str, params: Any, many: bool, context: dict[str, Any]
@@ -266,7 +268,7 @@ class knowing(transaction.Atomic):  # noqa: N801 - it is used as Django's functi
         except BaseException as failure:
             if landed:
                 _confirm(block.notes)
-                vars(failure).pop("disposition", None)  # it is of what came after
+                vars(failure).pop("disposition", None)  # the error is from after the commit
             elif keeps and block.notes and getattr(failure, "disposition", None) is Disposition.UNKNOWN:
                 prepared = [one for each in block.notes for one in each.enqueued()]
                 raise outcome_unknown(prepared, connection.alias) from failure

@@ -1,1 +1,1 @@
-"""What operators do to jobs, queues and names, each recorded with its effect."""
+"""The writes of operators on jobs, queues, names and limits. ``operations/`` checks what they have typed."""

@@ -1,1 +1,4 @@
-"""Reads for people: they write nothing and keep no lock."""
+"""The reads that the client, the worker or an add-on needs. They write nothing and keep no lock.
+
+Those that only people need are in ``monitoring/reads/``.
+"""

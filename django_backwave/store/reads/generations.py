@@ -1,4 +1,4 @@
-"""Reads keys and their generations for the admin, always by an index."""
+"""Reads keys and their generations, always by an index."""
 
 from collections.abc import Iterable
 from uuid import UUID

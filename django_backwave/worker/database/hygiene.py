@@ -71,7 +71,7 @@ class Hygiene:
             if connection.connection is None and connection.errors_occurred:
                 self._refused = failed_on
         for alias in pools.too_small:
-            connections[alias].close()  # which gives it back
+            connections[alias].close()  # this gives it back to its pool
         if lend:
             self.lend()
 
@@ -95,7 +95,7 @@ def _drop_all_but(is_fit: Callable[[Any], bool]) -> None:
 def _passes(is_fit: Callable[[Any], bool], connection: Any) -> bool:
     try:
         return is_fit(connection)
-    except Exception:  # it has died, and the driver says so to whoever asks anything of it
+    except Exception:  # any call on a dead connection may raise
         return False
 
 

@@ -30,7 +30,7 @@ _met_at = -math.inf
 #: When the poller or the heartbeat last succeeded after a failure.
 _over_at = -math.inf
 
-#: Seconds between two looks of a thread that backs off, whether the database is back.
+#: A thread that backs off checks this often, in seconds, whether the database is back.
 LOOK_EVERY = 0.1
 
 

@@ -21,7 +21,7 @@ def surrounded[T](around: Sequence[hooks.Hook], context: JobContext, function: C
         except BaseException as error:
             raised = error
             raise
-    # Only if one of them has swallowed it.
+    # This is reached only if a hook has swallowed the exception.
     raise raised or AssertionError("nothing was raised, and nothing returned")
 
 

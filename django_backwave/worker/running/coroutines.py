@@ -104,7 +104,7 @@ class _Threads(ThreadPoolExecutor):
             close_all()
             together.wait()
 
-        self._max_workers = count  # and so that no new thread takes one
+        self._max_workers = count  # and no new thread may start and take one of the calls
         for _ in range(count):
             super().submit(leave)
         self.shutdown()
@@ -219,7 +219,7 @@ class Coroutines:
     async def _attempt(self, execution: Execution, context: contextvars.Context) -> Report:
         started = _Started(execution.job.name)
         context.run(_started.set, started)
-        # Begins at once: a handler that never waits costs no round of the loop.
+        # The task begins at once, so a handler that never waits costs no round of the loop.
         task = asyncio.Task(execution.arun(), loop=self._loop, context=context, eager_start=True)
         if task.done():  # it never waited
             report = None if task.cancelled() else task.result()

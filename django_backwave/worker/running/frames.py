@@ -37,5 +37,5 @@ def forget_variables(error: BaseException) -> None:
         for frame, _ in walk_tb(each.__traceback__):
             is_ours = str(frame.f_globals.get("__name__")).startswith("django_backwave.")
             if is_ours and not frame.f_code.co_flags & _SPARED:
-                with suppress(RuntimeError):  # it still runs
+                with suppress(RuntimeError):  # the frame still runs
                     frame.clear()

@@ -25,8 +25,8 @@ from django_backwave.worker.database.sessions import LONGEST_STATEMENT, second_c
 class MarkWriter(NamedTuple):
     """Writes marks over the handler's connection, or else over one of its own. Each write is safe to repeat.
 
-    The handler's may have died in a slow effect, have a stricter isolation level, or be reading an old
-    snapshot of SQLite. ``own_using``: the worker's alias for the same database.
+    The handler's connection may have died in a slow effect, have a stricter isolation level, or be reading an
+    old snapshot of SQLite. ``own_using``: the worker's alias for the same database.
     """
 
     using: str
@@ -60,7 +60,7 @@ class OnceBlock:
         switch: StopSwitch,
         refuse: Callable[[], None],
     ) -> None:
-        """Take what the fence asks for. ``refuse`` raises NotOnce where a mark cannot be kept.
+        """``job`` and ``worker`` are for the fence. ``refuse`` raises NotOnce where a mark cannot be kept.
 
         ``recording`` surrounds each write. ``thread``: the one that runs the handler.
         """

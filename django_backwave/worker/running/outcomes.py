@@ -48,7 +48,7 @@ def of_value(task: BackWaveTask, value: Any) -> Succeeded:
 
 
 def of_error(attempt: AttemptState, task: BackWaveTask, error: BaseException) -> Outcome:
-    """Return the outcome of a handler that has raised, and keep the error in the attempt if it is one."""
+    """Return the outcome of a handler that has raised, and keep a real error in ``attempt.error``."""
     if attempt.steps is not None and (decided := attempt.steps.outcome_of(error)) is not None:
         attempt.error = error if isinstance(decided, Failed) else None
         return decided

@@ -81,8 +81,8 @@ class AttemptState:
     steps: Steps | None = None
     # Its atomic transaction.
     completion: CompletionState | None = None
-    recorded: Report | None = None  # what that has written
-    landed: bool = False  # it has committed the success
+    recorded: Report | None = None  # the report that the transaction has written
+    landed: bool = False  # the transaction has committed the success
     # Its end.
     ended_at: float | None = None
     error: BaseException | None = None
@@ -112,7 +112,10 @@ class AttemptState:
 
     @property
     def new_cause(self) -> str | None:
-        """What replaces the job's cause during the attempt, if anything. A start disproves a hand-back's."""
+        """The text that replaces the job's cause during the attempt, if any.
+
+        Once the handler has started, the cause of an earlier hand-back is wrong, and is cleared.
+        """
         return "" if self.started_at is not None and self.job.unroutable_for is not None else None
 
     @property
@@ -154,7 +157,7 @@ class AttemptState:
             interrupt()
 
     def worker_stops(self) -> None:
-        """Learn that the worker's shutdown has begun. A handler has its time to finish, or its step."""
+        """Learn that the worker's shutdown has begun. The handler gets time to finish, or to end its step."""
         self.switch.leaving = True
 
     def count_from(self, failures: int) -> None:

@@ -23,7 +23,7 @@ _thread = _Thread()
 
 
 def clear(name: str) -> None:
-    """Call it as soon as the handler of this name ends."""
+    """Clear a loop that the handler of this name has left running. Call this as soon as the handler ends."""
     # With that variable Django works beside a loop, and a handler may keep one on purpose.
     if asyncio._get_running_loop() is not None and not os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
         _clear(name)
@@ -31,7 +31,11 @@ def clear(name: str) -> None:
 
 @contextmanager
 def same_loop(name: str) -> Iterator[None]:
-    """For the inside of a transaction, which can end only under the loop, or none, that it began with."""
+    """Restore the thread's running loop, or its lack of one, after the block.
+
+    Use it inside a transaction. Django finds the transaction's connection only under the loop that it began
+    with.
+    """
     before = asyncio._get_running_loop()
     try:
         yield

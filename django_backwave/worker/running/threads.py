@@ -28,7 +28,7 @@ class Work:
     def __init__(self) -> None:
         self._items: deque[Execution | None] = deque()
         self._has_work = threading.Condition()
-        self._waking = False  # and whoever it was for has not come yet
+        self._waking = False  # a thread was woken, and has not looked for work yet
 
     def put(self, execution: Execution | None) -> None:
         """Add an attempt, or None for a thread that is to end. Safe from any thread."""
@@ -51,7 +51,7 @@ class Work:
 
     def _sleep(self) -> None:
         with self._has_work:
-            self._waking = False  # also if it was when nobody slept
+            self._waking = False  # a wake-up may have been sent while no thread slept
             while not self._items:
                 self._has_work.wait()
                 self._waking = False

@@ -54,7 +54,7 @@ def rule_of(when: object, tz: object = None, *, name: str | None = None) -> Rule
 
 
 def typed_rule(when: str, tz: object, *, name: str) -> Rule:
-    """Return the rule of a form, where an interval is text too, and has no use for the zone."""
+    """Return the rule that was typed into a form. There an interval is text too, and ignores the zone."""
     text = " ".join(cleaned(when[:RULE_LENGTH]).lower().split())
     if not text.startswith("every"):
         return rule_of(when, tz, name=name)

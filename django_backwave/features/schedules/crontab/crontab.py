@@ -132,7 +132,7 @@ def _split(typed: str) -> list[str]:
             f"A time needs 5 fields, and {typed!r} has {len(fields)}. "
             f"They are: {', '.join(field.name for field in _FIELDS)}. {advice}"
         )
-    fields[4] = re.sub(r"(?<!sun)(?<!0)-sun", "-7", fields[4])  # rows have sat-sun in this spelling
+    fields[4] = re.sub(r"(?<!sun)(?<!0)-sun", "-7", fields[4])  # stored rows spell sat-sun as sat-7
     return fields
 
 
@@ -147,7 +147,7 @@ def _is_like_a_field(word: str) -> bool:
 
 
 def _refuse_additions(typed: str, words: list[str]) -> None:
-    """Name the zone or the command that was pasted with a time."""
+    """Raise InvalidSchedule if a zone or a command was pasted together with the time."""
     if not words:
         return
     if setting := re.fullmatch(r"(?:CRON_)?TZ=(.*)", words[0], re.IGNORECASE):

@@ -92,8 +92,8 @@ class Cron(Rule):
     def _instants(self, wall: datetime) -> tuple[datetime, ...]:
         """Return the occurrences of a matching wall time.
 
-        One that comes twice counts the first time, and a skipped one comes later by the gap. A rule of all
-        24 hours goes by elapsed time instead.
+        A wall time that comes twice counts the first time. One that the clocks skip is moved on by the length
+        of the gap. A rule of all 24 hours goes by elapsed time instead.
         """
         first, second = (wall.replace(tzinfo=self.zone, fold=fold).astimezone(UTC) for fold in (0, 1))
         if not self._all_hours:

@@ -1,4 +1,4 @@
-"""Finds a time zone by its name. Advice names a zone only if that has the time that was meant."""
+"""Finds a time zone by its name. For a wrong name, it suggests only zones with the time that was meant."""
 
 import re
 from collections.abc import Iterator
@@ -96,7 +96,10 @@ def _region_and_city(name: str) -> tuple[str, str]:
 
 
 def _is_slip(typed: str, city: str) -> bool:
-    """Whether a letter is missing or doubled, or two are swapped. Another letter makes Amman of Ajman."""
+    """Whether a letter is missing or doubled, or two are swapped.
+
+    A wrong letter doesn't count, because it may give another city: Ajman, Amman.
+    """
     slips = set()
     for at, letter in enumerate(city):
         start, rest = city[:at], city[at + 1 :]

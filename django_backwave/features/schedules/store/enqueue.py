@@ -85,10 +85,12 @@ def due_ids(schedules: QuerySet[Schedule], at: datetime, *, most: int) -> list[s
 def insert(rows: Iterable[Row], *, using: str) -> None:
     """Insert rows, except those that somebody else has just inserted."""
     new = {row.id: row for row in sorted(rows)}
-    # The caller has not seen a row that is unreadable, and the upsert would read columns of it back.
+    # Leave out rows that exist. The caller can't see an unreadable one, and the upsert would fail when it
+    # reads that row's columns back.
     for id in Schedule.objects.using(using).filter(pk__in=new).values_list("pk", flat=True):
         del new[id]
-    # An upsert that changes nothing of weight: after INSERT IGNORE, MySQL's shared locks would deadlock.
+    # This upsert only overwrites ``error``. It stands in for INSERT IGNORE, whose shared locks would deadlock
+    # on MySQL.
     upsert(Schedule, [Schedule(**row._asdict()) for row in new.values()], ["error"], using=using)
 
 
@@ -149,7 +151,10 @@ def land(jobs: Sequence[NewJob], *, using: str) -> list[Landed]:
 
 
 def _left_in_other_queues(jobs: Sequence[NewJob], using: str) -> dict[UUID, Landed]:
-    """Return the unfinished job of each schedule that a deploy has given another queue. Keys don't cross."""
+    """Return the unfinished job of each schedule that a deploy has given another queue.
+
+    A key holds only within one queue, so it would not keep the old job and the new one from overlapping.
+    """
     own = {job.key: job for job in jobs if job.key and job.key.startswith(key_of(""))}
     rows = Job.objects.using(using).filter(key__in=own, state__in=UNFINISHED)
     found = rows.only("key", "queue", "generation", "name", "enqueued_at").readable()

@@ -21,14 +21,14 @@ def untaken(*, using: str) -> list[str]:
 
 
 def workers_have_run(*, using: str) -> bool:
-    """Whether the tally shows work of ten minutes ago or more, and so no outage of an hour until just now."""
+    """Whether the tally shows work between 11 and 50 minutes ago. If so, no long outage has just ended."""
     minute = minute_of(clock.read(using))
     rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, Span.MINUTE))
     return rows.filter(minute__range=(minute - 50, minute - 11)).exists()
 
 
 def retire(ids: Collection[str], *, using: str) -> list[str]:
-    """Note that no code has these schedules, unless a worker has just dealt with one; return the others."""
+    """Retire these schedules, except those that a worker has just dealt with. Return the retired ones."""
     with writing(using):
         at = clock.read(using)
         rows = schedules.by_ids(ids, using=using).filter(next_at__lt=at - RETIRED_AFTER)
@@ -38,9 +38,9 @@ def retire(ids: Collection[str], *, using: str) -> list[str]:
 
 
 def predecessor(own: Row | None, former_ids: Collection[str], *, using: str) -> Row | None:
-    """Return the row under which a schedule has run later than under its own, if any.
+    """Return the row under which a schedule has last run, if that is not its own.
 
-    That is one of a former name, or after a roll-back the one that took over from it.
+    That is the row of a former name, or after a roll-back the row that took over from its own.
     """
     if own and own.has_moved:
         later, seen = own, {own.id}

@@ -16,7 +16,7 @@ from django_backwave.store.database.locking import waiting, writing
 from django_backwave.store.enqueue import refuse_foreign_transaction
 from django_backwave.store.keys import Landed
 
-#: Sees the row under its lock, or None if it is new, and raises to refuse a change.
+#: A function that gets the row under its lock, or None if it is new, and raises to refuse a change.
 type Guard = Callable[[Row | None], None]
 
 #: The columns that define a stored schedule.
@@ -24,7 +24,7 @@ _DEFINITION = ("rule", "job_name", "call", "overlap", "catch_up")
 
 
 def put(new: Row, *, guard: Guard | None = None, actor: str, using: str) -> bool:
-    """Store a definition, and return whether anything changed. The same one again takes no lock."""
+    """Store a definition, and return whether anything changed. An unchanged one takes no lock."""
     refuse_foreign_transaction(using)
     definition = {column: getattr(new, column) for column in _DEFINITION}
     found = schedules.rows_of(schedules.by_ids([new.id], using=using))

@@ -1,1 +1,1 @@
-"""Writes the ``marks.py`` of steps and their ``events.py``. ``operate.py`` sends an operator's event."""
+"""The writes of steps: ``marks.py`` records them, ``events.py`` wakes jobs, ``operate.py`` is for people."""

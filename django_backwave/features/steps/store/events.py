@@ -96,7 +96,7 @@ class Sweeper:
         found = self._fresh.next(fresh.only("job_id").readable(), "job_id")
         states = rows.states(set(found.values()), using)
         for event_id, job_id in found.items():
-            if job_id not in states:  # it was pruned before the sender's commit
+            if job_id not in states:  # the job was pruned before the sender's commit
                 remove(event_id, using=using)
         idle = [pk for pk, state in states.items() if state != RUNNING]
         return wake(idle, using=using, now=now), self._fresh.last_id is not None

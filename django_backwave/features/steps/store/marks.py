@@ -67,7 +67,8 @@ def put(step: Step, key: AttemptKey, *, worker: str, using: str, now: datetime |
 def start_afresh(key: AttemptKey, *, worker: str, using: str, now: datetime | None = None) -> None:
     """Give a job that has advanced all its tries again.
 
-    It may have been enqueued with an expiry before its handler had steps. That must not cancel it in a wait.
+    This also drops its expiry. The job may have got one before its handler had steps, and must not be
+    cancelled in a wait.
     """
     with by_primary_key(using):
         fence.held([key.job_id], key.attempt, worker, using=using, now=now).update(
