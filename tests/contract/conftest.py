@@ -25,6 +25,7 @@ from django_backwave.store.settle import settle
 from django_backwave.worker import clock
 from django_backwave.worker.reporter import Reporter
 from django_backwave.worker.running.execution import Execution
+from django_backwave.worker.running.state import Host
 from tests.contract import handlers
 from tests.factories import claim
 
@@ -102,7 +103,7 @@ def run_due(*queues: str) -> None:
                 at = clock.monotonic()
                 switch = StopSwitch(lease_ends=at + 60, clock=clock.monotonic)
                 execution = Execution(
-                    job, WORKER, switch, claimed_at=at, using="default", completed=bool, began=reporter.began
+                    job, Host(WORKER, "default"), switch, claimed_at=at, began=reporter.began
                 )
                 _run(execution)
                 verdicts = settle([execution.report], worker=WORKER, unroutable_grace=60, using="default")

@@ -83,7 +83,7 @@ def test_a_missing_table_holds_up_no_job_and_looks_go_on_afterwards():
 
 def test_the_rests_between_looks():
     looks = [Look(rest=2.0), Look(rest=900.0), *[OperationalError()] * 8, Look(rest=None), OperationalError()]
-    with idle_worker() as idle, mock.patch.object(scheduler, "trouble"):
+    with idle_worker() as idle, mock.patch.object(scheduler, "outages"):
         scheduler_of(idle)._timetable.look = mock.Mock(side_effect=looks)
         rests = []
         for _ in looks:

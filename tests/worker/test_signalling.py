@@ -82,9 +82,7 @@ def run(monkeypatch, reporter):
         monkeypatch.setattr(registry, "resolve", {NAME: task}.get)
         job = claimed(name=NAME, **changes)
         switch = StopSwitch(lease_ends=60.0, clock=lambda: 0.0)
-        execution = Execution(
-            job, "host:1:a", switch, claimed_at=0.0, using="default", completed=bool, began=reporter.began
-        )
+        execution = Execution(job, Host("host:1:a", "default"), switch, claimed_at=0.0, began=reporter.began)
         contextvars.copy_context().run(execution.run)
         reporter.settled([(execution, verdict)], grace=0.0)
         assert reporter.said()
