@@ -8,8 +8,26 @@
 - Only ``rabbit/`` imports pika, and only workers, consumers and the doctor load that.
 """
 
-from django_backwave.amqp.incoming import Message
-from django_backwave.amqp.publishing import apublish, publish, publish_many
-from django_backwave.amqp.receivers import on_message
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from django_backwave.amqp.incoming import Message
+    from django_backwave.amqp.publishing import apublish, publish, publish_many
+    from django_backwave.amqp.receivers import on_message
 
 __all__ = ["Message", "apublish", "on_message", "publish", "publish_many"]
+
+
+def __getattr__(name: str) -> Any:
+    """Load a name on first use. These need the models, and ``first_time.py`` must load without them."""
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    home = {"Message": "incoming", "on_message": "receivers"}.get(name, "publishing")
+    value = globals()[name] = getattr(import_module(f"{__name__}.{home}"), name)
+    return value
+
+
+def __dir__() -> list[str]:
+    """List the public names too, loaded or not."""
+    return sorted({*__all__, *globals()})

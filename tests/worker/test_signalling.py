@@ -532,7 +532,7 @@ def test_a_receiver_that_hangs_is_told_of_once_by_nobody_who_waits(reporter, cap
         go.wait(PATIENCE)
 
     with caplog.at_level(logging.ERROR, "django_backwave.worker"):
-        reporter._put(hang)
+        reporter.put(hang)
         assert begun.wait(PATIENCE)
         for _ in range(3):
             reporter.log_if_hanging()
