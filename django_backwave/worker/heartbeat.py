@@ -70,7 +70,6 @@ class Heartbeat(Watched):
         own_connection(runtime.using, lease=runtime.options.lease)
         try:
             while not runtime.exited.is_set():
-                tidy(runtime.using)
                 self._beat()
                 self.round_at = clock.monotonic()
                 self._timer.wait(self._interval)
@@ -87,6 +86,8 @@ class Heartbeat(Watched):
         runtime, attempts = self._runtime, self._attempts
         self._timer.beat_begins()
         progress = attempts.unwritten_progress()
+        runtime.confirmations.answer(runtime.using)
+        tidy(runtime.using)
         self.connection = connections[runtime.using]
         try:
             with self._write_lock():

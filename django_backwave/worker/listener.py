@@ -13,7 +13,7 @@ from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import one_line
 from django_backwave.store.database.notify import ANYWHERE, Subscription, alias_to_listen, cannot_listen
 from django_backwave.worker import clock
-from django_backwave.worker.database import outages, shortage
+from django_backwave.worker.database import outages, patience
 from django_backwave.worker.database.connections import drop_connection, is_old
 from django_backwave.worker.database.replacing import replace
 from django_backwave.worker.database.sessions import own_connection, route_of
@@ -64,7 +64,10 @@ class Listener(Watched):
 
     def run(self) -> None:
         """Listen until the worker has ended, and connect again as often as it takes."""
-        with self._wake_reader, shortage.no_waiting():  # jobs need connections more than the listener does
+        with (
+            self._wake_reader,
+            patience.of(patience.NONE),
+        ):  # jobs need connections more than the listener does
             while not self._runtime.exited.is_set():
                 began = clock.monotonic()
                 try:

@@ -96,9 +96,11 @@ class Poller(Watched):
             runtime.exited.wait(seconds)
         for event in self._poller_queue.events(0.0 if commands else self._idle_seconds()):
             self._attempts.feed(event)
+        self.connection = connections[runtime.using]  # for the watchdog to cut, if it hangs
+        runtime.confirmations.answer(runtime.using)
         tidy(runtime.using)  # replaces an old connection
         if commands and not runtime.exited.is_set():
-            self.connection = connections[runtime.using]  # for the watchdog to cut, if it hangs
+            self.connection = connections[runtime.using]  # it may be a new one
             if self._failing:  # the server may have ended the idle session during the back-off
                 drop_if_dead(runtime.using)
             # On SQLite, share the one write lock with the other threads and processes. Elsewhere, a no-op.

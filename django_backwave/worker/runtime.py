@@ -9,9 +9,10 @@ from typing import Any
 
 from django_backwave import conf
 from django_backwave.core.driver.driver import WorkerOptions
-from django_backwave.core.protocol import DatabaseBack, Woken
+from django_backwave.core.protocol import DatabaseBack, Tick, Woken
 from django_backwave.worker import clock
 from django_backwave.worker.database import outages
+from django_backwave.worker.database.own_first import Confirmations
 from django_backwave.worker.database.sqlite import WriteLock
 from django_backwave.worker.heartbeat_timer import HeartbeatTimer
 from django_backwave.worker.poller_queue import PollerQueue
@@ -52,6 +53,7 @@ class Runtime:
         self.tally_writer = TallyWriter(using, write_lock=self.write_lock, log=reporter.log)
         self.poller_queue = PollerQueue()
         self.heartbeat_timer = HeartbeatTimer(self.exited)
+        self.confirmations = Confirmations(self._begin_rounds)
 
     def wake(self, queue: str | None) -> None:
         """Make the worker look for due jobs in a queue, or with None in all of its queues."""
@@ -61,4 +63,8 @@ class Runtime:
         """End the wait of every thread that has failed, because a statement has succeeded again."""
         outages.is_over()
         self.poller_queue.put(DatabaseBack(clock.monotonic()))
+        self.heartbeat_timer.beat_now()
+
+    def _begin_rounds(self) -> None:
+        self.poller_queue.put(Tick(clock.monotonic()))
         self.heartbeat_timer.beat_now()

@@ -1,5 +1,6 @@
 """Handlers of each kind that keep their connection for a moment, and a schedule."""
 
+import asyncio
 import time
 from datetime import timedelta
 
@@ -42,3 +43,18 @@ def counts():
 
 
 schedule(counts, timedelta(seconds=1))
+
+
+async def _count():
+    return await Entry.objects.acount()
+
+
+@job(name="in_own_loop", max_attempts=1)
+def in_own_loop():
+    return asyncio.run(_count())
+
+
+@job(name="marked", takes_context=True, max_attempts=1)
+async def marked(context):
+    async with context.once("count"):
+        return await asyncio.to_thread(Entry.objects.count)

@@ -32,13 +32,19 @@ class Rationed:
         """End its connections, and refuse it new ones within the block."""
         postgres = connection.vendor == "postgresql"
         ask("default", f"ALTER USER {self.name} {'NOLOGIN' if postgres else 'ACCOUNT LOCK'}")
-        for session in self._sessions():
-            with suppress(OperationalError):  # it has just ended
-                ask("default", f"SELECT pg_terminate_backend({session})" if postgres else f"KILL {session}")
+        self.end(self.sessions())
         yield
         ask("default", f"ALTER USER {self.name} {'LOGIN' if postgres else 'ACCOUNT UNLOCK'}")
 
-    def _sessions(self):
+    def end(self, sessions):
+        """End some of its connections."""
+        kill = "SELECT pg_terminate_backend({})" if connection.vendor == "postgresql" else "KILL {}"
+        for session in sessions:
+            with suppress(OperationalError):  # it has just ended
+                ask("default", kill.format(session))
+
+    def sessions(self):
+        """Return the ids of its open connections."""
         if connection.vendor == "postgresql":
             return set(ask("default", f"SELECT pid FROM pg_stat_activity WHERE usename = '{self.name}'"))  # noqa: S608
         sql = f"SELECT id FROM information_schema.processlist WHERE user = '{self.name}'"  # noqa: S608

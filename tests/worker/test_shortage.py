@@ -9,7 +9,9 @@ from django.db import connection
 from django_backwave.core.outcome import NO_CONNECTION_CAUSE
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
+from django_backwave.worker.database import patience
 from tests.app.models import Entry
+from tests.core.bench import claimed
 from tests.factories import ready
 from tests.processes import journal, run_command, wait_until
 from tests.worker.rationed import rationed
@@ -129,3 +131,40 @@ def test_threads_that_back_off_go_on_when_the_database_is_back():
         wait_until(Job.objects.filter(name="counts", state=JobState.SUCCEEDED).exists, what=process)
         if connection.vendor == "postgresql":
             process.wait_for("action=notify_back")
+
+
+def test_waiting_handlers_leave_the_workers_own_threads_the_connections_that_those_have_lost(tmp_path):
+    with rationed(50) as user, worker(BACKWAVE_TEST_BEAT_EVERY="5", **user.environment) as process:
+        long = started(tmp_path / "long")
+        user.allow(1)
+        waiting = [Held(tmp_path / str(number), "hold_a_connection") for number in range(4)]
+        wait_until(lambda: all(read(each.job).started_at for each in waiting))
+        process.wait_for(SHORT)
+
+        user.allow(2)
+        user.end(user.sessions())
+        for _ in range(2):
+            wait_for_renewal(long.job)
+        long.go()
+
+        assert wait_for_state(long.job, JobState.SUCCEEDED).attempt == 1
+
+
+@pytest.mark.parametrize("name", ["in_own_loop", "marked"])
+def test_a_handler_with_one_query_needs_one_connection_and_leaves_it_to_the_next(name):
+    own = 4 if connection.vendor == "postgresql" else 3  # with the scheduler's, and the listener's
+    with (
+        rationed(own + 1) as user,
+        worker(BACKWAVE_TEST_MODULES="tests.worker.crowded", **user.environment) as process,
+    ):
+        jobs = [ready(now=None, name=each, max_attempts=1) for each in ("counts", name) * 4]
+        process.wait_for(SHORT)
+        jobs += [ready(now=None, name=each, max_attempts=1) for each in (name, "counts") * 2]
+
+        assert {wait_for_state(job, JobState.SUCCEEDED).failures for job in jobs} == {0}
+
+
+def test_a_job_that_was_handed_back_comes_before_handlers_that_have_waited_less():
+    first, again = (patience.before_start(claimed(attempt=number, failures=0)) for number in (1, 4))
+
+    assert (first.head_start, again.head_start) == (0, 3 * patience.BRIEF)

@@ -47,6 +47,11 @@ class Ready:
 
 
 @dataclass(frozen=True, slots=True)
+class Connected:
+    """The runner has got a connection during a shortage, and asks whether it may keep it."""
+
+
+@dataclass(frozen=True, slots=True)
 class Committing:
     """An atomic transaction is about to write this success. From here on, its COMMIT may land."""
 
@@ -90,7 +95,17 @@ class Ended(NamedTuple):
 
 
 type Message = (
-    Run | Disconnect | Ready | Refusal | Committing | RolledBack | Committed | Completed | Recounted | Ended
+    Run
+    | Disconnect
+    | Ready
+    | Refusal
+    | Connected
+    | Committing
+    | RolledBack
+    | Committed
+    | Completed
+    | Recounted
+    | Ended
 )
 
 #: Each pickle is preceded by its length.

@@ -16,10 +16,10 @@ from typing import IO, NamedTuple, Self
 
 from django_backwave import __version__
 from django_backwave.features.runners import programs, shared
-from django_backwave.features.runners.messages import Channel, Disconnect, Message
+from django_backwave.features.runners.messages import Channel, Connected, Disconnect, Message
 from django_backwave.features.runners.permits import Permits
 from django_backwave.worker import clock
-from django_backwave.worker.database import shortage
+from django_backwave.worker.database import own_first, shortage
 from django_backwave.worker.processes import memory
 from django_backwave.worker.processes.child import own_command_line
 
@@ -165,8 +165,12 @@ class Runner:
         message = self.channel.receive(LOOK_EVERY)
         if isinstance(message, shortage.Refusal):
             shortage.refused(message)
-            return None
-        return message
+        elif isinstance(message, Connected):
+            own_first.is_confirmed(clock.monotonic())
+        elif message is not None:
+            return message
+        self.page.confirmed_at = own_first.current.confirmed_at()
+        return None
 
     def make_room(self) -> None:
         """Have an idle runner close its connections, if it may have any and another slot waits for one."""

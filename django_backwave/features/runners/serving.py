@@ -21,7 +21,7 @@ from django_backwave.features.runners.signal_state import SignalState
 from django_backwave.signals import runner_started, runner_stopping
 from django_backwave.store.database.timeouts import end_statements_with_client
 from django_backwave.worker import clock
-from django_backwave.worker.database import pools, sessions, shortage
+from django_backwave.worker.database import own_first, pools, sessions, shortage
 from django_backwave.worker.database.connections import doubt_older, doubted_at, in_use, separate_at_forks
 from django_backwave.worker.database.hygiene import close_all
 from django_backwave.worker.loggers import Loggers
@@ -33,13 +33,25 @@ from django_backwave.worker.running.threads import base_context
 
 
 def reach_worker(inheritance: Inheritance) -> messages.Channel:
-    """Return the channel to the worker. Call this first, because the system checks may need a connection."""
+    """Return the channel to the worker. Call this first: importing the project may need a connection."""
     end = socket.socket(fileno=inheritance.channel)
     end.setblocking(True)  # whatever socket.setdefaulttimeout() says
     channel = messages.Channel(end)
     shortage.install()
     shortage.report_to(channel.send)
+    own_first.current = _WorkersConfirmations(channel, SharedPage(inheritance.page))
     return channel
+
+
+class _WorkersConfirmations(own_first.Confirmations):
+    """Asks by a message, and reads the answer on the page."""
+
+    def __init__(self, channel: messages.Channel, page: SharedPage) -> None:
+        super().__init__(lambda: channel.send(messages.Connected()))
+        self._page = page
+
+    def confirmed_at(self) -> float:
+        return self._page.confirmed_at
 
 
 def serve(inheritance: Inheritance, channel: messages.Channel, loggers: Loggers) -> None:

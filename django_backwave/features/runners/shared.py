@@ -20,10 +20,11 @@ from django_backwave.worker import clock
 #: Bytes. The longest progress, with every character escaped, takes about 2,500.
 SIZE = 4096
 
-# The worker writes the lease's end, a byte for each reason to stop, and one each for the shutdown and the
-# kill. The runner writes the rest.
+# The worker writes the lease's end, a byte for each reason to stop, one each for the shutdown and the kill,
+# and the time of its confirmation. The runner writes the rest.
 _LEASE_ENDS, _REASONS = slice(0, 8), slice(8, 8 + len(StopReason))
-_LEAVING, _DOOMED, _SAFE, _STARTED_AT, _PROGRESS = 22, 23, 24, slice(32, 40), 40
+_LEAVING, _DOOMED, _CONFIRMED_AT = 22, 23, slice(24, 32)
+_SAFE, _STARTED_AT, _PROGRESS = 32, slice(40, 48), 48
 _INSTANT = struct.Struct("d")
 _HEAD = struct.Struct("II")  # the length of a progress, and its checksum
 _ALL_REASONS, _NO_REASONS = tuple(StopReason), bytes(len(StopReason))
@@ -64,6 +65,15 @@ class SharedPage:
     def is_doomed(self) -> bool:
         """Whether the worker has decided to kill the runner."""
         return bool(self._memory[_DOOMED])
+
+    @property
+    def confirmed_at(self) -> float:
+        """When the worker's poller and heartbeat last confirmed that they have their connections."""
+        return float(_INSTANT.unpack(self._memory[_CONFIRMED_AT])[0])
+
+    @confirmed_at.setter
+    def confirmed_at(self, value: float) -> None:
+        self._memory[_CONFIRMED_AT] = _INSTANT.pack(value)
 
     @property
     def safe(self) -> bool:

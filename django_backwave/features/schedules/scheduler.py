@@ -18,7 +18,7 @@ from django_backwave.features.schedules.declared import declared
 from django_backwave.features.schedules.store.enqueue import Dealt
 from django_backwave.features.schedules.timetable import Look, Timetable
 from django_backwave.logs import get_logger
-from django_backwave.store.database.errors import one_line
+from django_backwave.store.database.errors import is_full, one_line
 from django_backwave.worker import clock
 from django_backwave.worker.database import outages
 from django_backwave.worker.database.connections import drop_connection, drop_if_dead
@@ -123,7 +123,8 @@ class Scheduler(Watched):
             after_error(error, runtime.using)
             self._close(own=False)
             line = "action=schedules_unavailable error=%s: %s"
-            runtime.reporter.log(logging.WARNING, line, type(error).__name__, one_line(error))
+            level = logging.INFO if is_full(error) else logging.WARNING  # a shortage has its one warning
+            runtime.reporter.log(level, line, type(error).__name__, one_line(error))
             self._backoff = min(max(FIRST_BACKOFF, 2 * self._backoff), LONGEST_REST)
             return self._backoff
         self._backoff = 0.0

@@ -10,11 +10,12 @@ from typing import Any
 
 from django.db import connections
 
+from django_backwave.core.work import Claimed
 from django_backwave.logs import get_logger
 from django_backwave.store.database.open_transactions import has_raw_transaction, is_lost
 from django_backwave.worker import clock
 from django_backwave.worker.database import connections as known
-from django_backwave.worker.database import pools, shortage
+from django_backwave.worker.database import patience, pools, shortage
 from django_backwave.worker.database.replacing import replace
 
 logger = get_logger("worker")
@@ -31,11 +32,12 @@ class Hygiene:
         self._doubted_at = known.doubted_at()
         self._refused: str | None = None  # the jobs' database, if the last job got no connection to it
 
-    def before(self, needed: str | None = None) -> bool:
+    def before(self, needed: str | None = None, job: Claimed | None = None) -> bool:
         """Replace connections that are dead or in doubt, and return whether a job may begin.
 
         ``needed``: an alias without which the job must not begin. A slot that a database has refused needs
         that one for any job: otherwise it would fail job after job, faster than other slots can do them.
+        ``job``: the one that is to begin.
         """
         shortage.take_back()
         if clock.monotonic() - self._used_at >= known.ASK_AFTER:
@@ -46,7 +48,7 @@ class Hygiene:
                 # A pool does not say how old the connection is that it gave.
                 if known.is_old(connection) or connection.settings_dict["OPTIONS"].get("pool"):
                     replace(connection.alias)
-        if (needed := self._refused or needed) is not None and not _opens(needed):
+        if (needed := self._refused or needed) is not None and not _opens(needed, job):
             time.sleep(PAUSE)
             return False
         self._refused = None
@@ -83,6 +85,7 @@ class Hygiene:
 def close_all() -> None:
     """Close the connections of a slot's thread."""
     shortage.take_back()
+    shortage.close_spares()
     connections.close_all()
 
 
@@ -99,9 +102,10 @@ def _passes(is_fit: Callable[[Any], bool], connection: Any) -> bool:
         return False
 
 
-def _opens(alias: str) -> bool:
+def _opens(alias: str, job: Claimed | None) -> bool:
     try:
-        connections[alias].ensure_connection()
+        with patience.of(patience.before_start(job) if job else patience.Patience(patience.BRIEF)):
+            connections[alias].ensure_connection()
     except Exception:  # a receiver of ``connection_created`` may raise anything
         return False
     return True

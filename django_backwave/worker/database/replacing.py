@@ -10,7 +10,7 @@ from django.db import connections
 
 from django_backwave.store.database.errors import spoils_connection
 from django_backwave.store.database.writers import takes_writes
-from django_backwave.worker.database import shortage
+from django_backwave.worker.database import patience
 from django_backwave.worker.database.connections import answers, drop_connection, is_old, keep, opened_at
 
 
@@ -37,7 +37,7 @@ def replace(using: str) -> None:
     old, born = connection.connection, opened_at(connection)
     _set_aside(connection)
     try:
-        with shortage.no_waiting():
+        with patience.of(patience.NONE):
             connection.connect()
     except Exception:  # a receiver of ``connection_created`` may raise anything
         _close(_set_aside(connection))

@@ -9,37 +9,36 @@ repeats what it has done so far. It gets the first of these:
 
 A runner and the worker's own threads can't use a slot's connection. They ask for *room*: an idle slot or
 runner then closes its connections, and lets the others connect first.
+
+During a shortage a slot keeps no connection for its next job, which may not need one, or may query from
+another thread. The connection becomes a *spare*, which the next connect of any slot takes.
 """
 
 import math
 import os
 import threading
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial, wraps
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from django.db import connections
+from asgiref.sync import SyncToAsync
+from django.db import OperationalError, connections
 from django.db.utils import load_backend
 
-from django_backwave.client.context import StopSwitch
 from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import is_full, one_line
+from django_backwave.store.database.open_transactions import needs_commit
 from django_backwave.worker import clock
-from django_backwave.worker.database.connections import answers, is_doubted
+from django_backwave.worker.database import own_first, patience
+from django_backwave.worker.database.connections import answers, is_doubted, of_all_threads, opened_at
+from django_backwave.worker.database.patience import Patience
 from django_backwave.worker.database.sessions import is_own
 
 logger = get_logger("worker")
-
-#: Seconds for which a thread waits for a connection. A job that has not started is then handed back.
-PATIENCE = 5.0
-
-#: The same for a handler that has started, and would fail. It may hold the connection that another waits for,
-#: so the wait must end.
-HANDLERS_PATIENCE = 60.0
 
 #: Seconds of waiting after which a slot asks for room. Until then, it hopes for a hand-over.
 ROOM_AFTER = 2.0
@@ -52,6 +51,9 @@ STAND_BACK = 2 * TRY_EVERY
 
 #: Seconds without a refusal after which a shortage is over. The next one is logged again.
 OVER_AFTER = 600.0
+
+#: Seconds after a refusal in which this process keeps spares, and has its new connections confirmed.
+ACUTE_FOR = 60.0
 
 
 class Refusal(NamedTuple):
@@ -74,8 +76,26 @@ class _Waiter:
 
     def can_use(self, other: Any) -> bool:
         return (
-            other.alias == self.connection.alias and _params[other] == self.params and not is_doubted(other)
+            other.alias == self.connection.alias
+            and _opened[other].params == self.params
+            and not is_doubted(other)
         )
+
+
+class _Opening(NamedTuple):
+    """With what a connection was opened, and for which slot."""
+
+    params: dict[str, Any]
+    slot: object
+
+
+class _Spare:
+    """Holds the driver's connection in the place of Django's, while no thread has it."""
+
+    def __init__(self, connection: Any) -> None:
+        self.alias, self.vendor, self.connection = connection.alias, connection.vendor, _detach(connection)
+        _opened[self] = _Opening(_opened[connection].params, None)
+        opened_at(self)  # from now on, trouble with the server puts it in doubt
 
 
 class _State:
@@ -87,7 +107,9 @@ class _State:
         self.sleeping: list[_Waiter] = []
         self.try_at: dict[str, float] = {}  # the aliases that are full, and when a slot may try each again
         self.room_since = math.inf  # when the oldest wait began that asks for room
-        self.room_until = self.refused_at = -math.inf
+        self.room_until = self.refused_at = self.reported_at = -math.inf
+        self.unconfirmed_at = -math.inf  # when a new connection was given up for the worker's own threads
+        self.emptying: Future[None] | None = None  # the closing of the connections in asgiref's thread
         self.report: Callable[[Refusal], None] = refused
 
 
@@ -95,13 +117,10 @@ class _Lent(threading.local):
     connections: Iterable[Any] = ()
 
 
-#: With what each connection was opened. Those of a pool and of SQLite are not listed.
-_params: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
+#: The connections of a pool and of SQLite are not listed.
+_opened: WeakKeyDictionary[Any, _Opening] = WeakKeyDictionary()
 
 _lent = _Lent()
-
-#: For how many seconds a connect in this context may wait, and the switch that ends the wait earlier.
-_patience: ContextVar[tuple[float, StopSwitch | None] | None] = ContextVar("backwave_patience", default=None)
 
 
 @cache
@@ -122,30 +141,20 @@ def report_to(worker: Callable[[Refusal], None]) -> None:
     _state.report = worker
 
 
-def wait_as_handler(switch: StopSwitch) -> None:
-    """Give this context the patience of a handler that has started, until that is told to stop."""
-    _patience.set((HANDLERS_PATIENCE, switch))
-
-
-@contextmanager
-def no_waiting() -> Iterator[None]:
-    """Within the block, a connect is tried once, and takes nothing from the slots."""
-    token = _patience.set((0.0, None))
-    try:
-        yield
-    finally:
-        _patience.reset(token)
-
-
 def was_logged() -> bool:
-    """Whether there is a shortage that the log has told of."""
-    return clock.monotonic() - _state.refused_at < OVER_AFTER
+    """Whether there is a shortage that the worker's log has told of."""
+    return clock.monotonic() - max(_state.refused_at, _state.reported_at) < OVER_AFTER
+
+
+def _is_acute() -> bool:
+    return clock.monotonic() - _state.refused_at < ACUTE_FOR
 
 
 def refused(refusal: Refusal) -> None:
     """Log the first refusal of a shortage, and make room if the waiting thread asks for that."""
     with _state.lock:
-        is_new, _state.refused_at = not was_logged(), clock.monotonic()
+        now = clock.monotonic()
+        is_new, _state.refused_at, _state.reported_at = now - _state.reported_at >= OVER_AFTER, now, now
         if refusal.room_since is not None:
             _make_room(refusal.room_since)
     if is_new:
@@ -160,7 +169,7 @@ def refused(refusal: Refusal) -> None:
 
 def lend(open_ones: list[Any]) -> None:
     """Let waiting threads have this thread's connections. It must not use them before ``take_back``."""
-    if not (lent := [each for each in open_ones if each in _params]):
+    if not (lent := [each for each in open_ones if each in _opened]):
         return
     _lent.connections = lent
     with _state.lock:
@@ -173,7 +182,7 @@ def lend(open_ones: list[Any]) -> None:
                 first.raw, _state.room_since = _detach(connection), math.inf  # others will ask again
                 first.served.set()
             else:
-                _state.idle[connection] = None
+                _state.idle[_Spare(connection) if _is_acute() else connection] = None
 
 
 def take_back() -> None:
@@ -187,6 +196,20 @@ def take_back() -> None:
     for connection in lent:
         if connection.connection is None:
             connection.close()  # a backend, such as django-tenants', forgets here what it knew of the session
+
+
+def lend_meanwhile(connection: Any) -> None:
+    """During a shortage, give up a connection without a transaction. Its next query gets one again."""
+    if _is_acute() and connection.connection is not None:
+        lend([connection])
+        take_back()
+
+
+def close_spares() -> None:
+    """Close the connections that no thread has."""
+    with _state.lock:
+        for spare in [each for each in _state.idle if isinstance(each, _Spare)]:
+            _close(spare)
 
 
 def takes_request_for_room() -> bool:
@@ -206,37 +229,61 @@ def _waiting(backend: type[Any], connect: Callable[..., Any]) -> Callable[..., A
         # A pool does its own waiting, and a subclass has a wrapper of its own.
         if connection.settings_dict["OPTIONS"].get("pool") or type(connection) is not backend:
             return connect(connection, conn_params)
-        _params[connection] = conn_params
-        return _open(_Waiter(connection, conn_params, clock.monotonic()), partial(connect, connection))
+        _opened[connection] = _Opening(conn_params, patience.slot.get())
+        return _open(connection, conn_params, partial(connect, connection, conn_params))
 
     return get_new_connection
 
 
-def _open(waiter: _Waiter, connect: Callable[[dict[str, Any]], Any]) -> Any:
+def _open(connection: Any, params: dict[str, Any], connect: Callable[[], Any]) -> Any:
     """Return a connection of the driver's. When the patience is over, raise the server's refusal."""
-    seconds, switch = _patience.get() or (PATIENCE, None)
-    alias, comes_first = waiter.connection.alias, is_own(waiter.connection)
+    comes_first, began = is_own(connection), clock.monotonic()
+    given = _patience_of(connection)
+    waiter = _Waiter(connection, params, began - given.head_start)
     while True:
-        waited = clock.monotonic() - waiter.since
-        is_last = waited >= seconds or (switch is not None and switch.reason is not None)
-        if is_last or comes_first or _takes_turn_to_try(alias):
+        if given.seconds and (raw := _take_idle(waiter)) is not None and _works(raw, connection):
+            return raw
+        is_stopped = given.switch is not None and given.switch.reason is not None
+        is_last = is_stopped or _is_over(given, connection, clock.monotonic() - began)
+        if is_last or comes_first or _takes_turn_to_try(connection.alias):
             try:
-                raw = connect(waiter.params)
+                return _confirmed(connect(), connection.alias)
             except Exception as error:
                 if is_last or not is_full(error):
                     raise
                 _note_refusal(waiter, one_line(error), comes_first=comes_first)
-            else:
-                _state.try_at.pop(alias, None)
-                return raw
-        if (raw := _hand_over(waiter)) is not None and _works(raw, waiter.connection):
+        if (raw := _wait_for_hand_over(waiter)) is not None and _works(raw, connection):
             return raw
+
+
+def _patience_of(connection: Any) -> Patience:
+    return patience.current.get() or Patience(patience.BRIEF if is_own(connection) else patience.LONG)
+
+
+def _is_over(given: Patience, connection: Any, waited: float) -> bool:
+    """Whether a wait must end. A slot that holds a connection may be waiting for itself."""
+    if waited < patience.LONG:
+        return waited >= given.seconds
+    slot = _opened[connection].slot
+    others = (each for each in of_all_threads() if each.connection is not None and each not in _state.idle)
+    return waited >= given.seconds or any(each in _opened and _opened[each].slot is slot for each in others)
+
+
+def _confirmed(raw: Any, alias: str) -> Any:
+    """Return a new connection, unless the poller or the heartbeat may need it. Then close it, and raise."""
+    now = clock.monotonic()
+    if _is_acute() and not own_first.current.is_answered_here() and not own_first.is_confirmed(now):
+        _state.unconfirmed_at = now
+        raw.close()
+        raise OperationalError("too many connections: the worker keeps the last ones for its own threads")
+    _state.try_at.pop(alias, None)
+    return raw
 
 
 def _takes_turn_to_try(alias: str) -> bool:
     now = clock.monotonic()
     with _state.lock:
-        if now < _state.try_at.get(alias, now):
+        if now < _state.try_at.get(alias, now) or own_first.current.confirmed_at() < _state.unconfirmed_at:
             return False
         if alias in _state.try_at:
             _state.try_at[alias] = now + TRY_EVERY / 2
@@ -247,6 +294,7 @@ def _note_refusal(waiter: _Waiter, error: str, *, comes_first: bool) -> None:
     """The worker's own threads come first: without them, leases lapse and no slot gets a job."""
     alias, now = waiter.connection.alias, clock.monotonic()
     with _state.lock:
+        _state.refused_at = now
         _state.try_at.setdefault(alias, now + TRY_EVERY / 2)
         if comes_first:
             stand_back(list(_state.try_at))
@@ -254,11 +302,19 @@ def _note_refusal(waiter: _Waiter, error: str, *, comes_first: bool) -> None:
     _state.report(Refusal(alias, error, since if now - since >= ROOM_AFTER else None))
 
 
-def _hand_over(waiter: _Waiter) -> Any:
-    """Return an idle slot's connection, or one that a slot lends within a moment, or else None."""
+def _take_idle(waiter: _Waiter) -> Any:
+    """Return a spare, or during a shortage an idle slot's connection, or else None."""
     with _state.lock:
-        if (idle := next(filter(waiter.can_use, _state.idle), None)) is not None:
-            return _detach(idle)
+        free = (each for each in _state.idle if isinstance(each, _Spare) or _is_acute())
+        found = next(filter(waiter.can_use, free), None)
+        return None if found is None else _detach(found)
+
+
+def _wait_for_hand_over(waiter: _Waiter) -> Any:
+    """Return the connection that a slot lends within a moment, or else None."""
+    with _state.lock:
+        if any(map(waiter.can_use, _state.idle)):
+            return None
         _state.sleeping.append(waiter)
     try:
         waiter.served.wait(TRY_EVERY * (0.5 + 0.5 * clock.random()))
@@ -289,6 +345,14 @@ def _forget_parent() -> None:
     global _state
     _state = _State()
     _lent.connections = ()
+    own_first.current = own_first.Confirmations()
+
+
+def _close_in_shared_thread() -> None:
+    """Close what ``asyncio.run()`` in a sync handler has opened. asgiref's thread for that is in no slot."""
+    for connection in connections.all(initialized_only=True):
+        if not needs_commit(connection):
+            connection.close()
 
 
 # Under the lock.
@@ -301,6 +365,8 @@ def _make_room(since: float) -> None:
     else:
         _state.room_since = min(since, _state.room_since) if now < _state.room_until else since
         _state.room_until = now + STAND_BACK
+        if _state.emptying is None or _state.emptying.done():
+            _state.emptying = SyncToAsync.single_thread_executor.submit(_close_in_shared_thread)
 
 
 def _takes_request_for_room(*, before: float) -> bool:

@@ -45,7 +45,7 @@ class CleanUp:
 
         Without ``lend`` the thread may go on querying, and must call ``hygiene.lend`` when it has finished.
         """
-        may_begin = self.hygiene.before(execution.needed_database)
+        may_begin = self.hygiene.before(execution.needed_database, execution.job)
         report = context.run(execution.run if may_begin else execution.put_off)
         # Released counts too: an atomic job that gets no connection is put off, and has not failed.
         self.after(execution, in_vain=isinstance(report.outcome, (Failed, Released)), lend=lend)

@@ -18,6 +18,7 @@ from django_backwave.core.work import Claimed
 from django_backwave.exceptions import NotOnce, Stopped
 from django_backwave.store import marks
 from django_backwave.store.database.open_transactions import autocommits
+from django_backwave.worker.database import shortage
 from django_backwave.worker.database.connections import drop_if_dead
 from django_backwave.worker.database.sessions import LONGEST_STATEMENT, second_connection
 
@@ -100,7 +101,16 @@ class OnceBlock:
     async def __aenter__(self) -> Once:
         """Do what ``with`` does, in the slot's own thread."""
         self._thread = None
-        return await sync_to_async(self.__enter__)()
+        return await sync_to_async(self._enter_for_coroutine)()
+
+    def _enter_for_coroutine(self) -> Once:
+        """The block may query in another thread, and must not have to wait for the mark's connection."""
+        connection = connections[self._writer.using]
+        is_only_for_mark = connection.connection is None
+        once = self.__enter__()
+        if is_only_for_mark:
+            shortage.lend_meanwhile(connection)
+        return once
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

@@ -12,6 +12,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from django_backwave.compat import task_backends
 from django_backwave.core.protocol import Report
+from django_backwave.worker.database import patience
 from django_backwave.worker.database.hygiene import close_all
 from django_backwave.worker.running import stray_loops
 from django_backwave.worker.running.clean_up import CleanUp
@@ -125,6 +126,7 @@ def touch_shared() -> None:
 
     Otherwise each job would open new cache clients and task backends.
     """
+    patience.slot.set(object())
     usable(caches)
     usable(task_backends)
 
