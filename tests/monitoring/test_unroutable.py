@@ -23,7 +23,7 @@ def job(due_in, since=None, **columns):
 
 
 def found():
-    return [tuple(each) for each in Figures("default").handed_back]
+    return [each[:4] for each in Figures("default").handed_back]
 
 
 def test_each_queue_and_name_has_its_oldest_job(monkeypatch):
