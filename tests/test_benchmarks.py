@@ -28,6 +28,9 @@ from benchmarks.site import LOG, Place, Site
 from benchmarks.stamps import Recorder, Stamps
 from django_backwave.core.driver import driver
 
+pytestmark = pytest.mark.rest
+
+
 if TYPE_CHECKING:
     from benchmarks.processes import Workers
     from benchmarks.server import Databases

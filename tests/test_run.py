@@ -9,6 +9,9 @@ from tests.processes import journal
 from tests.report import read
 from tests.run import FEW, run, summary, try_again, unlucky
 
+pytestmark = pytest.mark.not_on("postgres", "mysql")
+
+
 ONE_FAILURE = {
     "exit_status": 1,
     "chosen": 8,

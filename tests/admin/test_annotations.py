@@ -10,7 +10,7 @@ from django_backwave.models import Job
 from tests.admin.conftest import staff, told, url
 from tests.factories import NOW, claimed, ready, report, send
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 SECRETS = ("s3cret-header", "s3cret-label", "s3cret-key=s3cret-value", "s3cret-message")
 

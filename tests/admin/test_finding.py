@@ -10,7 +10,7 @@ from django_backwave.store.operate import matching
 from tests.admin.conftest import told, url
 from tests.factories import NOW, claimed, lapsed, ready, report, row, send
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
 def jobs(client, **query):

@@ -22,7 +22,7 @@ from tests.factories import LEASE, NOW, WORKER, after, claim, contents, ready, r
 from tests.latches.support import one
 from tests.store.test_again import keyed as generation
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 MARKUP = "<script>alert('1')</script>&amp;\"%s{0}"
 

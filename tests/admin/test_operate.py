@@ -28,7 +28,7 @@ from tests.factories import after, claimed, contents, ready, row
 
 import_module("tests.api.handlers")  # it makes the queue "mail" known
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 FORMS = {
     "reschedule": {"due_at": "2130-01-01T10:30"},

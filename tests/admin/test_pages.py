@@ -21,7 +21,7 @@ from tests.admin.conftest import KINDS, SECRETS, secretive, url
 from tests.factories import ERROR, WORKER, claimed, contents, ready, send
 from tests.factories import report as report_of
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
 @pytest.fixture

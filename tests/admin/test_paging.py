@@ -17,7 +17,7 @@ from django_backwave.models import Job
 from tests.admin.conftest import told, uncapped_counts, url
 from tests.factories import NOW, after, claimed, ready
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 JOBS = "/admin/django_backwave/job/"
 

@@ -22,7 +22,12 @@ from tests.admin.test_operate import form_of
 from tests.factories import after, ready
 from tests.latches.support import FATAL, finish, one, states, sweep
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 JOBS = url("job", "changelist")
 

@@ -12,7 +12,12 @@ from tests.admin.conftest import staff, told, url
 from tests.schedules.handlers import tick, unkeyable
 from tests.schedules.support import HOUR, declare, keeper, live, made, ticking
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 FORM = {"name": "report", "job": "tick", "when": "0 7 * * mon", "tz": "europe/berlin", "catch_up": "1"}
 SAVE = {"_save": "0 7 * * mon Europe/Berlin"}

@@ -36,7 +36,10 @@ from tests.app.models import Entry
 from tests.factories import NOW, claimed, ready, report, row, send
 from tests.shards.jobs import touch
 
-pytestmark = pytest.mark.django_db(databases=["default", "other"])
+pytestmark = [
+    pytest.mark.django_db(databases=["default", "other"]),
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 MAIN, OTHER = "/admin/django_backwave/", "/admin-jobs/other/django_backwave/"
 

@@ -13,7 +13,7 @@ from django.test import override_settings
 from tests.admin.conftest import url
 from tests.factories import ready
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 #: As django-unfold has it: the row of buttons to save stands outside of the content.
 UNFOLD = """

@@ -15,6 +15,8 @@ from django_backwave.checks.settings import RULES
 from django_backwave.client import registry
 from django_backwave.client.jobs import BackWaveTask
 
+pytestmark = pytest.mark.rest
+
 
 @pytest.fixture
 def module(monkeypatch, tmp_path):

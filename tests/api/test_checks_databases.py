@@ -16,6 +16,9 @@ from django_backwave.checks import (
 )
 from django_backwave.compat import TASKS_PACKAGE
 
+pytestmark = [pytest.mark.rest, pytest.mark.extra_on("mysql")]
+
+
 IMMEDIATE = f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"
 OURS = "django_backwave.BackWaveBackend"
 

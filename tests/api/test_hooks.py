@@ -14,6 +14,9 @@ from django_backwave.models import Job
 from tests.api import hooks as ours
 from tests.api.handlers import echo, send_receipt
 
+pytestmark = pytest.mark.extra_on("postgres", "mysql")
+
+
 HOOKS = "tests.api.hooks"
 
 

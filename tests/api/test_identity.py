@@ -33,7 +33,7 @@ from django_backwave.store.retention import prune
 from tests.api import handlers, keyed
 from tests.factories import WORKER, claim, report, send
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
 without_database = pytest.mark.django_db(databases=[])
 
 send_receipt = handlers.send_receipt

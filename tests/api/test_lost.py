@@ -17,7 +17,7 @@ from tests.app.models import Entry
 from tests.processes import wait_until
 from tests.worker.proxy import Proxy
 
-pytestmark = [pytest.mark.only_on("postgres"), pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.only_on("postgres"), pytest.mark.django_db(transaction=True), pytest.mark.rest]
 
 CUT = "cut"
 INSERT = b'INSERT INTO "django_backwave_job"'

@@ -10,7 +10,7 @@ from tests.latches.support import end
 from tests.limits.handlers import export, free
 from tests.limits.support import start
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
 
 
 class Name(str, Enum):  # noqa: UP042 - the older way, which formats by its name

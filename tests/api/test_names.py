@@ -12,7 +12,7 @@ from django_backwave.testing import run_jobs
 from tests.api.handlers import echo
 from tests.factories import ready
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
 @pytest.mark.parametrize("queue", [" mail", "mail\n", "ma\nil", "mail,default"])

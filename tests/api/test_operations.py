@@ -15,7 +15,7 @@ from django_backwave.models import Action, Job, Pause
 from tests.app.jobs import add
 from tests.factories import claimed, ready, row
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
 
 LATER = datetime(2030, 1, 1, tzinfo=UTC)
 

@@ -39,7 +39,7 @@ from tests.databases import parse_url
 from tests.postgres import CONFIGURATION, PostgresServer
 from tests.store.races import needs_row_locks
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
 
 
 def copied(value):

@@ -25,7 +25,7 @@ from django_backwave.testing.clock import virtual_clock
 from tests.api import handlers
 from tests.factories import WORKER, claim, report, send
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
 AT = datetime(2030, 1, 1, 12, 30, 0, 5, tzinfo=UTC)
 
 EVERYTHING = {

@@ -14,7 +14,7 @@ from django_backwave.store import enqueue
 from tests.api.handlers import echo
 from tests.processes import PATIENCE
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
 
 WAYS = {
     "plain": lambda: echo.enqueue(1),

@@ -13,6 +13,8 @@ from django_backwave.exceptions import InvalidArguments
 from django_backwave.testing import run_jobs
 from tests.api.shapes import Mailer, charge, pack, refund
 
+pytestmark = pytest.mark.extra_on("mysql")
+
 
 @pytest.mark.django_db
 def test_a_decorator_may_hand_arguments_in():

@@ -38,7 +38,7 @@ from tests.arguments.support import task_at
 from tests.factories import ready
 from tests.schedules.support import declare
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
 @pytest.fixture

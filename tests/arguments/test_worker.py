@@ -13,7 +13,12 @@ from tests.factories import ready
 from tests.processes import wait_until
 from tests.worker import support
 
-pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.django_db(transaction=True)]
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.slow,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.extra_on("mysql"),
+]
 
 
 def test_values_arrive_and_damaged_or_missing_ones_start_no_handler():

@@ -29,7 +29,7 @@ from tests.processes import wait_until
 from tests.worker.proxy import Proxy
 from tests.worker.test_reload import noticed
 
-pytestmark = WITH_BROKER
+pytestmark = [*WITH_BROKER, pytest.mark.extra_on("sqlite", "mysql")]
 
 QUORUM = {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000}
 

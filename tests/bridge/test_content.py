@@ -22,6 +22,9 @@ from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.bridge.support import Delivery, sent
 
+pytestmark = [pytest.mark.rest, pytest.mark.extra_on("mysql")]
+
+
 TEXT, JSON = "PAID é", '{"a":"é"}'
 TYPE = "text/plain"
 

@@ -29,7 +29,7 @@ from tests.bridge.support import Delivery, delivery, effects, sent
 from tests.factories import NOW
 from tests.worker.leaving import fail_in_a_loop, leave_a_loop
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest, pytest.mark.extra_on("mysql")]
 
 
 async def book(message):

@@ -21,7 +21,7 @@ from tests.processes import PATIENCE, wait_until
 from tests.why.support import serve
 from tests.worker.proxy import Proxy
 
-pytestmark = WITH_BROKER
+pytestmark = [*WITH_BROKER, pytest.mark.not_on("sqlite", "mysql")]
 
 
 @pytest.fixture

@@ -24,6 +24,8 @@ from tests.bridge.support import bodies, echo
 from tests.monitoring.support import BEARER, PAGE, TOKEN, forget, scrape, text_of
 from tests.why.support import serve
 
+pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+
 
 def ids(messages):
     return [each.id.removeprefix("django_backwave.") for each in messages]

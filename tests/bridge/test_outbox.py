@@ -29,7 +29,11 @@ from django_backwave.testing import run_jobs
 from tests.bridge.support import Crash, echo, end_leases, run, wait_until_done, worker
 from tests.factories import second_connection
 
-pytestmark = pytest.mark.django_db(transaction=True, databases="__all__")
+pytestmark = [
+    pytest.mark.django_db(transaction=True, databases="__all__"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("mysql"),
+]
 
 via = echo.using(outbox="default")
 

@@ -25,7 +25,11 @@ from django_backwave.testing import run_jobs
 from tests.bridge.support import echo, run, wait_until_done, worker
 from tests.factories import NOW
 
-pytestmark = pytest.mark.django_db(transaction=True, databases="__all__")
+pytestmark = [
+    pytest.mark.django_db(transaction=True, databases="__all__"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("mysql"),
+]
 
 via = echo.using(outbox="default")
 LAST_WINS = {"key": "price", "on_conflict": "replace", "unique_for": "pending"}

@@ -17,7 +17,7 @@ from django_backwave.models import Job, Outgoing
 from tests.bridge.support import bodies, sent
 from tests.databases import child_environment
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
 
 
 def test_a_message_has_what_it_was_given(settings):

@@ -30,6 +30,9 @@ from django_backwave.worker import clock as worker_clock
 from tests.app.models import Entry
 from tests.bridge.support import Delivery, delivery, effects
 
+pytestmark = pytest.mark.extra_on("mysql")
+
+
 committing = pytest.mark.django_db(transaction=True)
 
 

@@ -20,7 +20,7 @@ from tests.factories import ready
 from tests.processes import wait_until
 from tests.worker.support import enqueue, read, wait_for_state
 
-pytestmark = WITH_BROKER
+pytestmark = [*WITH_BROKER, pytest.mark.extra_on("sqlite", "mysql")]
 
 
 def arrived(rabbit, queue="orders"):

@@ -26,6 +26,9 @@ from django_backwave.features.schedules import declared as declarations
 from django_backwave.management.arguments import looked_up
 from django_backwave.operations.names import known_queues
 
+pytestmark = [pytest.mark.rest, pytest.mark.not_on("postgres", "mysql")]
+
+
 BEAT = "django_backwave.contrib.celery.beat"
 
 

@@ -17,7 +17,7 @@ from django_backwave.testing import assert_enqueued, assert_not_enqueued, enqueu
 from tests.admin.conftest import staff, url
 from tests.why.support import serve
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
 @pytest.fixture

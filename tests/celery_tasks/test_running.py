@@ -28,7 +28,7 @@ from tests.factories import NOW
 from tests.processes import journal
 from tests.report import NEEDS_NEW_CELERY
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
 def run():

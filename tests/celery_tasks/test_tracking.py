@@ -15,6 +15,8 @@ from tests import processes
 from tests.monitoring.support import exception
 from tests.monitoring.test_events import events
 
+pytestmark = [pytest.mark.rest, pytest.mark.not_on("postgres", "mysql")]
+
 
 @pytest.mark.process
 @pytest.mark.django_db(transaction=True)

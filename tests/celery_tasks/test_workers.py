@@ -20,7 +20,11 @@ from tests.processes import journal, wait_until
 from tests.worker.rationed import rationed
 from tests.worker.support import end_lease
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 SETTINGS = {"DJANGO_SETTINGS_MODULE": "tests.celery_tasks.settings"}
 

@@ -15,7 +15,7 @@ from django_backwave.models import Attempt, Job
 from django_backwave.store import retention
 from tests.factories import ready
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
 def ended(state: JobState, days: float) -> Job:

@@ -12,7 +12,7 @@ from django_backwave.models import Job, Key
 from django_backwave.store import retention
 from tests.store.generations import enqueue, keyed, settle
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
 def run_and_grow_old(*windows: str | float, days: float = 8) -> None:

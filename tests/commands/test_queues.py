@@ -18,7 +18,7 @@ from tests.factories import ready
 from tests.processes import wait_until
 from tests.worker.support import enqueue, read, run_worker, wait_for_state, worker
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
 
 

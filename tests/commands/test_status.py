@@ -19,7 +19,7 @@ from django_backwave.store.heartbeat import announce
 from tests.factories import claimed, ready
 from tests.processes import run_command
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
 def status(*arguments: str) -> tuple[str, str, int]:

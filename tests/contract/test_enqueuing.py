@@ -20,6 +20,9 @@ from django_backwave.compat import (
 )
 from tests.contract import handlers
 
+pytestmark = pytest.mark.extra_on("postgres", "mysql")
+
+
 LATER = datetime(2030, 1, 1, tzinfo=UTC)
 
 

@@ -13,6 +13,9 @@ from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job
 from tests.contract.conftest import FUNCTIONS, OURS, PATHS
 
+pytestmark = pytest.mark.extra_on("postgres", "mysql")
+
+
 #: On Django 6.0 its decorator takes no option of a backend's own.
 DECORATORS = [job] if (6, 0) <= django.VERSION < (6, 1) else [job, task]
 GIVEN = {

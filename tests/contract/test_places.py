@@ -21,6 +21,9 @@ from django_backwave.models import Job
 from tests.contract import handlers
 from tests.contract.conftest import FUNCTIONS, OURS, PATHS, run_due
 
+pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+
+
 LONG_QUEUE = "q" * 100
 
 

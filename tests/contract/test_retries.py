@@ -9,6 +9,8 @@ from django_backwave.compat import TaskResultStatus, task_finished, task_started
 from django_backwave.models import Job
 from tests.contract.conftest import WORKER, run_due
 
+pytestmark = pytest.mark.extra_on("postgres", "mysql")
+
 
 @pytest.fixture
 def told():

@@ -10,7 +10,10 @@ import pytest
 from django_backwave.compat import TaskResultStatus, task_finished, tasks_logger
 from tests.contract.conftest import run_due
 
-pytestmark = pytest.mark.parametrize("backend", ["immediate", "ours"], indirect=True)
+pytestmark = [
+    pytest.mark.parametrize("backend", ["immediate", "ours"], indirect=True),
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 
 @pytest.fixture

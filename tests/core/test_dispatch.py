@@ -2,10 +2,13 @@
 
 from collections import Counter
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_backwave.core.driver.dispatch import Rotation
+
+pytestmark = pytest.mark.rest
 
 
 def rotation(*names):

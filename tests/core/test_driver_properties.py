@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Any
 from uuid import UUID
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -67,6 +68,9 @@ from django_backwave.core.protocol import (
 )
 from django_backwave.core.work import AttemptKey, Claimed
 from tests.core.bench import EPOCH, START, STORE_COMMANDS, claimed, report
+
+pytestmark = pytest.mark.rest
+
 
 QUEUES = ("mail", "reports", "thumbnails")
 NAMES = ("a", "b")

@@ -14,6 +14,9 @@ from django_backwave.core.protocol import Claim
 from django_backwave.core.retry_after import LONGEST, read_retry_after
 from tests.core.bench import EPOCH, Bench, claimed, of_kind
 
+pytestmark = pytest.mark.rest
+
+
 seeded = settings(derandomize=True, max_examples=200)
 
 

@@ -11,6 +11,9 @@ from hypothesis import strategies as st
 
 from django_backwave.core.signature import as_text, breach, from_text
 
+pytestmark = pytest.mark.rest
+
+
 MOVED = "positional arguments would go to another parameter"
 
 

@@ -21,6 +21,9 @@ from django_backwave.client import jobs, registry
 from django_backwave.client.options import EnqueueOptions, JobOptions
 from tests.docs.blocks import ROOT
 
+pytestmark = [pytest.mark.rest, pytest.mark.not_on("postgres", "mysql")]
+
+
 #: Methods of a task that only the package and Django call.
 INTERNAL = {"get_backend", "is_final", "with_checked"}
 

@@ -10,6 +10,9 @@ import pytest
 
 from tests.docs.blocks import DOCS, ROOT, blocks
 
+pytestmark = pytest.mark.rest
+
+
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted(DOCS.glob("*.md"))]
 GUARANTEES = [f"G{number}" for number in range(1, 20)]
 

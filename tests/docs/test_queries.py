@@ -7,7 +7,7 @@ from django_backwave import JobState, job
 from django_backwave.models import Job
 from tests.docs.blocks import DOCS, blocks
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.not_on("postgres", "mysql")]
 
 NAME = "shop.jobs.send_receipt"
 

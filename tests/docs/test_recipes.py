@@ -38,7 +38,11 @@ GIVEN = (User, Account, CardDeclined, F, HttpResponse, csrf_exempt, date, mail_a
 CLIENTS = ("exports", "gateway", "payments", "reports", "requests", "save_row", "search", "verified_event")
 
 # The test project runs on Djangos with and without the setting MAILERS.
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.filterwarnings("ignore:.*MAILERS")]
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.filterwarnings("ignore:.*MAILERS"),
+    pytest.mark.not_on("postgres", "mysql"),
+]
 
 
 @pytest.fixture

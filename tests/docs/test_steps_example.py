@@ -12,7 +12,7 @@ from tests.docs.blocks import DOCS, blocks
 
 EXAMPLE, ITS_TEST = (block.code for block in blocks(DOCS / "steps.md"))
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.not_on("postgres", "mysql")]
 
 
 class Gateway:

@@ -11,7 +11,12 @@ import pytest
 
 from tests.example.test_demo import run
 
-pytestmark = [pytest.mark.slow, pytest.mark.process, pytest.mark.only_on("sqlite", "postgres")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.process,
+    pytest.mark.only_on("sqlite", "postgres"),
+    pytest.mark.extra_on("postgres"),
+]
 
 ORDERS, HITS = 40, 2
 

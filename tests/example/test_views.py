@@ -13,7 +13,11 @@ import pytest
 from tests.databases import SERVER_URLS, chosen
 from tests.example.running import ROOT, environment
 
-pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite", "postgres")]
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.only_on("sqlite", "postgres"),
+    pytest.mark.extra_on("postgres"),
+]
 
 
 def test_the_views(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from tests.admin.conftest import staff
 from tests.factories import claimed, ready
 from tests.fuzz.cases import ODD, fuzz, texts
 
-pytestmark = [pytest.mark.slow, pytest.mark.django_db]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 MODELS = ("job", "lease", "worker", "action")
 

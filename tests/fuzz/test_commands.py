@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from tests.factories import claimed, ready
 from tests.fuzz.cases import ODD, fuzz, texts
 
-pytestmark = [pytest.mark.slow, pytest.mark.django_db]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 #: Command → its options that take a value. None of them makes a worker run here.
 OPTIONS = {

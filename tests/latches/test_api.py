@@ -16,7 +16,11 @@ from django_backwave.testing import run_jobs
 from tests.latches.handlers import atotal, joined, render, step, total
 from tests.latches.support import FATAL, finish, many, one, prune, states, sweep
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 
 def ran():

@@ -17,7 +17,7 @@ from tests.factories import ready
 from tests.latches.support import FATAL, finish, one, start, states, sweep
 from tests.store.races import race
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
 
 TAG = ("order", "7")
 DAY = 24 * 3600

@@ -8,7 +8,7 @@ from django_backwave.store.latches.sweep import Sweeper
 from django_backwave.store.operate import matching
 from tests.latches.support import FATAL, end, finish, many, one, start, states, sweep
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
 
 TAG = ("book", "7")
 

@@ -23,7 +23,11 @@ from tests.latches.support import end, one, states
 from tests.limits.handlers import export, free, nag, pull, push, resize, text
 from tests.limits.support import Hand, changed, many, start, tenants
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 
 def plain(tenant): ...

@@ -9,7 +9,7 @@ from tests.latches.support import end, now
 from tests.limits.handlers import export, push, resize, roomy, single
 from tests.limits.support import Hand, changed, lasting, many, statements, tenants
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
 
 paced = changed(export, limit=Limit("export", starts=1, per=3600, each="tenant:{tenant}"))
 

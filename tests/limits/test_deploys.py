@@ -17,7 +17,7 @@ from tests.latches.support import end, now
 from tests.limits.handlers import export, free, pull, push, resize, single
 from tests.limits.support import Hand, changed, many, start, tenants
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
 
 
 def moved(task, name="moved"):

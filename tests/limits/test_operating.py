@@ -14,7 +14,7 @@ from tests.limits.handlers import both, export
 from tests.limits.support import many, start, tenants
 from tests.monitoring.support import text_of
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
 
 
 @pytest.fixture

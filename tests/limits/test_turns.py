@@ -17,7 +17,12 @@ from tests.latches.support import end, finish, now, one, sweep
 from tests.limits.handlers import alone, both, export, free, resize, roomy, single, text
 from tests.limits.support import Hand, changed, lasting, many, start, tenants
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 FLOOD = "a" * 600 + "b"
 

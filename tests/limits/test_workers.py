@@ -29,7 +29,7 @@ from tests.processes import child_environment, wait_until
 from tests.worker import support
 from tests.worker.proxy import Proxy
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.process]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.process, pytest.mark.extra_on("mysql")]
 
 HANDLERS = "tests.limits.handlers"
 UNHURRIED = {"BACKWAVE_TEST_MODULES": f"{HANDLERS} tests.limits.unhurried"}

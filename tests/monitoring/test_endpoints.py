@@ -27,7 +27,7 @@ from tests.monitoring import handlers
 from tests.monitoring.support import BEARER, TOKEN, counted, dead, forget, scrape, table_locked
 from tests.why.support import NAME, serve
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
 
 METRICS, HEALTH = "/backwave/metrics", "/backwave/health"
 

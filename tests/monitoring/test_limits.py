@@ -21,7 +21,12 @@ from tests.monitoring.test_overview import lines
 from tests.why.support import serve
 from tests.why.test_schedules import run
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 NAMES = ["both", "export", "push", "resize", "single", "text"]
 HOURS = 6 * 3600

@@ -23,7 +23,7 @@ from tests.monitoring.support import PAGE, counted, dead, scrape, table_locked, 
 from tests.schedules.support import declare, keeper
 from tests.why.support import NAME, serve
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
 @pytest.fixture(autouse=True)

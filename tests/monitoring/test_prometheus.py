@@ -20,7 +20,11 @@ from tests.monitoring.support import TOKEN, counted
 from tests.processes import wait_until
 from tests.why.support import serve
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.process]
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.process,
+    pytest.mark.not_on("postgres", "mysql"),
+]
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from tests.monitoring import handlers
 from tests.monitoring.support import PAGE, counted, dead, text_of
 from tests.why.support import serve
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("mysql")]
 
 QUEUES = url("pause", "changelist")
 

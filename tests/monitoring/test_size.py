@@ -14,7 +14,7 @@ from tests.monitoring.support import PAGE
 from tests.monitoring.test_workers import FULL
 from tests.why.support import serve
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow, pytest.mark.extra_on("mysql")]
 
 #: The numbers up to {0}, an id, and an instant of the last three hours.
 DIALECTS = {

@@ -19,7 +19,7 @@ from tests.factories import FAILED, GRACE, NOW, SUCCEEDED, after, claimed, repor
 from tests.monitoring.support import counted, sums
 from tests.why.support import NAME
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
 
 DONE, MINUTE = ("succeeded", ""), minute_of(NOW)
 ONE = Kind(MINUTE, NAME, "default", "succeeded", "", 5), (1, 0.0, 0.0)

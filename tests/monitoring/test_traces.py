@@ -37,7 +37,7 @@ from tests.monitoring.support import SECRET, exception, leaks, sums
 from tests.processes import wait_until
 from tests.worker.support import enqueue, worker
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.not_on("postgres", "mysql")]
 
 #: A consumer ends any transaction that is open.
 commits = pytest.mark.django_db(transaction=True)

@@ -12,7 +12,7 @@ from tests.monitoring.support import BEARER, PAGE, scrape
 from tests.monitoring.test_overview import lines
 from tests.why.support import NAME, codes, serve
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
 
 
 def job(due_in, since=None, **columns):

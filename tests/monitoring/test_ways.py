@@ -54,7 +54,11 @@ from tests.steps.support import flow as waiter
 from tests.why.support import serve
 from tests.why.test_schedules import run
 
-pytestmark = pytest.mark.django_db(databases=["default", "other"])
+pytestmark = [
+    pytest.mark.django_db(databases=["default", "other"]),
+    pytest.mark.rest,
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 TOOLS = ("overview", "health", "status", "doctor", "why")
 THRESHOLDS = {"max_due_age": 300, "max_dead": 0}

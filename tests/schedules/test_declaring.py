@@ -14,7 +14,7 @@ from tests.factories import NOW
 from tests.schedules.handlers import daily, tick, unkeyable
 from tests.schedules.support import declare
 
-pytestmark = pytest.mark.usefixtures("clock")
+pytestmark = [pytest.mark.usefixtures("clock"), pytest.mark.rest]
 
 
 @pytest.fixture

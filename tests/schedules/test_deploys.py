@@ -17,7 +17,12 @@ from tests.schedules.support import DAY, HOUR, look, made, ticking
 from tests.why.support import serve
 from tests.why.test_schedules import run
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 MINUTE = timedelta(minutes=1)
 

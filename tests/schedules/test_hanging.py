@@ -16,7 +16,7 @@ from django_backwave.models import Job, Schedule
 from tests.schedules.handlers import daily, tick
 from tests.schedules.support import HOUR, SECOND, keeper, live, look, made, ticking
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
 
 meanwhile = []
 

@@ -20,7 +20,12 @@ from tests.factories import NOW, second_connection
 from tests.schedules.handlers import daily, dozing, flaky, tick, unkeyable
 from tests.schedules.support import DAY, HOUR, SECOND, declare, keeper, live, look, made, ticking
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 
 def test_a_deploy_that_moves_a_time_does_not_lose_the_day(clock):

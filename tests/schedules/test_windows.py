@@ -11,7 +11,12 @@ from django_backwave.testing import virtual_clock
 from tests.schedules.handlers import tick
 from tests.schedules.support import DAY, HOUR, SECOND, keeper, live, look, made, ticking
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 sync = tick.using(key="sync", unique_for=3600)
 

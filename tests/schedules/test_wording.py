@@ -10,6 +10,9 @@ import pytest
 from django_backwave.exceptions import InvalidSchedule
 from django_backwave.features.schedules.crontab import rule_of
 
+pytestmark = pytest.mark.rest
+
+
 DAYS, MONTHS = list(calendar.day_name), list(calendar.month_name)
 NTH = ["first", "second", "third", "fourth", "fifth"]
 

@@ -22,7 +22,10 @@ from tests.schedules.support import SECOND, made
 from tests.worker import support
 from tests.worker.support import idle_worker, run_worker, wait_for_state
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+    pytest.mark.extra_on("mysql"),
+]
 
 MODULES = {"BACKWAVE_TEST_MODULES": "tests.schedules.declared"}
 worker = partial(support.worker, **MODULES)

@@ -54,7 +54,7 @@ from tests.bridge.support import payments  # noqa: F401
 from tests.shards.jobs import forward, fulfil, pay, tick, touch, where
 from tests.shards.support import ALIASES, SHARDED, entries, homes
 
-pytestmark = SHARDED
+pytestmark = [*SHARDED, pytest.mark.extra_on("mysql")]
 
 
 def in_(alias):

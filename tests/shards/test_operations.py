@@ -11,7 +11,7 @@ from tests.shards.jobs import tick, where
 from tests.shards.support import ALIASES, SHARDED
 from tests.shards.test_calls import declare
 
-pytestmark = SHARDED
+pytestmark = [*SHARDED, pytest.mark.extra_on("mysql")]
 
 
 def ids_in(*aliases):

@@ -21,7 +21,7 @@ from tests.processes import wait_until
 from tests.shards.jobs import forward, pay, polls, tick, where, where_apart
 from tests.shards.support import ALIASES, SHARDED, entries
 
-pytestmark = [*SHARDED, pytest.mark.process]
+pytestmark = [*SHARDED, pytest.mark.process, pytest.mark.extra_on("sqlite", "mysql")]
 
 on_a_server = pytest.mark.only_on("postgres", "mysql")
 *OTHERS, LAST = ALIASES

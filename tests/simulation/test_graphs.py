@@ -10,7 +10,7 @@ from tests.simulation.faults import Plan
 from tests.simulation.graph import CANCELLED, READY, WAITING
 from tests.simulation.runs import run
 
-pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres"), pytest.mark.extra_on("sqlite")]
 
 
 def test_no_child_is_early_lost_or_run_twice(database):

@@ -12,7 +12,7 @@ from tests.simulation.graph import READY, RUNNING, WAITING
 from tests.simulation.limits import RELEASES
 from tests.simulation.runs import run
 
-pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres"), pytest.mark.extra_on("sqlite")]
 
 
 def test_no_limit_is_passed_and_no_place_lost(database):

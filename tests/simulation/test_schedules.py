@@ -9,7 +9,7 @@ from django_backwave.features.schedules.decide import Row
 from tests.simulation.faults import Plan
 from tests.simulation.schedules import run
 
-pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres"), pytest.mark.extra_on("postgres")]
 
 
 def test_no_oracle_objects(database):

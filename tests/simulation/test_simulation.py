@@ -18,6 +18,9 @@ from tests.simulation.runs import Result, run
 from tests.simulation.shrink import shrink
 from tests.simulation.streams import Streams
 
+pytestmark = pytest.mark.rest
+
+
 #: Enough to show that the simulator works; `.ci/run` tries many more by its command line.
 SEEDS = range(2)
 

@@ -12,6 +12,9 @@ from tests.factories import NOW
 from tests.steps.support import DAY, WORDS, flow
 from tests.why.test_schedules import run
 
+pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+
+
 MINUTE = timedelta(minutes=1)
 
 

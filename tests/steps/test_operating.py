@@ -14,6 +14,9 @@ from tests.admin.conftest import staff
 from tests.factories import NOW
 from tests.steps.support import DAY, flow
 
+pytestmark = pytest.mark.rest
+
+
 HOUR = timedelta(hours=1)
 
 

@@ -13,7 +13,7 @@ from django_backwave.store.operate import adjust
 from tests.factories import NOW, WORKER, after, claim, claimed, contents, ready, row, second_connection
 from tests.store.races import behind, needs_row_locks, race
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 committing = pytest.mark.django_db(transaction=True)
 
 ROUNDS = 30

@@ -31,7 +31,7 @@ from tests.factories import (
 )
 from tests.store.races import behind, race, together
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 committing = pytest.mark.django_db(transaction=True)
 
 ENQUEUED, NO_KEY, BUSY, TAKEN = RunAgainResult

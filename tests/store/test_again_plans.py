@@ -15,7 +15,7 @@ from django_backwave.store.reads import generations
 from tests.filled import TABLE, filled
 from tests.store.test_plans import sent_by
 
-pytestmark = [pytest.mark.django_db, pytest.mark.only_on("postgres", "sqlite")]
+pytestmark = [pytest.mark.django_db, pytest.mark.only_on("postgres", "sqlite"), pytest.mark.rest]
 
 # One in three has no key, one in three a key of its own, one in three a key that all of these share.
 COLUMNS = """id, name, queue, priority, payload, enqueued_at, due_at, max_attempts, backoff_base, backoff_cap,

@@ -49,7 +49,7 @@ from tests.factories import (
 )
 from tests.store.races import PATIENCE, behind, locked, needs_row_locks, together
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.first]
 
 
 def complete(job, during=bool, *, gate=None, now=NOW, worker=WORKER, output='"done"'):

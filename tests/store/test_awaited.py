@@ -41,7 +41,7 @@ from tests.factories import (
 from tests.processes import wait_until
 from tests.store.races import locked
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 
 END = "the end of what this test says"
 

@@ -25,7 +25,7 @@ from tests.factories import GRACE, WORKER, report, second_connection
 from tests.latches.handlers import render, step
 from tests.latches.support import FATAL, claim, end, one, start, states
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 
 
 @job(name="hourly", key="hourly:{number}", unique_for=3600.000001)

@@ -22,7 +22,7 @@ from django_backwave.store.enqueue import BATCH, insert_many, insert_one
 from django_backwave.store.expire import expire
 from tests.factories import NOW, WORKER, attempts, claim, lapsed, new_job, row, second_connection
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.first]
 committing = pytest.mark.django_db(transaction=True)
 two_databases = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

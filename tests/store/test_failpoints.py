@@ -13,7 +13,7 @@ from tests.processes import run_command, wait_until
 from tests.report import only_on_reason
 from tests.store.crashes import packed, transactions
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 
 #: On PostgreSQL these are one statement each.
 PORTABLE = ("claim:", "settle:", "lane:")

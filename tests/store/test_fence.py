@@ -35,7 +35,7 @@ from tests.factories import (
 )
 from tests.store.races import locked, needs_row_locks, race, send_until_answered, together
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.first]
 committing = pytest.mark.django_db(transaction=True)
 
 

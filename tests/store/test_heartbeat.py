@@ -30,7 +30,7 @@ from tests.factories import (
     send,
 )
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.first]
 
 
 def renew(*jobs, started_at=None, worker=WORKER, lease=LEASE, now=NOW):

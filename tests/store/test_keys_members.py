@@ -18,7 +18,7 @@ from tests.factories import NOW, after, second_connection
 from tests.store.generations import enqueue, keyed, land
 from tests.store.races import behind, needs_row_locks
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 
 NEW, RETURN = Admission.NEW, Admission.RETURN
 TEXT, MEMBER = {"queue": "large", "key": "large"}, {"queue": Size.LARGE, "key": Size.LARGE}

@@ -25,7 +25,7 @@ from django_backwave.store.retention import forget, forget_idle, forgettable, pr
 from tests.factories import ERROR, LEASE, NOW, report, send
 from tests.store.generations import keyed, take
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 KEEP = 100.0  # seconds until a job that has ended is pruned
 

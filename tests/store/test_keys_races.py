@@ -35,7 +35,7 @@ from tests.store.generations import (
 )
 from tests.store.races import PATIENCE, behind, needs_row_locks, race, somebody_waits, together
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 
 THREADS = 8
 ROUNDS = 12

@@ -38,7 +38,7 @@ from tests.factories import (
 )
 from tests.store.races import behind, locked, needs_row_locks, race
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 committing = pytest.mark.django_db(transaction=True)
 
 

@@ -13,7 +13,7 @@ from django_backwave.store.enqueue import insert_many
 from django_backwave.store.operate import actions, adjust, matching
 from tests.factories import NOW, after, claimed, contents, new_job, ready, row
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 committing = pytest.mark.django_db(transaction=True)
 
 MAIL = Q(queue="mail")

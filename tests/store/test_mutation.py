@@ -31,7 +31,7 @@ from tests.factories import (
     send,
 )
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 
 
 def settles(job: Claimed, worker: str) -> bool:

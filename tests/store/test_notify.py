@@ -37,6 +37,9 @@ from tests.factories import (
 )
 from tests.processes import wait_until
 
+pytestmark = pytest.mark.rest
+
+
 END = "the end of what this test says"
 
 

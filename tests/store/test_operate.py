@@ -35,7 +35,7 @@ from tests.factories import (
 )
 from tests.store.races import behind, needs_row_locks, race, send_until_answered
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 committing = pytest.mark.django_db(transaction=True)
 
 CANCELLED, ASKED, FINISHED = CancelResult

@@ -21,7 +21,7 @@ from django_backwave.worker.database.sessions import own_connection
 from tests.factories import GRACE, WORKER, claim, ready, report, row, second_connection
 from tests.store.test_plans import TABLE, assert_indexed, buffers
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres"), pytest.mark.rest]
 
 CROWD = f"""
     INSERT INTO {TABLE} (id, name, queue, priority, payload, enqueued_at, due_at, max_attempts, backoff_base,

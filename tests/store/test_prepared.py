@@ -29,7 +29,7 @@ from tests.factories import LEASE, NOW, WORKER, after, claim, new_job, report, r
 from tests.store.races import PATIENCE, behind, needs_row_locks, race, together
 from tests.worker.support import chores
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 
 DAY = 24 * 3600.0
 

@@ -47,7 +47,7 @@ from tests.factories import (
 )
 from tests.store.races import needs_row_locks
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.first]
 committing = pytest.mark.django_db(transaction=True)
 
 KEPT = None  # of the due time: it stays as it was

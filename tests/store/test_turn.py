@@ -34,7 +34,7 @@ from tests.factories import (
 from tests.store.races import locked, needs_row_locks, race
 from tests.store.test_settle import history_away
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.first]
 committing = pytest.mark.django_db(transaction=True)
 
 APPLIED, CANCELLED, LOCKED, STALE = Verdict.APPLIED, Verdict.CANCELLED, Verdict.LOCKED, Verdict.STALE

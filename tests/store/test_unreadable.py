@@ -18,6 +18,7 @@ from tests.fuzz.garbage import write
 pytestmark = [
     pytest.mark.django_db,
     pytest.mark.only_on("sqlite"),  # whose columns hold anything
+    pytest.mark.rest,
 ]
 
 

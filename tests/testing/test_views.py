@@ -13,7 +13,11 @@ from django_backwave.testing import assert_enqueued, assert_not_enqueued, run_jo
 from tests.testing import handlers
 from tests.testing.handlers import note, seen
 
-pytestmark = [pytest.mark.django_db, pytest.mark.urls("tests.testing.urls")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.urls("tests.testing.urls"),
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 
 @pytest.fixture(autouse=True)

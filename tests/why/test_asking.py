@@ -21,7 +21,7 @@ from tests.factories import (
 )
 from tests.why.support import NAME, serve
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
 
 
 def command(*args):

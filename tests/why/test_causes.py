@@ -45,7 +45,7 @@ from tests.factories import (
 from tests.latches.support import sweep
 from tests.why.support import NAME, codes, reasons, serve, texts
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
 
 
 @pytest.fixture(autouse=True)

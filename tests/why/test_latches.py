@@ -14,7 +14,12 @@ from tests.latches.support import FATAL, finish, many, one, start, sweep
 from tests.why.support import serve
 from tests.why.test_schedules import run
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("mysql"),
+]
 
 
 def seen(result):

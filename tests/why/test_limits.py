@@ -17,7 +17,12 @@ from tests.limits.support import many, start, tenants
 from tests.why.support import serve
 from tests.why.test_schedules import run
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("mysql"),
+]
 
 NAMES = ["push", "export", "text"]
 

@@ -11,7 +11,11 @@ from tests.admin.conftest import VIEWS, staff, url
 from tests.factories import NOW, WORKER, after, claim, lapsed, ready, row, second_connection
 from tests.why.support import codes, reasons, serve
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres", "mysql")]
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.only_on("postgres", "mysql"),
+    pytest.mark.rest,
+]
 
 
 @pytest.fixture

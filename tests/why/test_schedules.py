@@ -14,7 +14,12 @@ from tests.schedules.handlers import daily, tick, unkeyable
 from tests.schedules.support import DAY, HOUR, declare, keeper, live, ticking
 from tests.why.support import serve
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("mysql"),
+]
 
 
 def codes(name="tick"):

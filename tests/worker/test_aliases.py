@@ -16,6 +16,9 @@ from tests.factories import ready
 from tests.worker.servers import ask
 from tests.worker.support import enqueue, outcomes, read, run_worker
 
+pytestmark = pytest.mark.extra_on("postgres", "mysql")
+
+
 DIRECT = {"BACKWAVE_TEST_DIRECT": "yes", "BACKWAVE_TEST_MODULES": "tests.worker.aliases"}
 
 

@@ -9,7 +9,12 @@ import pytest
 from tests.processes import journal, wait_until
 from tests.worker.support import run_worker, worker
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.extra_on("postgres"),
+    pytest.mark.not_on("mysql"),
+]
 
 
 @pytest.mark.parametrize(

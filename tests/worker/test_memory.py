@@ -9,6 +9,8 @@ import pytest
 from django_backwave.worker.processes.memory import COLLECT_AFTER, collect_less_often
 from tests.worker.support import enqueue, read, run_worker
 
+pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres"), pytest.mark.not_on("mysql")]
+
 
 @pytest.fixture
 def collector():

@@ -24,7 +24,12 @@ from tests.worker import support
 from tests.worker.runners import APART, attempt, enqueue, environment, output, pids, wait_until_gone, worker
 from tests.worker.support import outcomes, read, wait_for_state
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.process, pytest.mark.slow]
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.process,
+    pytest.mark.slow,
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has it")
 once = pytest.mark.only_on("sqlite")

@@ -23,6 +23,9 @@ from tests.processes import journal
 from tests.worker import support
 from tests.worker.support import outcomes, read, wait_for_state
 
+pytestmark = [pytest.mark.extra_on("postgres"), pytest.mark.not_on("mysql")]
+
+
 NAME = "shop.send_receipt"
 
 
