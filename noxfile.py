@@ -20,24 +20,39 @@ DJANGOS = ["5.2", "6.0", "6.1"]
 #: slow tests, and those of docs and tools, which `.ci/run` runs.
 PARTS = [
     "admin",
-    "api",
-    "arguments",
-    "bridge",
-    "celery_tasks",
-    "commands",
+    "amqp",
+    "checks",
+    "client",
     "contract",
+    "contrib",
     "core",
+    "features",
     "kept",
+    "management",
     "monitoring",
+    "operations",
     "shards",
-    "steps",
     "store",
-    "why",
+    "views",
     "worker",
 ]
 
 #: On PostgreSQL only what has statements of its own: the rest takes the same way through the ORM.
-ON_POSTGRES = ["api", "celery_tasks/test_sending.py", "kept", "monitoring", "store", "why", "worker"]
+ON_POSTGRES = [
+    "checks",
+    "client",
+    "contrib/celery/test_sending.py",
+    "contrib/celery/test_starts.py",
+    "contrib/test_traces.py",
+    "features/runners",
+    "features/steps/test_store.py",
+    "kept",
+    "monitoring",
+    "operations",
+    "store",
+    "views",
+    "worker",
+]
 
 QUICK = ["-n", "auto", "--dist", "loadfile", "-m", "not slow"]
 
@@ -75,7 +90,9 @@ def prerelease(session: nox.Session) -> None:
         "-m",
         "not slow",
         "tests/contract",
-        "tests/api",
+        "tests/checks",
+        "tests/client",
+        "tests/operations",
         "tests/testing",
     ]
     for database in ("sqlite", "postgres"):

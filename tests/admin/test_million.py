@@ -15,7 +15,7 @@ from tests.admin.conftest import uncapped_counts, url
 from tests.conformance.meter import work
 from tests.factories import after
 from tests.filled import TABLE, filled
-from tests.why.support import serve
+from tests.monitoring.why.support import serve
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra, pytest.mark.only_on("postgres", "sqlite")]
 

@@ -20,7 +20,7 @@ from django_backwave.monitoring.reads import listed as reads
 from tests.admin.conftest import SECRETS, VIEWS, secretive, staff, told, url
 from tests.admin.test_operate import form_of
 from tests.factories import after, ready
-from tests.latches.support import FATAL, finish, one, states, sweep
+from tests.store.latches.support import FATAL, finish, one, states, sweep
 
 pytestmark = [
     pytest.mark.django_db,

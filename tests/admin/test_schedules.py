@@ -9,8 +9,8 @@ from django.contrib.admin.utils import quote
 from django_backwave import schedules
 from django_backwave.models import Action, Job, Schedule
 from tests.admin.conftest import staff, told, url
-from tests.schedules.handlers import tick, unkeyable
-from tests.schedules.support import HOUR, declare, keeper, live, made, ticking
+from tests.features.schedules.handlers import tick, unkeyable
+from tests.features.schedules.support import HOUR, declare, keeper, live, made, ticking
 
 pytestmark = [
     pytest.mark.django_db,

@@ -1,1 +1,1 @@
-"""What users import and meet: @job, enqueue, results, the context, the checks."""
+"""Only `handlers.py` is here: the pickles in `tests/kept` name it, so it cannot move to `tests/client`."""

@@ -14,7 +14,7 @@ from django_backwave.core.tally import Kind, minute_of
 from django_backwave.models import Job, Outgoing
 from django_backwave.store import tally
 from tests.factories import claimed, ready, report, send
-from tests.why.support import serve
+from tests.monitoring.why.support import serve
 
 
 @transaction.atomic

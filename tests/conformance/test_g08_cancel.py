@@ -33,9 +33,9 @@ from tests.factories import (
     second_connection,
     send,
 )
+from tests.features.runners import support as runners
 from tests.processes import alive, journal, wait_until
 from tests.store.races import together
-from tests.worker import runners
 from tests.worker.support import (
     enqueue,
     read,

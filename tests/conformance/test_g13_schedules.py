@@ -10,8 +10,8 @@ from django_backwave.exceptions import KeyBusy
 from django_backwave.models import Job, Schedule
 from django_backwave.testing import run_jobs
 from tests.factories import second_connection
-from tests.schedules.handlers import tick
-from tests.schedules.support import DAY, HOUR, SECOND, declare, keeper, live, look, made, ticking
+from tests.features.schedules.handlers import tick
+from tests.features.schedules.support import DAY, HOUR, SECOND, declare, keeper, live, look, made, ticking
 from tests.store.races import together
 
 pytestmark = [pytest.mark.guarantee("G13"), pytest.mark.django_db(transaction=True)]

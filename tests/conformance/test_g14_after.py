@@ -15,8 +15,8 @@ from django_backwave.store.latches import shut, unblock
 from django_backwave.store.settle import settle_and_claim
 from django_backwave.testing import run_jobs
 from tests.factories import FAILED, NOW, STRANGER, WORKER, new_job, report, second_connection, send
-from tests.latches.handlers import atomic_step
-from tests.latches.support import FATAL, claim, end, finish, many, one, start, states, sweep
+from tests.store.latches.handlers import atomic_step
+from tests.store.latches.support import FATAL, claim, end, finish, many, one, start, states, sweep
 from tests.store.races import locked
 
 pytestmark = [

@@ -12,9 +12,9 @@ from django_backwave.models import Job, Limit, Place
 from django_backwave.store.expire import expire, expire_waiting
 from django_backwave.store.limits import gates
 from tests.factories import FAILED, LEASE, SUCCEEDED, after, ready, row, second_connection
-from tests.latches.support import FATAL, end, finish, now, one, states, sweep
-from tests.limits.handlers import alone, both, export, free, pull, push, resize, text
-from tests.limits.support import Hand, changed, many, meanwhile, start, tenants
+from tests.store.latches.support import FATAL, end, finish, now, one, states, sweep
+from tests.store.limits.handlers import alone, both, export, free, pull, push, resize, text
+from tests.store.limits.support import Hand, changed, many, meanwhile, start, tenants
 from tests.store.races import locked
 
 pytestmark = [

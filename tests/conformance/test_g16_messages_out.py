@@ -10,8 +10,8 @@ from django_backwave.amqp import publish, publish_many
 from django_backwave.core.states import UNFINISHED, JobState
 from django_backwave.exceptions import BrokerUnavailable, MessageReturned
 from django_backwave.models import Job, Outgoing
+from tests.amqp.support import Crash, answers, bodies, crashing_at, sent  # noqa: F401
 from tests.app.models import Entry
-from tests.bridge.support import Crash, answers, bodies, crashing_at, sent  # noqa: F401
 from tests.factories import second_connection
 from tests.store.races import race, together
 

@@ -9,7 +9,7 @@ from django_backwave import first_time
 from django_backwave.amqp.store import inbox
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
-from tests.bridge.support import Crash, crashing_at, delivery, effects, payments  # noqa: F401
+from tests.amqp.support import Crash, crashing_at, delivery, effects, payments  # noqa: F401
 from tests.factories import second_connection
 from tests.store.races import race
 

@@ -9,7 +9,7 @@ from django.db import transaction
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs, virtual_clock
-from tests.bridge.support import Crash, crashing_at, echo
+from tests.amqp.support import Crash, crashing_at, echo
 
 pytestmark = [pytest.mark.guarantee("G18"), pytest.mark.django_db(transaction=True, databases="__all__")]
 

@@ -27,8 +27,8 @@ from tests.factories import (
     second_connection,
     send,
 )
-from tests.steps import workers
-from tests.steps.support import DAY, book, booked, plain  # noqa: F401
+from tests.features.steps import workers
+from tests.features.steps.support import DAY, book, booked, plain  # noqa: F401
 
 pytestmark = [pytest.mark.guarantee("G19"), pytest.mark.django_db(transaction=True)]
 

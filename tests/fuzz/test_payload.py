@@ -10,7 +10,7 @@ from hypothesis import given
 from django_backwave.client.payload import encode_output, encode_result
 from django_backwave.core.jsontext import decode_json
 from django_backwave.exceptions import InvalidArguments, InvalidJob
-from tests.arguments.support import encode_arguments
+from tests.client.arguments.support import encode_arguments
 from tests.fuzz.cases import anything, fuzz, json_values, texts
 
 

@@ -37,13 +37,13 @@ def chain():
 
     from django_backwave.client import discovery
     from django_backwave.testing import loop, run_jobs, virtual_clock
-    from tests.celery_tasks.project import add
+    from tests.contrib.celery.project import add
     from tests.kept import rows, story
 
     call_command("migrate", verbosity=0)
     call_command("flush", interactive=False)
     with (
-        override_settings(BACKWAVE={"CELERY_APP": "tests.celery_tasks.project"}),
+        override_settings(BACKWAVE={"CELERY_APP": "tests.contrib.celery.project"}),
         virtual_clock(datetime(2026, 3, 1, 11, 20, tzinfo=UTC)),
         mock.patch.object(loop, "new_name", return_value=story.WORKER),
         mock.patch("celery.app.amqp.anon_nodename", return_value="gen7@shop-1"),

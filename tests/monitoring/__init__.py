@@ -1,1 +1,1 @@
-"""The tally, the overview, metrics, health, traces and the progress tag."""
+"""The tally, the overview, the doctor and `why()`."""

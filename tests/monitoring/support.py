@@ -15,7 +15,7 @@ from django_backwave.models import Job, Tally
 from django_backwave.monitoring import health
 from django_backwave.store import tally
 from tests.factories import NOW, claimed, report, second_connection, send
-from tests.why.support import NAME
+from tests.monitoring.why.support import NAME
 
 TOKEN = "a token for the tests"
 BEARER = {"Authorization": f"Bearer {TOKEN}"}

@@ -21,7 +21,7 @@ from django_backwave.store.database.errors import in_doubt
 from django_backwave.store.migrate import blockers
 from tests.admin.conftest import staff, url
 from tests.app.jobs import add
-from tests.commands.test_doctor import _vacuumed, doctor, serve  # noqa: F401 - a fixture
+from tests.monitoring.doctor.test_command import _vacuumed, doctor, serve  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.only_on("postgres", "mysql"), pytest.mark.django_db(transaction=True)]
 

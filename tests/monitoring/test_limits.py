@@ -13,13 +13,13 @@ from django_backwave.monitoring.doctor import examine
 from django_backwave.monitoring.doctor_checks import Severity
 from django_backwave.monitoring.reads import limits
 from tests.factories import after
-from tests.latches.support import end
-from tests.limits.handlers import both, export, push, resize, single, text
-from tests.limits.support import Hand, changed, many, start
 from tests.monitoring.support import BEARER, PAGE, scrape, text_of
 from tests.monitoring.test_overview import lines
-from tests.why.support import serve
-from tests.why.test_schedules import run
+from tests.monitoring.why.support import serve
+from tests.monitoring.why.test_schedules import run
+from tests.store.latches.support import end
+from tests.store.limits.handlers import both, export, push, resize, single, text
+from tests.store.limits.support import Hand, changed, many, start
 
 pytestmark = [
     pytest.mark.django_db,

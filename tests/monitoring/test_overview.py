@@ -18,10 +18,10 @@ from django_backwave.monitoring.reads import figures
 from django_backwave.store import tally
 from tests.admin.conftest import staff, url
 from tests.factories import FAILED, NOW, after, claimed, ready, report, send
+from tests.features.schedules.support import declare, keeper
 from tests.monitoring import handlers
 from tests.monitoring.support import PAGE, counted, dead, scrape, table_locked, text_of
-from tests.schedules.support import declare, keeper
-from tests.why.support import NAME, serve
+from tests.monitoring.why.support import NAME, serve
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 

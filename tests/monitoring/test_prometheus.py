@@ -14,11 +14,11 @@ from django_backwave.models import Job, Pause
 from tests.docs.blocks import DOCS
 from tests.example.running import free_port
 from tests.factories import after, claimed, ready
-from tests.limits.handlers import single
-from tests.limits.support import many, start
 from tests.monitoring.support import TOKEN, counted
+from tests.monitoring.why.support import serve
 from tests.processes import wait_until
-from tests.why.support import serve
+from tests.store.limits.handlers import single
+from tests.store.limits.support import many, start
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),

@@ -15,10 +15,10 @@ from django_backwave.models import Job, Pause
 from django_backwave.monitoring.reads.figures import Figures
 from tests.admin.conftest import staff, url
 from tests.factories import NOW, after, claimed, ready, report, send
-from tests.latches.support import sweep
 from tests.monitoring import handlers
 from tests.monitoring.support import PAGE, counted, dead, text_of
-from tests.why.support import serve
+from tests.monitoring.why.support import serve
+from tests.store.latches.support import sweep
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("mysql")]
 

@@ -12,7 +12,7 @@ from django_backwave.models import Job
 from django_backwave.store import tally
 from tests.monitoring.support import PAGE
 from tests.monitoring.test_workers import FULL
-from tests.why.support import serve
+from tests.monitoring.why.support import serve
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow, pytest.mark.extra_on("mysql")]
 

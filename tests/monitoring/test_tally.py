@@ -17,7 +17,7 @@ from django_backwave.worker.database.sqlite import WriteLock
 from django_backwave.worker.tally_writer import TallyWriter
 from tests.factories import FAILED, GRACE, NOW, SUCCEEDED, after, claimed, report, second_connection, send
 from tests.monitoring.support import counted, sums
-from tests.why.support import NAME
+from tests.monitoring.why.support import NAME
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
 

@@ -10,7 +10,7 @@ from django_backwave.monitoring.reads.figures import Figures
 from tests.factories import after, ready
 from tests.monitoring.support import BEARER, PAGE, scrape
 from tests.monitoring.test_overview import lines
-from tests.why.support import NAME, codes, serve
+from tests.monitoring.why.support import NAME, codes, serve
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
 

@@ -41,18 +41,18 @@ from django_backwave.monitoring.rules import RULES
 from django_backwave.store import heartbeat, tally
 from django_backwave.store.database import clock as time
 from django_backwave.testing import run_jobs
-from tests.bridge.support import answers, echo  # noqa: F401
+from tests.amqp.support import answers, echo  # noqa: F401
 from tests.docs.blocks import DOCS
 from tests.factories import FAILED, WORKER, claim
-from tests.latches.support import FATAL, end, finish, one, sweep
-from tests.limits import handlers as limited
-from tests.limits import support as lanes
+from tests.features.schedules.handlers import tick, unkeyable
+from tests.features.schedules.support import HOUR, declare, keeper, look, ticking
+from tests.features.steps.support import flow as waiter
 from tests.monitoring.support import BEARER, PAGE, counted, forget, scrape
-from tests.schedules.handlers import tick, unkeyable
-from tests.schedules.support import HOUR, declare, keeper, look, ticking
-from tests.steps.support import flow as waiter
-from tests.why.support import serve
-from tests.why.test_schedules import run
+from tests.monitoring.why.support import serve
+from tests.monitoring.why.test_schedules import run
+from tests.store.latches.support import FATAL, end, finish, one, sweep
+from tests.store.limits import handlers as limited
+from tests.store.limits import support as lanes
 
 pytestmark = [
     pytest.mark.django_db(databases=["default", "other"]),

@@ -49,8 +49,8 @@ from django_backwave.testing import (
     run_jobs,
     run_schedules,
 )
+from tests.amqp.support import payments  # noqa: F401
 from tests.app.models import Entry
-from tests.bridge.support import payments  # noqa: F401
 from tests.shards.jobs import forward, fulfil, pay, tick, touch, where
 from tests.shards.support import ALIASES, SHARDED, entries, homes
 

@@ -7,7 +7,7 @@ from django.db import connection, transaction
 from django_backwave import job, on_shard, why
 from django_backwave.exceptions import ForeignTransaction
 from django_backwave.testing import enqueued_jobs, run_jobs
-from tests.celery_tasks.conftest import folder, tasks  # noqa: F401
+from tests.contrib.celery.conftest import folder, tasks  # noqa: F401
 from tests.shards.support import ALIASES, SHARDED
 
 pytestmark = [*SHARDED, pytest.mark.rest, pytest.mark.extra_on("mysql")]

@@ -15,7 +15,7 @@ from django_backwave.features.schedules.schedule import Schedule
 from django_backwave.features.schedules.store import enqueue as store
 from django_backwave.features.schedules.store import operate
 from django_backwave.features.schedules.timetable import Timetable
-from tests.schedules.handlers import tick
+from tests.features.schedules.handlers import tick
 from tests.simulation.clock import SECOND, micros_of
 from tests.simulation.database import ALIAS
 from tests.simulation.people import Person

@@ -9,12 +9,12 @@ from django_backwave.store import claim, expire
 from django_backwave.store.claim_types import ClaimRequest
 from django_backwave.store.operate.pause import pauses
 from django_backwave.store.reads import monitor
+from tests.monitoring.why.support import serve
 from tests.simulation.database import ALIAS
 from tests.simulation.faults import Plan
 from tests.simulation.runs import run
 from tests.simulation.workload import NAMES, QUEUES
 from tests.simulation.world import World
-from tests.why.support import serve
 
 pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres")]
 

@@ -57,9 +57,9 @@ from tests.factories import (
     report,
     send,
 )
-from tests.limits.handlers import push
-from tests.limits.support import start
 from tests.store.generations import one_to_forget, one_to_replace, one_to_run_again, one_to_send_back
+from tests.store.limits.handlers import push
+from tests.store.limits.support import start
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ from django_backwave.store import atomic
 from django_backwave.store.database.errors import in_doubt, lost_deadlock
 from django_backwave.store.operate.pause import pause
 from tests.factories import NOW, WORKER, claimed, report, row
-from tests.schedules.support import HOUR, SECOND, keeper, look, made, ticking
+from tests.features.schedules.support import HOUR, SECOND, keeper, look, made, ticking
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

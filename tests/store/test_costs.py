@@ -22,8 +22,8 @@ from django_backwave.store.settle import settle
 from django_backwave.worker.database.sessions import own_connection
 from tests.app.models import Entry
 from tests.factories import GRACE, WORKER, report, second_connection
-from tests.latches.handlers import render, step
-from tests.latches.support import FATAL, claim, end, one, start, states
+from tests.store.latches.handlers import render, step
+from tests.store.latches.support import FATAL, claim, end, one, start, states
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 

@@ -23,8 +23,8 @@ from django_backwave.store.expire import expire, expire_dead
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.operate.adjust import change
 from django_backwave.store.retention import prune
-from tests.api.keyed import Size
 from tests.app.models import Invoice
+from tests.client.keyed import Size
 from tests.factories import FAILED, LEASE, NOW, SUCCEEDED, WORKER, after, claim, report, row, send
 from tests.store.generations import (
     enqueue,

@@ -13,7 +13,7 @@ from django_backwave.models import Job, Key
 from django_backwave.store import retention
 from django_backwave.store.operate.actions import cancel
 from django_backwave.store.operate.again import run_again
-from tests.api.keyed import Size, keyless
+from tests.client.keyed import Size, keyless
 from tests.factories import NOW, after, second_connection
 from tests.store.generations import enqueue, keyed, land
 from tests.store.races import behind, needs_row_locks

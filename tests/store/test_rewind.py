@@ -37,8 +37,8 @@ from tests.factories import (
     second_connection,
     send,
 )
-from tests.limits.support import Hand
 from tests.store.generations import enqueue, keyed, take
+from tests.store.limits.support import Hand
 from tests.store.races import needs_row_locks
 from tests.worker.support import chores
 

@@ -26,7 +26,7 @@ from tests.admin.conftest import staff, url
 from tests.app.jobs import add
 from tests.app.models import Entry
 from tests.factories import FAILED, NOW, claimed, report, send
-from tests.limits import handlers as limited
+from tests.store.limits import handlers as limited
 
 pytestmark = [pytest.mark.only_on("sqlite"), pytest.mark.django_db(transaction=True, databases="__all__")]
 

@@ -17,11 +17,11 @@ from django_backwave.core.outcome import Cancelled, Failed, Succeeded
 from django_backwave.core.protocol import StopReason
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import Host
-from tests.api import hooks
+from tests.client import hooks
 from tests.core.bench import claimed
 
 NAME = "shop.send_receipt"
-HOOKS = "tests.api.hooks"
+HOOKS = "tests.client.hooks"
 
 
 @pytest.fixture
@@ -97,7 +97,7 @@ def test_an_asynchronous_one_around_a_plain_function_is_a_failure_that_says_so(a
     outcome, log = attempt(note_tenant, "asynchronous")
 
     assert isinstance(outcome, Failed)
-    assert "'tests.api.hooks.asynchronous'" in outcome.error.message
+    assert "'tests.client.hooks.asynchronous'" in outcome.error.message
     assert "cannot surround a plain function" in outcome.error.message
     assert log == []
 
@@ -125,7 +125,7 @@ def test_they_see_the_handlers_exception(attempt, handler):
         ("fails_to_make", "no tenant here"),
         ("fails_to_enter", "no tenant here"),
         ("fails_to_leave", "no tenant any more"),
-        ("no_manager", "'tests.api.hooks.no_manager'"),
+        ("no_manager", "'tests.client.hooks.no_manager'"),
     ],
 )
 def test_one_that_fails_is_the_attempts_failure(attempt, handler, name, message):

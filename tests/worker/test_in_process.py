@@ -10,8 +10,8 @@ from django.db.backends.signals import connection_created
 
 from django_backwave import JobState
 from django_backwave.models import Job
-from tests.api import returning
 from tests.app.models import Entry
+from tests.client import returning
 from tests.processes import wait_until
 
 

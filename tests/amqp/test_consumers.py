@@ -1,0 +1,285 @@
+"""Real consumers take from the real broker, and are killed, and lose it."""
+
+import os
+import signal
+from datetime import UTC, datetime
+
+import pytest
+from django.db import connection
+from django.test import override_settings
+
+from django_backwave.core.states import JobState
+from django_backwave.models import Consumer, Job, Received
+from django_backwave.monitoring.bridge import _of_the_broker
+from tests.amqp.support import (
+    FULL,
+    WITH_BROKER,
+    command,
+    consumer,
+    effects,
+    end_leases,
+    payment,
+    run,
+    wait_until_done,
+    worker,
+)
+from tests.databases import chosen
+from tests.example.running import running_shop
+from tests.processes import wait_until
+from tests.worker.proxy import Proxy
+from tests.worker.test_reload import noticed
+
+pytestmark = [*WITH_BROKER, pytest.mark.extra_on("sqlite", "mysql")]
+
+QUORUM = {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000}
+
+
+def stop(process, rabbit):
+    """Stop a consumer, and see that it has left nothing in the broker."""
+    process.send(signal.SIGTERM)
+    assert process.wait() == 0
+    wait_until(lambda: rabbit.depth("payments") == (0, 0))
+
+
+def test_messages_sent_twice_have_one_effect_through_kills(rabbit):
+    count, kills = (1500, 12) if FULL else (200, 2)
+    with consumer("--declare"):  # RabbitMQ 4 would drop messages of a plain quorum queue at the 21st kill
+        pass
+    rabbit.put("payments", [payment(number) for number in range(count) for _ in range(2)])
+    for point in ("receive: row written", "receive: committed") * kills:
+        killed = run("backwave_consume", BACKWAVE_TEST_DIE=f"{point} 8")
+        assert killed.code == -signal.SIGKILL, killed
+
+    with consumer() as first, consumer() as second, worker():
+        wait_until(lambda: len(set(effects())) == count and not rabbit.depth("payments")[0])
+        first.send(signal.SIGTERM), first.wait()
+        wait_until(lambda: rabbit.depth("payments") == (0, 1))
+        stop(second, rabbit)
+        wait_until_done()
+
+    assert sorted(effects()) == list(range(count))
+    print(f"\n{count} messages twice, {2 * kills} kills: {len(effects())} effects")
+
+
+@pytest.mark.only_on("postgres")
+def test_poison_and_killers_hold_up_no_other(rabbit):
+    rabbit.declare("payments", **QUORUM)
+    bad = {5: "fail", 20: "kill"}
+    rabbit.put("payments", [payment(number, then=bad.get(number)) for number in range(40)])
+    for _ in range(2):
+        assert run("backwave_consume").code == -signal.SIGKILL
+
+    with consumer() as process:
+        wait_until(lambda: len(effects()) == 38)
+        stop(process, rabbit)
+    assert sorted(effects()) == [number for number in range(40) if number not in bad]
+    jobs = Job.objects.order_by("pk")
+    while (unfinished := jobs.exclude(state=JobState.DEAD_LETTERED)).exists():
+        unfinished.filter(state=JobState.READY).update(due_at=datetime(2000, 1, 1, tzinfo=UTC))
+        run("backwave_worker", "--drain", "--concurrency", "1"), end_leases()
+
+    assert [(each.payload["args"][0]["id"], each.cause) for each in jobs] == [
+        ("m5", "ValueError: no such account"),
+        ("m20", "lease lapsed"),
+    ]
+    assert len(effects()) == 38
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize("timeout", ["0", "80"])
+def test_a_deploy_keeps_the_order(rabbit, tmp_path, timeout):
+    rabbit.declare("payments", **QUORUM)
+    rabbit.put("payments", [payment(0, hold=str(tmp_path)), *map(payment, range(1, 60))])
+    with consumer("--prefetch", "30", "--shutdown-timeout", timeout) as process:
+        wait_until((tmp_path / "started").exists)
+        wait_until(lambda: rabbit.depth("payments") == (30, 1))
+        wait_until(lambda: [each.queues for each in Consumer.objects.all()] == [["payments"]])
+        if timeout == "0":  # its row is written while the handler hangs
+            wait_until(Consumer.objects.exclude(busy_since=None).exists)
+        process.send(signal.SIGTERM)
+        process.wait_for("action=consumer_stopping")
+        (tmp_path / "go").touch()
+        assert process.wait() == 0
+    assert timeout == "0" or len(effects()) >= 30
+    assert not Consumer.objects.exists()
+
+    with consumer("--heartbeat-file", str(tmp_path / "alive")) as process:
+        wait_until(lambda: len(effects()) == 60)
+        (tmp_path / "alive").unlink()
+        wait_until((tmp_path / "alive").exists)
+        stop(process, rabbit)
+
+    assert (effects(), Job.objects.count()) == (list(range(60)), 0)
+
+
+@pytest.mark.only_on("postgres")
+def test_it_goes_on_after_its_broker_queue_or_its_connection_was_gone(rabbit):
+    rabbit.declare("payments")
+    with (
+        Proxy(rabbit.port) as proxy,
+        consumer("--declare", BACKWAVE_TEST_RABBITMQ_PORT=str(proxy.port)) as process,
+    ):
+        rabbit.clear()
+        process.wait_for("action=consume_failed", "404")
+        process.wait_for("action=queue_declared", "Bind it again")
+        rabbit.put("payments", [payment(1)])
+        wait_until(effects)
+
+        proxy.cut()
+        process.wait_for("action=broker_away")
+        rabbit.put("payments", [payment(1), payment(2)]), proxy.restore()
+        wait_until(lambda: effects() == [1, 2])
+        stop(process, rabbit)
+
+
+@pytest.mark.only_on("postgres", "mysql")
+def test_it_waits_for_the_database_and_returns_nothing(rabbit):
+    rabbit.declare("payments")
+    settings = connection.settings_dict
+    with Proxy(int(settings["PORT"])) as proxy:
+        url = f"{chosen()}://{settings['USER']}:{settings['PASSWORD']}@127.0.0.1:{proxy.port}/x"
+        with consumer(BACKWAVE_TEST_DATABASE_URL=url) as process:
+            rabbit.put("payments", [payment(0)]), wait_until(effects)
+            proxy.cut()
+            rabbit.put("payments", map(payment, range(1, 20)))
+            wait_until(lambda: len(process.said("action=consumer_waits")) > 3)
+            assert rabbit.depth("payments") == (0, 1)
+            proxy.restore()
+            wait_until(lambda: len(effects()) == 20)
+            stop(process, rabbit)
+
+    assert (effects(), Job.objects.count()) == (list(range(20)), 0)
+
+
+@pytest.mark.only_on("mysql")
+def test_it_ends_when_messages_that_cannot_be_stored_fill_its_prefetch(rabbit):
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT @@max_allowed_packet")
+        too_large = b"\xff" * (cursor.fetchone()[0] * 4 // 5)  # as base64
+    rabbit.declare("payments")
+    rabbit.put("payments", [(too_large, {"message_id": "big-1"}), payment(1)])
+    with command("backwave_consume", "--prefetch", "4") as process:
+        wait_until(effects)
+        rabbit.put("payments", [(too_large, {"message_id": "big-2"})])
+
+        assert process.wait() == 1
+        assert process.said("half of --prefetch", "big-1", "big-2")
+    wait_until(lambda: rabbit.depth("payments") == (2, 0))
+
+
+@pytest.mark.only_on("postgres")
+def test_a_message_that_pika_cannot_read_is_not_dropped(rabbit, monkeypatch):
+    monkeypatch.setattr("pika.data._MAX_FIELD_NESTING_DEPTH", 99)
+    headers = {}
+    for _ in range(40):
+        headers = {"a": headers}
+    rabbit.declare("payments"), rabbit.put("payments", [(b"{}", {"headers": headers}), payment(1)])
+    with consumer() as process:
+        process.wait_for("action=message_left")
+        wait_until(effects)
+        process.send(signal.SIGTERM), process.wait()
+
+    wait_until(lambda: rabbit.depth("payments") == (1, 0))
+
+
+@pytest.mark.only_on("postgres")
+def test_it_names_a_missing_broker_queue_and_a_broker_that_is_away(rabbit):
+    missing = run("backwave_consume")
+    with Proxy(rabbit.port) as closed:
+        pass
+    away = run("backwave_consume", BACKWAVE_TEST_RABBITMQ_PORT=str(closed.port))
+
+    assert (missing.code, away.code) == (1, 1)
+    assert missing.said("has no broker queue 'payments'", "--declare"), missing
+    assert away.said(f"RabbitMQ cannot be used: 127.0.0.1:{closed.port}", "Connection refused"), away
+
+
+@pytest.mark.only_on("sqlite")
+def test_the_shop_tells_its_warehouse_and_books_a_payment_once(rabbit, tmp_path):
+    with running_shop(tmp_path, SHOP_RABBITMQ_HOST="127.0.0.1", SHOP_RABBITMQ_PORT=str(rabbit.port)) as shop:
+        wait_until(lambda: shop.said.count("action=consuming") == 2)
+        shop.run(
+            "from django.test import Client\n"
+            "client = Client(SERVER_NAME='localhost')\n"
+            "order = {'email': 'ada@example.com', 'item': 'lamp', 'quantity': 2}\n"
+            "client.post('/orders/', order | {'fail': 1}); client.post('/orders/', order)\n"
+            "client.post('/orders/1/transfer/')"
+        )
+        wait_until(lambda: shop.count("django_backwave_job WHERE queue = 'messages' AND state = 3") == 3)
+        wait_until(lambda: shop.count("shop_order WHERE reserved = 2 AND transferred > 0"))
+        shop.press_ctrl_c()
+        assert shop.wait() == 0
+
+    assert shop.count("shop_order WHERE transferred = amount") == 1
+    assert rabbit.depth("shop.payments") == (0, 0)
+
+
+@pytest.mark.only_on("postgres")
+def test_it_outlives_what_handlers_leave_behind_and_ends_above_its_memory(rabbit, tmp_path):
+    rabbit.declare("payments")
+    alive, then = tmp_path / "alive", {3: "wander", 5: "leave a loop", 9: "leave a loop"}
+    with consumer("--heartbeat-file", os.path.relpath(alive), "--max-memory", "300") as process:
+        rabbit.put("payments", [payment(number, then=then.get(number)) for number in range(20)])
+        wait_until(lambda: effects() == list(range(20)))
+        alive.unlink(), wait_until(alive.exists)
+        rabbit.put("payments", [payment(20, then="grow")])
+
+        assert process.wait() == 0
+    assert len(process.said("action=loop_left_running", "name=django_backwave.amqp.receive:payments")) == 2
+    assert (len(effects()), len(process.said("action=memory_reached"))) == (21, 1)
+    wait_until(lambda: rabbit.depth("payments") == (0, 0))
+
+
+@pytest.mark.only_on("postgres")
+def test_a_handler_that_ignores_its_time_out_ends_the_consumer_once(rabbit, tmp_path):
+    rabbit.declare("payments"), rabbit.put("payments", [payment(1, hold=str(tmp_path)), payment(2)])
+    stuck = run("backwave_consume", BACKWAVE_TEST_TIMEOUT="1")
+    assert (stuck.code, len(stuck.said("action=message_overdue", "message=m1"))) == (1, 1), stuck
+
+    with consumer() as process:
+        wait_until(effects)
+        stop(process, rabbit)
+    assert (effects(), [each.timeout_seconds for each in Job.objects.all()]) == ([2], [1])
+
+
+@pytest.mark.only_on("postgres")
+def test_a_stream_is_named_at_the_start_and_by_the_doctor(rabbit, payments):
+    rabbit.declare("payments", **{"x-queue-type": "stream"})
+    with consumer() as process:
+        assert process.said("action=stream_consumed queue=payments", "messages are lost")
+    assert "payments: a stream gives a consumer only" in doctor(rabbit)
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize("kind", ["classic", "quorum"])
+def test_asking_for_the_type_takes_no_message(rabbit, payments, kind):
+    rabbit.declare("payments", **{"x-queue-type": kind}), rabbit.put("payments", [payment(1)])
+    assert "stream" not in doctor(rabbit)
+    with consumer() as process:
+        wait_until(effects)
+    assert (process.said("stream"), Received.objects.count()) == ([], 1), "a redelivery leaves a second row"
+
+
+@pytest.mark.only_on("postgres")
+def test_a_change_of_the_code_starts_it_anew(rabbit, tmp_path):
+    rabbit.declare("payments"), (module := tmp_path / "edited.py").touch()
+    path = os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")])
+    with consumer(
+        "--reload", BACKWAVE_TEST_DEBUG="yes", BACKWAVE_TEST_MODULES="edited", PYTHONPATH=path
+    ) as process:
+        module.write_text("def broken(")
+        wait_until(lambda: noticed(process, module), what=process)
+        process.wait_for("SyntaxError")
+        module.write_text("")
+        wait_until(lambda: len(process.said("changed, reloading")) > 1 or os.utime(module), what=process)
+        wait_until(lambda: len(process.said("action=consuming")) > 1, what=process)
+        rabbit.put("payments", [payment(1)]), wait_until(effects)
+        assert process.said("action=consumer_stopped stuck=0")
+    wait_until(
+        lambda: rabbit.depth("payments") == (0, 0), what="the end of the consumer, after its reloader's"
+    )
+
+
+def doctor(rabbit):
+    with override_settings(BACKWAVE={"RABBITMQ": rabbit.setting}):
+        return " ".join(each.text for each in _of_the_broker())

@@ -1,0 +1,359 @@
+"""Handlers of messages as people write them: decorated, async inside, or raising what a job may raise."""
+
+import asyncio
+import gzip
+import logging
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from datetime import timedelta
+from functools import partial, wraps
+from io import StringIO
+from unittest import mock
+
+import pytest
+from asgiref.sync import async_to_sync, sync_to_async
+from django.core.management import call_command
+from django.db import close_old_connections, connections, transaction
+
+from django_backwave import GiveUp, Retry, SlowDown, Snooze, job, operations
+from django_backwave.amqp import Message, on_message, publish, publish_many
+from django_backwave.contrib.prometheus import BackWaveCollector
+from django_backwave.core.states import JobState
+from django_backwave.exceptions import InvalidJob, InvalidOutput, NotAtomic
+from django_backwave.models import Job, Received
+from django_backwave.store.reads import tally
+from django_backwave.testing import receive, run_jobs
+from django_backwave.worker.running import stray_loops
+from tests.amqp.support import Delivery, delivery, effects, sent
+from tests.app.models import Entry
+from tests.factories import NOW
+from tests.worker.leaving import fail_in_a_loop, leave_a_loop
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest, pytest.mark.extra_on("mysql")]
+
+
+async def book(message):
+    await Entry.objects.acreate(key=message.id, value=1)
+
+
+def generate(message):
+    yield Entry.objects.create(key=message.id, value=1)
+
+
+async def agenerate(message):
+    yield
+
+
+class Booking:
+    async def __call__(self, message):
+        pass
+
+
+def passing_on(function):
+    return wraps(function)(lambda message: function(message))
+
+
+def dropping(function):
+    def wrapper(message):
+        function(message)
+
+    return wrapper
+
+
+def running(function):
+    return wraps(function)(lambda message: async_to_sync(function)(message))
+
+
+def holding(function):
+    blocking = async_to_sync(function)
+    return wraps(function)(lambda message: blocking(message))
+
+
+@pytest.mark.parametrize(
+    "handler",
+    [
+        transaction.atomic(book),
+        passing_on(partial(passing_on(book))),
+        passing_on(generate),
+        Booking(),
+        dropping(book),
+        sync_to_async(repr),
+    ],
+    ids=["atomic", "layers", "generator", "object", "without wraps", "sync_to_async"],
+)
+def test_a_body_that_would_never_run_is_refused_at_import(payments, handler):
+    with pytest.raises(InvalidJob, match=r"would never run.*async_to_sync"):
+        on_message("refunds")(handler)
+
+
+@pytest.mark.parametrize(
+    "decorator", [async_to_sync, running, holding, lambda f: passing_on(async_to_sync(f))]
+)
+def test_async_to_sync_keeps_a_coroutine_in_the_transaction(payments, decorator):
+    on_message("refunds")(decorator(book))
+    assert (receive("refunds", {}), effects()) == (True, [1])
+
+
+@pytest.mark.parametrize(
+    "lazy",
+    [book, generate, agenerate, lambda m: [1, book(m)], lambda m: {"a": book(m)}, lambda m: map(print, [m])],
+    ids=["coroutine", "generator", "async generator", "list", "dict", "map"],
+)
+def test_work_that_is_only_returned_is_a_failure(payments, lazy):
+    payments.handle(lazy)
+    with pytest.raises(InvalidOutput, match=r"which nobody runs.*async_to_sync"):
+        receive("payments", {})
+
+    payments.apply(delivery(1))
+    [run] = run_jobs(raise_errors=False)
+    assert (run.result.state, Received.objects.count()) == (JobState.DEAD_LETTERED, 0)
+
+
+async def swallowing(message):
+    try:
+        await Entry.objects.aget_or_create(key=message.id, defaults={"value": 1})
+    except NotAtomic:
+        return
+
+
+def under_asyncio_run(function):
+    async def run(message):
+        try:
+            await function(message)
+        finally:
+            await sync_to_async(connections.close_all)()
+
+    return lambda message: asyncio.run(run(message))
+
+
+@pytest.mark.parametrize("coroutine", [book, swallowing, lambda _: plain.aenqueue()])
+def test_a_write_by_another_connection_is_refused(payments, coroutine):
+    payments.handle(under_asyncio_run(coroutine))
+    payments.apply(delivery(1))
+
+    with pytest.raises(NotAtomic, match=r"by a second connection.*async_to_sync"):
+        run_jobs()
+    assert (effects(), Job.objects.count()) == ([], 1)
+
+
+@job
+def plain():
+    pass
+
+
+@job(takes_context=True)
+def with_a_block(context):
+    under_asyncio_run(book)(Message(id="before"))
+    with context.atomic():
+        under_asyncio_run(lambda _: Entry.objects.acount())(None)
+        under_asyncio_run(book)(Message(id="inside"))
+
+
+@job(atomic=True)
+def writes_after_its_commit():
+    transaction.on_commit(lambda: under_asyncio_run(book)(Message(id="after")))
+
+
+def test_only_writes_inside_the_transaction_are_refused():
+    with_a_block.enqueue(), writes_after_its_commit.enqueue()
+    block, _ = run_jobs(raise_errors=False)
+
+    assert "by a second connection" in block.result.cause
+    assert {entry.key for entry in Entry.objects.all()} == {"before", "after"}
+
+
+@pytest.mark.parametrize("when", ["in the handler", "after the commit"])
+def test_a_loop_is_never_left_running_around_a_transaction(payments, monkeypatch, when):
+    monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
+    payments.then[1] = (
+        fail_in_a_loop if when == "in the handler" else lambda: transaction.on_commit(leave_a_loop)
+    )
+    payments.fail(3)
+
+    def consume():
+        payments.apply(delivery(1), delivery(2)), payments.apply(delivery(3), delivery(4))
+        connections.close_all()
+
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(consume).result()
+    assert effects() == ([2, 4] if when == "in the handler" else [1, 2, 4])
+
+
+def test_a_transaction_ends_also_if_its_handler_stops_a_loop_that_was_kept(monkeypatch):
+    monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
+
+    def work():
+        leave_a_loop()
+        with transaction.atomic(), stray_loops.same_loop("a job"):
+            Entry.objects.create(key="stopped", value=1)
+            asyncio._set_running_loop(None)
+        connections.close_all()
+        return stray_loops.is_spoiled()
+
+    with ThreadPoolExecutor(1) as thread:
+        assert (thread.submit(work).result(), effects()) == (True, [1])
+
+
+def test_a_handler_that_fails_only_in_its_batch_leaves_a_line(payments, caplog):
+    caplog.set_level(logging.INFO)
+    payments.then[2] = mock.Mock(side_effect=[ValueError("once"), None])
+    payments.apply(delivery(1), delivery(2))
+
+    assert effects() == [1, 2]
+    assert "action=batch_retried queue=payments messages=2 error=ValueError: once" in caplog.text
+
+
+def test_a_write_beside_a_running_loop_is_refused_with_its_own_remedy(payments, monkeypatch):
+    monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
+
+    def write():
+        leave_a_loop()
+        try:
+            Entry.objects.create(key="beside")
+        finally:
+            connections.close_all()
+
+    payments.then[1] = write
+    with pytest.raises(NotAtomic, match="Write before or after that block"):
+        receive("payments", {"number": 1})
+
+
+def test_closing_the_connection_is_no_outage(payments, caplog):
+    payments.then[1] = lambda: (close_old_connections(), Entry.objects.count())
+    payments.apply(delivery(1), delivery(2))
+
+    assert (effects(), payments.pauses) == ([2], [])
+    assert "NotAtomic: The handler closed the connection" in caplog.text
+    with pytest.raises(NotAtomic, match=r"Remove close_old_connections\(\)"):
+        run_jobs()
+
+
+# What a handler raises on purpose.
+
+
+@pytest.mark.parametrize(
+    "word", [Snooze(600), Retry(after=600), SlowDown("600"), ExceptionGroup("", [Snooze(600)])]
+)
+@pytest.mark.parametrize("numbers", [[2], [1, 2, 3, 2]])
+def test_a_delay_makes_one_call_and_a_job_that_is_due_then(payments, clock, word, numbers):
+    payments.then[2] = mock.Mock(side_effect=word)
+    payments.apply(*map(delivery, numbers))
+
+    assert (payments.calls.count(2), len(payments.acked)) == (1, len(numbers))
+    assert (Job.objects.get().due_at, list(run_jobs())) == (NOW + timedelta(seconds=600), [])
+
+
+def test_giving_up_makes_one_call_and_a_dead_letter_that_can_be_requeued(payments):
+    def no_such_account():
+        raise GiveUp("account 7 is closed")
+
+    payments.then[2] = no_such_account
+    payments.apply(delivery(1), delivery(2))
+    [run] = run_jobs(raise_errors=False)
+
+    assert (payments.calls.count(2), run.result.state) == (1, JobState.DEAD_LETTERED)
+    assert "account 7 is closed" in run.result.cause
+    assert "in no_such_account" in run.result.errors[0].traceback
+
+    payments.then.clear(), operations.requeue([run.result.id]), run_jobs()
+    assert effects() == [1, 2]
+
+
+def test_running_a_dead_letter_again_calls_the_handler(payments):
+    payments.then[1] = mock.Mock(side_effect=[GiveUp(), None])
+    payments.apply(delivery(1)), run_jobs(raise_errors=False)
+    operations.run_again([Job.objects.get().pk]), run_jobs()
+
+    assert effects() == [1]
+
+
+# Copies.
+
+
+def logged(caplog):
+    return [each.message.partition(":")[0] for each in caplog.records if "action=cop" in each.message]
+
+
+@pytest.mark.parametrize("first", ["applied", "in the batch", "handed over", "handed over in the batch"])
+@pytest.mark.parametrize("redelivered", [False, True])
+def test_copies_are_logged_and_counted_and_other_content_is_a_warning(payments, caplog, first, redelivered):
+    caplog.set_level(logging.INFO)
+    payments.fail(*[1] * first.startswith("handed over"))
+    batch = [delivery(1, redelivered=redelivered, **body) for body in ({}, {}, {"refund": True})]
+    for part in [batch] if first.endswith("batch") else [batch[:1], batch[1:]]:
+        payments.apply(*part)
+
+    assert logged(caplog) == [
+        f"action={action} queue=payments message=m1" for action in ("copy_left_out", "copy_differs")
+    ]
+    assert (tally.copies(using="default"), len(payments.acked)) == (
+        {"payments": {"same": 1, "different": 1}},
+        3,
+    )
+
+
+def test_status_and_metrics_show_the_copies(payments):
+    for options in ({}, {}, {"headers": {"try": 2}}, {"type": "refund"}, {"routing_key": "refund"}):
+        receive("payments", {"number": 1}, id="a", **options)
+    for mtime in (1, 2):
+        receive("payments", gzip.compress(b'{"number":1}', mtime=mtime), id="a", content_encoding="gzip")
+    call_command("backwave_status", stdout=(output := StringIO()))
+    [metric] = [each for each in BackWaveCollector().collect() if each.name == "backwave_message_copies"]
+
+    assert "Copies left out of payments: 6, of which with other content: 2." in output.getvalue()
+    found = {
+        each.labels["content"]: each.value for each in metric.samples if "payments" in each.labels.values()
+    }
+    assert found == {"same": 4, "different": 2}
+
+
+def test_a_message_that_an_older_consumer_applied_has_only_true_copies(payments):
+    payments.apply(delivery(1)), Received.objects.update(digest=None)
+    payments.apply(delivery(1, refund=True))
+
+    assert tally.copies(using="default") == {"payments": {"same": 1, "different": 0}}
+
+
+# Hooks.
+
+seen = []
+TRACE = {"traceparent": "00-ab-cd-01"}
+
+
+def of_the_request(task):
+    return {**TRACE, "tenant": "ours"}
+
+
+@contextmanager
+def swallow(context):
+    seen.append((context.attempt, context.headers, context.task_result.args[0]["headers"]))
+    try:
+        yield
+    except ValueError:
+        seen.append("failed")
+
+
+def test_hooks_surround_a_consumers_call_and_get_only_the_senders_trace(payments, settings):
+    settings.BACKWAVE = {"AROUND": [f"{__name__}.swallow"]}
+    headers = {**TRACE, "tenant": "theirs", "baggage": "x" * 9000}
+    seen.clear(), payments.fail(1)
+    payments.apply(Delivery(Message(id="a", raw=b'{"number": 1}', headers=headers)))
+    payments.then.clear(), run_jobs(), receive("payments", {"number": 2})
+
+    assert seen == [(0, TRACE, headers), "failed", (1, TRACE, headers), (0, {}, {})]
+    assert effects() == [1, 2]
+
+
+def test_a_message_carries_the_trace_of_its_publish_and_no_other_header(settings):
+    publish("", "untraced", {}, sequence="one")
+    settings.BACKWAVE = {"ON_ENQUEUE": [f"{__name__}.of_the_request"]}
+    publish("", "alone", {}, headers={"a": 1}), publish_many([("", "many", {})])
+    publish("", "in a sequence", {}, sequence="one"), publish("", "own", {}, headers={"traceparent": "own"})
+
+    assert {message.routing_key: message.headers for message in sent()} == {
+        "untraced": {},
+        "alone": {**TRACE, "a": 1},
+        "many": TRACE,
+        "in a sequence": TRACE,
+        "own": {"traceparent": "own"},
+    }

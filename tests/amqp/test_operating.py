@@ -1,0 +1,182 @@
+"""The setting and its checks, and what operators see of messages."""
+
+import json
+import ssl
+from contextlib import suppress
+from datetime import timedelta
+from io import StringIO
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.views.debug import SafeExceptionReporterFilter
+
+from django_backwave import why
+from django_backwave.amqp import publish
+from django_backwave.amqp.broker import configured
+from django_backwave.checks import check_handlers, check_rabbitmq
+from django_backwave.checks.rabbitmq import misfits
+from django_backwave.client import registry
+from django_backwave.core.bridge import FLUSH, PUBLISH
+from django_backwave.exceptions import BrokerUnavailable, MessageReturned
+from django_backwave.models import Action, Job, Outgoing
+from tests.admin.conftest import staff, url
+from tests.amqp.support import bodies, echo
+from tests.monitoring.support import BEARER, PAGE, TOKEN, forget, scrape, text_of
+from tests.monitoring.why.support import serve
+
+pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+
+
+def ids(messages):
+    return [each.id.removeprefix("django_backwave.") for each in messages]
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ({}, ("localhost", 5672, False)),
+        ({"HOST": " rabbit\n", "PORT": " 15672 ", "TLS": "False"}, ("rabbit", 15672, False)),
+        ({"HOST": "[::1]", "TLS": "1"}, ("::1", 5671, True)),
+    ],
+)
+def test_the_setting_takes_text_from_the_environment(settings, given, expected):
+    settings.BACKWAVE = {"RABBITMQ": given}
+    broker = configured()
+
+    assert (broker.host, broker.port, broker.tls) == expected
+    assert check_rabbitmq() == []
+
+
+@pytest.mark.parametrize(
+    ("given", "words"),
+    [
+        ("amqp://shop:s3cret@rabbit", "must be a dict"),
+        ({"HOST": "amqp://shop:s3cret@rabbit"}, "one host name"),
+        ({"HOST": "rabbit:5672"}, "one host name"),
+        ({"password": "s3cret"}, "unknown key 'password'"),
+        ({"PASSWORD": b"s3cret"}, "must be a string"),
+        ({"PORT": 70_000}, "1 to 65535"),
+        ({"TLS": "s3cret.pem"}, "SSLContext"),
+    ],
+)
+def test_a_wrong_setting_is_named_without_its_value(settings, given, words):
+    settings.BACKWAVE = {"RABBITMQ": given}
+    [error] = check_rabbitmq()
+
+    assert (ids([error]), words in error.msg, "s3cret" in str(error)) == (["E009"], True, False)
+
+
+def test_error_reports_hide_the_password(settings):
+    settings.BACKWAVE = {"RABBITMQ": {"PASSWORD": "s3cret", "TLS": ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)}}
+
+    assert "s3cret" not in f"{SafeExceptionReporterFilter().get_safe_settings()} {configured()!r}"
+
+
+def test_handlers_and_jobs_that_do_not_fit_the_setting(settings, payments, monkeypatch):
+    assert "W010" in ids(check_handlers())
+    assert any("handler of the broker queue 'payments'" in each.msg for each in check_handlers())
+
+    settings.BACKWAVE = {"RABBITMQ": {}, "DATABASE": "other"}
+    monkeypatch.setattr("django_backwave.checks.rabbitmq.find_spec", lambda _: None)
+    monkeypatch.setattr(registry, "tasks", lambda: [echo.using(queue_name="messages")])
+    assert ids([*check_rabbitmq(), *misfits()]) == ["E010", "W011", "W012"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [([], r"\['RABBITMQ'\] is not set"), (["--queue", "payments, Refunds"], "'Refunds' has no @on_message")],
+)
+def test_a_consumer_says_what_it_lacks(payments, monkeypatch, arguments, words):
+    monkeypatch.setattr("django_backwave.management.commands.backwave_consume.log_to_console", id)
+    with pytest.raises(CommandError, match=words):
+        call_command("backwave_consume", *arguments)
+
+
+def status(*arguments):
+    output = StringIO()
+    with suppress(SystemExit):
+        call_command("backwave_status", *arguments, stdout=output, stderr=output)
+    return output.getvalue()
+
+
+def sender(**changes):
+    serve(names=[PUBLISH, FLUSH], now=None, **changes)
+
+
+@pytest.mark.django_db
+def test_a_link_that_is_away_is_the_reason(clock):
+    id = publish("orders", "paid", 1)
+    sender(link_away_for=300)
+    told = "No worker has reached RabbitMQ for 5 min."
+
+    assert [(each.code, each.act, told in each.text) for each in why(id).reasons] == [
+        ("link-away", True, True)
+    ]
+    assert told in status()
+    sender(worker="another")
+    assert [each.code for each in why(id).reasons] == ["any-moment"]
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("sequence", [None, "order-1"])
+def test_a_message_that_is_put_off_raises_the_alarms(superuser, answers, clock, settings, sequence):
+    settings.BACKWAVE = {"METRICS_TOKEN": TOKEN}
+    answers["paid"] = BrokerUnavailable("a broker queue may be full")
+    publish("orders", "paid", 1, sequence=sequence)
+    bodies(until=timedelta(minutes=10))
+    sender(), forget()
+    job, page = Job.objects.latest("pk"), superuser.get(PAGE).text
+
+    assert "A message to RabbitMQ has been unsent for 10 min." in text_of(page)
+    assert url("job", "change", job.pk) in page
+    assert ("sequence-stuck" in [each.code for each in why(job).reasons]) == bool(sequence)
+    assert "unsent for 600 s" in status("--max-due-age", "300")
+    assert "unsent for 600 s" in superuser.get("/backwave/health?max_due_age=300", headers=BEARER).text
+    assert scrape()["messages_oldest_age_seconds default"] == 600
+    forget()
+
+
+@pytest.mark.django_db
+def test_status_has_stuck_sequences_and_dead_letters_by_reason(answers, clock):
+    answers["paid"] = MessageReturned("no broker queue")
+    publish("orders", "paid", 1), publish("orders", "paid", 2, sequence="order-1")
+    bodies(until=timedelta(hours=3))
+
+    assert json.loads(status("--json"))["messages"] == {
+        "in_sequences": 1,
+        "oldest_age": 10_800,
+        "link_away_for": None,
+        "stuck": [{"sequence": "order-1", "age": 10_800, "error": "MessageReturned"}],
+        "dead_lettered": {PUBLISH: {"MessageReturned": 1}},
+        "copies": {},
+    }
+    assert "sequence order-1 has waited for 3 h: MessageReturned." in status()
+    assert f"Dead-lettered of {PUBLISH}: 1 MessageReturned." in status()
+
+
+@pytest.mark.django_db
+def test_an_operator_deletes_the_message_that_holds_a_sequence(answers, clock):
+    answers["typo"] = MessageReturned("s3cret words")
+    for key, sequence in [("typo", "<order-1>"), ("paid", "<order-1>"), ("typo", "order-2")]:
+        publish("orders", key, f"s3cret {key}", sequence=sequence)
+    bodies(until=timedelta(hours=1))
+    page, first = url("outgoing", "changelist"), Outgoing.objects.earliest("pk")
+    viewer = staff("viewer", "view_outgoing")
+    operator = staff("operator", "view_outgoing", "delete_outgoing", "view_payload")
+    deleting = {"action": "delete_selected", "_selected_action": first.pk, "post": "yes"}
+
+    seen = viewer.get(page, {"sequence": " <order-1> "}).text
+    assert [text in seen for text in ("&lt;order-1&gt;", "MessageReturned", "order-2", "s3cret")] == [
+        1,
+        1,
+        0,
+        0,
+    ]
+    assert "s3cret words" in operator.get(page).text
+    viewer.post(page, deleting)
+    assert bodies() == []
+    operator.post(page, deleting)
+    assert bodies() == ["s3cret paid"]
+    [action] = Action.objects.all()
+    assert (action.actor.endswith("operator"), action.detail) == (True, f"<order-1> #{first.pk}")
+    assert "delete an unsent message" in staff("auditor", "view_action").get(url("action", "changelist")).text

@@ -1,0 +1,352 @@
+"""What a consumer does with a batch, without a broker. G17 has the guarantee."""
+
+import sys
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from unittest import mock
+from uuid import UUID
+
+import pytest
+from django.core.management import call_command
+from django.db import DatabaseError, DataError, OperationalError, connection, transaction
+from django.utils import translation
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from django_backwave import first_time, operations
+from django_backwave.amqp import Message, on_message
+from django_backwave.amqp.incoming import as_instant, as_json
+from django_backwave.amqp.store import inbox
+from django_backwave.client.payload import plain_json
+from django_backwave.core.bridge import received_id
+from django_backwave.core.jsontext import decode_json, encode_json
+from django_backwave.core.states import JobState
+from django_backwave.exceptions import DuplicateJobName, InvalidJob, NotAtomic
+from django_backwave.models import Job, Received
+from django_backwave.store import retention
+from django_backwave.testing import receive, run_jobs
+from django_backwave.worker import clock as worker_clock
+from tests.amqp.support import Delivery, delivery, effects
+from tests.app.models import Entry
+
+pytestmark = pytest.mark.extra_on("mysql")
+
+
+committing = pytest.mark.django_db(transaction=True)
+
+
+def handed_over():
+    return [row.payload["args"][0]["id"] for row in Job.objects.order_by("pk")]
+
+
+def swallow(statement):
+    def run():
+        with suppress(DatabaseError):
+            statement()
+
+    return run
+
+
+def raw_error():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT * FROM no_such_table")
+
+
+def raw_rollback():
+    with connection.cursor() as cursor:
+        cursor.execute("ROLLBACK")
+        cursor.execute("BEGIN")
+
+
+class NoProblems(Exception):
+    def __len__(self):
+        return 0
+
+
+class Unspeakable(Exception):
+    def __str__(self):
+        return self.missing
+
+
+WAYS_TO_FAIL = {
+    "raises": lambda: 1 / 0,
+    "raises what counts as false": lambda: mock.Mock(side_effect=NoProblems)(),
+    "raises what has no text": lambda: mock.Mock(side_effect=Unspeakable)(),
+    "exits": sys.exit,
+    "breaks a constraint": lambda: [Entry.objects.create(key="twice") for _ in range(2)],
+    "catches that": swallow(lambda: [Entry.objects.create(key="twice") for _ in range(2)]),
+    "asks for a rollback": lambda: transaction.set_rollback(True),
+    "loses the transaction": raw_rollback,
+    "leaves a block open": lambda: transaction.atomic().__enter__(),
+    "closes the connection": lambda: connection.close(),
+}
+
+
+@committing
+@pytest.mark.parametrize("way", WAYS_TO_FAIL)
+def test_a_message_that_fails_becomes_a_job_and_the_others_go_on(payments, way):
+    payments.then[2] = WAYS_TO_FAIL[way]
+    payments.apply(delivery(1), delivery(2), delivery(3), delivery(2))
+    assert (effects(), handed_over(), len(payments.acked)) == ([1, 3], ["m2"], 4)
+
+    payments.then.clear()
+    run_jobs()
+    assert effects() == [1, 3, 2]
+
+
+@committing
+@pytest.mark.only_on("postgres")
+def test_a_caught_error_of_raw_sql_is_no_silent_rollback(payments):
+    payments.then[2] = swallow(raw_error)
+    payments.apply(delivery(1), delivery(2))
+
+    assert (effects(), handed_over()) == ([1], ["m2"])
+
+
+@committing
+def test_one_bad_message_costs_one_more_pass(payments):
+    payments.fail(50)
+    with mock.patch.object(connection, "commit", wraps=connection.commit) as commit:
+        payments.apply(*map(delivery, range(100)))
+
+    assert (len(payments.calls), commit.call_count, len(effects())) == (151, 2, 99)
+
+
+@committing
+def test_a_callback_that_raises_takes_no_other_with_it(payments, caplog):
+    called = []
+    payments.then[1] = lambda: transaction.on_commit(lambda: 1 / 0)
+    payments.then[2] = lambda: transaction.on_commit(lambda: called.append(2))
+    payments.apply(delivery(1), delivery(2))
+
+    assert (effects(), called, len(payments.acked), handed_over()) == ([1, 2], [2], 2, [])
+    assert "action=after_commit_failed" in caplog.text
+
+
+@committing
+def test_no_handler_sees_what_an_earlier_call_has_changed(payments):
+    seen = []
+
+    def book(message):
+        seen.append((message.body.pop("number"), message.headers.pop("a"), translation.get_language()))
+        translation.activate("de")
+        assert len(seen) != 2
+
+    payments.handle(book)
+    payments.apply(*(Delivery(Message(id=n, raw=b'{"number": 1}', headers={"a": 2})) for n in "ab"))
+
+    assert seen == [(1, 2, "en-us")] * 4
+
+
+@committing
+def test_redelivered_messages_keep_their_place(payments):
+    payments.apply(*(delivery(n, redelivered=True) for n in (1, 2, 1, 3)), delivery(4), delivery(5))
+
+    assert (effects(), handed_over(), len(payments.acked)) == ([1, 2, 3, 4, 5], [], 6)
+
+
+@committing
+def test_a_message_that_was_tried_before_is_handed_over_untried(payments):
+    inbox.note_try(received_id("payments", "m1"), using="default")
+    payments.apply(delivery(1, redelivered=True), delivery(2, redelivered=True))
+
+    assert (payments.calls, handed_over()) == ([2], ["m1"])
+
+
+@committing
+def test_a_copy_of_a_cancelled_message_is_left_out(payments):
+    payments.fail(1)
+    payments.apply(delivery(1)), payments.apply(delivery(1))
+    operations.cancel([Job.objects.get().pk])
+    payments.then.clear()
+
+    payments.apply(delivery(1))
+
+    assert (effects(), handed_over(), len(payments.acked)) == ([], ["m1"], 3)
+
+
+@committing
+def test_a_message_whose_dead_letter_was_pruned_can_be_sent_again(payments, clock):
+    payments.declare(max_attempts=1), payments.fail(1)
+    for _ in range(2):
+        payments.apply(delivery(1))
+        assert run_jobs(raise_errors=False)[0].result.state is JobState.DEAD_LETTERED
+        clock.advance(seconds=9)
+        assert retention.prune(keep_done=1, keep_dead=1, using="default") == 1
+
+
+@committing
+def test_messages_without_an_id_wait_for_a_function(payments):
+    payments.apply(delivery(1, id=""), delivery(1, id=" "), delivery(2))
+    assert {each.result.cause.partition(",")[0] for each in run_jobs()} == {"MissingMessageId: no message id"}
+
+    payments.declare(message_id=lambda message: message.body["number"])
+    operations.requeue(Job.objects.values_list("pk", flat=True))
+    assert [each.result.output for each in run_jobs()] == ["applied", "a copy"]
+    payments.apply(delivery(1, id="another"), Delivery(Message(id="x", raw=b"\xff not JSON")))
+
+    assert (effects(), handed_over()[2:], len(payments.acked)) == ([2, 1], ["x"], 5)
+
+
+@committing
+def test_it_waits_in_place_while_the_database_is_away(payments):
+    def away(execute, *statement):
+        if len(payments.pauses) < 8:
+            raise OperationalError("it is down")
+        return execute(*statement)
+
+    with connection.execute_wrapper(away):
+        payments.apply(delivery(1, redelivered=True), delivery(2))
+
+    assert (effects(), handed_over(), payments.pauses[-3:]) == ([1, 2], [], [5.0] * 3)
+
+
+@committing
+@pytest.mark.parametrize(("id", "applied"), [("m1", [1, 2]), ("", [2])], ids=["effect", "job"])
+def test_a_commit_without_an_answer_is_decided_by_the_rows(payments, id, applied):
+    def commit(real=connection.commit):
+        real()
+        if not payments.pauses:
+            raise OperationalError("the connection was lost")
+
+    with mock.patch.object(connection, "commit", commit):
+        payments.apply(delivery(1, id=id), delivery(2))
+
+    assert (payments.calls, effects(), len(payments.acked)) == (applied, applied, 2)
+    assert Job.objects.count() == 2 - len(applied)
+
+
+@committing
+def test_a_message_that_cannot_be_stored_stays_unacked(payments, monkeypatch):
+    payments.fail(1)
+    monkeypatch.setattr(inbox, "hand_over", mock.Mock(side_effect=DataError("too large")))
+    payments.apply(delivery(1), delivery(2))
+
+    assert (payments.acked, payments.left) == ([delivery(2)], ["m1 (DataError: too large)"])
+
+
+@pytest.mark.django_db(transaction=True, databases="__all__")
+def test_all_of_a_message_is_in_the_database_of_its_handler(payments, settings):
+    settings.BACKWAVE = {"DATABASE": "other"}
+    payments.declare(using="default"), payments.fail(2)
+    payments.then[3] = lambda: Entry.objects.using("other").create(key="stray")
+    payments.apply(delivery(1), delivery(2), delivery(3))
+    payments.then.clear()
+    run_jobs(database="default")
+
+    assert (effects(), Received.objects.using("default").count()) == ([1, 2, 3], 3)
+    assert not any(model.objects.using("other").exists() for model in (Job, Received, Entry))
+
+
+@committing
+def test_batches_grow_until_they_take_fifty_milliseconds(payments, monkeypatch):
+    applier, sizes = payments.applier(), []
+    monkeypatch.setattr(worker_clock, "monotonic", lambda: len(payments.calls) * 0.0049)
+    for number in range(6):
+        applier.apply([delivery(number)], ack=bool, leave=bool)
+        sizes.append(applier.size)
+
+    assert sizes == [2, 4, 8, 10, 10, 10]
+
+
+@pytest.mark.django_db
+def test_rows_are_found_where_an_insert_returns_none(monkeypatch):
+    never = property(lambda _: False)  # unlike a plain value, it also hides one that is cached
+    monkeypatch.setattr(type(connection.features), "can_return_rows_from_bulk_insert", never)
+    a, b, c = (received_id("source", name) for name in "abc")
+
+    assert [inbox.remember(dict.fromkeys(ids), using="default") for ids in ([a, b], [b, c])] == [{a, b}, {c}]
+
+
+@pytest.mark.django_db
+def test_old_rows_go_in_slices(clock, monkeypatch, settings):
+    monkeypatch.setattr(inbox, "SLICE", 2)
+    for name in "abcdef":
+        inbox.remember({received_id("source", name): None}, using="default")
+        clock.advance(timedelta(days=1))
+
+    assert [inbox.prune(keep=keep, using="default") for keep in (None, 1)] == [0, 2]
+    settings.BACKWAVE = {"KEEP_RECEIVED": timedelta(days=1)}
+    call_command("backwave_prune", verbosity=0)
+    assert Received.objects.count() == 1
+
+
+@pytest.mark.django_db
+def test_receive_applies_a_message_in_a_test(payments):
+    called = []
+    payments.then[1] = lambda: transaction.on_commit(lambda: called.append(1))
+    payments.fail(2)
+
+    assert [receive(each, {"number": 1}, id="a") for each in (payments.handler, "payments")] == [True, False]
+    with pytest.raises(ValueError, match="no such account"):
+        receive(payments.handler, b'\xef\xbb\xbf{"number": 2}')
+    with pytest.raises(ValueError, match=r"There are: 'payments'\."):
+        receive("refunds", {})
+    assert (effects(), called) == ([1], [1])
+
+
+@pytest.mark.django_db
+def test_first_time_tells_ids_apart_byte_for_byte():
+    with pytest.raises(NotAtomic, match="needs a transaction on 'default'"):
+        first_time("stripe", 1)
+    with transaction.atomic():
+        pairs = [
+            ("a", "x"),
+            ("a", "X"),
+            ("A", "x"),
+            ("a", 1),
+            ("a", "1"),
+            ("a", UUID(int=1)),
+            ("a", "\ud800"),
+        ]
+        assert [first_time(*pair) for pair in pairs] == [True, True, True, True, False, True, True]
+        for pair in [("a", None), ("a", " "), ("a", True), ("", "x"), ("a", b"x")]:
+            with pytest.raises(InvalidJob, match="must"):
+                first_time(*pair)
+
+
+async def asynchronous(message):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("define", "words"),
+    [
+        (lambda: on_message(print), r'Write @on_message\("payments"\)'),
+        (lambda: on_message("refunds "), "outer spaces"),
+        (lambda: on_message("refunds", using="nowhere"), "alias of DATABASES"),
+        (lambda: on_message("refunds", max_attempts=0), "whole number"),
+        (lambda: on_message("refunds", timeout="5"), "timeout of"),
+        (lambda: on_message("refunds", backoff=5), "must be a Backoff"),
+        (lambda: on_message("refunds", message_id="id"), "plain function"),
+        (lambda: on_message("refunds")(asynchronous), "let it enqueue a job"),
+        (lambda: on_message("refunds")(lambda: None), "takes the message"),
+        (lambda: on_message("payments")(lambda message: None), "has two handlers"),
+    ],
+)
+def test_a_wrong_handler_is_refused_at_import(payments, define, words):
+    with pytest.raises((InvalidJob, DuplicateJobName), match=words):
+        define()
+
+
+amqp_values = st.recursive(
+    st.none() | st.integers() | st.floats() | st.text() | st.binary() | st.decimals() | st.datetimes(),
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text() | st.binary(), inner, max_size=3),
+    max_leaves=6,
+)
+
+
+@settings(derandomize=True, max_examples=100)
+@given(raw=st.binary() | st.text().map(str.encode), header=amqp_values, sent=st.integers(0, 2**64 - 1))
+def test_a_job_gets_the_very_message(raw, header, sent):
+    message = Message(id="a", raw=raw, headers=as_json({"h": header}), app_id="b", timestamp=as_instant(sent))
+    stored = decode_json(encode_json(plain_json([message.stored(), message.stored_apart()])))
+
+    assert Message.from_stored(*stored) == message
+
+
+def test_what_json_lacks_becomes_text():
+    given = [b"caf\xe9", Decimal("1.5"), datetime(2026, 1, 2, tzinfo=UTC), True]
+
+    assert as_json(given) == [r"caf\xe9", "1.5", "2026-01-02T00:00:00+00:00", True]

@@ -1,0 +1,167 @@
+"""Real workers send to the real broker, and are killed, and lose it."""
+
+import json
+import signal
+import statistics
+import threading
+import time
+from collections import defaultdict
+from contextlib import suppress
+
+import pytest
+from django.db import connections, transaction
+
+from django_backwave import why
+from django_backwave.amqp import publish, publish_many
+from django_backwave.core.states import JobState
+from django_backwave.models import Attempt, Job, Outgoing, Worker
+from tests.amqp.support import FULL, WITH_BROKER, Crash, end_leases, run, wait_until_done, worker
+from tests.factories import ready
+from tests.processes import wait_until
+from tests.worker.support import enqueue, read, wait_for_state
+
+pytestmark = [*WITH_BROKER, pytest.mark.extra_on("sqlite", "mysql")]
+
+
+def arrived(rabbit, queue="orders"):
+    """Return the bodies of each id, in the order of the first copies."""
+    found = defaultdict(list)
+    for properties, body in rabbit.taken(queue):
+        found[properties.message_id].append(json.loads(body))
+    return found
+
+
+def kill_at(point, times, *arguments):
+    killed = run("backwave_worker", "--poll", "0.1", *arguments, BACKWAVE_TEST_DIE=f"{point} {times}")
+    assert killed.code == -signal.SIGKILL, killed
+    end_leases()
+
+
+@pytest.mark.only_on("postgres")
+def test_killed_workers_send_every_committed_message_and_no_other(rabbit):
+    rabbit.declare("orders")
+    committed, kills = {}, 10 if FULL else 2
+    for number in range(1500 if FULL else 300):
+        with suppress(Crash), transaction.atomic():
+            id = publish("", "orders", number)
+            if number % 5 == 0:
+                raise Crash
+            committed[id] = number
+    Job.objects.update(max_attempts=100)
+    for point in ("publish: written", "publish: confirmed") * kills:
+        kill_at(point, 25)
+
+    with worker():
+        wait_until_done()
+
+    found = arrived(rabbit)
+    assert {id: set(copies) for id, copies in found.items()} == {id: {n} for id, n in committed.items()}
+    copies = sum(map(len, found.values())) - len(found)
+    print(f"\n{2 * kills} kills: all {len(found)} committed messages arrived, with {copies} copies")
+    assert copies
+
+
+def test_sequences_keep_their_order_through_kills(rabbit):
+    rabbit.declare("orders")
+    order, lock = defaultdict(list), threading.Lock()
+
+    def write():
+        for number in range(40 if FULL else 14):
+            with transaction.atomic():
+                id = publish("", "orders", number % 2, sequence=f"s{number % 2}")
+                with lock:
+                    order[number % 2].append(id)  # the sequence is locked until the commit
+        connections.close_all()
+
+    writers = [threading.Thread(target=write) for _ in range(6)]
+    for each in writers:
+        each.start()
+    for point in ("publish: written", "publish: confirmed") * (5 if FULL else 1):
+        kill_at(point, 10)
+    with worker(), worker():
+        for each in writers:
+            each.join()
+        wait_until_done()
+
+    found = arrived(rabbit)
+    assert {n: [id for id, copies in found.items() if copies[0] == n] for n in (0, 1)} == order
+    assert not Outgoing.objects.exists()
+
+
+@pytest.mark.only_on("postgres")
+def test_an_unbound_key_and_a_missing_exchange_are_reported_and_no_others(rabbit):
+    rabbit.declare("orders")
+    messages = (
+        [("", "orders", 1)] * 20 + [("", "unbound", 2), ("missing", "orders", 3)] + [("", "orders", 4)] * 20
+    )
+    ids = [*(publish(*each) for each in messages), *publish_many(messages)]
+
+    assert run("backwave_worker", "--drain").code == 0
+
+    causes = {each.payload["args"][0][0]["id"]: each.cause for each in Job.objects.filter(failures__gt=0)}
+    assert sorted(causes) == sorted(ids[at] for at in (20, 21, 62, 63))
+    assert causes[ids[62]].startswith("MessageReturned: No broker queue is bound")
+    assert causes[ids[63]].startswith("MessageRefused: 404 NOT_FOUND - no exchange 'missing'")
+    assert sorted(arrived(rabbit).items()) == sorted(
+        (id, [m[2]]) for id, m in zip(ids, messages * 2, strict=True) if id not in causes
+    )
+
+
+@pytest.mark.only_on("postgres")
+def test_while_the_broker_is_stopped_requests_and_other_jobs_go_on(rabbit, tmp_path):
+    rabbit.declare("orders", **{"x-queue-type": "quorum"})
+    ids = []
+
+    def load(seconds):
+        """Return the median seconds of a request, and from another job's enqueue to its end."""
+        requests, jobs, end = [], [], time.monotonic() + seconds
+        while time.monotonic() < end or len(jobs) < 5:
+            for _ in range(5):
+                began = time.monotonic()
+                ids.append(publish("", "orders", len(ids)))
+                requests.append(time.monotonic() - began)
+            other = wait_for_state(enqueue("write", tmp_path / "journal", "x"), JobState.SUCCEEDED)
+            jobs.append((other.finished_at - other.enqueued_at).total_seconds())
+        return "publish {:.1f} ms, job {:.1f} ms".format(
+            *(statistics.median(each) * 1000 for each in (requests, jobs))
+        )
+
+    with worker() as process:
+        process.wait_for("action=link_open")
+        before = load(10 * FULL)
+        rabbit.control("stop_app"), rabbit.kill()
+        load(0)
+        wait_until(Worker.objects.exclude(link_away_since=None).exists)
+        first = len(ids)
+        during = load(60 * FULL)
+        assert not Job.objects.filter(pk__in=ids[first:], attempt__gt=0).exists()
+        assert [each.code for each in why(ids[-1]).reasons] == ["link-away"]
+        rabbit.start()
+        back = time.monotonic()
+        wait_until_done()
+        print(
+            f"\nbefore: {before}; during: {during}; {len(ids) - first:,} messages waited, and were", end=" "
+        )
+        print(f"all sent {time.monotonic() - back:.0f} s after the broker was back")
+
+    assert sorted(arrived(rabbit)) == sorted(ids)
+    assert not Attempt.objects.filter(outcome="failed").exists()
+
+
+@pytest.mark.only_on("postgres")
+def test_a_fork_forgets_the_link(rabbit):
+    job = ready(now=None, name="bridge.link_in_a_fork")
+    run("backwave_worker", "--drain")
+
+    assert read(job).output == [True, False]
+
+
+def test_a_worker_without_the_setting_lets_messages_wait(tmp_path):
+    """Until a message comes, a project's own queue "messages" is served as ever."""
+    with worker() as process:
+        wait_for_state(enqueue("write", tmp_path / "journal", "x", queue="messages"), JobState.SUCCEEDED)
+        id = publish("", "orders", 1)
+        process.wait_for("action=link_away", "is not set")
+        wait_until(lambda: "link-away" in [each.code for each in why(id).reasons])
+
+    assert Job.objects.get(pk=id).failures == 0

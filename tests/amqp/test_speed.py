@@ -1,0 +1,118 @@
+"""Speed beside pika, and beside single transactions. `make bridge` prints the figures of the docs."""
+
+import json
+import statistics
+import time
+
+import pika
+import pytest
+from django.db.models import Max, Min
+
+from django_backwave.amqp import publish, publish_many, publishing
+from django_backwave.models import Attempt, Job, Received
+from tests.amqp.support import FULL, WITH_BROKER, consumer, payment, run
+from tests.app.models import Entry
+from tests.processes import wait_until
+
+pytestmark = [*WITH_BROKER, pytest.mark.only_on("postgres")]
+
+ROUNDS = 5 if FULL else 1
+BODY = {"order": 123_456, "item": "lamp", "quantity": 2, "email": "ada@example.com"}
+
+
+def medians(**ways):
+    """Run the ways in turn, and return the median of each one's rates."""
+    rounds = [{name: way() for name, way in ways.items()} for _ in range(ROUNDS)]
+    found = {name: statistics.median(each[name] for each in rounds) for name in ways}
+    print("", *(f"{name}: {rate:,.0f} a second" for name, rate in found.items()), sep="\n")
+    return found
+
+
+def bare_pika(rabbit, count, in_flight):
+    """Publish as we do, persistent and mandatory with confirms, from pika's own loop."""
+    unconfirmed, times, body = set(), [], json.dumps(BODY).encode()
+    tags = iter(range(1, count + 1))
+
+    def fill(channel):
+        while len(unconfirmed) < in_flight and (tag := next(tags, None)):
+            properties = pika.BasicProperties("application/json", message_id=f"{tag:040}", delivery_mode=2)
+            channel.basic_publish("", "orders", body, properties, mandatory=True)
+            unconfirmed.add(tag)
+        if not unconfirmed:
+            times.append(time.monotonic()), connection.close()
+
+    def opened(channel):
+        def confirmed(frame):
+            last = frame.method.delivery_tag
+            unconfirmed.difference_update(
+                [tag for tag in unconfirmed if tag <= last] if frame.method.multiple else [last]
+            )
+            fill(channel)
+
+        channel.confirm_delivery(confirmed, lambda _: (times.append(time.monotonic()), fill(channel)))
+
+    connection = pika.SelectConnection(
+        rabbit.parameters,
+        lambda _: connection.channel(on_open_callback=opened),
+        on_close_callback=lambda *_: connection.ioloop.stop(),
+    )
+    connection.ioloop.start(), connection.ioloop.close()
+    return count / (times[1] - times[0])
+
+
+def drained(slots):
+    """Return the seconds from the first handler's start to the last job's end."""
+    assert run("backwave_worker", "--drain", "--concurrency", str(slots)).code == 0
+    times = Attempt.objects.aggregate(first=Min("started_at"), last=Max("finished_at"))
+    Job.objects.all().delete()
+    return (times["last"] - times["first"]).total_seconds()
+
+
+def test_sending(rabbit):
+    count, slots, writing = (50_000 if FULL else 2_000), 2, []
+
+    def emptied(way, count):
+        def measure():
+            rabbit.declare("orders")
+            rate = way(count)
+            assert rabbit.depth("orders")[0] == count
+            rabbit.clear()
+            return rate
+
+        return measure
+
+    def many(count):
+        began = time.monotonic()
+        publish_many([("", "orders", BODY)] * count)
+        writing.append(count / (time.monotonic() - began))
+        return count / drained(slots)
+
+    def single(count):
+        for _ in range(count):
+            publish("", "orders", BODY)
+        return count / drained(50)
+
+    rates = medians(
+        pika=emptied(lambda count: bare_pika(rabbit, count, slots * publishing.PER_JOB), count),
+        publish_many=emptied(many, count),
+        pika_with_50=emptied(lambda count: bare_pika(rabbit, count, 50), count // 10),
+        publish=emptied(single, count // 10),
+    )
+    print(f"the call of publish_many: {statistics.median(writing):,.0f} a second")
+    assert not FULL or rates["publish_many"] >= 0.5 * rates["pika"]
+
+
+def test_receiving(rabbit):
+    def consume(count, *arguments):
+        rabbit.declare("payments"), rabbit.put("payments", map(payment, range(count)))
+        with consumer(*arguments):
+            wait_until(lambda: time.sleep(0.2) or Entry.objects.count() == count)
+        times = Received.objects.aggregate(first=Min("received_at"), last=Max("received_at"))
+        rabbit.clear(), Received.objects.all().delete(), Entry.objects.all().delete()
+        return count / (times["last"] - times["first"]).total_seconds()
+
+    rates = medians(
+        batches=lambda: consume(10_000 if FULL else 300),
+        single_transactions=lambda: consume(2_000 if FULL else 50, "--batch", "1"),
+    )
+    assert not FULL or rates["batches"] >= 3 * rates["single_transactions"]

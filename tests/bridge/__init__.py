@@ -1,1 +1,0 @@
-"""The outbox, and messages to and from RabbitMQ. `BACKWAVE_TEST_FULL=1` gives the sizes of the docs."""

@@ -1,0 +1,276 @@
+"""What goes in comes out, what passed as JSON stays as it was, and the rest is refused."""
+
+from __future__ import annotations
+
+import decimal
+import enum
+import pickle
+from collections import OrderedDict, UserDict, deque
+from dataclasses import dataclass, make_dataclass
+from datetime import UTC, date, datetime, timedelta, tzinfo
+from decimal import Decimal
+from uuid import UUID
+
+import pydantic
+import pytest
+from django.contrib.auth.models import AnonymousUser
+from django.utils.functional import SimpleLazyObject
+from django.utils.safestring import mark_safe
+from django.utils.translation import gettext_lazy
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from django_backwave.client.arguments.reading import rebuilt
+from django_backwave.client.arguments.tags import call_in
+from django_backwave.client.arguments.writing import encode_call
+from django_backwave.client.jobs import BackWaveTask
+from django_backwave.client.payload import plain_json
+from django_backwave.core.jsontext import encode_json
+from django_backwave.exceptions import InvalidArguments, InvalidJob
+from tests.app.models import Entry
+from tests.client.arguments.classes import (
+    DAY,
+    EXACT,
+    Access,
+    Address,
+    Box,
+    Colour,
+    Customer,
+    Level,
+    Point,
+    Settings,
+    Status,
+)
+from tests.client.arguments.handlers import show, show_named
+from tests.client.arguments.support import task_at
+
+quick = settings(max_examples=60, deadline=None, derandomize=True, database=None)
+
+TEXT = st.text('a$é"\\\n💥', max_size=3) | st.sampled_from(["$date", "$dict", "typed/1"])
+SIMPLE = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | TEXT
+ZONES = st.none() | st.just(UTC) | st.timezones()
+TYPED = st.one_of(
+    st.uuids(),
+    st.dates(),
+    st.datetimes(timezones=ZONES),
+    st.times(timezones=ZONES),
+    st.timedeltas(),
+    st.decimals(),
+    st.sampled_from([*Colour, *Access]),
+)
+
+
+def nesting(inner):
+    return st.lists(inner, max_size=3) | st.dictionaries(TEXT, inner, max_size=3)
+
+
+INSIDE = st.recursive(
+    SIMPLE | TYPED | st.binary(max_size=3) | st.sampled_from([Status.OPEN, Point(1), {DAY}]),
+    lambda inner: nesting(inner) | st.tuples(inner, inner) | st.builds(Box, inner),
+    max_leaves=5,
+)
+VALUES = st.recursive(SIMPLE | TYPED | st.builds(Box, INSIDE), nesting, max_leaves=5)
+
+#: What release 0.2.0 took beside JSON's own types, with the text that it stored.
+RELEASED = [
+    (Status.OPEN, '"open"'),
+    (Level.HIGH, "3"),
+    ("é".encode(), '"é"'),
+    (Point(1, 2), "[1,2]"),
+    ((1, (2,)), "[1,[2]]"),
+    (Settings("dark"), '{"theme":"dark"}'),
+    (mark_safe("<b>"), '"<b>"'),
+    (range(2), "[0,1]"),
+    (deque([1]), "[1]"),
+    (UserDict({Status.OPEN: 1}), '{"open":1}'),
+    (SimpleLazyObject(lambda: {"a": 1}), '{"a":1}'),
+    ({"$date": "2026-03-01"}, '{"$date":"2026-03-01"}'),
+    ({"$dict": {"$uuid": "x"}}, '{"$dict":{"$uuid":"x"}}'),
+]
+AS_BEFORE = st.recursive(
+    SIMPLE | st.integers(0, len(RELEASED) - 1).map(lambda at: RELEASED[at][0]),
+    lambda inner: nesting(inner) | st.tuples(inner),
+    max_leaves=6,
+)
+
+
+def carried(value, task=show, reader=None):
+    text = encode_call(task, [], {"value": value}).text
+    return rebuilt(reader or task, call_in(text)).kwargs["value"]
+
+
+def declaring(*types):
+    return task_at("shop.send", json_only=False, types=types)
+
+
+@quick
+@given(VALUES)
+def test_what_goes_in_comes_out_and_its_tags_can_be_enqueued_again(value):
+    text = encode_call(show, [value], {"$named": value}).text
+    stored = call_in(text)
+
+    assert repr(rebuilt(show, stored)[:2]) == repr(([value], {"$named": value}))
+    assert encode_call(show, stored.args, stored.kwargs).text == text
+
+
+def test_each_kind_of_value_comes_out():
+    assert [repr(carried(value)) for value in EXACT] == list(map(repr, EXACT))
+
+
+def test_what_the_last_release_took_has_the_same_text_whatever_the_annotations_say():
+    for value, text in RELEASED:
+        assert encode_call(show, [value], {"a": value}).text == f'{{"args":[{text}],"kwargs":{{"a":{text}}}}}'
+
+
+@quick
+@given(AS_BEFORE)
+def test_what_passes_as_json_is_stored_as_json_also_beside_a_tag(value):
+    plain = plain_json(value)
+
+    assert encode_call(show, [value], {}).text == encode_json({"args": [plain], "kwargs": {}})
+    assert encode_json(carried([value, DAY])[0]) == encode_json(plain)
+
+
+def test_types_keeps_what_would_pass_as_json():
+    values = [Status.OPEN, Level.HIGH, Point(1, (2,)), Settings("dark"), b"\xff"]
+
+    assert repr(carried(values, show_named)) == repr(values)
+
+
+def test_a_pydantic_model_keeps_its_state_and_is_not_validated_again():
+    customer = Customer(Name="Ana")
+
+    found = carried(customer)
+
+    assert (found, found.name, found._visits, found.model_fields_set) == (customer, "Dear Ana", 1, {"name"})
+
+
+def test_an_offset_of_another_library_becomes_a_timezone():
+    since = carried(Customer(Name="Ana", since="2026-03-01T12:00:00+02:00")).since
+
+    assert since.isoformat() == "2026-03-01T12:00:00+02:00"
+
+
+def test_a_date_of_freezegun_is_an_ordinary_one():
+    fake = type("FakeDate", (date,), {"__module__": "freezegun.api"})
+
+    assert repr(carried(fake(2026, 3, 1))) == repr(DAY)
+
+
+def test_equal_values_have_equal_texts():
+    with decimal.localcontext(prec=2, capitals=0):
+        one = encode_call(show, [Box({0, 8}), Decimal("1234E+3")], {}).text
+
+    assert one == encode_call(show, [Box({8, 0}), Decimal("1234E+3")], {}).text
+
+
+class Summer(tzinfo):
+    def utcoffset(self, at):
+        return timedelta(hours=2 if at and at.month == 7 else 1)
+
+
+class Moment(datetime):
+    pass
+
+
+@dataclass(frozen=True, slots=True)
+class Flat(Address):
+    pass
+
+
+def cycle():
+    box = Box(None)
+    box.content = [box]
+    return box
+
+
+def with_attribute():
+    box = Box(1)
+    box.other = 2
+    return box
+
+
+REFUSED = [
+    (Flat("Elm"), r"Undeclared class Flat \(write @job\(types=\[Flat\]\)"),
+    (Moment(2026, 3, 1), "convert it to a plain datetime"),
+    (type("Money", (Decimal,), {})(1), "convert it to a plain Decimal"),
+    (type("Id", (UUID,), {})(int=1), "convert it to a plain UUID"),
+    (datetime(2026, 3, 1, tzinfo=Summer()), r"time zone .* astimezone\(ZoneInfo"),
+    ({DAY: 1}, "Dict key that is not a string"),
+    (Box({Status.OPEN: 1}), "Dict key that is not a plain string"),
+    ({DAY}, "Pass a set as a list"),
+    (Box(float("nan")), "not valid JSON"),
+    (Box("\0"), "NUL character"),
+    (Box(OrderedDict()), "use a plain str, number, list or dict"),
+    (Box(Level.HIGH), "Undeclared class Level"),
+    (Box(pydantic.SecretStr("x")), "Unsupported type SecretStr"),
+    (b"\xff", r"not UTF-8 .*types=\[bytes\]"),
+    (gettext_lazy("Name"), r"pass str\(\) of it"),
+    (with_attribute(), r"attributes that are no fields \(other"),
+    (cycle(), "nested deeper than 100 levels"),
+    (Entry(pk=1), "app.Entry that is not saved"),
+    (SimpleLazyObject(AnonymousUser), "anonymous user has no row"),
+    (Entry.objects.all(), r"pass list\(\) of its rows"),
+]
+
+
+@pytest.mark.parametrize("number", range(len(REFUSED)))
+def test_what_cannot_be_exact_is_refused_with_the_remedy(number):
+    """This test may not use the database, so any SQL would fail it."""
+    value, told = REFUSED[number]
+
+    with pytest.raises(InvalidArguments, match=told) as caught:
+        show.enqueue(value)
+
+    assert "in args[0] of tests.client.arguments.handlers.show" in str(caught.value)
+
+
+def test_classes_that_could_be_mistaken_are_refused():
+    twin, text = make_dataclass("Address", ["street"]), make_dataclass("Text", [], bases=(str,))
+
+    for task, value, told in [
+        (declaring(Address, twin), twin("Elm"), "Two declared classes named Address"),
+        (declaring(text), text(), "extends a built-in type"),
+        (declaring(Point), type("Corner", (Point,), {})(1), "Undeclared class Corner"),
+    ]:
+        with pytest.raises(InvalidArguments, match=told):
+            encode_call(task, [value], {})
+
+
+@pytest.mark.parametrize("leaf", [1, DAY, "x" * 900], ids=["number", "date", "text"])
+@pytest.mark.parametrize("pair", [lambda one: [one, one], lambda one: Box((one, one))], ids=["list", "box"])
+def test_shared_references_are_refused_before_they_fill_the_memory(leaf, pair):
+    value = leaf
+    for _ in range(18):
+        value = pair(value)
+
+    with pytest.raises(InvalidJob, match="far more than 1,000 bytes"):
+        encode_call(show, [value], {}, most=1000)
+
+
+def test_the_densest_call_that_fits_is_taken():
+    assert len(encode_call(show, [[0] * 488], {}, most=1000).text) == 1000
+
+
+def test_only_the_decorator_job_lifts_the_rule_of_json():
+    assert BackWaveTask.unchecked(func=show.func).json_only
+    assert not pickle.loads(pickle.dumps(show_named.using(priority=1))).json_only  # noqa: S301
+
+
+def test_a_class_may_move_and_grow():
+    moved = make_dataclass("Address", ["street", "floor", ("city", str, "Ulm")], module="elsewhere")
+    shifted = enum.Enum("Colour", ["GREEN", "RED", "BLUE"])
+
+    assert carried([Address("Elm"), Colour.RED], reader=declaring(moved, shifted)) == [
+        moved("Elm", 0, "Ulm"),
+        shifted.RED,
+    ]
+
+
+@pytest.mark.parametrize(
+    ("fields", "told"),
+    [(["street"], "no field 'floor'"), (["street", "floor", "city"], "'city' of Address is not stored")],
+)
+def test_other_changes_of_a_class_are_noticed(fields, told):
+    with pytest.raises(InvalidArguments, match=told):
+        carried(Address("Elm"), reader=declaring(make_dataclass("Address", fields)))

@@ -1,0 +1,172 @@
+"""Which classes a job declares; the check of its annotations, and the manifest."""
+
+from __future__ import annotations
+
+import enum
+import sys
+from dataclasses import make_dataclass, replace
+from importlib import import_module
+from unittest import mock
+
+import pytest
+
+from django_backwave import job
+from django_backwave.checks.annotations import hidden_classes
+from django_backwave.client import registry
+from django_backwave.client.arguments.declared import classes_named, declared_by
+from django_backwave.client.arguments.writing import encode_call
+from django_backwave.exceptions import InvalidJob
+from django_backwave.management import manifest
+from tests.client.arguments.classes import Access, Address, Colour, Settings
+from tests.client.arguments.support import task_at
+
+SOURCE = """
+{future}
+from dataclasses import dataclass
+from functools import wraps
+from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, NamedTuple, NewType, TypedDict
+from django_backwave import job
+from tests.client.arguments.classes import Address, Colour, Parcel, Point, Settings, Status
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from only_stubs import Unknown
+    from tests.app.models import Entry
+    from tests.client.arguments import classes
+    from tests.client.arguments.classes import Box, Level
+
+type Tree = list[Tree] | Address
+Nested = list["Nested"] | Address
+Home = NewType("Home", Address)
+class Form(TypedDict):
+    to: Address
+    status: Status
+class Pair(NamedTuple):
+    to: Address
+@dataclass
+class Wrapper[T]:
+    kind: ClassVar[Colour]
+    content: T
+def decorated(function):
+    return wraps(function)(lambda *args, **kwargs: function(*args, **kwargs))
+
+@job
+@decorated
+def send(value: {annotation}, other: {other} = None) -> Parcel: ...
+"""
+
+
+@pytest.fixture(params=["text", "evaluated"])
+def define(request, tmp_path, monkeypatch):
+    """Return a function that imports a job whose parameter has some annotation."""
+
+    def imported(annotation):
+        is_text = request.param == "text"
+        hidden = any(name in annotation for name in ("Sequence", "Unknown", "Entry", "Box", "Level", "Later"))
+        quoted = repr if not is_text and sys.version_info < (3, 14) else str
+        source = SOURCE.format(
+            future="from __future__ import annotations" * is_text,
+            annotation=quoted(annotation) if hidden else annotation,
+            other=quoted("Entry"),
+        )
+        (tmp_path / "annotated_job.py").write_text(source)
+        monkeypatch.syspath_prepend(tmp_path)
+        return import_module("annotated_job").send
+
+    with mock.patch.object(registry._registry, "_tasks", {}):
+        yield imported
+    sys.modules.pop("annotated_job", None)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "names"),
+    [
+        ("dict[str, list[Address | None]]", "Address"),
+        ("Sequence[Address | Unknown]", "Address"),
+        ("Annotated[Address, Colour.RED]", "Address"),
+        ("Literal[Colour.RED, 'Address']", "Colour"),
+        ("tuple[Tree, Nested]", "Address"),
+        ("Home", "Address"),
+        ("Form", "Address"),
+        ("Pair", "Address"),
+        ("Wrapper[Address]", "Address Wrapper"),
+        ("Parcel", "Address Colour Parcel Point Status"),
+        ("Status | Point | bytes | Entry | Level", ""),
+    ],
+)
+def test_what_an_annotation_declares(define, annotation, names):
+    assert sorted(declared_by(define(annotation)).classes) == names.split()
+    assert list(hidden_classes()) == []
+
+
+@pytest.mark.parametrize("annotation", ["list[Box]", "classes.Box | None"])
+def test_the_check_reports_a_class_that_only_type_checkers_import(define, annotation):
+    define(annotation)
+
+    [warning] = hidden_classes()
+
+    assert warning.id == "django_backwave.W020"
+    assert "'annotated_job.send' lead to Box only under TYPE_CHECKING" in warning.msg
+
+
+def test_the_check_reports_a_dataclass_that_passes_as_json_unless_types_has_it(define):
+    task = define("list[Settings]")
+
+    [warning] = hidden_classes()
+
+    assert warning.id == "django_backwave.W020"
+    assert "lead to Settings, whose instances pass as JSON" in warning.msg
+    assert encode_call(task, [Settings("dark")], {}).call.args == [{"theme": "dark"}]
+    with mock.patch.object(registry, "tasks", return_value=[replace(task, types=(Settings,))]):
+        assert list(hidden_classes()) == []
+
+
+def test_a_class_that_is_defined_after_the_first_look_is_found(define):
+    task = define("Later")
+    assert not classes_named(task, "Address")
+
+    sys.modules["annotated_job"].Later = Address
+
+    assert classes_named(task, "Address") == {Address}
+
+
+@pytest.mark.parametrize("types", [Address, [object], ["Address"]])
+def test_types_takes_only_what_can_be_stored(types):
+    with pytest.raises(InvalidJob, match=r"^types of "):
+        job(types=types)(task_at("shop.send").func)
+
+
+def manifest_of(*types):
+    entry = manifest._entry(task_at("shop.send", json_only=False, types=types))
+    return manifest.loads(manifest.dumps({"send": entry}))
+
+
+def test_a_manifest_has_types_only_for_jobs_with_classes():
+    old, new = manifest_of(), manifest_of(Address)
+
+    assert '"types"' not in manifest.dumps(old)
+    assert new["send"] == replace(old["send"], types={"Address": ["floor=...", "street"]})
+    assert manifest.breaches(old, new) == []
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "told"),
+    [
+        (
+            Address,
+            make_dataclass("Address", ["street", "floor", ("city", str, "")]),
+            "may lack Address.floor",
+        ),
+        (Address, make_dataclass("Address", ["street", ("floor", int, 1), ("city", str, "")]), None),
+        (Address, make_dataclass("Address", ["street"]), "Address.floor is gone"),
+        (Address, Colour, "Address is no longer declared"),
+        (Colour, enum.Enum("Colour", ["GREEN", "RED", "BLUE"]), None),
+        (Colour, enum.Enum("Colour", ["RED"]), "Colour.BLUE is gone"),
+        (Access, enum.Flag("Access", ["READ", "LIST", "WRITE"]), None),
+        (Access, enum.Flag("Access", ["READ", "LIST"]), "Access.WRITE is gone"),
+        (Access, enum.Enum("Access", ["READ", "WRITE"]), "Access is no longer a Flag"),
+    ],
+)
+def test_a_manifest_finds_changes_that_strand_jobs(before, after, told):
+    lines = manifest.breaches(manifest_of(before), manifest_of(after))
+
+    assert [told in line for line in lines] == ([True] if told else [])

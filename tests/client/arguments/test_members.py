@@ -1,0 +1,130 @@
+"""The manifest finds a new value of an enum member that a job's key may be made of."""
+
+import json
+from dataclasses import make_dataclass
+from datetime import date, timedelta
+from decimal import Decimal
+from enum import Enum, Flag, IntEnum, StrEnum
+
+import pytest
+
+from django_backwave.client.jobs import BackWaveTask
+from django_backwave.client.keys import as_key
+from django_backwave.management import manifest
+from tests.client.arguments.classes import Address
+
+BEFORE, AFTER = Enum("Tier", ["FREE"]), Enum("Tier", ["TRIAL", "FREE"])
+
+
+def key_of(tier, other):
+    return str(tier)
+
+
+def text_of(key, *, types=(), default=None, **annotations):
+    def send(tier, other=default): ...
+
+    send.__annotations__ = annotations
+    task = BackWaveTask.unchecked(
+        func=send, job_name="send", json_only=False, key=as_key(key, "key"), types=types
+    )
+    return manifest.dumps({"send": manifest._entry(task)})
+
+
+def breaches(before, after):
+    return manifest.breaches(manifest.loads(before), manifest.loads(after))
+
+
+def holding(kind):
+    return make_dataclass("Plan", [("tiers", list[kind])])
+
+
+def test_the_line_names_the_member_both_values_the_effect_and_the_remedy():
+    assert breaches(text_of("{tier}", tier=BEFORE), text_of("{tier}", tier=AFTER)) == [
+        "send: the value of Tier.FREE changes from 1 to 2, and so do the keys made of it. Enqueues will not "
+        "find the existing generations, so their work may be done twice. Keep the old value; with auto(), "
+        "add new members at the end."
+    ]
+
+
+@pytest.mark.parametrize(
+    ("write", "is_found"),
+    [
+        (lambda kind: text_of(None, tier=kind), False),
+        (lambda kind: text_of("{other}", tier=kind), False),
+        (lambda kind: text_of("{other}", types=(holding(kind),)), False),
+        (lambda kind: text_of("{tier}", tier=kind | None), True),
+        (lambda kind: text_of("{tier}", types=(kind,)), True),
+        (lambda kind: text_of(key_of, other=holding(kind)), True),
+        (lambda kind: text_of(key_of, types=(holding(kind), bytes)), True),
+        (lambda kind: text_of("{other}", default=kind.FREE), True),
+        (lambda kind: text_of("{tier}", default=kind.FREE), False),
+        (lambda kind: text_of(key_of, default=({"plan": holding(kind)([kind.FREE])},)), True),
+    ],
+    ids=range(10),
+)
+def test_only_members_that_can_reach_the_key_count(write, is_found):
+    assert len(breaches(write(BEFORE), write(AFTER))) == is_found
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "told"),
+    [
+        (BEFORE, Enum("Tier", ["FREE", "PAID"]), None),
+        (IntEnum("Tier", ["FREE"]), IntEnum("Tier", ["TRIAL", "FREE"]), "Tier.FREE changes from 1 to 2"),
+        (Flag("May", ["READ"]), Flag("May", ["LIST", "READ"]), "May.READ changes from 1 to 2"),
+        (Flag("May", {"A": 1, "ALL": 1}), Flag("May", {"A": 1, "B": 2, "ALL": 3}), "ALL changes from 1 to 3"),
+        (StrEnum("Tier", ["FREE"]), StrEnum("Tier", ["BASIC"]), "Tier.FREE is gone"),
+        (StrEnum("Tier", ["FREE"]), StrEnum("Plan", ["BASIC"]), "Tier.FREE is gone"),
+        (StrEnum("Plan", ["FREE"]), StrEnum("Plan", {"BASIC": "free"}), None),
+        (StrEnum("Tier", ["FREE"]), StrEnum("Plan", ["FREE"]), None),
+        (IntEnum("Tier", ["FREE"]), IntEnum("Tier", ["TRIAL", "BASIC"]), "its value 1 may be gone"),
+        (IntEnum("Tier", ["FREE"]), IntEnum("Plan", ["TRIAL", "FREE"]), "Tier.FREE changes from 1 to 2"),
+    ],
+)
+def test_kinds_of_enums(before, after, told):
+    lines = breaches(text_of("{tier}", tier=before), text_of("{tier}", tier=after))
+
+    assert [told in line for line in lines] == ([True] if told else [])
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        ("free", "'free'"),
+        (date(2026, 3, 1), "'2026-03-01'"),
+        ((Decimal("9.90"), timedelta(hours=1), None), "(9.90, 1:00:00, None)"),
+        (frozenset("dcba"), "{'a', 'b', 'c', 'd'}"),
+        ({"b": BEFORE.FREE, "a": object()}, "{('a', <object>), ('b', 1)}"),
+        (Address("High Street"), "('High Street', 0)"),
+    ],
+)
+def test_a_value_is_written_alike_in_every_process(value, text):
+    written = json.loads(text_of(key_of, tier=Enum("Tier", {"FREE": value})))
+
+    assert written["jobs"]["send"]["members"] == {"Tier.FREE": text}
+
+
+def test_another_enum_with_the_value_does_not_hide_its_loss():
+    size = IntEnum("Size", ["SMALL"])
+    before, after = (
+        text_of("{tier}:{other}", tier=IntEnum("Tier", members), other=size)
+        for members in ({"FREE": 1}, {"BASIC": 2})
+    )
+
+    assert ["Tier.FREE is gone" in line for line in breaches(before, after)] == [True]
+
+
+def test_a_file_without_members_is_still_compared():
+    old = text_of("{tier}")
+
+    assert '"members"' not in old
+    assert breaches(old, text_of("{tier}", tier=AFTER)) == []
+
+
+@pytest.mark.parametrize("members", [[], {"Tier.FREE": 1}])
+def test_damaged_members_are_refused(members):
+    content = json.loads(text_of("{tier}"))
+    content["jobs"]["send"]["members"] = members
+
+    with pytest.raises(ValueError, match="of the job 'send' must be"):
+        manifest.loads(json.dumps(content))

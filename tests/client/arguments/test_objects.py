@@ -1,0 +1,190 @@
+"""Objects arrive exactly or not at all, whatever code their classes have and however those change."""
+
+import enum
+from collections import namedtuple
+from dataclasses import dataclass, field, make_dataclass
+from weakref import WeakKeyDictionary
+
+import pydantic
+import pytest
+from django.utils.functional import cached_property
+from pydantic import Field, create_model
+
+from django_backwave.client.arguments.showing import value_text
+from django_backwave.client.arguments.writing import encode_call
+from django_backwave.exceptions import InvalidArguments
+from django_backwave.management import manifest
+from tests.client.arguments.classes import Access, Customer, Status
+from tests.client.arguments.handlers import show, show_named
+from tests.client.arguments.test_codec import carried, declaring
+from tests.client.arguments.test_declared import manifest_of
+
+
+def changed(value, to):
+    return carried(value, declaring(type(value)), declaring(to))
+
+
+class Cents:
+    """Converts a value when it is set."""
+
+    def __get__(self, price, _):
+        return 1 if price is None else vars(price)["cents"]
+
+    def __set__(self, price, euros):
+        vars(price)["cents"] = euros * 100
+
+
+def price_with(**namespace):
+    """Return a dataclass with the field `cents`, whose subclass adds attributes."""
+    return type("Price", (make_dataclass("Price", ["cents"], eq=False),), namespace)
+
+
+def set_cents(price, euros):
+    vars(price)["cents"] = euros * 100
+
+
+def doubled(price, name):
+    value = object.__getattribute__(price, name)
+    return value * 2 if name == "cents" else value
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        make_dataclass("Price", [("cents", int, Cents())]),
+        price_with(cents=property(lambda price: vars(price)["cents"], set_cents)),
+        price_with(__setattr__=lambda price, _, euros: set_cents(price, euros)),
+    ],
+    ids=["descriptor", "property", "setattr"],
+)
+def test_no_setter_converts_a_field_again(kind):
+    assert changed(kind(2), kind).cents == 200
+
+
+ELSEWHERE = WeakKeyDictionary()
+
+
+class Secretive:
+    __slots__ = ("__secret",)
+
+    def __post_init__(self):
+        self.__secret = 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "told"),
+    [
+        (price_with(cents=property(lambda price: vars(price)["cents"] // 100, set_cents)), "converted"),
+        (price_with(cents=property(ELSEWHERE.get, ELSEWHERE.__setitem__)), "kept elsewhere"),
+        (price_with(__getattribute__=doubled), "converted"),
+        (type("Price", (namedtuple("Price", "cents"),), {"__getattribute__": doubled}), "converted"),
+        (make_dataclass("Price", ["cents"], bases=(Secretive,)), "attributes that are no fields"),
+    ],
+    ids=["getter", "elsewhere", "getattribute", "named tuple", "private slot"],
+)
+def test_a_field_that_would_arrive_changed_is_refused(kind, told):
+    with pytest.raises(InvalidArguments, match=told):
+        encode_call(declaring(kind), [kind(2)], {})
+
+
+def test_a_descriptor_that_came_after_the_enqueue():
+    grown = make_dataclass("Price", [("cents", int, Cents())])
+    assert changed(make_dataclass("Price", [])(), grown).cents == grown().cents == 100
+
+    with pytest.raises(InvalidArguments, match="converted"):
+        changed(price_with()(2), price_with(__getattribute__=doubled))
+
+
+@dataclass
+class Counter:
+    count: int = field(init=False, default=7)
+
+    @cached_property
+    def text(self):
+        return str(self.count)
+
+
+class Tagged(pydantic.RootModel[int]):
+    _tag: int = 0
+
+
+def test_defaults_in_the_class_cached_properties_and_private_attributes_of_a_root_model():
+    counter, tagged = Counter(), Tagged(1)
+    tagged._tag = int(counter.text)
+
+    assert changed(counter, Counter) == counter
+    assert changed(tagged, Tagged)._tag == 7
+
+
+def test_flags_keep_their_names_when_a_member_is_inserted():
+    shifted = enum.Flag("Access", {"LIST": 1, "READ": 2, "WRITE": 4, "ALL": 7})
+    before = enum.Flag("Access", {"READ": 1, "WRITE": 2, "ALL": 3})
+
+    assert changed(before.WRITE, shifted) is shifted.WRITE
+    assert changed(before.ALL, shifted) == shifted.READ | shifted.WRITE
+
+
+def test_flags_need_a_name_for_each_bit():
+    mode = enum.IntFlag("Mode", {"READ": 1, "REST": 6})
+
+    assert changed(mode(7), mode) is mode(7)
+    with pytest.raises(InvalidArguments, match="bits that have no name"):
+        changed(mode(9), mode)
+
+
+def test_flags_and_extra_values_are_spelled_out():
+    args = encode_call(show, [~Access(0), Access(0), Customer(Name="Ana", more=1)], {}).call.args
+
+    assert value_text(args).startswith("[Access.READ|WRITE, Access(0), Customer(name=")
+    assert value_text(args).endswith(", more=1)]")
+
+
+def model(config=None, **fields):
+    return create_model("Bill", __config__=config or {"extra": "allow"}, **fields)
+
+
+@pytest.mark.parametrize(
+    ("after", "told"),
+    [
+        (model(amount=(int, 0)), "no field 'total'"),
+        (model(total=int, note=(str, "")), "'note' of Bill is stored as an extra"),
+        (model(total=int, text=(str, Field("", alias="note"))), "'text' of Bill is stored as an extra"),
+        (model({"extra": "ignore"}, total=int), "allows no extra value such as 'note'"),
+    ],
+)
+def test_extra_values_and_fields_are_kept_apart(after, told):
+    with pytest.raises(InvalidArguments, match=told):
+        changed(model(total=int)(total=5, note="x"), after)
+
+
+def checked(fields, **config):
+    return pydantic.dataclasses.dataclass(make_dataclass("Bill", fields), config=config)
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (model(), model(tax=(int, Field("7", validate_default=True)))),
+        (model(), model({"validate_default": True}, tax=(int, "7"))),
+        (model(), model(tax=(int, Field(default_factory=lambda data: len(data))))),
+        (checked([]), checked([("tax", int, "7")], validate_default=True)),
+    ],
+    ids=["field", "model", "factory", "dataclass"],
+)
+def test_a_new_default_that_needs_validation_counts_as_none(before, after):
+    with pytest.raises(InvalidArguments, match=r"'tax' of Bill is not stored.*needs validation"):
+        changed(before(), after)
+
+    [line] = manifest.breaches(manifest_of(before), manifest_of(after))
+    assert "may lack Bill.tax" in line
+
+
+def test_other_new_defaults_of_pydantic_are_taken():
+    after = model(lines=(list, Field(default_factory=list)), taxes=(dict, Field(default_factory=dict)))
+
+    assert changed(model()(), after) == after()
+
+
+def test_a_key_of_a_dict_cannot_keep_its_type():
+    with pytest.raises(InvalidArguments, match="Dict key that would lose its type"):
+        encode_call(show_named, [{Status.OPEN: 1}], {})

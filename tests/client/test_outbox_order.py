@@ -1,0 +1,340 @@
+"""The order in an outbox: enqueues of one key, and jobs after others."""
+
+import json
+import pickle
+import threading
+from datetime import timedelta
+from itertools import permutations
+from unittest import mock
+from uuid import UUID
+
+import pytest
+from django.db import connections, transaction
+from django.test.utils import CaptureQueriesContext
+
+from django_backwave import PreparedEnqueue, enqueue_many, operations, why
+from django_backwave.base import ids
+from django_backwave.client import outbox
+from django_backwave.core.keys import Intent, OnConflict, Window
+from django_backwave.core.states import JobState
+from django_backwave.exceptions import InvalidJob
+from django_backwave.models import Attempt, Job, Latch
+from django_backwave.store import retention
+from django_backwave.store.database import clock as store_clock
+from django_backwave.testing import run_jobs
+from tests.amqp.support import echo, run, wait_until_done, worker
+from tests.factories import NOW
+
+pytestmark = [
+    pytest.mark.django_db(transaction=True, databases="__all__"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("mysql"),
+]
+
+via = echo.using(outbox="default")
+LAST_WINS = {"key": "price", "on_conflict": "replace", "unique_for": "pending"}
+price, direct = via.using(**LAST_WINS), echo.using(**LAST_WINS)
+WORKER, JOBS = ("--database", "default", "--queue", "outbox"), {"BACKWAVE_TEST_JOBS": "other"}
+
+
+@pytest.fixture(autouse=True)
+def _jobs_elsewhere(settings):
+    settings.BACKWAVE = {"DATABASE": "other"}
+
+
+def carriers(*results):
+    return Job.objects.using("default").filter(pk__in=[each.id for each in results])
+
+
+def deliver(**options):
+    return [each.outcome for each in run_jobs(database="default", raise_errors=False, **options)]
+
+
+def deliver_only(result):
+    carriers(result).update(priority=50)
+    assert deliver(limit=1) == ["succeeded"]
+
+
+def fail_first_delivery():
+    with mock.patch.object(PreparedEnqueue, "enqueue", side_effect=InvalidJob("not now")):
+        deliver(limit=1)
+
+
+def requeue(*results):
+    operations.requeue([each.id for each in results], using="default")
+
+
+def ran(**options):
+    return [each.result.output for each in run_jobs(**options)]
+
+
+# Keys.
+
+
+@pytest.mark.parametrize("window", ["pending", "unfinished", "forever", 3600])
+def test_the_last_replacement_wins_in_any_order_of_arrival(window):
+    for order in permutations(range(3)):
+        results = [price.using(key=str(order), unique_for=window).enqueue(value) for value in range(3)]
+        for number in order:
+            deliver_only(results[number])
+
+        assert ran() == [2], order
+        assert [each.wait(0) for each in results] == [2, 2, 2]
+
+
+@pytest.mark.parametrize("on_conflict", ["replace", "return"])
+@pytest.mark.parametrize("window", ["pending", "unfinished", "forever", 60])
+def test_a_dead_delivery_that_is_requeued_does_not_run_after_a_later_one(clock, window, on_conflict):
+    task = price.using(unique_for=window, on_conflict=on_conflict)
+    first, _ = task.enqueue(1), task.enqueue(2)
+    fail_first_delivery()
+    deliver()
+    assert ran() == [2]
+    clock.advance(days=6)
+
+    requeue(first)
+
+    assert (deliver(), ran(), first.wait(0)) == (["succeeded"], [], 2)
+
+
+def test_the_key_is_remembered_while_an_earlier_enqueue_can_arrive(clock):
+    clock.move_to(ids.made_at(ids.new_id()))  # the seven days count by the caller's clock
+    direct.enqueue(0)
+    clock.advance(seconds=1)
+    price.enqueue(1)
+    deliver_only(price.enqueue(2))
+    assert ran() == [2]
+    clock.advance(days=6)
+    assert retention.prune(keep_done=1, keep_dead=1, using="other") == 1
+    retention.forget(using="other")
+
+    assert (deliver(), ran()) == (["succeeded"], [])
+    clock.advance(days=2)
+    assert (retention.forget(using="other"), retention.forget(using="default")) == (1, 1)
+
+
+def test_in_one_batch_the_last_call_wins():
+    results = enqueue_many(price, [((value,), {}) for value in range(3)])
+    for each in reversed(results):
+        deliver_only(each)
+
+    assert ran() == [2]
+
+
+def test_the_clocks_of_the_callers_do_not_matter():
+    ahead = ids.new_id().int + (60_000 << 80)
+    with mock.patch("django_backwave.client.backend.new_id", return_value=UUID(int=ahead)):
+        first = price.enqueue(1)
+    deliver_only(price.enqueue(2))
+    deliver_only(first)
+
+    assert ran() == [2]
+
+
+@pytest.mark.parametrize("skew", [-60, 0, 60])
+def test_a_direct_enqueue_takes_its_place_whatever_the_databases_clocks_say(skew):
+    seconds = 0
+
+    def tell(using):
+        return NOW + timedelta(seconds=seconds + (skew if using == "other" else 0))
+
+    def arguments():
+        return [each.payload["args"] for each in Job.objects.using("other")]
+
+    with store_clock.virtual(tell):
+        first = price.enqueue(1)
+        seconds += 1
+        direct.enqueue(2)
+        seconds += 1
+        price.enqueue(3)
+        deliver_only(first)
+        assert arguments() == [[2]]
+        deliver()
+        assert arguments() == [[3]]
+
+
+def test_only_the_same_arguments_run_again_after_a_direct_enqueue(clock):
+    """The direct one's job may have missed what the outbox's transaction wrote."""
+    same, _ = price.enqueue("same"), price.enqueue("other")
+    clock.advance(seconds=1)
+    direct.enqueue("same")
+    assert ran() == ["same"]
+
+    deliver_only(same)
+    deliver()
+
+    assert ran() == ["same"]
+
+
+def test_an_enqueue_that_writes_no_new_work_overtakes_nothing(clock):
+    old = direct.enqueue(0)
+    ran()
+    price.enqueue(1)
+    clock.advance(seconds=1)
+    operations.run_again([old.id])
+    direct.using(on_conflict="return").enqueue(2)
+
+    deliver()
+
+    assert ran() == [1]
+
+
+@pytest.mark.parametrize(
+    ("window", "state"),
+    [
+        ("pending", JobState.SUCCEEDED),
+        *((each, JobState.DEAD_LETTERED) for each in ("unfinished", "forever", 60)),
+    ],
+)
+def test_a_replacement_of_a_job_that_has_started_is_never_lost_silently(window, state):
+    price.using(unique_for=window).enqueue(1)
+    deliver()
+    Job.objects.using("other").update(started_at=NOW, attempt=1)
+
+    later = price.using(unique_for=window).enqueue(2)
+    deliver()
+
+    assert carriers(later).get().job_state is state
+
+
+def test_of_overlapping_transactions_the_last_to_commit_wins():
+    commits, done = [], threading.Event()
+
+    def second():
+        with transaction.atomic():
+            price.enqueue(2)
+            commits.append(2)
+        done.set(), connections.close_all()
+
+    helper = threading.Thread(target=second)
+    with transaction.atomic():
+        price.enqueue(1)
+        helper.start()
+        done.wait(0.3)  # its chance to get past
+        commits.append(1)
+    helper.join()
+    deliver()
+
+    assert ran() == commits[-1:]
+
+
+def test_what_orders_an_enqueue_is_not_stored_where_an_older_worker_reads():
+    intent = Intent("k", OnConflict.RETURN, Window.PENDING, frozenset("n"))
+    [text] = carriers(price.enqueue(1)).get().payload["args"]
+
+    assert json.loads(text)["job"]["intent"] == ["price", "replace", "pending", [echo.job_name]]
+    assert intent._replace(occurrence=NOW).__reduce__() == (Intent, intent[:4])
+    assert pickle.loads(pickle.dumps(intent)) == intent  # noqa: S301
+
+
+@pytest.mark.process
+def test_real_workers_leave_each_product_its_last_price():
+    with worker(*WORKER, **JOBS), worker(*WORKER, **JOBS):
+        operations.pause(queue="outbox", using="default")
+        for product in range(30):
+            for value in (1, 2, 3):
+                price.using(key=f"price:{product}").enqueue(value)
+        operations.resume(queue="outbox", using="default")
+        wait_until_done()
+
+    assert [each.payload["args"] for each in Job.objects.using("other")] == [[3]] * 30
+    assert set(Job.objects.using("default").values_list("state", flat=True)) == {JobState.SUCCEEDED}
+
+
+# Jobs after others.
+
+
+def chain(length, **options):
+    results = []
+    for number in range(length):
+        results.append(via.using(after=results[-1:], **options).enqueue(number))
+    return results
+
+
+def as_0_2_0_writes():
+    return mock.patch.object(outbox.outbox, "outstanding", return_value={})
+
+
+@pytest.mark.process
+def test_one_drain_delivers_a_chain():
+    with transaction.atomic():
+        chain(40)
+
+    assert run("backwave_worker", *WORKER, "--drain", **JOBS).code == 0
+
+    assert Attempt.objects.using("default").count() == 40
+    assert ran() == list(range(40))
+
+
+@pytest.mark.parametrize("if_failed", ["wait", "cancel", "run_anyway"])
+def test_a_chain_waits_for_a_failed_delivery_and_goes_on_after_its_requeue(if_failed):
+    first, second, _ = chain(3, if_failed=if_failed)
+    fail_first_delivery()
+    assert (deliver(until=timedelta(hours=1)), ran()) == ([], [])
+    assert first.id in str(why(second))
+
+    requeue(first)
+
+    assert (deliver(), ran()) == (["succeeded"] * 3, [0, 1, 2])
+
+
+def test_a_child_that_is_enqueued_after_the_failure_waits_too():
+    parent = via.enqueue(0)
+    fail_first_delivery()
+    via.using(after=parent, if_failed="run_anyway").enqueue(1)
+    assert deliver() == []
+
+    requeue(parent)
+
+    assert (deliver(), ran()) == (["succeeded"] * 2, [0, 1])
+
+
+def test_a_cancelled_delivery_cancels_those_after_it():
+    results = chain(3, if_failed="run_anyway")
+    operations.cancel([results[0].id], using="default")
+    assert deliver() == []
+    assert {each.job_state for each in carriers(*results)} == {JobState.CANCELLED}
+
+    requeue(*results)
+
+    assert (deliver(), ran()) == (["succeeded"] * 3, [0, 1, 2])
+
+
+def test_a_fan_in_waits_only_for_the_parents_that_are_on_their_way():
+    there = [echo.enqueue("direct"), via.enqueue("delivered")]
+    deliver()
+    pages = enqueue_many(via, [((number,), {}) for number in range(40)])
+    via.using(after=there + list(pages), key="sum").enqueue("sum")
+    assert Latch.objects.using("default").count() == 40
+    assert deliver(limit=40) == ["succeeded"] * 40
+
+    with CaptureQueriesContext(connections["other"]) as statements:
+        assert deliver() == ["succeeded"]
+
+    assert len(statements) < 40
+    assert (Latch.objects.using("other").count(), ran()[-1]) == (42, "sum")
+
+
+def test_a_chain_of_the_last_release_waits_for_a_failed_delivery_too(clock):
+    with as_0_2_0_writes():
+        first, _ = chain(2, if_failed="run_anyway")
+    fail_first_delivery()
+    assert set(deliver(until=timedelta(minutes=5))) == {"snoozed"}
+
+    requeue(first)
+
+    assert (deliver(until=timedelta(minutes=5)), ran()) == (["succeeded"] * 2, [0, 1])
+
+
+@pytest.mark.parametrize(("cancel", "words"), [(True, "was cancelled"), (False, "was not delivered by")])
+def test_a_child_of_the_last_release_does_not_wait_for_ever(clock, cancel, words):
+    with as_0_2_0_writes():
+        first, second = chain(2)
+    if cancel:
+        operations.cancel([first.id], using="default")
+    else:
+        clock.move_to(ids.made_at(UUID(second.id)) + timedelta(days=8))
+
+    deliver()
+
+    assert words in carriers(second).get().cause

@@ -1,0 +1,1 @@
+"""The adapters for OpenTelemetry, Sentry and Celery."""

@@ -1,0 +1,41 @@
+"""Makes the test project a Celery project for one test, and takes all of that back."""
+
+import os
+from importlib import import_module
+from unittest import mock
+
+import pytest
+
+from django_backwave import apps
+from django_backwave.base import internal_signals
+from django_backwave.client import discovery, registry
+from django_backwave.features.schedules import declared as declarations
+from tests.store.conftest import no_vacuum  # noqa: F401
+
+
+@pytest.fixture(scope="session")
+def folder(tmp_path_factory):
+    os.environ["BACKWAVE_TEST_CELERY_FOLDER"] = str(tmp_path_factory.mktemp("celery"))
+    import_module("django_backwave.contrib.celery.other_brokers")
+
+
+@pytest.fixture
+def tasks(folder, settings):
+    """The module with the app and its tasks."""
+    discovery.discover()  # or the jobs that it imports would be taken back with the tasks
+    settings.BACKWAVE = {"CELERY_APP": "tests.contrib.celery.project"}
+    project = import_module("tests.contrib.celery.project")
+    project.JOURNAL.unlink(missing_ok=True)
+    project.app.set_current()
+    known = registry._registry
+    # Other tests' jobs may have the names of these tasks.
+    others = {name: task for name, task in known._tasks.items() if name not in project.app.tasks}
+    internal_signals.cut_short.connect(apps._tell_celery)
+    with (
+        mock.patch.multiple(known, _tasks=others, _builtin=known._builtin),
+        mock.patch.dict(declarations._declared),
+    ):
+        discovery.discover()
+        yield project
+    internal_signals.cut_short.disconnect(apps._tell_celery)
+    discovery._done_for = None

@@ -1,0 +1,14 @@
+"""Settings of the workers that run `project.py`."""
+
+import os
+import sys
+
+from django.db.backends.signals import connection_created
+
+from tests.worker.settings import *  # noqa: F403
+
+BACKWAVE = {"CELERY_APP": "tests.contrib.celery.project", "CELERY_BEAT": "BACKWAVE_TEST_BEAT" in os.environ}
+BACKWAVE["AROUND"] = os.environ.get("BACKWAVE_TEST_AROUND", "").split()
+SILENCED_SYSTEM_CHECKS = [f"django_backwave.W0{number}" for number in range(22, 34)]
+
+connection_created.connect(lambda **_: sys.stderr.write("connection_created\n"), weak=False)

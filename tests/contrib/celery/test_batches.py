@@ -1,0 +1,121 @@
+"""Celery's tasks in a runner's batches. Each commits its own start."""
+
+import signal
+from collections import Counter
+from contextlib import contextmanager
+
+import pytest
+from celery import group
+from celery.exceptions import TaskRevokedError, WorkerLostError
+
+from django_backwave import JobState
+from django_backwave.core.states import UNFINISHED
+from django_backwave.models import Job
+from tests.contrib.celery.test_workers import result, worker
+from tests.processes import journal, wait_until
+from tests.worker.support import end_lease, wait_for_state
+
+pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
+
+BATCHED = ("-c", "1", "-I", "tests.features.runners.batched")
+
+
+@contextmanager
+def batch(tasks, folder, *signatures, **environment):
+    """Yield a worker whose runner has got these tasks at once, and their results."""
+    with worker(*BATCHED, BACKWAVE_TEST_FOLDER_OF=str(folder), **environment) as process:
+        result(tasks.note.delay("warm"))
+        gate = tasks.gated.delay()
+        wait_until(lambda: "gated" in journal(tasks.JOURNAL))
+        sent = [each.delay() for each in signatures]
+        count = Job.objects.count()
+        wait_until(lambda: len(journal(folder / "submitted")) == count)
+        (tasks.FOLDER / gate.id).touch()
+        wait_until(lambda: str(count - 2) in journal(folder / "batches"))
+        yield process, sent
+
+
+def job_of(sent):
+    return Job.objects.get(tags__value=sent.id)
+
+
+def starts(tasks):
+    return Counter(line for line in journal(tasks.JOURNAL) if line.startswith("task"))
+
+
+def test_a_batch_keeps_the_number_of_tasks_for_each_child(tasks, tmp_path):
+    sent = [tasks.grows.delay(0) for _ in range(24)]
+    with worker(*BATCHED, "--max-tasks-per-child", "8", BACKWAVE_TEST_FOLDER_OF=str(tmp_path)):
+        assert list(Counter(map(result, sent)).values()) == [8, 8, 8]
+
+    assert max(map(int, journal(tmp_path / "batches"))) > 1
+
+
+def test_the_members_of_a_group_are_not_taken_for_lost(tasks, tmp_path):
+    with batch(tasks, tmp_path, group(tasks.add.s(each, each) for each in range(5))) as (_, [members]):
+        assert list(map(result, members)) == [0, 2, 4, 6, 8]
+
+
+def test_a_killed_worker_loses_one_task_of_a_slot_and_starts_none_twice(tasks, tmp_path):
+    done = [tasks.note.s(f"task {each}").set(ignore_result=True) for each in "ab"]
+    later = [tasks.note.s(f"task {each}") for each in "def"]
+    with batch(tasks, tmp_path, *done, tasks.sleeps.s("task c"), *later) as (process, sent):
+        wait_until(lambda: starts(tasks)["task c"])
+        process.send(signal.SIGKILL)
+        process.wait()
+    for each in Job.objects.filter(state=JobState.RUNNING):
+        end_lease(each)
+
+    with worker("-c", "1"):
+        wait_until(lambda: not Job.objects.filter(state__in=UNFINISHED).exists())
+
+    by_name = dict(zip("abcdef", sent, strict=True))
+    assert [name for name, each in by_name.items() if job_of(each).state != JobState.SUCCEEDED] == ["c"]
+    assert isinstance(by_name["c"].result, WorkerLostError)
+    assert starts(tasks) == {f"task {name}": 1 for name in "abcdef"}
+
+
+def test_a_task_that_kills_its_runner_spares_the_next(tasks, tmp_path):
+    with batch(tasks, tmp_path, tasks.dies.s("task a"), tasks.note.s("task b")) as (_, [first, second]):
+        assert result(second) == "task b"
+        assert isinstance(result(first), WorkerLostError)
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_the_task_behind_a_slow_one_is_handed_back_as_not_started(tasks, tmp_path, is_revoked):
+    with batch(tasks, tmp_path, tasks.sleeps.s("task a"), tasks.note.s("task b")) as (process, [_, second]):
+        wait_until(lambda: starts(tasks)["task a"])
+        if is_revoked:
+            second.revoke()
+        process.send(signal.SIGTERM)
+        wait_until(lambda: job_of(second).state == JobState.READY or second.ready())
+        process.send(signal.SIGKILL)
+
+    with worker("-c", "1"):
+        wait_for_state(job_of(second), JobState.CANCELLED if is_revoked else JobState.SUCCEEDED)
+        assert isinstance(result(second), TaskRevokedError) if is_revoked else result(second) == "task b"
+    assert starts(tasks)["task b"] == (not is_revoked)
+
+
+def test_a_revoke_stops_the_task_that_is_next_in_a_batch(tasks, tmp_path):
+    with batch(tasks, tmp_path, tasks.gated.s(), tasks.note.s("task b")) as (_, [first, second]):
+        wait_until(lambda: journal(tasks.JOURNAL).count("gated") == 2)
+        second.revoke()
+        (tasks.FOLDER / first.id).touch()
+        wait_for_state(job_of(second), JobState.CANCELLED)
+
+    assert starts(tasks) == {}
+
+
+@contextmanager
+def refuse_first_attempts_to_add(context):
+    if context.attempt == 1 and context.task_result.task.module_path == "add":
+        raise LookupError("no tenant yet")
+    yield
+
+
+def test_a_task_that_a_hook_keeps_from_starting_is_tried_again(tasks, tmp_path):
+    hook = {"BACKWAVE_TEST_AROUND": f"{__name__}.refuse_first_attempts_to_add"}
+    with batch(tasks, tmp_path, tasks.note.s("task a"), tasks.add.s(1, 2), **hook) as (_, [_, second]):
+        assert result(second) == 3
+    assert job_of(second).failures == 1

@@ -1,0 +1,175 @@
+"""Where tasks meet the package's other features."""
+
+import json
+from datetime import date
+from functools import wraps
+from io import StringIO
+from unittest import mock
+
+import pytest
+from celery.app.routes import prepare
+from celery.local import Proxy
+from django.core.management import CommandError, call_command
+
+from django_backwave import why
+from django_backwave.models import Job
+from django_backwave.testing import assert_enqueued, assert_not_enqueued, enqueued_jobs, run_jobs
+from tests.admin.conftest import staff, url
+from tests.monitoring.why.support import serve
+
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+
+
+@pytest.fixture
+def define(tasks):
+    """Gives the app a task named "extra", in place of the one before."""
+
+    def define(function, **options):
+        tasks.app.tasks.pop("extra", None)
+        return tasks.app.task(name="extra", shared=False, **options)(function)
+
+    yield define
+    tasks.app.tasks.pop("extra", None)
+
+
+def manifest():
+    call_command("backwave_manifest", stdout=(out := StringIO()))
+    return json.loads(out.getvalue())
+
+
+def breaches(before, tmp_path):
+    (file := tmp_path / "manifest.json").write_text(json.dumps(before))
+    with pytest.raises(CommandError, match="lists jobs that this code breaks"):
+        call_command("backwave_manifest", check=file, stderr=(out := StringIO()))
+    return out.getvalue()
+
+
+@pytest.mark.filterwarnings("ignore::celery.exceptions.CDeprecationWarning")  # of queue=
+def test_the_manifest_has_a_tasks_own_signature_key_and_queue(define):
+    def export(self, order_id, copies=1): ...
+
+    decorated = wraps(export)(lambda *args, **kwargs: export(*args, **kwargs))
+    define(decorated, bind=True, autoretry_for=(OSError,), queue="news", backwave={"key": "o{order_id}"})
+
+    jobs = manifest()["jobs"]
+
+    assert jobs["extra"] == {
+        "accepts": [],
+        "aliases": [],
+        "key": "o{order_id}",
+        "queue": "news",
+        "schema": "backwave.celery/1",
+        "signature": "(order_id, copies=...)",
+    }
+    assert [jobs["flaky"][each] for each in ("key", "queue", "signature")] == [
+        None,
+        "celery",
+        "(times, **options)",
+    ]
+
+
+def test_the_manifest_asks_the_routers_without_arguments(tasks):
+    def by_tenant(name, args, *_, **__):
+        return f"tenant-{args[0]}" if name == "fair" else None
+
+    with mock.patch.object(tasks.app.amqp.router, "routes", prepare([by_tenant, {"add": "archive"}])):
+        jobs = manifest()["jobs"]
+
+    assert (jobs["add"]["queue"], jobs["fair"]["queue"]) == ("archive", "(chosen for each call)")
+
+
+def test_the_manifest_advises_only_what_a_task_can_do(tasks, tmp_path):
+    before = manifest()
+    jobs = before["jobs"]
+    job = next(name for name, entry in jobs.items() if name not in tasks.app.tasks)
+    jobs["renamed"] = jobs[job] = jobs["add"]
+
+    said = breaches(before, tmp_path)
+
+    assert "Keep a task with name='renamed' until none waits." in said
+    assert f"Keep a task with name={job!r} until none waits." in said
+    assert "aliases" not in said
+    assert "accepts" not in said
+
+
+def test_the_manifest_reports_a_job_whose_name_a_task_has_taken(tasks, tmp_path):
+    before = manifest()
+    before["jobs"]["add"]["schema"] = None
+
+    assert breaches(before, tmp_path).startswith("add: no job has this name or alias any more")
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+def test_assertions_compare_a_tasks_own_arguments(tasks, by_name):
+    task, day = "flaky" if by_name else tasks.flaky, date(2026, 3, 1)
+    assert_not_enqueued(task)
+    tasks.flaky.delay(0, days=(day, "x" * 2000))  # longer than Celery's spelling of the arguments
+    tasks.add.delay(1, 2)
+
+    found = assert_enqueued(task, times=0, days=(day, "x" * 2000))
+
+    assert (found.args, found.kwargs) == ([0], {"days": [day, "x" * 2000]})
+    assert [each.id for each in enqueued_jobs(task)] == [assert_enqueued(task, 0, days=mock.ANY).id]
+    assert_not_enqueued(task, 0, days=(day, "x" * 1999))
+    with pytest.raises(AssertionError, match=r"No job flaky\(1\) waits to run.*\n  flaky\(0, days="):
+        assert_enqueued(task, 1)
+    with pytest.raises(AssertionError, match="A job flaky waits to run, and none should"):
+        assert_not_enqueued(task)
+    with pytest.raises(AssertionError, match="The arguments do not fit flaky"):
+        assert_not_enqueued(task, 0, 1)
+    run_jobs()
+    with pytest.raises(AssertionError, match=": succeeded, queue='celery'"):
+        assert_enqueued(task)
+
+
+def test_assertions_know_a_shared_task_and_that_of_another_service(tasks):
+    tasks.app.send_task("billing.charge", [7], {"cents": 990}, serializer="pickle")
+    tasks.keyed.delay(7)
+
+    assert_enqueued("billing.charge", 7, cents=990)
+    assert_not_enqueued("billing.charge", 8, cents=990)
+    assert_enqueued(Proxy(lambda: tasks.keyed), order_id=7)  # what @shared_task returns
+    with pytest.raises(TypeError, match="Pass a task"):
+        assert_not_enqueued(tasks.keyed.s(7))
+
+
+def test_the_admin_and_why_leave_out_the_numbers_that_celery_decides(tasks):
+    sent, client = tasks.flaky.delay(1, countdown=3000), staff("ana", superuser=True)
+    run_jobs()
+    retried = Job.objects.get()
+    tasks.keyed.apply_async([7], time_limit=60)
+
+    page, keyed, listed = (
+        client.get(each).text
+        for each in (
+            url("job", "change", retried.pk),
+            url("job", "change", Job.objects.get(name="keyed").pk),
+            url("job", "changelist"),
+        )
+    )
+
+    assert "Its last try ended with TaskRetry, and the next is due in" in page
+    assert why(sent.id).reasons[0].values["most"] is None
+    assert [each for each in (" of 10", "Backoff", "Time-out") if each in page] == []
+    assert [each for each in (" of 10", "Backoff", "Time-out") if each in keyed] == ["Time-out"]
+    assert "1 failed" in listed
+    assert "/10 failed" not in listed
+
+
+def test_why_knows_which_tasks_have_no_job(tasks, settings):
+    tasks.keyed.delay(7)
+    duplicate, later = tasks.keyed.delay(7), (tasks.add.s(1, 2) | tasks.add.s(3)).delay()
+
+    assert "a duplicate by its key" in why(duplicate.id).reasons[0].remedy
+    assert "A later step of a chain" in why(later.id).reasons[0].remedy
+    settings.BACKWAVE = {}
+    assert "Celery" not in why(later.id).reasons[0].remedy
+
+
+def test_why_advises_no_aliases_for_a_task(tasks):
+    sent = tasks.app.send_task("renamed")
+    serve(names=["add"], now=None)
+
+    [said] = why(sent.id).reasons
+
+    assert (said.code, "keep a task with the former name=" in said.remedy) == ("name-unknown", True)

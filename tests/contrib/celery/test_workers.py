@@ -1,0 +1,224 @@
+"""Celery's tasks under a real worker."""
+
+import os
+import signal
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+from celery import VERSION
+from celery.exceptions import TimeLimitExceeded, WorkerLostError
+from django.contrib.auth.models import Group
+
+from django_backwave import JobState
+from django_backwave.core.states import UNFINISHED
+from django_backwave.models import Job
+from tests import processes
+from tests.databases import child_environment
+from tests.processes import journal, wait_until
+from tests.worker.rationed import rationed
+from tests.worker.support import end_lease
+
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.extra_on("postgres", "mysql"),
+]
+
+SETTINGS = {"DJANGO_SETTINGS_MODULE": "tests.contrib.celery.settings"}
+
+
+def worker(*arguments, **environment):
+    Job.objects.exists()  # with a connection of its own, this thread needs no sender
+    return processes.worker("--poll", "0.05", *arguments, **SETTINGS, **environment)
+
+
+def result(sent):
+    wait_until(sent.ready)
+    return sent.result
+
+
+def test_limits_losses_and_revokes(tasks):
+    with worker("-c", "2", "-Q", "celery", "--soft-time-limit", "200") as process:
+        soft = tasks.sleeps.apply_async(["soft"], soft_time_limit=1)
+        hard = tasks.sleeps.apply_async(["hard"], time_limit=1)
+        lost, late = tasks.dies.delay("lost"), tasks.dies_late.delay("late")
+        assert result(soft) == result(tasks.matches.apply_async(soft_time_limit=1)) == "interrupted"
+        assert isinstance(result(hard), TimeLimitExceeded)
+        assert isinstance(result(lost), WorkerLostError)
+        assert result(late) == "late"
+        assert [journal(tasks.JOURNAL).count(each) for each in ("hard", "lost", "late")] == [1, 1, 2]
+
+        stuck, spared = tasks.sleeps.delay("stuck"), tasks.gated.delay()
+        wait_until(lambda: {"stuck", "gated"} <= set(journal(tasks.JOURNAL)))
+        [active] = tasks.app.control.inspect(limit=1).active().values()
+        assert {each["id"] for each in active} == {stuck.id, spared.id}
+        [known] = tasks.app.control.inspect(limit=1).query_task(stuck.id, soft.id, "unknown").values()
+        assert {id: (state, info["name"]) for id, (state, info) in known.items()} == {
+            stuck.id: ("active", "sleeps")
+        }
+        spared.revoke()
+        stuck.revoke(terminate=True)
+        assert "terminated" in str(result(stuck))
+        assert Job.objects.get(name="gated").state == JobState.RUNNING
+        (tasks.FOLDER / spared.id).touch()
+        assert "revoked" in str(result(spared))
+        assert journal(tasks.JOURNAL).count("gated") == 1
+
+        later = tasks.add.apply_async((1, 2), countdown=600)
+        inspect = tasks.app.control.inspect(limit=1)
+        asked = "scheduled", "reserved", "active_queues", "registered", "stats"
+        [scheduled], reserved, queues, names, stats = (
+            getattr(inspect, each)().popitem()[1] for each in asked
+        )
+        assert (scheduled["request"]["id"], reserved, queues) == (later.id, [], [{"name": "celery"}])
+        assert ("add" in names, stats["pool"]["max-concurrency"], stats["pid"]) == (True, 2, process.pid)
+        assert (stats["broker"]["transport"], stats["pool"]["processes"]) == ("backwave", [])
+        assert 0 < wait_until(lambda: inspect.stats().popitem()[1]["uptime"]) < 600
+        assert inspect.query_task([later.id]).popitem()[1][later.id][0] == "scheduled"
+
+        ping = ["-m", "celery", "-A", "tests.contrib.celery.project", "inspect", "ping", "-d"]
+        name = f"celery@{os.uname().nodename}"
+        assert b"pong" in subprocess.check_output(
+            [sys.executable, *ping, name], env=child_environment(**SETTINGS)
+        )
+        assert process.running
+
+
+def test_kills_at_bad_moments_a_limit_of_memory_and_few_connections(tasks):
+    with worker("-c", "1", "--max-memory-per-child", str(250 * 1024)) as process:
+        for sent in [tasks.add.delay(number, 1) for number in range(200)]:
+            assert result(sent) > 0
+        assert 0 < len(process.said("connection_created")) < 30
+
+        small, large, after = (result(tasks.grows.delay(megabytes)) for megabytes in (1, 250, 1))
+        assert small == large != after
+
+        retried, atomic = tasks.dies_retried.delay("retried"), tasks.dies_atomic.delay("atomic")
+        early = (tasks.sends.s("early") | tasks.note.s("follows")).delay()
+        late = (tasks.sends_late.s("late") | tasks.note.s("follows")).delay()
+        wait_until(lambda: not Job.objects.filter(state__in=UNFINISHED).exists())
+
+    noted = Counter(each for each in journal(tasks.JOURNAL) if not each.startswith("init"))
+    if VERSION >= (5, 7):  # retry_on_worker_lost is new there
+        assert (noted.pop("retried"), retried.result) == (2, "retried")
+    else:
+        assert (noted.pop("retried"), type(retried.result)) == (1, WorkerLostError)
+    assert noted == {"atomic": 2, "early": 1, "late": 2, "late follows": 1}
+    assert (atomic.result, late.result) == (Group.objects.get().name, "follows")
+    assert isinstance(early.result, WorkerLostError)
+
+
+def test_children_have_their_signals_and_beat_runs(tasks):
+    arguments = "-c", "1", "--max-tasks-per-child", "4", "-B", "--without-gossip", "-l", "info"
+    set_up = "celeryd_init", "worker_init", "celeryd_after_setup"
+    once = "worker_ready", "worker_shutting_down", "worker_shutdown"
+    heard = " ".join([*set_up, *once, "heartbeat_sent"])
+    with worker(*arguments, "-Q", "celery", BACKWAVE_TEST_BEAT="yes", BACKWAVE_TEST_SIGNALS=heard) as process:
+        pids = [result(each) for each in [tasks.pid.apply_async(queue="direct") for _ in range(5)]]
+        assert len({*pids} - {process.pid}) > 1
+        assert {f"init {pid}" for pid in pids} <= set(journal(tasks.JOURNAL))
+        process.wait_for(f"process_shutdown {pids[0]}")
+        process.wait_for("action=flag_ignored", "--without-gossip")
+        process.wait_for("Task pid[", "succeeded")
+        wait_until(lambda: "beat" in journal(tasks.JOURNAL))
+        process.wait_for(f"signal heartbeat_sent {process.pid} ")
+        process.send(signal.SIGTERM)
+        process.wait()
+
+    for pid, expected in ((process.pid, (*set_up, *once)), (pids[0], set_up), (pids[-1], set_up)):
+        lines = process.said("signal ", f" {pid} celery@{os.uname().nodename} ", " 0.")
+        assert [line.split()[1] for line in lines if "heartbeat" not in line] == list(expected)
+    assert process.said("signal worker_shutting_down", "SIGTERM")
+    assert "ready 1 celery direct" in journal(tasks.JOURNAL)
+    assert f"process_shutdown {pids[0]}" in (tasks.FOLDER / "printed").read_text()
+
+
+@pytest.mark.extra
+def test_a_killed_worker_loses_nothing_silently(tasks):
+    with worker("-c", "1") as process:
+        sent = (tasks.sleeps.s("once") | tasks.note.s()).on_error(tasks.errback.s()).delay()
+        wait_until(lambda: "once" in journal(tasks.JOURNAL))
+        process.end()
+    end_lease(Job.objects.get())
+
+    with worker("-c", "1"):
+        assert isinstance(result(sent), WorkerLostError)
+        wait_until(lambda: "errback WorkerLostError" in journal(tasks.JOURNAL))
+    assert (journal(tasks.JOURNAL).count("once"), Job.objects.count()) == (1, 1)
+
+
+@pytest.mark.extra
+def test_a_shutdown_waits_for_a_task_and_one_that_it_cuts_off_is_lost(tasks):
+    with worker("-c", "2", "--shutdown-timeout", "5") as process:
+        stuck, gated = tasks.sleeps.delay("stuck"), tasks.gated.delay()
+        wait_until(lambda: {"stuck", "gated"} <= set(journal(tasks.JOURNAL)))
+        process.send(signal.SIGTERM)
+        process.wait_for("action=worker_stopping")
+        (tasks.FOLDER / gated.id).touch()
+        process.wait()
+    assert gated.state == "RETRY"
+
+    with worker("-c", "1"):
+        assert isinstance(result(stuck), WorkerLostError)
+    assert journal(tasks.JOURNAL).count("stuck") == 1
+
+
+FORKS = """
+import django, os
+django.setup()
+from tests.contrib.celery.project import add
+add.delay(0, 0)
+for child in range(3):
+    if not os.fork():
+        for number in range(30):
+            add.delay(child, number)
+        os._exit(0)
+assert [os.wait()[1] for child in range(3)] == [0, 0, 0]
+"""
+
+
+@pytest.mark.extra
+@pytest.mark.only_on("postgres", "mysql")
+def test_forks_send_on_connections_of_their_own(tasks):
+    subprocess.run([sys.executable, "-c", FORKS], env=child_environment(**SETTINGS), check=True)
+
+    assert Job.objects.count() == 91
+
+
+@pytest.mark.extra
+def test_a_pool_of_threads_needs_no_runner(tasks):
+    with worker("-P", "threads", "-c", "3", BACKWAVE_TEST_SIGNALS="celeryd_after_setup") as process:
+        process.wait_for(f"signal celeryd_after_setup {process.pid} ")
+        assert result((tasks.flaky.si(1) | tasks.add.si(1, 2)).delay()) == 3
+        assert not process.said("action=runner_started")
+
+
+def test_a_runner_frees_each_task_at_its_end(tasks):
+    sent = [tasks.alive.delay() for _ in range(5)]
+    with worker("-c", "1"):
+        assert list(map(result, sent)) == [["InsideExecution", "Request"]] * 5
+
+
+def test_without_the_setting_celery_is_not_imported():
+    code = (
+        "import django, sys; django.setup();"
+        "from django.core.management import call_command, load_command_class;"
+        "call_command('check', verbosity=0);"
+        "load_command_class('django_backwave', 'backwave_worker').create_parser('', '');"
+        "sys.exit(bool({'celery', 'kombu'} & sys.modules.keys()))"
+    )
+    subprocess.run([sys.executable, "-c", code], env=child_environment(), check=True)
+
+
+@pytest.mark.only_on("postgres", "mysql")
+def test_more_runners_than_connections_run_each_task_once(tasks):
+    for number in range(30):
+        tasks.note.delay(number)
+
+    with rationed(5) as user, worker("-c", "6", **user.environment):
+        wait_until(lambda: not Job.objects.filter(state__in=UNFINISHED).exists())
+
+    assert sorted(map(int, filter(str.isdigit, journal(tasks.JOURNAL)))) == list(range(30))
+    assert set(Job.objects.values_list("state", "failures")) == {(JobState.SUCCEEDED, 0)}

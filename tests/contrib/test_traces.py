@@ -1,0 +1,478 @@
+"""OpenTelemetry and Sentry follow the same rules, with their real SDKs."""
+
+import logging
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from functools import partial
+from typing import NamedTuple
+from unittest.mock import Mock
+
+import pytest
+import sentry_sdk
+from django.db import connection
+from opentelemetry import propagate
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from sentry_sdk.consts import DEFAULT_OPTIONS
+from sentry_sdk.integrations.dedupe import DedupeIntegration
+from sentry_sdk.integrations.logging import LoggingIntegration
+from sentry_sdk.serializer import serialize
+
+from django_backwave import GiveUp, Snooze, StepFailed, enqueue_many, job
+from django_backwave.amqp import Message, publish
+from django_backwave.checks import check_sentry
+from django_backwave.contrib import opentelemetry
+from django_backwave.core.bridge import Outbound
+from django_backwave.core.outcome import Succeeded
+from django_backwave.exceptions import InvalidArguments
+from django_backwave.models import Job
+from django_backwave.operations import cancel
+from django_backwave.store.unreadable import set_aside
+from django_backwave.testing import receive, run_jobs
+from tests.amqp.support import Delivery, answers, delivery, payments, sent  # noqa: F401
+from tests.factories import new_job
+from tests.monitoring.support import SECRET, exception, leaks, sums
+from tests.processes import wait_until
+from tests.worker.support import enqueue, worker
+
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.not_on("postgres", "mysql")]
+
+#: A consumer ends any transaction that is open.
+commits = pytest.mark.django_db(transaction=True)
+
+DSN = "https://key@o1.ingest.sentry.invalid/1"
+IS_2 = sentry_sdk.VERSION.startswith("2.")
+TRACE = "ab" * 16
+VISITOR = {
+    "traceparent": f"00-{TRACE}-{'cd' * 8}-01",
+    "sentry-trace": f"{TRACE}-{'cd' * 8}-1",
+    "baggage": f"sentry-release={'x' * 3000},b={'x' * 3000}",
+    "tracestate": ",".join(f"vendor{number}={'x' * 250}" for number in range(30)),
+}
+
+
+@job(takes_context=True)
+def plain(context, first=None):
+    if first and context.attempt == 1:
+        raise {"fail": KeyError(), "snooze": Snooze(5)}[first]
+
+
+@job(max_attempts=1)
+def last_try(secret):
+    raise KeyError
+
+
+@job
+async def coroutine():
+    pass
+
+
+@job(takes_context=True, steps=["ship", "pause"], give_up_on=(KeyError,))
+def compensates(context, meant=False, secret=None):
+    def ship():
+        raise GiveUp("sold out") if meant else KeyError()
+
+    with suppress(StepFailed):
+        context.step("ship", ship)
+    context.sleep("pause", 5)
+
+
+class Run(NamedTuple):
+    joined: bool = True
+    linked: bool = True
+    error: str | None = None
+
+
+class OpenTelemetry:
+    def __init__(self, monkeypatch):
+        provider, self.exporter = TracerProvider(shutdown_on_exit=False), InMemorySpanExporter()
+        provider.add_span_processor(SimpleSpanProcessor(self.exporter))
+        monkeypatch.setattr(opentelemetry, "_tracer", provider.get_tracer("tests"))
+
+    def request(self):
+        return opentelemetry._tracer.start_as_current_span("request", propagate.extract(VISITOR))
+
+    def runs(self):
+        return [
+            Run(
+                f"{span.context.trace_id:x}" == TRACE,
+                bool(span.links),
+                None if span.status.is_ok else span.attributes["error.type"],
+            )
+            for span in self.exporter.get_finished_spans()
+            if span.name.startswith("run ")
+        ]
+
+
+class Sentry(sentry_sdk.Transport):
+    """Collects what either major version sends. Its organisation is number 1."""
+
+    def __init__(self, monkeypatch, **options):
+        super().__init__(DEFAULT_OPTIONS | {"dsn": DSN})
+        self.spans, self.events = [], []
+        client = sentry_sdk.Client(
+            dsn=DSN,
+            transport=self,
+            traces_sample_rate=1.0,
+            default_integrations=False,
+            integrations=[LoggingIntegration(event_level=logging.ERROR), DedupeIntegration()],
+            **options,
+        )
+        self.streams = not IS_2 or "trace_lifecycle" in options
+        monkeypatch.setattr(sentry_sdk.Scope.get_global_scope(), "client", client)
+
+    def capture_envelope(self, envelope):
+        for item in envelope.items:
+            sent = item.payload.json
+            if item.type == "event":
+                self.events.append(sent)
+            elif item.type == "transaction":
+                trace = sent["contexts"]["trace"]
+                self.spans.append(
+                    sent
+                    | trace
+                    | {"name": sent["transaction"], "data": trace.get("data") or sent.get("extra", {})}
+                )
+            elif item.type == "span":
+                for span in sent["items"]:
+                    data = {name: each["value"] for name, each in span["attributes"].items()}
+                    self.spans.append(span | {"data": data})
+
+    @contextmanager
+    def request(self):
+        headers = VISITOR | {"baggage": f"sentry-org_id=1,{VISITOR['baggage']}"}
+        with sentry_sdk.isolation_scope():
+            if self.streams:
+                sentry_sdk.traces.continue_trace(headers)
+                span = sentry_sdk.traces.start_span(name="request")
+            else:
+                span = sentry_sdk.start_transaction(sentry_sdk.continue_trace(headers, name="request"))
+            with span:
+                yield
+
+    def runs(self):
+        sentry_sdk.get_client().close()
+        return [
+            Run(
+                span["trace_id"] == TRACE,
+                bool(span.get("links") or span["data"].get("backwave.enqueue.trace_id")),
+                None if span["status"] == "ok" else span["data"]["error.type"],
+            )
+            for span in sorted(self.spans, key=lambda span: span["start_timestamp"])
+            if span["name"].startswith("run ")
+        ]
+
+
+def strict(monkeypatch):
+    return Sentry(monkeypatch, strict_trace_continuation=True)
+
+
+def streaming(monkeypatch):
+    return Sentry(monkeypatch, trace_lifecycle="stream")
+
+
+#: The ways to trace that the installed SDK has.
+STRICT = [strict] if "strict_trace_continuation" in DEFAULT_OPTIONS else []
+KINDS = [
+    OpenTelemetry,
+    Sentry,
+    *STRICT,
+    *([streaming] if IS_2 and "trace_lifecycle" in DEFAULT_OPTIONS else []),
+]
+
+
+@pytest.fixture(autouse=True)
+def closed_client(monkeypatch):
+    """An open client's threads go on drawing random numbers, and Hypothesis fails later tests for that."""
+    yield
+    sentry_sdk.get_client().close()
+
+
+@pytest.fixture
+def start(monkeypatch, settings):
+    def start(kind):
+        settings.BACKWAVE = hooks("opentelemetry" if kind is OpenTelemetry else "sentry")
+        return kind(monkeypatch)
+
+    return start
+
+
+def hooks(library):
+    module = f"django_backwave.contrib.{library}"
+    return {"ON_ENQUEUE": [f"{module}.on_enqueue"], "AROUND": [f"{module}.around"]}
+
+
+CASES = {
+    "plain": (plain.enqueue, 0, [Run()]),
+    "coroutine": (coroutine.enqueue, 0, [Run()]),
+    "retry": (lambda: plain.enqueue("fail"), 0, [Run(error="KeyError"), Run(joined=False)]),
+    "snooze": (lambda: plain.enqueue("snooze"), 0, [Run(), Run()]),
+    "caught step": (compensates.enqueue, 0, [Run(error="KeyError"), Run()]),
+    "step gives up": (lambda: compensates.enqueue(meant=True), 0, [Run(), Run()]),
+    "much later": (plain.enqueue, 600, [Run(joined=False)]),
+    "many": (lambda: enqueue_many(plain, [((), {})] * 2), 0, [Run(joined=False)] * 2),
+    "no headers": (lambda: (plain.enqueue(), Job.objects.update(headers=None)), 0, [Run(False, False)]),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_run_joins_the_request_or_links_to_it(kind, case, start, clock):
+    library, (make, wait, expected) = start(kind), CASES[case]
+    with library.request():
+        make()
+    for seconds in (wait or 1, 60):
+        clock.advance(seconds=seconds)
+        run_jobs(raise_errors=False)
+
+    assert library.runs() == expected
+    assert "xxx" not in str(Job.objects.first().headers)
+
+
+def test_a_step_whose_failure_is_caught_makes_one_event(start, clock):
+    sentry = start(Sentry)
+    failed = compensates.enqueue(secret=SECRET)
+    compensates.enqueue(meant=True)
+    run_jobs(until=timedelta(hours=1), raise_errors=False)
+
+    [event] = sentry.events
+    assert (exception(event), event["tags"]["backwave.job.id"]) == ("KeyError", failed.id)
+    assert event["tags"]["backwave.outcome"] == "step_failed"
+    assert not leaks(sentry.events)
+
+
+@pytest.mark.parametrize(
+    ("kind", "broken"),
+    [
+        (OpenTelemetry, "django_backwave.contrib.opentelemetry._propagator.inject"),
+        (Sentry, "sentry_sdk.get_traceparent"),
+    ],
+)
+def test_an_error_of_tracing_refuses_no_enqueue(kind, broken, start, monkeypatch, caplog):
+    start(kind)
+    monkeypatch.setattr(broken, Mock(side_effect=RuntimeError))
+    plain.enqueue()
+    assert not Job.objects.get().headers
+    assert "action=trace_failed" in caplog.text
+
+
+SPAN = "sentry_sdk.tracing.Transaction" if IS_2 else "sentry_sdk.traces.Span"
+
+
+@pytest.mark.parametrize(
+    ("kind", "broken"),
+    [
+        (OpenTelemetry, "django_backwave.contrib.opentelemetry._propagator.extract"),
+        (OpenTelemetry, "opentelemetry.sdk.trace.Span.record_exception"),
+        (OpenTelemetry, "opentelemetry.sdk.trace.Span.end"),
+        (Sentry, "sentry_sdk.isolation_scope"),
+        (Sentry, f"{SPAN}.__enter__"),
+        (Sentry, f"{SPAN}.__exit__"),
+        (Sentry, "sentry_sdk.capture_exception"),
+    ],
+)
+def test_an_error_of_tracing_changes_no_outcome(kind, broken, start, monkeypatch, caplog):
+    rows = plain.enqueue(), coroutine.enqueue(), last_try.enqueue(SECRET)
+    start(kind)
+    monkeypatch.setattr(broken, Mock(side_effect=RuntimeError))
+    run_jobs(raise_errors=False)
+
+    assert [Job.objects.get(pk=row.id).cause for row in rows] == ["", "", "KeyError"]
+    assert "action=trace_failed" in caplog.text
+
+
+def test_check_says_that_the_sdk_is_too_old(settings, monkeypatch):
+    settings.BACKWAVE = hooks("sentry")
+    assert check_sentry() == []
+    monkeypatch.setattr(sentry_sdk, "VERSION", "2.9.0")
+    assert [message.id for message in check_sentry()] == ["django_backwave.W015"]
+    settings.BACKWAVE = {}
+    assert check_sentry() == []
+
+
+# Events. Those of real workers are in test_events.py.
+
+
+@job(takes_context=True, max_attempts=1)
+def overtaken(context, how):
+    if how == "cancel":
+        cancel([context.job_id])
+    else:
+        Job.objects.update(worker="another")
+    raise KeyError
+
+
+@pytest.mark.parametrize("how", ["cancel", "stale", "snooze", "fail"])
+def test_a_job_that_is_not_given_up_makes_no_event(how, start):
+    library = start(Sentry)
+    (overtaken if how in ("cancel", "stale") else plain).enqueue(how)
+    assert len(run_jobs(raise_errors=False)) == 1
+    assert library.events == []
+
+
+@pytest.mark.parametrize("kind", KINDS[1:])
+def test_the_event_is_in_the_trace_of_the_request(kind, start):
+    library = start(kind)
+    with library.request():
+        last_try.enqueue(SECRET)
+    run_jobs(raise_errors=False)
+    logging.getLogger("django.tasks").error("of another backend")
+
+    event, other = library.events
+    assert event["contexts"]["trace"]["trace_id"] == TRACE
+    assert other["logger"] == "django.tasks"
+
+
+@job(max_attempts=1)
+def shares_its_error(captures):
+    try:
+        return loading.result()
+    except OSError:
+        if captures:
+            sentry_sdk.capture_exception()
+        raise
+
+
+@pytest.mark.parametrize("captures", [False, True])
+def test_jobs_that_raise_one_and_the_same_exception_make_an_event_each(start, captures):
+    global loading
+    library, loading = start(Sentry), Future()
+    loading.set_exception(OSError("no model"))
+    ids = [shares_its_error.enqueue(captures).id for _ in range(3)]
+    run_jobs(raise_errors=False)
+
+    assert [event["tags"]["backwave.job.id"] for event in library.events] == ids
+
+
+@pytest.mark.only_on("sqlite")
+def test_a_row_that_cannot_be_read_makes_one_event(start):
+    library = start(Sentry)
+    plain.enqueue()
+    with connection.cursor() as cursor:
+        cursor.execute(f"UPDATE {Job._meta.db_table} SET due_at = 'never'")  # noqa: S608
+    set_aside(using="default")
+    assert [event["tags"]["backwave.outcome"] for event in library.events] == ["unreadable"]
+
+
+@job(max_attempts=1)
+def reports(secret):
+    sentry_sdk.capture_message("from within, so our frames still run")
+    return [secret, object()]
+
+
+@pytest.mark.parametrize("around", [[], hooks("opentelemetry")["AROUND"]])
+@commits
+def test_our_frames_hold_no_arguments_also_without_the_hook(around, monkeypatch, settings, payments, answers):  # noqa: F811
+    library = Sentry(monkeypatch, attach_stacktrace=True)
+    settings.BACKWAVE = {"AROUND": around}
+    monkeypatch.setattr("sentry_sdk.scope.global_event_processors", [])
+    payments.declare(max_attempts=1)
+    payments.then[1] = lambda: (sentry_sdk.capture_message("from within"), 1 / 0)
+    payments.apply(delivery(1, secret=SECRET))
+    answers["refused"] = GiveUp("no")
+    publish("", "refused", {"secret": SECRET}), reports.enqueue(SECRET)
+    run_jobs(raise_errors=False)
+
+    assert {exception(event) for event in library.events} == {
+        None,
+        "ZeroDivisionError",
+        "GiveUp",
+        "InvalidOutput",
+    }
+    assert not leaks(library.events)
+
+
+@job
+def enqueues_badly(secret):
+    try:
+        plain.enqueue([secret, object()])
+    except InvalidArguments:
+        sentry_sdk.capture_exception()
+
+
+def test_with_the_hook_our_frames_are_bare_in_the_projects_own_events_too(start):
+    library = start(Sentry)
+    enqueues_badly.enqueue(SECRET), run_jobs()
+    assert len(library.events) == 1
+    assert not leaks(library.events)
+
+
+def test_records_show_no_arguments():
+    records = [new_job(payload=SECRET), Outbound("id", "", "key", SECRET), Succeeded(SECRET)]
+    assert SECRET not in f"{records} {serialize({'extra': {'records': records}})}"
+
+
+# Messages.
+
+
+def message(organisation=1):
+    baggage = f"sentry-org_id={organisation},b=xxx" if organisation else "b=xxx"
+    return Delivery(Message(id="a", raw=b'{"number": 1}', headers=VISITOR | {"baggage": baggage}))
+
+
+@pytest.mark.parametrize("sequence", [None, "one"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_trace_goes_out_with_a_message_and_comes_in_with_it(kind, sequence, start, payments):  # noqa: F811
+    library = start(kind)
+    with library.request():
+        publish("", "payments", {"number": 1}, sequence=sequence)
+    [out] = sent()
+    receive("payments", out.body, headers=out.headers)
+
+    assert library.runs() == [Run(), Run()]
+    assert "xxx" not in str(out.headers)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@commits
+def test_a_senders_baggage_stays_out_of_what_its_handler_enqueues(kind, start, payments):  # noqa: F811
+    library = start(kind)
+    payments.then[1] = lambda: (plain.enqueue(), publish("", "on", {}))
+    payments.apply(message())
+    assert "xxx" not in str(list(Job.objects.values("headers")))
+    run_jobs()
+    assert library.runs() == [Run()] * 3
+
+
+@pytest.mark.parametrize("organisation", [1, 2, None])
+@pytest.mark.parametrize("kind", STRICT or [Sentry])
+@commits
+def test_strictly_only_a_message_of_our_organisation_continues(kind, organisation, start, payments):  # noqa: F811
+    library = start(kind)
+    payments.fail(1), payments.apply(message(organisation)), payments.then.clear(), run_jobs()
+    assert [run.joined for run in library.runs()] == [organisation == 1 or not STRICT] * 2
+
+
+@pytest.mark.parametrize("error", [KeyError, partial(GiveUp, "no")])
+@commits
+def test_a_message_that_is_given_up_makes_one_event_in_all(error, start, payments):  # noqa: F811
+    def fail():
+        raise error()
+
+    library = start(Sentry)
+    payments.declare(max_attempts=1)
+    payments.then[1] = fail
+    payments.apply(message())
+    assert library.events == []
+    run_jobs(raise_errors=False)
+    assert [event["contexts"]["trace"]["trace_id"] for event in library.events] == [TRACE]
+
+
+@pytest.mark.process
+@pytest.mark.only_on("sqlite")
+@pytest.mark.django_db(transaction=True)
+def test_handlers_make_spans_and_the_worker_itself_makes_none():
+    around = " ".join(hooks("opentelemetry")["AROUND"] + hooks("sentry")["AROUND"])
+    enqueue("look_up", "key"), enqueue("fail", "no", max_attempts=1)
+    with worker(
+        BACKWAVE_TEST_MODULES="tests.monitoring.traced tests.monitoring.hurried", BACKWAVE_TEST_AROUND=around
+    ) as process:
+        wait_until(lambda: sums().total() == 2)
+        process.wait_for("next=dead-lettered")
+        for library in ("otel", "sentry"):
+            process.wait_for(f"span {library} thread=backwave-", "SELECT")
+    for thread in ("poller", "heartbeat", "scheduler", "tally-writer"):
+        assert not process.said(f"thread=backwave-{thread}")
+    assert process.said("event ") == ["event run tests.worker.handlers.fail\n"]

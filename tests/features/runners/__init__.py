@@ -1,0 +1,1 @@
+"""Runners: the processes in which jobs with `process=True` run."""

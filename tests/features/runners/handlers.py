@@ -1,0 +1,385 @@
+"""Handlers with `process=True`, for a worker with `BACKWAVE_TEST_MODULES=tests.features.runners.handlers`.
+
+BACKWAVE_TEST_KILL_AFTER   seconds from a request to stop until the kill
+BACKWAVE_TEST_FOLDER_OF    a folder: runners write to its `runners`, and read `deploy` as their new code
+"""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import multiprocessing
+import os
+import resource
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+from django.conf import settings
+from django.db import connection, transaction
+from django.dispatch import receiver
+
+from django_backwave import GiveUp, Limit, Retry, SlowDown, Snooze, job
+from django_backwave.compat import task_finished
+from django_backwave.core.driver import holding
+from django_backwave.features.runners import guard, pool, watching
+from django_backwave.signals import job_retrying, job_stale, runner_started, runner_stopping
+from django_backwave.worker import heartbeat
+from tests.app.models import Entry
+from tests.processes import append, wait_until
+
+FOLDER = Path(os.environ["BACKWAVE_TEST_FOLDER_OF"])
+
+settings.BACKWAVE |= {"MAX_OUTPUT": 2**21, "MAX_PAYLOAD": 2**21}
+holding.TIMEOUT_GRACE = 60.0  # a slow machine must not give a handler up before its kill
+watching.KILL_AFTER = float(os.environ.get("BACKWAVE_TEST_KILL_AFTER", "0.3"))
+guard.MARGIN = float(os.environ.get("BACKWAVE_TEST_MARGIN", "60"))
+pool.IDLE_FOR = float(os.environ.get("BACKWAVE_TEST_IDLE_FOR", "300"))
+pool.START_WITHIN = float(os.environ.get("BACKWAVE_TEST_START_WITHIN", "120"))
+heartbeat.ANNOUNCE_EVERY = float(os.environ.get("BACKWAVE_TEST_ANNOUNCE_EVERY", "10"))
+heartbeat.LATE = float(os.environ.get("BACKWAVE_TEST_LATE", "60"))
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+
+
+@receiver(runner_started)
+def _started(**_):
+    append(FOLDER / "runners", f"started {os.getpid()}")
+    atexit.register(append, FOLDER / "atexit", str(os.getpid()))  # where libraries send their last traces
+    if (FOLDER / "refuse").exists():
+        raise RuntimeError("no licence")
+    if (FOLDER / "hang").exists():
+        wait_in_recv()
+
+
+@receiver(runner_stopping)
+def _stopping(**_):
+    append(FOLDER / "runners", f"stopping {os.getpid()}")
+    raise RuntimeError("this harms nothing")
+
+
+@receiver(task_finished)
+def _finished(task_result, **_):
+    append(FOLDER / "signals", f"finished {task_result.id} {task_result.status}")
+
+
+@receiver(job_retrying)
+def _retrying(job_id, error, **_):
+    append(FOLDER / "signals", f"retrying {job_id} {type(error).__name__}")
+
+
+@receiver(job_stale)
+def _stale(job_id, **_):
+    append(FOLDER / "signals", f"stale {job_id}")
+
+
+def wait_in_recv():
+    near, _far = socket.socketpair()
+    near.recv(1)
+
+
+def sleep_in_c():
+    signal.signal(signal.SIGUSR2, lambda *_: None)  # as some libraries do
+    ctypes.CDLL(None).sleep(600)  # returns at any signal that has a handler
+
+
+def sleep_deaf_in_c():
+    for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
+        signal.signal(number, lambda *_: None)
+    ctypes.CDLL(None).sleep(600)
+
+
+def feed_programs():
+    """Each leaves a file when its input ends, as a loader would commit. They ignore SIGHUP, as with nohup."""
+    loader = ["sh", "-c", f"trap '' HUP; read line; : > '{FOLDER}/loaded'"]
+    code = "import subprocess as s, sys; s.Popen(sys.argv[1:], stdin=s.PIPE, process_group=0).wait()"
+    feeder = [sys.executable, "-IS", "-c", code, *loader]
+    started = [
+        subprocess.Popen(command, stdin=subprocess.PIPE, process_group=group)
+        for command, group in [(loader, None), *[(loader, 0), (feeder, 0)] * 4]
+    ]
+    started[-1].wait()
+    (FOLDER / "loaded").touch()
+
+
+def keep_the_lock():
+    return sum(range(10**13))
+
+
+def crash():
+    ctypes.string_at(0)
+
+
+def eat():
+    held = [b"x" * 2**24 for _ in range(12)]
+    while len(held) < 96:
+        held.append(b"x" * 2**24)
+        time.sleep(0.05)
+    wait_in_recv()
+
+
+def leave():
+    os._exit(3)
+
+
+def sleep_in_the_database():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_sleep(600)" if connection.vendor == "postgresql" else "SELECT sleep(600)")
+
+
+def _start_programs(name, *, own_group=False):
+    groups = [None, 0] if own_group and sys.platform == "linux" else [None]
+    programs = [subprocess.Popen(["sleep", "600"], process_group=group).pid for group in groups]
+    append(FOLDER / name, " ".join(map(str, [os.getpid(), *programs])))
+
+
+def _misbehave(name, how):
+    _start_programs(name)
+    globals()[how]()
+
+
+@job(process=True, takes_context=True, retry_on=(KeyError,))
+def stuck(context, name, how):
+    context.progress(1, 2, how)
+    _misbehave(name, how)
+
+
+@job(process=True, max_memory=200)
+def greedy(name):
+    _misbehave(name, "eat")
+
+
+@job(process=True, max_memory=5)
+def cramped():
+    pass
+
+
+@job(process=True, atomic=True)
+def stuck_atomically(name, how):
+    Entry.objects.create(key=name)
+    _misbehave(name, how)
+
+
+@job(process=True, atomic=True)
+def ends_after(name, seconds):
+    Entry.objects.create(key=name)
+    time.sleep(seconds)
+
+
+@job(process=True, atomic=True)
+def dies_at_commit(name, when):
+    """Die just `before` or `after` the COMMIT, or `later`, in an `on_commit` function."""
+    Entry.objects.create(key=name)
+    commit = connection._commit
+
+    def dying():
+        if when == "after":
+            commit()
+        leave()
+
+    if when == "later":
+        transaction.on_commit(leave)
+    else:
+        connection._commit = dying
+
+
+@job(process=True, atomic=True)
+def slow_after_commit(seconds):
+    transaction.on_commit(lambda: (time.sleep(seconds), append(FOLDER / "after", "done")))
+
+
+def _until_go():
+    wait_until((FOLDER / "go").exists)
+
+
+@job(process=True, atomic=True)
+def waits_after_commit():
+    transaction.on_commit(_until_go)
+
+
+@job(atomic=True)
+def waits_after_commit_in_thread():
+    transaction.on_commit(_until_go)
+
+
+@job(takes_context=True)
+def waits_after_its_block_in_thread(context):
+    with context.atomic():
+        pass
+    _until_go()
+
+
+@job(process=True, takes_context=True)
+def holds_the_lock_for(context, seconds):
+    ctypes.PyDLL(None).sleep(seconds)
+    context.raise_if_stopped()
+
+
+@job(process=True, takes_context=True)
+def hangs_after_its_success(context, name):
+    with context.atomic():
+        Entry.objects.create(key=name)
+    _start_programs(name, own_group=True)
+    wait_in_recv()
+
+
+@job(process=True, takes_context=True)
+def obedient(context, name):
+    _start_programs(name, own_group=True)
+    while True:
+        context.raise_if_stopped()
+        time.sleep(0.01)
+
+
+def _tick(name):
+    """Go on until the file `go` exists, and return the longest pause."""
+    append(FOLDER / name, str(os.getpid()))
+    longest, last = 0.0, time.monotonic()
+    while not (FOLDER / "go").exists():
+        time.sleep(0.02)
+        longest, last = max(longest, time.monotonic() - last), time.monotonic()
+    return longest
+
+
+@job(process=True)
+def neighbour(name):
+    return _tick(name)
+
+
+@job
+def neighbour_in_thread(name):
+    return _tick(name)
+
+
+@job(process=True)
+def where():
+    return {"pid": os.getpid(), "main": threading.current_thread() is threading.main_thread()}
+
+
+@job(process=True)
+def echo(text):
+    sys.stderr.write(f"echo of {len(text)}\n")
+    return text
+
+
+@job(process=True, takes_context=True, limit=Limit("apart", at_once=1))
+def everything(context, text, entry: Entry):
+    context.tag("seen", "yes")
+    context.progress(3, 3, "\N{GRINNING FACE}" * 200)
+    with context.once("effect") as once:
+        once.result = once.first
+    with context.atomic() as done:
+        Entry.objects.create(key=f"after {entry.key}")
+        parents = [parent.output for parent in context.parents()]
+        done.output = [text, once.result, context.fence > 0, parents, echo.enqueue("child").id]
+
+
+@job(process=True, backoff=lambda error, _: error.args[0])
+def raises(what):
+    kinds = {"snooze": Snooze, "slow": SlowDown, "retry": Retry, "exit": SystemExit, "own": ValueError}
+    raise GiveUp("no use") if what == "give up" else kinds[what](5000)
+
+
+@job(process=True)
+def forks():
+    with multiprocessing.get_context("fork").Pool(2) as workers:
+        sizes = workers.map(len, ["a", "bc"])
+    if (child := os.fork()) == 0:
+        return "the fork's output"
+    os.waitpid(child, 0)
+    return sizes
+
+
+def _codes_of_forks():
+    codes = []
+    for error in (ValueError("in the fork"), SystemExit(3), SystemExit("the fork's words"), SystemExit()):
+        if (child := os.fork()) == 0:
+            raise error
+        codes.append(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+    return codes
+
+
+@job(process=True)
+def failing_forks():
+    return _codes_of_forks()
+
+
+@job
+def failing_forks_in_thread():
+    return _codes_of_forks()
+
+
+class SoftLimit(Exception):
+    """What a timer raises."""
+
+
+def _soft_limit(*_):
+    raise SoftLimit
+
+
+@job(process=True)
+def softly_limited():
+    signal.signal(signal.SIGALRM, _soft_limit)
+    interrupted = []
+    for name, wait in (("sleep", lambda: time.sleep(600)), ("recv", wait_in_recv)):
+        try:
+            signal.setitimer(signal.ITIMER_REAL, 0.02)
+            wait()
+        except SoftLimit:
+            interrupted.append(name)
+    return interrupted
+
+
+@job(process=True)
+def litters():
+    for number in (signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM):
+        signal.signal(number, _soft_limit)
+    signal.setitimer(signal.ITIMER_REAL, 600)
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1, signal.SIGUSR2])
+    signal.raise_signal(signal.SIGUSR1)
+    os.chdir(FOLDER)
+
+
+@job(process=True)
+def finds():
+    assert not FOLDER.samefile(Path.cwd())
+    os.kill(os.getpid(), signal.SIGTERM)
+    defaults = [signal.getsignal(number) is signal.SIG_DFL for number in (signal.SIGALRM, signal.SIGUSR1)]
+    return [defaults, signal.getitimer(signal.ITIMER_REAL)[0], list(signal.pthread_sigmask(0, []))]
+
+
+@job(process=True)
+def setting(name):
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT current_setting(%s)", [name])
+        return [cursor.fetchone()[0], bool(connection.pool)]
+
+
+_kept = []
+
+
+@job(process=True)
+def grows(megabytes):
+    _kept.append(b"x" * megabytes * 2**20)
+    return os.getpid()
+
+
+@job(process=True, max_memory=200)
+def modest():
+    return os.getpid()
+
+
+if (FOLDER / "deploy").exists():
+    exec((FOLDER / "deploy").read_text())  # noqa: S102
+else:
+
+    @job(process=True)
+    def changing():
+        return "old"
+
+    @job(process=True)
+    def vanishing():
+        pass

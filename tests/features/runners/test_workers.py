@@ -1,0 +1,461 @@
+"""`@job(process=True)` with real workers: what works in a runner, and how a runner ends."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from django.core.management import call_command
+from django.db import connection
+
+from django_backwave import job, operations, why
+from django_backwave.core.states import JobState
+from django_backwave.models import Job, Tag, Worker
+from tests.app.models import Entry
+from tests.databases import child_environment
+from tests.features.runners.support import (
+    APART,
+    attempt,
+    enqueue,
+    environment,
+    output,
+    pids,
+    wait_until_gone,
+    worker,
+)
+from tests.processes import Process, alive, journal, run_command, wait_until
+from tests.template import MANAGE
+from tests.worker import support
+from tests.worker.support import outcomes, read, wait_for_state
+
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.process,
+    pytest.mark.slow,
+    pytest.mark.extra_on("postgres", "mysql"),
+]
+
+on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has it")
+once = pytest.mark.only_on("sqlite")
+
+DIED = "django_backwave.exceptions.ProcessDied"
+
+
+def entries():
+    return sorted(Entry.objects.values_list("key", flat=True))
+
+
+def is_due_late(job):
+    return read(job).due_at > datetime.now(UTC) + timedelta(seconds=4000)
+
+
+def test_a_handler_can_do_in_a_runner_what_it_can_in_a_thread(tmp_path):
+    large = "x" * 1_000_000
+    with worker(tmp_path, "--concurrency", "1") as process:
+        first = output(enqueue("where"))
+        assert first["main"]
+        assert first["pid"] != process.pid
+        assert output(enqueue("echo", large)) == large
+        assert output(enqueue("forks")) == [1, 2]
+        assert output(enqueue("failing_forks")) == output(enqueue("failing_forks_in_thread")) == [1, 3, 1, 0]
+        process.wait_for("ValueError: in the fork")
+
+        raised = {
+            what: enqueue("raises", what, max_attempts=3) for what in ("snooze", "slow", "retry", "own")
+        }
+        assert [attempt(each).outcome for each in raised.values()] == ["snoozed"] * 2 + ["failed"] * 2
+        assert all(map(is_due_late, raised.values()))
+        own = attempt(raised["own"])
+        assert own.error_class == "builtins.ValueError"
+        assert "django_backwave/worker" not in own.traceback
+        wait_for_state(enqueue("raises", "give up", max_attempts=3), JobState.DEAD_LETTERED)
+        assert attempt(enqueue("raises", "exit")).error_class == "builtins.SystemExit"
+
+        assert output(enqueue("softly_limited")) == ["sleep", "recv"]
+        output(enqueue("litters"))
+        assert output(enqueue("finds")) == [[True, True], 0, []]
+        assert output(enqueue("where")) == first
+        hung = attempt(enqueue("stuck", "hung", "wait_in_recv", timeout_seconds=0.2))
+        assert "wait_in_recv" in hung.traceback
+
+        process.wait_for("FailedInProcess: builtins.ValueError: 5000")
+        assert f"retrying {raised['own'].pk} FailedInProcess" in journal(tmp_path / "signals")
+        assert journal(tmp_path / "runners") == [f"started {first['pid']}"]
+
+        in_c = attempt(enqueue("stuck", "in c", "sleep_in_c", timeout_seconds=0.2))
+        assert (in_c.outcome, "sleep_in_c" in in_c.traceback) == ("timed_out", True)
+
+
+def test_the_context_works_in_a_runner(tmp_path):
+    code = (
+        "from tests.features.runners.handlers import *; "
+        "everything.using(after=[echo.enqueue('parent')])."
+        "enqueue('y' * 100_000, Entry.objects.create(key='argument'))"
+    )
+    given = environment(tmp_path, DJANGO_SETTINGS_MODULE=support.SETTINGS)
+    assert run_command("shell", "-c", code, **given).code == 0
+    everything = Job.objects.get(name=f"{APART}.everything")
+    with worker(tmp_path, "--concurrency", "1") as process:
+        text, first, fenced, parents, child = output(everything)
+        assert (text, first, fenced, parents) == ("y" * 100_000, True, True, ["parent"])
+        assert output(Job.objects.get(pk=child)) == "child"
+        assert entries() == ["after argument", "argument"]
+        assert Tag.objects.filter(key="seen").count() == 1
+        assert read(everything).progress["message"] == "\N{GRINNING FACE}" * 200
+
+        obedient = enqueue("obedient", "obedient")
+        started = pids(tmp_path / "obedient")
+        operations.cancel([obedient.pk])
+        wait_for_state(obedient, JobState.CANCELLED)
+        wait_until_gone(started)
+
+        pid = output(enqueue("where"))["pid"]
+        process.send(signal.SIGTERM)
+        assert process.wait() == 0
+    assert journal(tmp_path / "runners")[-1] == f"stopping {pid}"
+    assert journal(tmp_path / "atexit")[-1] == str(pid)
+    assert not alive(pid)
+
+
+def test_a_death_around_the_commit_leaves_the_row_exactly_with_the_success(tmp_path):
+    with worker(tmp_path) as process:
+        jobs = {when: enqueue("dies_at_commit", when, when) for when in ("before", "after", "later")}
+        wait_until(lambda: len(journal(tmp_path / "signals")) == 3)
+
+    assert entries() == ["after", "later"]
+    assert [outcomes(each) for each in jobs.values()] == [[(1, "failed")], *[[(1, "succeeded")]] * 2]
+    assert set(journal(tmp_path / "signals")) == {
+        f"finished {jobs['before'].pk} FAILED",
+        f"finished {jobs['after'].pk} SUCCESSFUL",
+        f"finished {jobs['later'].pk} SUCCESSFUL",
+    }
+    assert not process.said("outcome=stale")
+
+
+@once
+@on_linux
+def test_a_kill_lets_neither_the_handler_nor_its_programs_take_half_the_work_for_all(tmp_path):
+    with worker(tmp_path, "--concurrency", "2"):
+        jobs = [
+            enqueue("stuck_atomically", "atomic", "sleep_deaf_in_c", timeout_seconds=0.5),
+            enqueue("stuck", "feeds", "feed_programs", timeout_seconds=0.5),
+            enqueue("stuck", "plain", "sleep_deaf_in_c", timeout_seconds=0.5),
+        ]
+        assert [attempt(each).outcome for each in jobs] == ["timed_out"] * 3
+        assert "feed_programs" in attempt(jobs[1]).traceback
+
+    assert (entries(), (tmp_path / "loaded").exists()) == ([], False)
+
+
+@once
+def test_on_commit_functions_are_not_killed_for_the_lease_that_their_commit_has_ended(tmp_path):
+    with worker(tmp_path, BACKWAVE_TEST_BEAT_EVERY="0.1") as process:
+        enqueue("slow_after_commit", 1.5)
+        process.wait_for("action=attempt_ended", "outcome=succeeded")
+
+    assert journal(tmp_path / "after") == ["done"]
+
+
+def test_code_that_keeps_its_slot_after_the_commit_is_seen_until_it_ends(tmp_path):
+    def kept():
+        return {each.job for each in Worker.objects.get().unleased_handlers}
+
+    quick = {"BACKWAVE_TEST_ANNOUNCE_EVERY": "0.1", "BACKWAVE_TEST_LATE": "0.3"}
+    with worker(tmp_path, "--concurrency", "3", BACKWAVE_TEST_BEAT_EVERY="0.1", **quick) as process:
+        names = "waits_after_commit", "waits_after_commit_in_thread", "waits_after_its_block_in_thread"
+        hung = {str(enqueue(name).pk) for name in names}
+        for job_id in hung:
+            process.wait_for("action=handler_unleased", job_id)
+        waiting = enqueue("where")
+
+        wait_until(lambda: kept() == hung)
+        assert why(waiting.pk).reasons[0].code == "slots-busy"
+        (tmp_path / "go").touch()
+        output(waiting)
+        wait_until(lambda: not kept())
+
+
+@once
+def test_a_hang_after_the_atomic_block_is_killed_with_all_programs_and_the_success_stays(tmp_path):
+    with worker(tmp_path, "--concurrency", "1") as process:
+        hung = enqueue("hangs_after_its_success", "hung", timeout_seconds=3)
+        wait_until_gone(pids(tmp_path / "hung"))
+        process.wait_for("action=process_ended", "time-out")
+        output(support.enqueue("write", "/dev/null", "the slot is free"))
+
+    assert (outcomes(hung), entries()) == ([(1, "succeeded")], ["hung"])
+
+
+@once
+@pytest.mark.extra
+def test_a_start_that_hangs_shows_where(tmp_path):
+    (tmp_path / "hang").touch()
+    with worker(tmp_path, BACKWAVE_TEST_START_WITHIN="15") as process:
+        waiting = enqueue("where")
+        wait_until(lambda: why(waiting.pk).reasons[0].code == "runner-starting")
+        assert attempt(waiting).outcome == "unroutable"
+        process.wait_for("in wait_in_recv")
+        process.wait_for("action=runner_not_started", "was not ready after 15 s")
+
+
+@once
+@pytest.mark.extra
+def test_a_shutdown_does_not_wait_for_a_start(tmp_path):
+    (tmp_path / "hang").touch()
+    with worker(tmp_path, "--shutdown-timeout", "600") as process:
+        waiting = enqueue("where")
+        wait_until(lambda: why(waiting.pk).reasons[0].code == "runner-starting")
+        process.send(signal.SIGTERM)
+        wait_for_state(waiting, JobState.READY)
+
+    assert (read(waiting).failures, read(waiting).cause) == (0, "")
+
+
+@once
+@on_linux
+def test_a_crash_or_too_much_memory_fails_only_its_job(tmp_path):
+    with worker(tmp_path) as process:
+        thread = enqueue("neighbour_in_thread", "thread")
+        crashed = enqueue("stuck", "crashed", "crash", max_attempts=2, backoff_base=5000, backoff_cap=5000)
+        greedy = enqueue("greedy", "greedy")
+
+        assert (attempt(crashed).error_class, attempt(greedy).error_class) == (DIED, DIED)
+        assert "SIGSEGV" in attempt(crashed).traceback
+        assert "in crash" in attempt(crashed).traceback
+        assert read(crashed).job_state is JobState.READY  # whatever retry_on says
+        assert "more than max_memory=200" in read(greedy).cause
+        wait_until_gone(pids(tmp_path / "crashed") + pids(tmp_path / "greedy"))
+        process.wait_for("action=process_ended", str(crashed.pk))
+
+        cramped = enqueue("cramped")
+        assert attempt(cramped).outcome == "unroutable"
+        assert read(cramped).cause.startswith("max_memory=5 is too little: a runner has ")
+        (tmp_path / "go").touch()
+        output(thread)
+
+
+@once
+def test_no_runner_outlives_a_killed_worker(tmp_path):
+    how = "keep_the_lock" if sys.platform == "linux" else "wait_in_recv"
+    with worker(tmp_path) as process:
+        enqueue("stuck", "stuck", how)
+        started = pids(tmp_path / "stuck")
+        process.send(signal.SIGKILL)
+        wait_until_gone(started)
+
+
+@once
+def test_a_runner_that_cannot_start_costs_no_failure_and_its_jobs_are_left_to_others(tmp_path):
+    quick = {"BACKWAVE_TEST_BEAT_EVERY": "0.1", "BACKWAVE_TEST_ANNOUNCE_EVERY": "0.1"}
+    with worker(tmp_path, "--concurrency", "1", **quick) as process:
+        (tmp_path / "deploy").write_text("import a_module_that_is_missing")
+        jobs = [enqueue("changing") for _ in range(20)]
+        wait_until(Job.objects.filter(cause__startswith="its runner did not start").exists)
+        process.wait_for("a_module_that_is_missing")
+        process.wait_for("action=runner_not_started", "exited with code 1")
+        output(support.enqueue("write", "/dev/null", "behind them, in a thread"))
+        wait_until(lambda: "name-unknown" in [each.code for each in why(jobs[-1].pk).reasons])
+        assert Job.objects.filter(attempt=0).count() == 19
+
+        vanishing = enqueue("vanishing")
+        (tmp_path / "deploy").write_text("@job\ndef changing():\n    return 'new'")
+        assert {output(each) for each in jobs} == {"new"}
+        wait_until(lambda: "no handler here is named" in read(vanishing).cause)
+        assert not Job.objects.filter(failures__gt=0).exists()
+
+
+@job(process=True)
+def needs_a_runner():
+    pass
+
+
+@once
+def test_under_call_command_the_job_is_handed_back_with_the_reason(caplog):
+    caplog.set_level("ERROR", "django_backwave")  # or the command sets a level that outlasts this test
+    result = needs_a_runner.enqueue()
+
+    call_command("backwave_worker", processes=1, drain=True, verbosity=0)
+
+    row = Job.objects.get(pk=result.id)
+    assert (row.job_state, row.failures) == (JobState.READY, 0)
+    assert "runs under call_command" in row.cause
+    assert "no runner" in str(why(result.id))
+    assert "quarantined" not in str(why(result.id))
+
+
+@once
+def test_one_process_has_a_supervisor_which_replaces_it(tmp_path):
+    jobs = [enqueue("where"), support.enqueue("write", "/dev/null", "in a thread")]
+    options = ("--processes", "1", "--drain", "--max-jobs", "1", "--heartbeat-file", str(tmp_path / "beat"))
+
+    process = support.run_worker(*options, **environment(tmp_path))
+
+    assert process.code == 0
+    assert process.said("action=supervisor_started", "processes=1")
+    assert len(process.said("action=worker_started")) >= 2
+    assert all(map(output, jobs))
+    assert (tmp_path / "beat").exists()
+
+
+@pytest.mark.extra
+class TestAtLength:
+    """What takes many starts of a runner, or has to wait for the real periods."""
+
+    @once
+    def test_a_failing_receiver_of_runner_started_keeps_jobs_from_running(self, tmp_path):
+        (tmp_path / "refuse").touch()
+        with worker(tmp_path) as process:
+            assert attempt(enqueue("where")).outcome == "unroutable"
+            process.wait_for("RuntimeError: no licence")
+
+    @once
+    @pytest.mark.parametrize(
+        "start",
+        [
+            ["manage.py", "backwave_worker"],
+            ["manage.py", "backwave_worker", "--processes", "2"],
+            ["manage.py", "backwave_worker", "--reload"],
+            ["-m", "django", "backwave_worker", "--database", "direct"],
+        ],
+        ids=" ".join,
+    )
+    def test_each_way_to_start_a_worker_starts_runners(self, tmp_path, monkeypatch, start):
+        monkeypatch.chdir(MANAGE.parent)
+        given = environment(
+            tmp_path,
+            DJANGO_SETTINGS_MODULE=support.SETTINGS,
+            BACKWAVE_TEST_DEBUG="yes",
+            BACKWAVE_TEST_DIRECT="yes",
+            PYTHONPATH=str(MANAGE.parent.parent),
+        )
+        if "--reload" not in start:  # the project leaves the directory that the script's path starts from
+            (tmp_path / "deploy").write_text("os.chdir('/')")
+        process = Process([sys.executable, "-P", *start], child_environment(**given))
+        try:
+            output(enqueue("ends_after", "row", 0))
+            runner = output(enqueue("where"))["pid"]
+        finally:
+            process.send(signal.SIGTERM)
+            process.wait()
+            process.end()
+        wait_until_gone([runner])
+
+    @once
+    @on_linux
+    def test_runners_end_when_idle_or_grown(self, tmp_path):
+        with worker(tmp_path, "--concurrency", "1", "--max-memory", "300", BACKWAVE_TEST_IDLE_FOR="5"):
+            grown, fresh = output(enqueue("grows", 100)), output(enqueue("modest"))
+            too_large, idle = output(enqueue("grows", 300)), output(enqueue("modest"))
+            assert grown != fresh
+            assert too_large != idle
+            wait_until(lambda: f"stopping {idle}" in journal(tmp_path / "runners"))
+            wait_until_gone([grown, too_large, idle])
+
+    @once
+    def test_a_frozen_workers_runner_ends_itself_after_the_lease(self, tmp_path):
+        with worker(tmp_path, "--lease", "5", BACKWAVE_TEST_MARGIN="0") as process:
+            stuck = enqueue("stuck", "stuck", "wait_in_recv")
+            started = pids(tmp_path / "stuck")
+            process.send(signal.SIGSTOP)
+            wait_until_gone(started)
+            process.send(signal.SIGCONT)
+            assert attempt(stuck).outcome == "abandoned"
+
+    @once
+    def test_a_handler_that_holds_a_lock_for_longer_than_its_lease_goes_on(self, tmp_path):
+        with worker(tmp_path, "--lease", "5"):
+            interpreter = enqueue("holds_the_lock_for", 7)
+            output(interpreter)
+            database = enqueue("ends_after", "row", 7, timeout_seconds=60)
+            output(database)
+        assert outcomes(interpreter) == outcomes(database) == [(1, "succeeded")]
+
+    @pytest.mark.only_on("postgres")
+    def test_a_runner_has_no_pool_and_lets_the_server_watch_it(self, tmp_path):
+        with worker(tmp_path, BACKWAVE_TEST_OPTIONS=json.dumps({"pool": {"max_size": 12}})):
+            assert output(enqueue("setting", "client_connection_check_interval")) == ["1s", False]
+
+    @pytest.mark.only_on("postgres")
+    def test_a_runner_reconnects_when_its_worker_has_lost_the_server(self, tmp_path):
+        with worker(tmp_path, "--concurrency", "1") as process:
+            output(enqueue("ends_after", "before", 0))
+            with connection.cursor() as cursor:
+                cursor.execute(
+                    "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity "
+                    "WHERE datname = current_database() AND pid <> pg_backend_pid()"
+                )
+            assert output(enqueue("setting", "application_name"))  # it has only one attempt
+            assert len(process.said("action=runner_started")) == 1
+
+    def test_a_killed_atomic_job_leaves_no_row_and_no_lock(self, tmp_path):
+        how = "wait_in_recv" if connection.vendor == "sqlite" else "sleep_in_the_database"
+        with worker(tmp_path):
+            assert attempt(enqueue("stuck_atomically", "row", how, timeout_seconds=1)).outcome == "timed_out"
+            if connection.vendor != "sqlite":
+                with connection.cursor() as cursor:  # waits for the killed transaction
+                    table = Entry._meta.db_table
+                    cursor.execute(
+                        f"BEGIN; LOCK {table}; COMMIT"
+                        if connection.vendor == "postgresql"
+                        else f"SELECT * FROM {table} FOR UPDATE"  # noqa: S608
+                    )
+        assert entries() == []
+
+    def test_of_atomic_jobs_that_end_around_the_kill_exactly_the_succeeded_have_their_row(self, tmp_path):
+        with worker(tmp_path, "--concurrency", "3"):
+            jobs = {
+                str(n): enqueue("ends_after", str(n), 0.3 + n / 150, timeout_seconds=0.1) for n in range(60)
+            }
+            for each in jobs.values():
+                attempt(each)
+            wait_until(lambda: len(journal(tmp_path / "signals")) >= 60)
+
+        assert entries() == sorted(
+            n for n, each in jobs.items() if read(each).job_state is JobState.SUCCEEDED
+        )
+        ended = sorted(line.split()[:2] for line in journal(tmp_path / "signals"))
+        assert ended == sorted(["finished", str(each.pk)] for each in jobs.values())
+
+    @on_linux
+    def test_nine_neighbours_notice_nothing_and_the_worker_keeps_nothing(self, tmp_path):
+        def files():
+            links = [os.path.realpath(each) for each in Path(f"/proc/{process.pid}/fd").iterdir()]
+            return sum("pipe:" in link or "memfd:" in link for link in links)
+
+        with worker(
+            tmp_path, "--shutdown-timeout", "0", BACKWAVE_TEST_KILL_AFTER="2", BACKWAVE_TEST_BEAT_EVERY="5"
+        ) as process:
+            neighbours = [enqueue("neighbour" if n < 2 else "neighbour_in_thread", f"n{n}") for n in range(9)]
+            for n in range(9):
+                pids(tmp_path / f"n{n}")
+            before = files()
+            for how in ("wait_in_recv", "keep_the_lock"):
+                timed = enqueue("stuck", how, how, timeout_seconds=1)
+                started = pids(tmp_path / how)
+                wait_until_gone(started)
+                assert (attempt(timed).outcome, how in attempt(timed).traceback) == ("timed_out", True)
+                cancelled = enqueue("stuck", f"cancelled {how}", how)
+                started = pids(tmp_path / f"cancelled {how}")
+                operations.cancel([cancelled.pk])
+                wait_for_state(cancelled, JobState.CANCELLED)
+                wait_until_gone(started)
+            for dying in (enqueue("stuck", "crash", "crash"), enqueue("greedy", "greedy")):
+                assert attempt(dying).error_class == DIED
+            assert files() == before
+            assert not any(Path(f"/proc/{pids(tmp_path / name)[0]}").exists() for name in ("crash", "greedy"))
+            (tmp_path / "go").touch()
+            for each in neighbours:
+                output(each)
+                assert [outcome for _, outcome in outcomes(each)] == ["succeeded"]
+
+            last = enqueue("stuck", "last", "keep_the_lock")
+            started = pids(tmp_path / "last")
+            process.send(signal.SIGTERM)
+            assert process.wait() == 0
+        assert (read(last).job_state, read(last).failures) == (JobState.READY, 0)
+        wait_until_gone(started)

@@ -1,0 +1,58 @@
+"""Declarations that last for one test, and workers that only look."""
+
+from datetime import timedelta
+from unittest import mock
+
+from django_backwave import schedule
+from django_backwave.features.schedules import declared as declarations
+from django_backwave.features.schedules.timetable import Timetable
+from django_backwave.models import Job
+from tests.features.schedules.handlers import tick
+
+SECOND, HOUR, DAY = timedelta(seconds=1), timedelta(hours=1), timedelta(days=1)
+
+
+def declare(task, when, **options):
+    """Declare a schedule as a fresh import would."""
+    origin = declarations.Origin(__name__, object(), at_startup=True)
+    with mock.patch.object(declarations, "_origin", return_value=origin):
+        return schedule(task, when, **options)
+
+
+def ticking(when="@hourly", task=tick, name="tick", **options):
+    """Declare a schedule whose jobs show their occurrence, and that no key protects."""
+    options = {"occurrence": "at:%d %H:%M", "overlap": True, "kwargs": {"who": name}} | options
+    return declare(task, when, name=name, **options)
+
+
+def look(timetable):
+    """Look until nothing more is due, and return the looks."""
+    looks = [timetable.look()]
+    while looks[-1].rest == 0:
+        assert len(looks) < 2000, "it never rests"
+        looks.append(timetable.look())
+    return looks
+
+
+def keeper(**options):
+    """Start a worker with the schedules that are declared now."""
+    timetable = Timetable(declarations.declared(), **{"using": "default"} | options)
+    look(timetable)
+    return timetable
+
+
+def live(clock, span, *timetables):
+    """Let time pass while these workers look whenever they want to."""
+    end = clock.utc_now("default") + span
+    while True:
+        rest = min(look(each)[-1].rest or 60 for each in timetables)
+        left = end - clock.utc_now("default")
+        if not left:
+            return
+        clock.advance(min(left, rest * SECOND))
+
+
+def made(who="tick"):
+    """Return the occurrences that have jobs, in the order of their enqueues."""
+    calls = (payload["kwargs"] for payload in Job.objects.order_by("pk").values_list("payload", flat=True))
+    return [call["at"] for call in calls if call.get("who") == who]

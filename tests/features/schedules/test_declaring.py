@@ -1,0 +1,130 @@
+"""``schedule()`` at import, and its system check."""
+
+import importlib
+import sys
+
+import pytest
+from django.test import override_settings
+
+from django_backwave import schedule, schedules
+from django_backwave.checks import check_handlers
+from django_backwave.exceptions import InvalidSchedule
+from django_backwave.features.schedules.declared import declared
+from tests.factories import NOW
+from tests.features.schedules.handlers import daily, tick, unkeyable
+from tests.features.schedules.support import declare
+
+pytestmark = [pytest.mark.usefixtures("clock"), pytest.mark.rest]
+
+
+@pytest.fixture
+def module(tmp_path, monkeypatch):
+    def load(name, *lines):
+        head = ["from django_backwave import schedule", "from tests.features.schedules.handlers import tick"]
+        (tmp_path / f"{name}.py").write_text("\n".join([*head, *lines]))
+        monkeypatch.syspath_prepend(tmp_path)
+        return importlib.import_module(name)
+
+    yield load
+    for file in tmp_path.glob("*.py"):
+        sys.modules.pop(file.stem, None)
+
+
+def test_a_module_declares_and_may_be_reloaded(module):
+    loaded = module("nightly", "made = schedule(tick, '0 3 * * *', tz='Europe/Berlin')")
+    importlib.reload(loaded)
+
+    assert declared() == {"code:tick": loaded.made}
+    assert [each.isoformat() for each in loaded.made.upcoming(1)] == ["2026-03-02T03:00:00+01:00"]
+
+
+def test_a_name_is_declared_once(module):
+    with pytest.raises(InvalidSchedule, match=r"twice, in one\. Give"):
+        module("one", "schedule(tick, '@daily')", "schedule(tick, '@hourly')")
+    with pytest.raises(InvalidSchedule, match="twice, in one and two"):
+        module("two", "schedule(tick, '@daily')")
+
+
+def test_a_call_at_run_time_is_refused():
+    with pytest.raises(InvalidSchedule, match=r"schedules\.put"):
+        schedule(tick, "@daily")
+
+
+def test_a_declaration_runs_no_code_of_the_project(settings):
+    settings.BACKWAVE = {"ON_ENQUEUE": ["tests.features.schedules.handlers.broken_key"]}
+
+    assert declare(unkeyable, "@daily").name == "unkeyable"
+
+
+def test_a_schedule_that_workers_would_not_import_is_reported(module):
+    def warnings():
+        return [each.msg for each in check_handlers() if each.id == "django_backwave.W009"]
+
+    module("aside", "schedule(tick, '@daily')")
+
+    assert warnings() == [
+        "No worker finds the schedule 'tick': discovery does not import the module 'aside'."
+    ]
+    with override_settings(BACKWAVE={"MODULES": ["aside"]}):
+        assert warnings() == []
+
+
+@pytest.mark.parametrize(
+    ("task", "options", "said"),
+    [
+        (print, {}, "needs a job"),
+        (tick, {"tz": "Mars"}, "Schedule 'tick': There is no time zone"),
+        (tick, {"name": "x" * 201}, "1 to 200 characters"),
+        (tick, {"name": "x "}, "outer spaces"),
+        (tick, {"name": "stored:x"}, "not begin with"),
+        (tick, {"args": "ab"}, "list or a tuple"),
+        (tick, {"kwargs": []}, "must be a dict"),
+        (tick, {"args": [{NOW}]}, "Jobs take JSON"),
+        (tick, {"kwargs": {"woh": 1}}, "It takes: at, who"),
+        (tick, {"occurrence": "day"}, "'day'"),
+        (tick, {"occurrence": "at:YYYY-MM-DD"}, "strftime"),
+        (tick, {"occurrence": "at", "kwargs": {"at": 1}}, "Take it out of kwargs"),
+        (tick, {"overlap": "no"}, "True or False"),
+        (tick, {"catch_up": 7}, "must be 1 if"),
+        (tick, {"catch_up": False}, "expires=60"),
+        (tick, {"catch_up": 1001, "overlap": True}, "1 to 1,000"),
+        (tick.using(run_after=NOW), {}, "Leave out run_after"),
+        (tick.using(expires=NOW), {}, "Give seconds"),
+        (daily, {"args": ["monday"]}, "would run only once"),
+    ],
+)
+def test_a_wrong_declaration_is_refused(task, options, said):
+    with pytest.raises(InvalidSchedule, match=said):
+        declare(task, "@daily", **options)
+
+    assert declared() == {}
+
+
+@pytest.mark.parametrize(
+    ("when", "pattern", "options", "warns"),
+    [
+        ("@monthly", "%B", {}, True),
+        ("@daily", "%m-%d", {}, True),
+        ("@daily", "%Y-%d", {}, True),
+        ("@hourly", "%Y-%m-%d %I", {}, True),
+        ("* * * * *", "%Y-%m-%d %M", {}, True),
+        ("@weekly", "%V", {"unique_for": 40 * 365 * 86400 // 2}, True),
+        ("@daily", "%a", {"unique_for": 86400}, False),
+        ("@monthly", "%B", {"unique_for": "unfinished"}, False),
+        ("@monthly", "%y-%B", {}, False),
+        ("@hourly", "%Y-%m-%d", {}, False),
+        ("0 0 29 2 *", "%Y", {}, False),
+    ],
+    ids=str,
+)
+def test_a_key_that_comes_again_gets_a_warning(when, pattern, options, warns):
+    declare(daily.using(**options), when, occurrence=f"day:{pattern}")
+
+    assert ("django_backwave.W017" in [each.id for each in check_handlers()]) == warns
+
+
+@pytest.mark.django_db
+def test_a_stored_schedule_gets_that_warning_in_the_log(caplog):
+    assert schedules.put("report", daily, "@monthly", occurrence="day:%B")
+
+    assert "action=schedule_key_repeats schedule=stored:report: The key 'report:February'" in caplog.text

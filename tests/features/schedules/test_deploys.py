@@ -1,0 +1,320 @@
+"""Workers that disagree, a schedule that is taken out and put back, and a job that is moved."""
+
+import json
+from datetime import timedelta
+
+import pytest
+
+from django_backwave import JobState, schedules
+from django_backwave.features.schedules import declared as declarations
+from django_backwave.features.schedules.timetable import Timetable
+from django_backwave.models import Job, Schedule, Worker
+from django_backwave.monitoring.doctor import examine
+from django_backwave.testing import run_jobs
+from tests.features.schedules.handlers import tick
+from tests.features.schedules.support import DAY, HOUR, look, made, ticking
+from tests.monitoring.support import counted
+from tests.monitoring.why.support import serve
+from tests.monitoring.why.test_schedules import run
+
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("postgres", "mysql"),
+]
+
+MINUTE = timedelta(minutes=1)
+
+
+class Host:
+    """A worker that announces itself, with the schedules that are declared now."""
+
+    def __init__(self, name, *, tells=True):
+        self.name, self.tells, self.declared, self.told = name, tells, declarations.declared(), []
+        self.timetable = Timetable(self.declared, using="default")
+        self.announce()
+        self.look()
+
+    def announce(self):
+        rules = {id: each.rule.text for id, each in self.declared.items()} if self.tells else None
+        serve(self.name, schedules=list(self.declared), rules=rules, now=None)
+
+    def look(self):
+        looks = look(self.timetable)
+        self.told += [rule for each in looks for rule in each.outvoted.values()]
+        return looks[-1].rest
+
+    def stop(self):
+        Worker.objects.filter(pk=self.name).delete()
+
+
+def host(name, when, **options):
+    declarations._declared.clear()
+    if when:
+        ticking(when, **options)
+    return Host(name)
+
+
+def live(clock, span, *hosts, step=20 * MINUTE):
+    for _ in range(span // step):
+        clock.advance(step)
+        for each in hosts:
+            each.announce()
+        for each in hosts:
+            each.look()
+
+
+def three_that_disagree():
+    return [host(f"w{minute}", f"{minute} 3 * * *") for minute in (0, 40, 20)]
+
+
+def test_one_time_wins_when_workers_disagree_for_good(clock):
+    hosts = three_that_disagree()
+    live(clock, 2 * DAY, *hosts, step=HOUR)
+
+    assert made() == ["02 03:20", "03 03:20"]
+    assert [each.told for each in hosts] == [["20 3 * * * UTC"]] * 2 + [[]]
+
+
+def test_status_doctor_and_why_name_the_disagreement_once_a_deploy_would_be_over(clock):
+    hosts = three_that_disagree()
+    live(clock, 14 * MINUTE, *hosts, step=7 * MINUTE)
+    assert "disagree" not in run("status")[1]
+    live(clock, MINUTE, *hosts, step=MINUTE)
+    text = "All follow 20 3 * * * UTC, but some declare 0 3 * * * UTC on host, 40 3 * * * UTC on host."
+    [doctor] = (each for each in examine(known=[], using="default") if each.check == "schedules")
+
+    assert [
+        text in each for each in (run("status")[1], doctor.text, schedules.why("tick").reasons[0].text)
+    ] == [True] * 3
+    assert schedules.why("tick").reasons[0].code == "schedule-disputed"
+    assert json.loads(run("status", "--json")[1])["schedules"][0]["condition"] == "workers disagree"
+
+
+def test_a_restart_with_yet_another_time_does_not_reopen_the_dispute(clock):
+    hosts = three_that_disagree()
+    live(clock, 15 * HOUR - 20 * MINUTE, *hosts)
+    hosts[0].stop()
+    hosts[0] = host("again", "50 2 * * *")
+    live(clock, 2 * HOUR, *hosts, step=10 * MINUTE)
+
+    assert made() == ["02 03:20"]
+
+
+@pytest.mark.parametrize("stops_after", [HOUR, 15 * HOUR - 20 * MINUTE], ids=["long before", "just before"])
+def test_when_the_winner_is_gone_the_other_time_counts_and_no_day_is_lost(clock, stops_after):
+    loser, winner = host("old", "0 3 * * *"), host("canary", "@yearly")
+    live(clock, stops_after, loser, winner)
+    winner.stop()
+    live(clock, 16 * HOUR - stops_after, loser)
+
+    assert made() == ["02 03:00"]
+    assert Schedule.objects.values_list("rule", "disputed_since").get() == ("0 3 * * * UTC", None)
+
+
+def test_an_ordinary_deploy_leaves_no_dispute_for_the_next(clock):
+    first, second = host("first", "0 3 * * *"), host("second", "0 4 * * *")
+    first.stop()
+    live(clock, HOUR, second)
+    host("third", "0 5 * * *")
+
+    assert Schedule.objects.values_list("rule", "disputed_since").get() == ("0 5 * * * UTC", clock.now)
+
+
+def test_a_worker_of_the_release_before_can_win(clock):
+    new = host("new", "0 3 * * *")
+    ticking("20 3 * * *")
+    old = Host("old", tells=False)
+    live(clock, DAY, new, old, step=HOUR)
+
+    assert made() == ["02 03:20"]
+
+
+def test_the_winners_zone_names_the_occurrence(clock):
+    loser = host("berlin", "0 3 * * *", tz="Europe/Berlin")
+    live(clock, DAY, loser, host("tokyo", "0 3 * * *", tz="Asia/Tokyo"), step=HOUR)
+
+    assert made() == ["02 03:00"]
+
+
+# Taken out, and put back.
+
+
+def taken_out(clock):
+    host("first", "@hourly", catch_up=9).stop()
+    without = host("without", None)
+    clock.advance(2 * HOUR)
+    assert without.timetable.retire() == []
+    clock.advance(MINUTE)
+    return without
+
+
+def test_a_schedule_that_is_put_back_waits_for_its_next_time(clock):
+    without = taken_out(clock)
+    assert [without.timetable.retire() for _ in range(2)] == [["code:tick"], []]
+    without.stop()
+    clock.advance(100 * DAY)
+    back = host("back", "30 * * * *", catch_up=9)
+    assert made() == []
+    live(clock, HOUR, back)
+
+    assert made() == ["09 14:30"]
+
+
+@pytest.mark.parametrize(("minutes", "retired"), [(11, ["code:tick"]), (9, []), (60, [])])
+def test_a_new_worker_retires_only_if_others_have_run_before_it(clock, minutes, retired):
+    host("old", "@hourly").stop()
+    clock.advance(DAY)
+    counted(1, ago=minutes, now=clock.now)
+
+    assert host("new", None).timetable.retire(is_new=True) == retired
+
+
+def test_an_outage_after_that_is_made_up_for_again(clock):
+    taken_out(clock).timetable.retire()
+    host("back", "@hourly", catch_up=9).stop()
+    clock.advance(2 * HOUR)
+    host("after the outage", "@hourly", catch_up=9)
+
+    assert made() == ["01 15:00", "01 16:00"]
+
+
+def test_a_schedule_that_another_live_worker_declares_is_not_retired(clock):
+    slow, without = host("slow", "@hourly"), host("without", None)
+    clock.advance(3 * HOUR)
+    slow.announce()
+
+    assert without.timetable.retire() == []
+
+
+def test_code_that_declares_a_retired_schedule_still_sees_it_late(clock):
+    taken_out(clock).timetable.retire()
+    ticking()
+
+    assert json.loads(run("status", "--json")[1])["schedules"][0]["condition"] == "late"
+
+
+# A job is moved.
+
+moved = tick.with_checked(job_name="moved", aliases=("tick",))
+
+
+def after_the_move(name="new", **options):
+    declarations._declared.clear()
+    ticking(task=moved, name="moved", kwargs={"who": "tick"}, **options)
+    return Host(name)
+
+
+@pytest.fixture(autouse=True)
+def _registered(monkeypatch):
+    monkeypatch.setattr(declarations.registry, "register", lambda task: None)
+
+
+def test_a_pause_and_an_override_follow_a_moved_job_once(clock):
+    host("old", "@hourly").stop()
+    schedules.override("tick", "20 * * * *")
+    schedules.pause("tick", actor="ana")
+    new = after_the_move()
+    live(clock, HOUR, new)
+    assert (made(), Schedule.objects.get(pk="code:moved").paused_by) == ([], "ana")
+    schedules.resume("moved")
+    live(clock, HOUR, after_the_move("restarted"))
+
+    assert made() == ["01 13:20"]
+
+
+def test_old_and_new_workers_make_one_job_for_each_occurrence(clock):
+    old = host("old", "@hourly")
+    new = after_the_move()
+    live(clock, HOUR, new, old)
+    old.stop()
+    live(clock, 2 * HOUR, new, step=HOUR)
+
+    assert made() == ["01 13:00", "01 14:00", "01 15:00"]
+    assert list(Job.objects.order_by("pk").values_list("name", flat=True)) == ["tick", "moved", "moved"]
+
+
+def test_a_pause_during_the_deploy_stops_old_and_new_workers(clock):
+    old = host("old", "@hourly")
+    new = after_the_move()
+    assert schedules.pause("moved")
+    live(clock, HOUR, new, old)
+    old.stop()
+    live(clock, HOUR, new)
+
+    assert made() == []
+    assert schedules.run_now("moved").created
+
+
+@pytest.mark.parametrize("queue", ["default", "former"])
+def test_its_jobs_do_not_overlap_one_of_the_former_name(clock, queue):
+    old = host("old", "@hourly", overlap=False, task=tick.using(queue_name=queue))
+    live(clock, HOUR, old)
+    old.stop()
+    new = after_the_move(overlap=False)
+    live(clock, HOUR, new)
+    assert not schedules.run_now("moved").created
+    assert len(run_jobs()) == 1
+    live(clock, HOUR, new)
+
+    assert made() == ["01 13:00", "01 15:00"]
+    assert Job.objects.get(state=JobState.READY).key == "schedule:code:moved"
+
+
+def test_a_roll_back_and_a_second_deploy_repeat_nothing(clock):
+    options = {"when": "@hourly", "catch_up": 9}
+    for start in [lambda: host("old", **options), lambda: after_the_move(**options)] * 2:
+        worker = start()
+        live(clock, HOUR, worker)
+        worker.stop()
+
+    assert made() == [f"01 {hour}:00" for hour in range(13, 17)]
+
+
+def test_a_roll_back_beside_new_workers_makes_one_job_for_each_occurrence(clock):
+    host("old", "@hourly").stop()
+    new = after_the_move()
+    live(clock, HOUR, new)
+    old = host("rolled back", "@hourly")
+    live(clock, HOUR, old, new)
+    new.stop()
+    live(clock, HOUR, old)
+
+    assert made() == ["01 13:00", "01 14:00", "01 15:00"]
+
+
+def test_pauses_and_resumes_follow_a_roll_back_and_a_second_deploy(clock):
+    host("old", "@hourly").stop()
+    after_the_move().stop()
+    schedules.pause("moved")
+    old = host("rolled back", "@hourly")
+    live(clock, HOUR, old)
+    schedules.resume("tick")
+    old.stop()
+    live(clock, HOUR, after_the_move())
+
+    assert made() == ["01 14:00"]
+
+
+def test_new_workers_give_way_when_the_release_before_comes_back(clock):
+    host("old", "@hourly").stop()
+    new = after_the_move()
+    clock.advance(HOUR)
+    Schedule.objects.filter(pk="code:tick").update(done_until=clock.now)  # it has enqueued for 13:00
+    serve("0.2.0", schedules=["code:tick"], now=None)
+    new.look()
+
+    assert made() == []
+
+
+def test_a_pause_from_a_move_under_the_release_before_does_not_come_back(clock):
+    host("old", "@hourly").stop()
+    schedules.pause("tick")
+    clock.advance(HOUR)
+    Schedule.objects.create(
+        id="code:moved", rule="0 * * * * UTC", since=clock.now, done_until=clock.now, next_at=clock.now + HOUR
+    )
+    live(clock, HOUR, after_the_move())
+
+    assert made() == ["01 14:00"]

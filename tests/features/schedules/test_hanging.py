@@ -1,0 +1,103 @@
+"""A key function or a hook that hangs makes its own schedule fail, and no other."""
+
+import sys
+import threading
+from collections import Counter
+from contextlib import ExitStack, suppress
+from itertools import product
+
+import pytest
+
+from django_backwave import schedules
+from django_backwave.client import hooks
+from django_backwave.features.schedules import builds
+from django_backwave.features.schedules.builds import Builds, KeyOrHookHangs, StillBuilding
+from django_backwave.models import Job, Schedule
+from tests.features.schedules.handlers import daily, tick
+from tests.features.schedules.support import HOUR, SECOND, keeper, live, look, made, ticking
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
+
+meanwhile = []
+
+
+def slow_key(at, who):
+    while meanwhile:
+        meanwhile.pop()()
+    return at
+
+
+def test_a_build_that_ends_after_its_schedule_was_found_failing_still_counts(clock):
+    ticking(task=tick.using(key=slow_key), name="slow")
+    ticking()
+    first, seen = keeper(random=lambda: 0.0, builds=Builds(lambda: clock.now.timestamp())), []
+
+    def others_go_on():
+        second = first.successor()
+        for seconds in (29, 2):
+            live(clock, seconds * SECOND, second)
+            seen.append((made(), Schedule.objects.get(pk="code:slow").error))
+
+    meanwhile.append(others_go_on)
+    clock.advance(HOUR)
+    first.look()
+
+    assert seen == [(["01 13:00"], None), (["01 13:00"], "KeyOrHookHangs")]
+    assert (made("slow"), made()) == (["01 13:00"], ["01 13:00"])
+    assert not Schedule.objects.exclude(failed_at=None).exists()
+
+
+def test_the_error_says_where_it_hangs_and_one_job_takes_few_threads():
+    now = [0.0]
+    under_way = Builds(lambda: now[0])
+    with ExitStack() as stack:
+        for number in range(builds.MOST_OF_A_NAME):
+            stack.enter_context(under_way.of(f"s{number}", "digest"))
+        with pytest.raises(StillBuilding):
+            stack.enter_context(under_way.of("next", "digest"))
+        now[0] = builds.HANGS_AFTER
+        with pytest.raises(KeyOrHookHangs, match=r"(?s)digest has not returned for 30 s.*test_hanging\.py"):
+            stack.enter_context(under_way.of("next", "digest"))
+        with under_way.of("other", "report"):
+            assert under_way.seconds_of(threading.current_thread()) == 30
+
+
+def test_hanging_jobs_of_many_names_take_a_bounded_number_of_threads():
+    under_way, admitted = Builds(), Counter()
+    with ExitStack() as stack:
+        for name, number in product(range(100), range(9)):
+            with suppress(StillBuilding):
+                stack.enter_context(under_way.of(f"{name}:{number}", str(name)))
+                admitted[name] += 1
+
+    assert (admitted.total(), admitted[0], admitted[20]) == (builds.MOST, builds.MOST_OF_A_NAME, 1)
+
+
+def test_slow_builds_are_committed_one_by_one_after_the_others(clock, monkeypatch):
+    def slowly(task):
+        if task.job_name == "daily":
+            clock.advance(0.8 * SECOND)
+
+    for number in range(30):
+        schedules.put(f"s{number}", daily, "@hourly", occurrence=f"day:{number}-%H")
+    ticking(2 * SECOND, occurrence="at:%M:%S")
+    worker = keeper(builds=Builds(lambda: clock.now.timestamp()))
+    clock.advance(HOUR)
+    monkeypatch.setattr(hooks, "headers_for", slowly)
+    looks = look(worker)
+
+    assert Job.objects.filter(name="daily").count() == 30
+    assert max(sum(each.job.name == "daily" for each in one.dealt) for one in looks) == 1
+    assert max(sum(each.job.name == "tick" for each in one.dealt) for one in looks) == 1
+
+
+def leaving(**_):
+    sys.exit()
+
+
+def test_a_key_function_that_exits_fails_only_its_schedule(clock):
+    ticking(task=tick.using(key=leaving), name="leaving")
+    ticking()
+    live(clock, HOUR, keeper())
+
+    assert (made(), Schedule.objects.get(pk="code:leaving").error) == (["01 13:00"], "SystemExit")

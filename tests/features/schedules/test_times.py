@@ -1,0 +1,72 @@
+"""``H``, warnings and skipped times, by each way that a schedule gets its time."""
+
+from datetime import UTC, datetime
+
+import pytest
+
+from django_backwave import schedules
+from django_backwave.checks import check_handlers
+from django_backwave.exceptions import InvalidSchedule
+from django_backwave.logs import warn_once
+from django_backwave.models import Schedule
+from django_backwave.testing import run_schedules, virtual_clock
+from tests.features.schedules.handlers import daily, tick
+from tests.features.schedules.support import DAY, declare, keeper, live, made, ticking
+
+pytestmark = pytest.mark.django_db
+
+
+@pytest.fixture(autouse=True)
+def _forget_schedules(monkeypatch):
+    monkeypatch.setattr("django_backwave.features.schedules.declared._declared", {})
+
+
+def test_h_is_the_same_in_code_in_rows_and_in_a_preview(clock):
+    expected = schedules.upcoming("H H * * *", count=2, name="tick")
+    ticking("H H * * *")
+    live(clock, 2 * DAY, keeper(), keeper())
+    schedules.put("tick", tick, "H H * * *")
+    schedules.override("code:tick", "H H * * fri-mon")
+
+    code, stored = Schedule.objects.order_by("pk")
+    time = f"{expected[0].minute} {expected[0].hour} * *"
+    assert made() == [f"{each:%d %H:%M}" for each in expected]
+    assert (code.rule, stored.rule) == (f"{time} * UTC", f"{time} * UTC")
+    assert code.override == f"{time} fri-sat,sun-mon UTC"
+
+
+def test_a_preview_of_h_needs_the_name():
+    with pytest.raises(InvalidSchedule, match="Give name="):
+        schedules.upcoming("H 3 * * *")
+
+
+def test_a_declared_time_that_misleads_gets_a_warning():
+    declare(tick, "0 0 */90 * *", tz="Etc/GMT+8")
+    declare(tick, "0 0 1 */3 *", tz="Asia/Singapore", name="sound")
+
+    step, zone = [each for each in check_handlers() if each.msg.startswith("Schedule ")]
+
+    assert (step.id, zone.id) == ("django_backwave.W018", "django_backwave.W019")
+    assert step.msg.startswith("Schedule 'tick': The day of month '*/90' does not mean every 90 days")
+    assert "timedelta(days=90)" in step.hint
+
+
+def test_a_stored_time_or_an_override_that_misleads_is_logged_once(caplog):
+    warn_once.cache_clear()
+
+    for _ in range(2):
+        schedules.put("report", tick, "0 9 * * */14")
+        schedules.override("report", "@daily", tz="EST")
+
+    step, zone = [line for line in caplog.messages if line.startswith("action=doubtful_time schedule=report")]
+    assert "every 14 days" in step
+    assert "'America/New_York'" in zone
+
+
+def test_no_day_is_lost_where_the_clocks_jump_to_midnight():
+    declare(daily, "30 23 * * *", tz="America/Nuuk", occurrence="day:%Y-%m-%d")
+
+    with virtual_clock(datetime(2027, 3, 26, 12, tzinfo=UTC)):
+        results = run_schedules("daily", until=3 * DAY)
+
+    assert [each.kwargs["day"] for each in results] == ["2027-03-26", "2027-03-27", "2027-03-28"]

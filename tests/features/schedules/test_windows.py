@@ -1,0 +1,100 @@
+"""A schedule whose job has a key of its own, with a window of seconds."""
+
+import random
+from datetime import UTC, datetime
+
+import pytest
+
+from django_backwave import job, schedules
+from django_backwave.models import Job
+from django_backwave.testing import virtual_clock
+from tests.features.schedules.handlers import tick
+from tests.features.schedules.support import DAY, HOUR, SECOND, keeper, live, look, made, ticking
+
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("postgres", "mysql"),
+]
+
+sync = tick.using(key="sync", unique_for=3600)
+
+
+@job(key="sync", unique_for=3600)
+def hourly_sync(): ...
+
+
+def come_late(clock, timetable, hours):
+    """Look once in each of the next hours, up to two seconds after it has begun."""
+    start, chance = clock.utc_now("default"), random.Random(34)
+    for hour in range(1, hours + 1):
+        clock.move_to(start + hour * HOUR + 2 * chance.random() * SECOND)
+        look(timetable)
+
+
+@pytest.mark.parametrize("periods", [1, 2])
+@pytest.mark.parametrize("on_conflict", ["return", "reject"])
+def test_a_window_counts_from_occurrence_to_occurrence(clock, periods, on_conflict):
+    ticking(task=sync.using(unique_for=periods * 3600, on_conflict=on_conflict))
+
+    come_late(clock, keeper(), 11)
+
+    assert made() == [f"01 {hour}:00" for hour in range(13, 24, periods)]
+
+
+def test_so_it_does_for_a_stored_schedule(clock):
+    schedules.put("sync", hourly_sync, "@hourly")
+
+    come_late(clock, keeper(), 11)
+
+    assert Job.objects.count() == 11
+
+
+def test_each_occurrence_of_a_catch_up_runs_and_so_does_the_next(clock):
+    ticking(task=sync, catch_up=3)
+    timetable = keeper()
+    clock.advance(5.9 * HOUR)
+
+    live(clock, HOUR / 2, timetable)
+
+    assert made() == ["01 15:00", "01 16:00", "01 17:00", "01 18:00"]
+
+
+def test_enqueues_by_hand_within_the_window_cost_no_occurrence(clock):
+    ticking(task=sync)
+    timetable = keeper()
+    clock.advance(1.5 * HOUR)
+    look(timetable)
+    assert not schedules.run_now("tick").created
+    clock.advance(HOUR / 2 + SECOND)
+
+    assert not sync.enqueue().created, "it counts from the enqueue, half an hour ago"
+    look(timetable)
+
+    assert made() == ["01 13:00", "01 14:00"]
+
+
+@pytest.mark.parametrize(
+    "start", [sync.enqueue, lambda: schedules.run_now("tick")], ids=["enqueue", "run_now"]
+)
+def test_a_generation_that_is_started_by_hand_keeps_its_window(clock, start):
+    ticking(task=sync)
+    timetable = keeper()
+    clock.advance(HOUR / 3)
+    assert start().created
+
+    live(clock, 3 * HOUR, timetable)
+
+    assert made()[-2:] == ["01 14:00", "01 15:00"]
+    assert Job.objects.count() == 3
+
+
+@pytest.mark.parametrize("when", ["0 9 * * *", "30 2 * * *"])
+@pytest.mark.parametrize("day", [(3, 26), (10, 22)], ids=["spring", "autumn"])
+def test_a_window_of_a_day_loses_none_when_the_clocks_change(when, day):
+    with virtual_clock(datetime(2026, *day, 12, tzinfo=UTC)) as clock:
+        ticking(when, task=sync.using(unique_for=DAY), tz="Europe/Berlin")
+        live(clock, 5 * DAY, keeper())
+
+    assert len(made()) == 5

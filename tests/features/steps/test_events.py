@@ -1,0 +1,228 @@
+"""`send_event()`: whom it reaches, what it returns, and what it refuses."""
+
+from datetime import timedelta
+from uuid import UUID, uuid4
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.core.management import call_command
+from django.db import connection, transaction
+
+from django_backwave import StepTimeout, asend_event, job, send_event
+from django_backwave.exceptions import ForeignTransaction, InvalidEvent
+from django_backwave.features.steps.store import events
+from django_backwave.models import Event, Job, Mark
+from django_backwave.store import retention
+from django_backwave.testing import run_jobs
+from tests.factories import ready
+from tests.features.steps.support import DAY, flow
+from tests.monitoring.why.test_schedules import run
+
+pytestmark = pytest.mark.django_db
+
+
+def approval(context):
+    return context.receive("approved", timeout=DAY)
+
+
+@pytest.mark.parametrize(
+    "target",
+    [
+        lambda r: r,
+        lambda r: r.handle,
+        lambda r: f" {r.id.upper()}\n",
+        lambda r: UUID(r.id),
+        lambda r: Job.objects.get(),
+    ],
+    ids=["result", "handle", "pasted", "id", "row"],
+)
+def test_an_event_goes_to_a_result_a_handle_or_an_id(plain, target):
+    plain.start(approval)
+
+    assert send_event(target(plain.result), "approved", {"by": UUID(int=7)}) is True
+    plain.run()
+
+    assert plain.end == ("succeeded", {"by": str(UUID(int=7))})
+
+
+def test_a_coroutine_sends_one_too(plain):
+    plain.start(approval, key="order:7")
+
+    assert async_to_sync(asend_event)(flow, "approved", key="order:7")
+    plain.run()
+
+    assert plain.end == ("succeeded", None)
+
+
+def test_events_are_received_once_and_oldest_first(scene):
+    def code(context):
+        context.sleep("pause", 60)
+        return [context.receive(f"approved:{n}", timeout=DAY) for n in range(3)]
+
+    scene.start(code)
+    for name, value in [("approved", 1), ("ship", 0), ("approved", False)]:
+        send_event(scene.result, name, value)
+    assert scene.run() == [], "an event does not end a sleep"
+    scene.run(timedelta(hours=1))
+    send_event(scene.result, "ship", 0)
+    assert scene.run() == [], "nor does it wake a job that waits for another"
+    send_event(scene.result, "approved", "")
+    scene.run()
+
+    assert scene.end == ("succeeded", [1, False, ""])
+    assert list(Event.objects.values_list("name", flat=True)) == ["ship", "ship"]
+
+
+def test_a_time_out_is_recorded_so_that_a_late_event_changes_nothing(scene):
+    def code(context):
+        try:
+            return approval(context)
+        except StepTimeout as timeout:
+            context.sleep("pause", DAY)
+            return timeout.error
+
+    scene.start(code, until=DAY)
+    assert send_event(scene.result, "approved")
+    scene.run(DAY)
+
+    assert (scene.end, Event.objects.count()) == (("succeeded", "no event 'approved' came in time"), 1)
+
+
+def test_a_late_event_wins_if_no_worker_has_looked(scene, clock):
+    scene.start(approval)
+    clock.advance(2 * DAY)
+    send_event(scene.result, "approved", "late")
+    scene.run()
+
+    assert scene.end == ("succeeded", "late")
+
+
+def test_an_ended_job_keeps_its_event_for_a_requeue(scene):
+    scene.start(approval, until=DAY)
+    assert scene.end == ("dead-lettered", "StepTimeout: no event 'approved' came in time (step 'approved')")
+
+    assert send_event(scene.result, "approved", "late") is False
+    scene.run()
+    scene.result.requeue()
+    scene.run()
+
+    assert scene.end == ("succeeded", "late")
+
+
+@job(takes_context=True, steps=["approved"])
+def other(context):
+    pass
+
+
+def test_a_missing_job_is_no_error_but_is_logged(plain, caplog):
+    plain.start(approval, key="order:7")
+
+    assert send_event(uuid4(), "approved") is False
+    assert send_event(flow, "approved", key="7") is False
+    assert send_event(flow.using(queue_name="mail"), "approved", key="order:7") is False
+    assert send_event(other, "approved", key="order:7") is False
+
+    assert not Event.objects.exists()
+    assert "action=event_not_sent event=approved to=7: there is no such job" in caplog.messages
+
+
+def test_a_key_reaches_the_generation_that_is_unfinished(plain):
+    plain.start(approval, key="order:7")
+    first = plain.result
+    first.cancel()
+    plain.start(approval, key="order:7", on_conflict="new_generation")
+    send_event(flow, "approved", 2, key="order:7")
+    plain.run()
+    first.requeue()
+    send_event(flow, "approved", 1, key="order:7")
+    plain.run()
+
+    assert list(Job.objects.order_by("generation").values_list("output", flat=True)) == [1, 2]
+
+
+def test_a_job_that_this_process_does_not_define_takes_any_word():
+    assert send_event(ready(name="elsewhere.fulfil"), "anything")
+
+
+@pytest.mark.parametrize(
+    ("call", "told"),
+    [
+        (lambda r: send_event(r, "aproved"), r"would never receive 'aproved': it has steps=\['charge'"),
+        (lambda r: send_event(flow, "aproved", key="nobody"), "would never receive 'aproved'"),
+        (lambda r: send_event(r, "approved:1"), "Write the word alone"),
+        (lambda r: send_event(r, None), "must be a string, got None"),
+        (lambda r: send_event(flow, "approved"), "To find a job by its key"),
+        (lambda r: send_event("order:7", "approved"), "got 'order:7'. To find a job by its key"),
+        (lambda r: send_event(r, "approved", key="order:7"), "takes the function that has @job"),
+        (lambda r: send_event(flow, "approved", key=7), "key of send_event.. must be a string, got 7"),
+        (lambda r: send_event(r, "approved", {1}), "Unsupported type set"),
+        (lambda r: send_event(r, "approved", float("nan")), "not valid JSON"),
+        (lambda r: send_event(r, "approved", "x" * 2**21), "MAX_OUTPUT"),
+        (lambda r: send_event(r, "approved", using="nowhere"), "must be an alias"),
+    ],
+)
+def test_a_wrong_event_is_refused_and_the_transaction_goes_on(plain, call, told):
+    plain.start(approval)
+
+    with transaction.atomic():
+        with pytest.raises(InvalidEvent, match=told):
+            call(plain.result)
+        assert not Event.objects.exists()
+
+
+def test_a_job_keeps_a_thousand_events(plain, clock):
+    plain.start(approval)
+    Event.objects.bulk_create(
+        Event(job_id=plain.result.id, name="ship", value=0, sent_at=clock.now) for _ in range(999)
+    )
+
+    assert send_event(plain.result, "ship")
+    with pytest.raises(InvalidEvent, match="has 1,000 events that it has not received"):
+        send_event(plain.result, "approved")
+
+
+@pytest.mark.django_db(databases=["default", "other"])
+def test_a_transaction_on_another_database_is_refused(plain):
+    plain.start(approval)
+
+    with transaction.atomic(using="other"), pytest.raises(ForeignTransaction, match="that calls send_event"):
+        send_event(plain.result, "approved")
+
+
+@pytest.mark.django_db(databases=["default", "other"])
+def test_an_event_follows_a_job_through_its_outbox(plain):
+    plain.start(approval, key="order:7")
+    copy = flow.using(key="order:7", outbox="other").enqueue()
+    assert send_event(copy, "approved") is False
+    run_jobs(database="other")
+
+    assert send_event(copy, "approved", "ana")
+    plain.run()
+
+    assert plain.end == ("succeeded", "ana")
+
+
+def test_marks_and_events_go_with_their_job(plain, clock):
+    plain.start(approval, until=DAY)
+    send_event(plain.result, "approved")
+    clock.advance(DAY)
+
+    assert retention.prune(keep_done=1, keep_dead=1, using="default") == 1
+    assert (Event.objects.count(), Mark.objects.count()) == (0, 0)
+
+
+def test_events_without_a_job_are_found_and_deleted(plain):
+    plain.start(approval)
+    send_event(plain.result, "ship")
+    plain.run()
+    send_event(plain.result, "mail")
+    with connection.cursor() as cursor:  # as a release does that knows no events
+        cursor.execute("DELETE FROM django_backwave_attempt")
+        cursor.execute("DELETE FROM django_backwave_job")
+
+    events.Sweeper().sweep(using="default")
+    assert Event.objects.get().name == "ship"
+    assert "warning: orphaned-events: 1 event without a job." in run("doctor")[1]
+    call_command("backwave_prune")
+
+    assert not Event.objects.exists()

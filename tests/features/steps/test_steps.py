@@ -1,0 +1,668 @@
+"""What a handler with steps sees, and how its attempts end."""
+
+import asyncio
+import inspect
+import logging
+import threading
+from contextlib import contextmanager, suppress
+from datetime import date, timedelta
+from decimal import Decimal
+
+import pytest
+from django.db import InternalError, OperationalError, connection, transaction
+from django.utils import timezone
+
+from django_backwave import GiveUp, Retry, Snooze, StepFailed, StepTimeout, job, send_event
+from django_backwave.core import steps as bounds
+from django_backwave.exceptions import InvalidJob, InvalidStep
+from django_backwave.models import Attempt, Job
+from django_backwave.store import marks
+from django_backwave.testing import run_jobs
+from tests.factories import NOW
+from tests.features.steps.support import DAY, book, booked, flow
+
+HOUR = timedelta(hours=1)
+
+
+def test_a_result_is_read_back_from_json_the_first_time_too(scene):
+    seen = []
+
+    def code(context):
+        seen.append(context.step("charge", scene.does("charge", (date(2026, 1, 2), Decimal("9.90")))))
+        context.sleep("pause", DAY)
+        return context.step("ship", lambda first, *, name: [first, name], 1, name="b")
+
+    scene.start(code, until=DAY)
+
+    assert (scene.end, scene.calls) == (("succeeded", [1, "b"]), {"charge": 1})
+    assert len(seen) > 1
+    assert all(each == ["2026-01-02", "9.90"] for each in seen)
+
+
+def test_an_error_is_retried_unseen_and_the_last_becomes_step_failed(scene):
+    def code(context):
+        context.step("charge", scene.does("charge"))
+        try:
+            context.step("ship", scene.does("ship", OSError("no van\nat all")))
+        except StepFailed as failed:
+            context.step("refund", scene.does("refund"))
+            return [failed.step, failed.error, repr(failed.__cause__), repr(failed.__context__)]
+        except Exception:
+            pytest.fail("The handler has seen the step's own exception.")
+
+    scene.start(code, until=HOUR)
+
+    assert scene.end == ("succeeded", ["ship", "OSError: no van", "None", "None"])
+    assert scene.calls == {"charge": 1, "ship": 3, "refund": 1}
+    assert "In the step 'ship'." in Attempt.objects.filter(outcome="failed").first().traceback
+
+
+@pytest.mark.parametrize(
+    ("error", "options"),
+    [
+        (GiveUp("no"), {}),
+        (KeyError("no"), {"give_up_on": (KeyError,)}),
+        (KeyError("no"), {"retry_on": (OSError,)}),
+        (OperationalError("no"), {"give_up_on": (OperationalError,)}),
+        (KeyError("no"), {"backoff": lambda *_: None}),
+    ],
+)
+def test_a_final_error_is_compensated_at_once(scene, error, options):
+    def code(context):
+        try:
+            context.step("ship", scene.does("ship", error))
+        except StepFailed:
+            return context.step("refund", scene.does("refund", "back"))
+
+    scene.deploy(**options)
+    scene.start(code)
+
+    assert (scene.end, scene.calls) == (("succeeded", "back"), {"ship": 1, "refund": 1})
+
+
+def test_a_failure_that_is_not_caught_is_recorded_under_its_own_class(scene, caplog):
+    with caplog.at_level(logging.WARNING):
+        runs = scene.start(
+            lambda context: context.step("ship", scene.does("ship", OSError("no"))), until=HOUR
+        )
+
+    assert (scene.end, scene.row.failures) == (("dead-lettered", "OSError: no"), 3)
+    assert type(runs[-1].error) is OSError
+    assert "step=ship failures=3/3 next=dead-lettered" in caplog.text
+
+
+def test_a_failure_that_is_caught_is_an_error_in_the_log_and_in_a_test(plain, caplog):
+    def code(context):
+        with suppress(StepFailed):
+            context.step("ship", plain.does("ship", AttributeError("a typo")))
+
+    plain.deploy(code, retry_on=(OSError,))
+    plain.result = flow.enqueue()
+
+    with pytest.raises(AttributeError, match="a typo"):
+        run_jobs()
+
+    [line] = [each for each in caplog.records if "action=step_failed" in each.message]
+    assert (plain.end[0], line.levelname, line.exc_info[0]) == ("succeeded", "ERROR", AttributeError)
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+def test_an_outage_in_a_step_is_retried_whatever_retry_on_says(scene, atomic):
+    def ship():
+        scene.calls["ship"] += 1
+        if scene.calls["ship"] == 1:
+            raise OperationalError("the server is gone")
+        return "shipped"
+
+    scene.deploy(retry_on=(OSError,))
+    scene.start(lambda context: context.step("ship", ship, atomic=atomic), until=HOUR)
+
+    assert (scene.end, scene.calls) == (("succeeded", "shipped"), {"ship": 2})
+
+
+def test_a_caught_failure_is_reported_once_and_before_the_next_step_can_crash(plain, caplog):
+    def code(context):
+        try:
+            context.step("ship", plain.does("ship", KeyError()))
+        except StepFailed:
+            return context.step("refund", lambda: caplog.text.count("action=step_failed"))
+
+    plain.deploy(retry_on=(OSError,))
+    plain.start(code)
+
+    assert (plain.end, caplog.text.count("action=step_failed")) == (("succeeded", 1), 1)
+
+
+def test_the_error_of_a_step_that_was_told_to_stop_refunds_nothing(scene, clock):
+    def ship(context):
+        scene.calls["ship"] += 1
+        if scene.calls["ship"] == 1:
+            clock.advance(seconds=20)
+            try:
+                context.raise_if_stopped()
+            finally:
+                raise KeyError("while cleaning up")
+        return "shipped"
+
+    def code(context):
+        try:
+            return context.step("ship", ship, context)
+        except StepFailed:
+            return context.step("refund", scene.does("refund"))
+
+    scene.deploy(retry_on=(OSError,), timeout=10)
+    runs = scene.start(code, until=HOUR)
+
+    assert (runs[0].outcome, scene.end, scene.calls) == ("timed_out", ("succeeded", "shipped"), {"ship": 2})
+
+
+@pytest.mark.parametrize(
+    "_", ["in a test's transaction", pytest.param("real", marks=pytest.mark.django_db(transaction=True))]
+)
+def test_a_raw_transaction_that_a_step_leaves_open_is_refused(plain, _):
+    def begin():
+        with connection.cursor() as cursor:
+            cursor.execute("BEGIN")
+        book("left open")
+
+    def code(context):
+        context.step("charge", plain.does("charge"))
+        context.step("book", begin)
+        context.step("ship", plain.does("ship"))
+
+    plain.start(code)
+
+    assert (plain.end[0], plain.calls, list(booked())) == ("dead-lettered", {"charge": 1}, [])
+    assert "'book' has left a transaction open" in plain.end[1]
+
+
+def test_an_outage_under_once_is_no_failure_of_its_step(scene, monkeypatch):
+    begin = marks.begin
+
+    def away_at_first(*args, **kwargs):
+        scene.calls["begin"] += 1
+        if scene.calls["begin"] <= 2:  # on the handler's connection, and on a second one
+            raise OperationalError("the server is gone")
+        return begin(*args, **kwargs)
+
+    def ship(context):
+        with context.once("ship") as once:
+            return once.first
+
+    monkeypatch.setattr(marks, "begin", away_at_first)
+    scene.deploy(retry_on=(OSError,))
+    runs = scene.start(lambda context: context.step("ship", ship, context), until=HOUR)
+
+    assert (scene.end, str(runs[0].error)) == (
+        ("succeeded", True),
+        "the step 'ship' could not be recorded: the server is gone",
+    )
+
+
+def test_failures_count_from_the_last_new_mark(scene):
+    counted = []
+
+    def code(context):
+        def flaky(name):
+            scene.calls[name] += 1
+            counted.append(context.failures)
+            if scene.calls[name] < 3:
+                raise OSError
+
+        for name in ("charge", "book", "ship"):
+            context.step(name, flaky, name, atomic=name == "book")
+
+    scene.start(code, until=HOUR)
+
+    assert (scene.end[0], counted) == ("succeeded", [0, 1, 2] * 3)
+
+
+def test_a_compensation_has_all_its_tries(scene):
+    def code(context):
+        try:
+            context.step("ship", scene.does("ship", OSError()))
+        except StepFailed:
+            context.step("refund", scene.does("refund", KeyError("x")))
+
+    scene.start(code, until=HOUR)
+
+    assert (scene.end, scene.calls) == (("dead-lettered", "KeyError: 'x'"), {"ship": 3, "refund": 3})
+
+
+def test_a_step_polls_by_snooze_and_retry_keeps_its_delay(scene, clock):
+    raised = [Snooze(60)] * 5 + [Retry(600)]
+
+    def poll():
+        if raised:
+            raise raised.pop(0)
+        return (clock.now - NOW).total_seconds()
+
+    scene.start(lambda context: context.step("charge", poll), until=HOUR)
+
+    assert scene.end == ("succeeded", 900)
+
+
+def test_an_atomic_step_that_fails_leaves_no_row(scene):
+    def fails():
+        book("lost")
+        raise GiveUp
+
+    def code(context):
+        context.step("book", book, atomic=True)
+        with suppress(StepFailed):
+            context.step("ship", fails, atomic=True)
+        with context.atomic() as done:
+            done.output = book("last")
+
+    scene.start(code)
+
+    assert (scene.end, booked()) == (("succeeded", "last"), ["booked", "last"])
+
+
+def test_an_error_after_the_commit_of_an_atomic_step_does_not_repeat_it(scene, caplog):
+    def books():
+        transaction.on_commit(scene.does("callback", OSError()))
+        return book()
+
+    scene.start(lambda context: context.step("book", books, atomic=True))
+
+    assert (scene.end, scene.calls) == (("succeeded", "booked"), {"callback": 1})
+    assert "step=book note=error_after_commit" in caplog.text
+
+
+@pytest.mark.parametrize("how", ["except", "finally"])
+def test_no_step_starts_while_another_error_is_handled(scene, how):
+    def code(context):
+        try:
+            if scene.calls["look"] == 0:
+                scene.does("look", OSError("passing"))()
+        except OSError:
+            if how == "except":
+                context.step("refund", scene.does("refund"))
+            raise
+        finally:
+            context.step("mail", scene.does("mail"))
+
+    runs = scene.start(code)
+
+    assert (scene.calls, scene.end) == ({"look": 1}, ("ready", "OSError: passing"))
+    assert "No step starts while this error is handled" in runs[0].error.__notes__[0]
+
+
+def test_a_step_may_start_while_a_group_of_step_failures_is_handled(scene):
+    def code(context):
+        try:
+            context.receive("approved", timeout=0)
+        except* StepTimeout:
+            context.step("refund", scene.does("refund"))
+
+    try:
+        raise KeyError("of the test")
+    except KeyError:
+        scene.start(code)
+
+    assert (scene.end[0], scene.calls) == ("succeeded", {"refund": 1})
+
+
+def test_catching_suspended_changes_nothing(scene, caplog):
+    def code(context):
+        with suppress(BaseException):
+            context.sleep("pause", DAY)
+        with suppress(BaseException):
+            context.step("ship", scene.does("ship"))
+        with suppress(BaseException), context.atomic():
+            book()
+        if scene.calls["ship"] == 0 and context.attempt == 1:
+            raise KeyError("hidden")
+        return "too early"
+
+    [run] = scene.start(code)
+
+    assert (run.outcome, scene.calls, booked(), scene.row.due_at) == ("snoozed", {}, [], NOW + DAY)
+    assert "action=after_suspension" in caplog.text
+
+
+def test_hooks_see_a_snooze_at_a_wait_and_a_steps_own_error(plain, settings):
+    settings.BACKWAVE = {"AROUND": [f"{__name__}.watching"]}
+    SEEN.clear()
+
+    def code(context):
+        context.sleep("pause", 1)
+        context.step("ship", plain.does("ship", GiveUp()))
+
+    plain.start(code, until=HOUR)
+
+    assert [Snooze, GiveUp] == SEEN
+
+
+SEEN = []
+
+
+@contextmanager
+def watching(context):
+    try:
+        yield
+    except BaseException as error:
+        SEEN.append(type(error))
+        raise
+
+
+def test_each_step_has_keys_and_marks_of_its_own(scene):
+    keys, firsts = [], []
+
+    def code(context):
+        def effect():
+            keys.append(context.idempotency_key())
+            with context.once("x" * 100) as once:
+                firsts.append(once.first)
+            if len(keys) == 1:
+                raise OSError
+
+        for number in range(2):
+            context.step(f"mail:{number}", effect)
+
+    scene.start(code, until=HOUR)
+
+    assert (keys[0] == keys[1] != keys[2], firsts) == (True, [True, False, True])
+    assert all(len(key) <= 64 for key in keys)
+
+
+def test_a_result_that_json_refuses_dead_letters_and_the_step_repeats_after_a_requeue(scene):
+    values = [object(), "fine"]
+
+    def code(context):
+        with suppress(Exception):
+            return context.step("charge", lambda: values.pop(0))
+
+    scene.start(code)
+    assert scene.end[0] == "dead-lettered"
+    assert "InvalidOutput: Unsupported type object" in scene.end[1]
+    scene.result.requeue()
+    scene.run()
+
+    assert scene.end == ("succeeded", "fine")
+
+
+@pytest.mark.parametrize(
+    ("length", "seconds"),
+    [(90, 90), (0.2, 1), (0, 0), (-5, 0), (HOUR, 3600), (NOW + HOUR, 3600), (NOW - HOUR, 0)],
+)
+def test_a_sleep_takes_seconds_a_timedelta_or_an_instant(scene, clock, length, seconds):
+    def code(context):
+        context.sleep("pause", length)
+        return (clock.now - NOW).total_seconds()
+
+    scene.start(code, until=DAY)
+
+    assert (scene.end, scene.row.failures) == (("succeeded", seconds), 0)
+
+
+def test_waits_work_without_time_zones(scene, settings):
+    settings.USE_TZ, settings.TIME_ZONE = False, "America/New_York"
+
+    def code(context):
+        context.sleep("pause", HOUR)
+        with suppress(StepTimeout):
+            context.receive("approved", timeout=HOUR)
+
+    scene.start(code, until=2 * HOUR - timedelta(seconds=1))
+    assert scene.marks() == [("/pause", "done"), ("/approved", "open")]
+    scene.run(timedelta(seconds=1))
+
+    assert scene.end[0] == "succeeded"
+
+
+def test_a_coroutine_has_the_same_steps(scene):
+    async def charge(key):
+        await asyncio.sleep(0)
+        scene.calls["charge"] += 1
+        if scene.calls["charge"] == 1:
+            raise OSError
+        return len(key)
+
+    async def code(context):
+        size = await context.astep("charge", lambda: charge(context.idempotency_key()))
+        await context.astep("book", book, atomic=True)
+        await context.asleep("pause", HOUR)
+        by = await context.areceive("approved", timeout=DAY)
+        try:
+            await context.areceive("approved:2", timeout=HOUR)
+        except StepTimeout:
+            await context.astep("refund", scene.does("refund"))
+        return [size, by]
+
+    scene.start(code, until=2 * HOUR)
+    send_event(scene.result, "approved", "ana")
+    scene.run(DAY)
+
+    assert (scene.end, booked()) == (("succeeded", [64, "ana"]), ["booked"])
+    assert scene.calls == {"charge": 2, "refund": 1}
+
+
+def test_a_coroutine_starts_no_step_while_another_error_is_handled(scene):
+    async def code(context):
+        try:
+            raise OSError("passing")
+        except OSError:
+            await context.astep("refund", scene.does("refund"))
+
+    scene.start(code)
+
+    assert (scene.calls, scene.end) == ({}, ("ready", "OSError: passing"))
+
+
+def in_transaction(context):
+    with transaction.atomic():
+        context.step("book", book)
+
+
+def twice(context):
+    context.step("mail", int)
+    context.step("mail", int)
+
+
+def leaves_a_transaction(context):
+    context.step("book", lambda: transaction.set_autocommit(False))
+
+
+def completes_in_a_step(context):
+    context.step("book", lambda: context.atomic().__enter__())
+
+
+async def sync_in_coroutine(context):
+    context.step("book", int)
+
+
+async def atomic_coroutine(context):
+    await context.astep("book", asyncio.sleep, 0, atomic=True)
+
+
+async def called_coroutine(context):
+    await context.astep("book", asyncio.sleep(0))
+
+
+async def forgets_await(context):
+    context.areceive("approved", timeout=DAY).close()  # closed, or Python would warn too
+    await context.astep("book", book)
+
+
+def returns_without_await(context):
+    context.astep("book", book).close()
+
+
+async def in_the_background(context):
+    await asyncio.wait([asyncio.create_task(context.astep("book", book))])
+
+
+async def side_by_side(context):
+    await asyncio.gather(*(context.astep(f"mail:{n}", asyncio.sleep, 0.2) for n in range(2)))
+
+
+@pytest.mark.parametrize(
+    ("code", "told"),
+    [
+        (lambda context: context.step("shipp", int), "add 'shipp' to @job(steps=…)"),
+        (twice, "In a loop, number it: 'mail:1'"),
+        (lambda context: context.step("mail:a/b", int), "must have no slash"),
+        (lambda context: context.step("mail:" + "x" * 95, int), "must have 1 to 99 characters, got 100"),
+        (lambda context: context.step(7, int), "must be a string, got 7"),
+        (lambda context: context.step("mail", None), "takes a function and its arguments, got None"),
+        (lambda context: context.step("mail", context.sleep, "pause", 1), "the step 'mail' is still running"),
+        (lambda context: context.idempotency_key(), "belong inside a step's function"),
+        (lambda context: context.once("x"), "once() belong inside"),
+        (lambda context: context.sleep("pause", "60"), "a timedelta or a datetime, got '60'"),
+        (lambda context: context.sleep("pause", date(2030, 1, 1)), "a timedelta or a datetime, got"),
+        (lambda context: context.sleep("pause", NOW.replace(tzinfo=None)), "must be an aware datetime"),
+        (lambda context: context.sleep("pause", 1.8e9), "less than 1,000,000,000 seconds"),
+        (lambda context: context.receive("approved", timeout=None), "got None. For example: timedelta"),
+        (in_transaction, "no open transaction"),
+        (leaves_a_transaction, "has left a transaction open"),
+        (completes_in_a_step, "would complete the job inside the step 'book'"),
+        (sync_in_coroutine, "write `await context.astep(…)`"),
+        (atomic_coroutine, "Give it a plain function"),
+        (called_coroutine, "takes a function and its arguments"),
+        (forgets_await, "the step 'approved' was not awaited"),
+        (returns_without_await, "has returned, but the step 'book' was not awaited"),
+        (side_by_side, "Steps run one after the other"),
+        (in_the_background, "the step 'book' in another task"),
+        (lambda context: asyncio.run(context.astep("book", book)), "in another task or event loop"),
+    ],
+)
+def test_a_wrong_step_dead_letters_and_says_why(scene, code, told):
+    def swallowing(context):
+        with suppress(Exception):
+            code(context)
+
+    runs = scene.start(code if inspect.iscoroutinefunction(code) else swallowing)
+
+    assert (scene.end[0], type(runs[-1].error), booked()) == ("dead-lettered", InvalidStep, [])
+    assert told in str(runs[-1].error)
+
+
+@pytest.mark.parametrize("then", ["refunds", "returns", "raises"])
+def test_a_handler_that_stops_waiting_for_a_step_takes_no_other_branch(scene, then):
+    impatient = threading.Event()
+
+    async def code(context):
+        loop = asyncio.get_running_loop()
+
+        def ship():
+            loop.call_soon_threadsafe(limit.reschedule, loop.time())
+            assert impatient.wait(20)
+            scene.calls["ship"] += 1
+
+        try:
+            async with asyncio.timeout(None) as limit:
+                await context.astep("ship", ship)
+        except TimeoutError:
+            impatient.set()
+            if then == "raises":
+                raise
+        if then == "refunds":
+            await context.astep("refund", scene.does("refund"))
+
+    scene.start(code, until=DAY)
+
+    assert (scene.calls, scene.marks()) == ({"ship": 1}, [("/ship", "done")])
+    if then == "raises":
+        assert scene.end == ("succeeded", None)
+    else:
+        assert scene.end[0] == "dead-lettered"
+        assert "the wait for the step 'ship' was cancelled" in Attempt.objects.get().message
+
+
+def test_a_step_whose_function_needs_the_event_loop_is_refused(plain):
+    async def code(context):
+        with suppress(StepFailed):
+            await context.astep("ship", lambda: asyncio.get_running_loop().create_future())
+
+    plain.start(code, until=DAY)
+
+    assert plain.end[0] == "dead-lettered"
+    assert "without an event loop" in plain.end[1]
+
+
+@pytest.mark.parametrize(
+    ("error", "failures"),
+    [(InternalError("received 2 results from command 'BEGIN'"), 0), (InternalError("something else"), 1)],
+    ids=["by a pooler", "unknown"],
+)
+def test_an_atomic_step_that_cannot_begin_has_not_failed(plain, monkeypatch, error, failures):
+    def code(context):
+        try:
+            context.step("book", book, atomic=True)
+        except StepFailed:
+            context.step("refund", plain.does("refund"))
+
+    def cut_off(*_, **__):
+        raise error
+
+    plain.deploy(max_attempts=1)
+    monkeypatch.setattr("django_backwave.store.atomic.committing", cut_off)
+    plain.start(code, limit=1)
+
+    assert (plain.calls, plain.marks(), plain.row.failures) == ({}, [], failures)
+
+
+@pytest.mark.parametrize(("bound", "value", "done"), [("MOST_STEPS", 5, 5), ("MOST_BYTES", 25, 3)])
+def test_a_job_keeps_only_so_much(scene, monkeypatch, bound, value, done):
+    assert (bounds.MOST_STEPS, bounds.MOST_BYTES) == (1000, 4 * 2**20)
+    monkeypatch.setattr(f"django_backwave.features.steps.run.{bound}", value)
+
+    scene.start(lambda context: [context.step(f"mail:{n}", scene.does("mail", "x" * 8)) for n in range(9)])
+
+    assert (scene.end[0], scene.calls) == ("dead-lettered", {"mail": done})
+    assert "Let an atomic step enqueue another job" in Attempt.objects.get(outcome="failed").message
+
+
+@job(takes_context=True)
+def without_steps(context):
+    context.sleep("pause", 1)
+
+
+@pytest.mark.django_db
+def test_a_job_without_steps_is_told_to_declare_them():
+    without_steps.enqueue()
+
+    with pytest.raises(InvalidStep, match="has come to the step 'pause', but declares none"):
+        run_jobs()
+
+    assert Job.objects.get().job_state.label == "dead-lettered"
+
+
+def handler(context):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("options", "told"),
+    [
+        ({"steps": ["a"], "takes_context": False}, "needs takes_context=True"),
+        ({"steps": ["a"], "atomic": True}, "can't have both steps and atomic=True"),
+        ({"steps": "charge"}, "must be a list or tuple of words, got 'charge'"),
+        ({"steps": ["mail:1"]}, "neither a colon nor a slash, got 'mail:1'"),
+        ({"steps": ["a/b"]}, "neither a colon nor a slash"),
+        ({"steps": [""]}, "must have 1 to 99 characters"),
+        ({"steps": [handler]}, "must be a string"),
+    ],
+)
+def test_a_wrong_definition_is_refused(options, told):
+    with pytest.raises(InvalidJob, match=told):
+        job(**{"takes_context": True} | options)(handler)
+
+
+@pytest.mark.django_db
+def test_an_expiry_is_refused_before_any_sql(django_assert_num_queries):
+    with django_assert_num_queries(0), pytest.raises(InvalidJob, match="has steps, so it can't have expires"):
+        flow.using(expires=timezone.now() + DAY).enqueue()
+
+
+@pytest.mark.only_on("postgres")
+def test_steps_leave_no_settings_on_the_tests_transaction(plain):
+    plain.start(lambda context: [context.step("book", book, atomic=True), context.step("mail", int)])
+
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT current_setting('idle_in_transaction_session_timeout'), current_setting('enable_seqscan')"
+        )
+        assert cursor.fetchone() == ("0", "on")

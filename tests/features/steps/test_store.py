@@ -1,0 +1,139 @@
+"""The fence of a step, and the waking for an event: quick tests for the mutants of `tests/mutate.py`."""
+
+import pytest
+from django.db import OperationalError
+
+from django_backwave import send_event
+from django_backwave.core.outcome import Snoozed
+from django_backwave.core.steps import Step
+from django_backwave.features.steps.store import events
+from django_backwave.features.steps.store import marks as steps
+from django_backwave.models import Event, Job, Mark
+from django_backwave.store.atomic import LeaseGone, stepping
+from tests.factories import LEASE, NOW, STRANGER, WORKER, after, claimed, report, row, send
+from tests.features.steps.support import DAY, book, booked, plain  # noqa: F401
+
+pytestmark = pytest.mark.django_db
+
+DONE = Step("charge", "step", NOW, done=True, result="1")
+HOLDER = {"worker": WORKER, "using": "default", "now": NOW}
+
+
+def stale(job):
+    """Return the ways to be without a job's live lease, each as an attempt's key and the other arguments."""
+    return [
+        (job.key, HOLDER | {"worker": STRANGER}),
+        (job._replace(attempt=2).key, HOLDER),
+        (job.key, HOLDER | {"now": after(LEASE)}),
+    ]
+
+
+def marks(job):
+    return steps.load(job.key, using="default")
+
+
+def test_a_mark_takes_the_live_lease():
+    job = claimed()
+
+    assert [steps.put(DONE, key, **given) for key, given in stale(job)] == [False] * 3
+    assert marks(job) == []
+    assert steps.put(DONE, job.key, **HOLDER)
+
+
+def test_a_done_mark_is_not_overwritten():
+    job = claimed()
+    steps.put(DONE, job.key, **HOLDER)
+
+    for other in (DONE._replace(result="2"), DONE._replace(error="no"), DONE._replace(done=False)):
+        steps.put(other, job.key, **HOLDER)
+        assert marks(job) == [DONE]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_an_atomic_step_whose_mark_is_refused_commits_nothing(clock):
+    job, ran = claimed(now=clock.now), []
+
+    def write(now):
+        return steps.put(DONE, job.key, worker=STRANGER, using="default", now=now)
+
+    with pytest.raises(LeaseGone), stepping(job, write, worker=WORKER, using="default", waits=lambda: None):
+        ran.append(book())
+
+    assert (ran, booked(), marks(job)) == (["booked"], [], [])
+
+
+def test_a_reset_of_the_failures_takes_the_live_lease():
+    job = claimed()
+    Job.objects.update(failures=2)
+
+    for key, given in stale(job):
+        steps.start_afresh(key, **given)
+    assert row(job).failures == 2
+
+    steps.start_afresh(job.key, **HOLDER)
+    assert row(job).failures == 0
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_mark_and_the_reset_of_the_failures_commit_together(plain, monkeypatch):  # noqa: F811
+    def charge():
+        plain.calls["charge"] += 1
+        if plain.calls["charge"] == 1:
+            raise ValueError
+
+    def lost(*_, **__):
+        raise OperationalError("connection lost")
+
+    plain.start(lambda context: context.step("charge", charge))
+    monkeypatch.setattr(steps, "start_afresh", lost)
+    plain.run(until=DAY, limit=1)
+
+    assert (plain.calls["charge"], plain.row.failures) == (2, 2)
+    assert Mark.objects.get().done_at is None
+
+
+def test_a_receive_locks_its_job_before_its_event(plain, monkeypatch):  # noqa: F811
+    """Or a worker that freezes in between would hold up the sweeps of all others."""
+    plain.start(lambda context: context.receive("approved", timeout=DAY))
+    send_event(plain.result, "approved", "ana")
+    seen = []
+    monkeypatch.setattr(events, "remove", lambda *_, **__: seen.append(Mark.objects.get().result))
+
+    plain.run()
+
+    assert seen == ["ana"]
+
+
+def test_an_event_is_deleted_only_with_its_mark(plain, monkeypatch):  # noqa: F811
+    plain.start(lambda context: context.receive("approved", timeout=DAY))
+    send_event(plain.result, "approved", "ana")
+    refused = []
+    monkeypatch.setattr(steps, "put", lambda step, *_, **__: refused.append(step.result))
+
+    plain.run(limit=1)
+
+    assert (refused, Event.objects.count()) == (['"ana"'], 1)
+
+
+def overtaken():
+    """Return a running job whose event has come just after it looked for one."""
+    job = claimed()
+    steps.put(Step("approved", "receive", NOW, until=after(999)), job.key, **HOLDER)
+    events.send(job.job_id, "approved", "1", using="default", now=NOW)
+    return job
+
+
+def test_the_event_of_a_running_job_stays_fresh():
+    job = overtaken()
+
+    assert not events.wake([job.job_id], using="default", now=NOW)
+
+    assert Event.objects.get().fresh
+
+
+def test_the_settle_of_a_wait_wakes_a_job_whose_event_has_come():
+    job = overtaken()
+
+    send(report(job, Snoozed(999, receives=True)))
+
+    assert (row(job).due_at, Event.objects.get().fresh) == (NOW, None)

@@ -1,0 +1,262 @@
+"""Steps with real workers: kills, freezes, shutdowns and races."""
+
+import json
+import signal
+import time
+from datetime import UTC, datetime, timedelta
+from random import Random
+
+import pytest
+from django.db import connection, transaction
+
+from django_backwave import operations, send_event
+from django_backwave.core.states import JobState
+from django_backwave.models import Attempt, Event, Job, Lease, Mark, Tally
+from tests.app.models import Entry
+from tests.features.steps.workers import (
+    crash_at_each_place,
+    enqueue,
+    freeze_at,
+    output,
+    reached,
+    visits,
+    worker,
+)
+from tests.processes import journal, wait_until
+from tests.worker import support
+from tests.worker.support import outcomes, read, wait_for_state
+
+pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
+
+KINDS = ["ledger_in_thread", "ledger_in_coroutine", "ledger_in_process"]
+
+
+@pytest.mark.parametrize("handler", KINDS[1:])
+def test_four_crashes_repeat_no_finished_step_and_no_atomic_write(tmp_path, handler):
+    crash_at_each_place(tmp_path, handler)
+
+
+@pytest.mark.parametrize(
+    "place",
+    # On SQLite a frozen transaction blocks every writer.
+    [
+        "charge",
+        pytest.param("in-atomic", marks=pytest.mark.only_on("postgres", "mysql")),
+        "after-commit",
+        "between",
+    ],
+)
+@pytest.mark.parametrize(
+    "handler", [KINDS[0], *(pytest.param(k, marks=pytest.mark.extra) for k in KINDS[1:])]
+)
+def test_a_frozen_worker_records_no_step_and_starts_no_other(tmp_path, handler, place):
+    freeze_at(tmp_path, handler, place)
+
+
+@pytest.mark.parametrize("handler", KINDS)
+def test_at_sigterm_a_handler_finishes_its_step_and_leaves_before_the_next(tmp_path, handler):
+    job = enqueue(handler, tmp_path, ["charge"])
+    with worker() as process:
+        reached(tmp_path, "charge")
+        process.send(signal.SIGTERM)
+        process.wait_for("action=worker_stopping")
+        support.wait_for_renewal(job)  # twice, so that a runner has heard of it too
+        support.wait_for_renewal(job)
+        (tmp_path / "go charge").touch()
+        assert process.wait() == 0
+
+    assert (outcomes(job), read(job).failures) == ([(1, "released")], 0)
+    assert not visits(tmp_path)["second-ship"]
+    assert process.said("outcome=released", "step=")
+
+
+def test_twenty_sleepers_leave_their_one_slot_to_others():
+    with worker("--concurrency", "1"):
+        sleepers = [enqueue("sleeper", 3600, max_attempts=1) for _ in range(20)]
+        wait_until(lambda: Attempt.objects.filter(outcome="snoozed").count() == 20)
+        short = enqueue("sleeper", 1.5, max_attempts=1)
+        output(short)
+        assert not Lease.objects.exists()
+        operations.run_now([each.pk for each in sleepers])
+        assert [output(each) for each in sleepers] == [None] * 20
+
+    mark = Mark.objects.get(job_id=short.pk)
+    assert mark.begun_at + timedelta(seconds=1.4) <= mark.until <= mark.done_at
+    assert set(Job.objects.values_list("attempt", "failures")) == {(2, 0)}
+
+
+@pytest.mark.parametrize("when", ["before", "leaving", "waiting"])
+def test_an_event_is_received_whenever_it_comes(tmp_path, when):
+    with worker():
+        job = enqueue("approval", 3600, tmp_path)
+        for place in ("before", "leaving"):
+            reached(tmp_path, place)
+            if when == place:
+                assert send_event(job, "approved", when)
+            (tmp_path / f"go {place}").touch()
+        if when == "waiting":
+            wait_for_state(job, JobState.READY)
+            assert send_event(job, "approved", when)
+
+        assert output(job) == when
+
+    assert (Event.objects.count(), read(job).attempt) == (0, 1 if when == "before" else 2)
+
+
+@pytest.mark.parametrize("count", [60, pytest.param(500, marks=pytest.mark.extra)])
+def test_events_race_the_start_of_a_wait_and_its_deadline(count):
+    random, sent = Random(count), {}
+    with worker(), worker():
+        for number in range(count):
+            job = enqueue("approval", 3600)
+            time.sleep(random.uniform(0, 0.02))
+            with transaction.atomic():
+                send_event(job, "approved", number)
+            sent[job] = number
+        assert {job: output(job) for job in sent} == sent
+        assert not Event.objects.exists()
+
+        jobs = [enqueue("approval", 1 + number / 100) for number in range(count)]
+        marks = Mark.objects.filter(job_id__in=[job.pk for job in jobs])
+        wait_until(lambda: marks.count() == count)
+        in_time = set()
+        for job_id, until in marks.order_by("until").values_list("job_id", "until"):
+            time.sleep(max(0, (until - datetime.now(UTC)).total_seconds() + random.uniform(-0.02, 0.06)))
+            send_event(job_id, "approved", "sent")
+            if datetime.now(UTC) < until:
+                in_time.add(job_id)
+        ends = {job.pk: output(job) for job in jobs}
+
+    assert {ends[job_id] for job_id in in_time} <= {"sent"}
+    assert sorted(Event.objects.values_list("job_id", flat=True)) == sorted(
+        job_id for job_id, end in ends.items() if end == "timed out"
+    )
+
+
+def with_failures(job):
+    Job.objects.filter(pk=job.pk).update(failures=2)
+    return job
+
+
+def test_an_overdue_handler_and_a_dead_runner_count_from_the_last_mark(tmp_path):
+    hangs = with_failures(enqueue("advances_and_hangs", tmp_path, max_attempts=3, timeout_seconds=3))
+    dies = with_failures(enqueue("advances_and_dies", max_attempts=3))
+    with worker() as process:
+        process.wait_for(str(hangs.pk), "outcome=timed_out", "step=hang failures=1/3")
+        process.wait_for(str(dies.pk), "outcome=failed", "failures=1/3")
+        (tmp_path / "go hang").touch()
+
+
+def test_a_cancel_reaches_the_coroutine_of_a_step(tmp_path):
+    with worker():
+        job = enqueue("awaits_long", tmp_path)
+        wait_until(lambda: journal(tmp_path / "journal"))
+        operations.cancel([job.pk])
+
+        wait_for_state(job, JobState.CANCELLED)
+
+
+@pytest.mark.only_on("postgres", "mysql")
+@pytest.mark.parametrize("seconds", [0, 1.2], ids=["quick", "slow"])
+def test_a_step_that_outlives_its_connection_is_recorded(tmp_path, seconds):
+    with worker():
+        job = enqueue("outlives_its_connection", tmp_path, seconds)
+        output(job)
+
+    assert (outcomes(job), journal(tmp_path / "journal")) == ([(1, "succeeded")], ["cut"])
+
+
+@pytest.mark.only_on("postgres")
+def test_in_repeatable_read_a_write_to_the_jobs_row_does_not_repeat_a_step(tmp_path):
+    options = json.dumps({"options": r"-c default_transaction_isolation=repeatable\ read"})
+    job = enqueue("ledger_in_thread", tmp_path, ["charge"])
+    with worker(BACKWAVE_TEST_OPTIONS=options):
+        reached(tmp_path, "charge")
+        with transaction.atomic(), connection.cursor() as cursor:
+            Job.objects.update(priority=1)
+            (tmp_path / "go charge").touch()
+            wait_until(lambda: cursor.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchone())
+        output(job)
+
+    assert (outcomes(job), visits(tmp_path)["charge"]) == ([(1, "succeeded")], 1)
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize(
+    "options",
+    [{"server_side_binding": True}, {"cursor_factory": "psycopg.Cursor"}, {"pool": True}],
+    ids=["binding", "cursor", "pool"],
+)
+def test_steps_work_with_other_options_of_the_connection(tmp_path, options):
+    with worker(BACKWAVE_TEST_OPTIONS=json.dumps(options)):
+        jobs = enqueue("ledger_in_thread", tmp_path, []), enqueue("approval", 1)
+
+        assert [output(job) for job in jobs] == [None, "timed out"]
+    assert not Attempt.objects.filter(outcome="failed").exists()
+
+
+@pytest.mark.only_on("postgres", "mysql")
+def test_once_opens_a_connection_only_when_the_handlers_has_died():
+    with worker():
+        told = output(enqueue("marks_once"))
+
+    assert told == {"opened": [["default"], ["default", "default (second)"]], "first": [True] * 21}
+    assert Mark.objects.exclude(done_at=None).count() == 21
+
+
+def test_a_step_inside_an_iterator_is_recorded(tmp_path):
+    """On SQLite that connection reads an old snapshot once a heartbeat has committed, and can't write."""
+    Entry.objects.bulk_create(Entry(key=key) for key in "abcd")
+    with worker():
+        job = enqueue("mails_from_an_iterator", tmp_path)
+        reached(tmp_path, "a")
+        support.wait_for_renewal(job)
+        (tmp_path / "go a").touch()
+        output(job)
+
+    assert (outcomes(job), visits(tmp_path)) == ([(1, "succeeded")], dict.fromkeys("abcd", 1))
+
+
+@pytest.mark.only_on("sqlite")
+def test_an_atomic_step_that_an_iterator_keeps_from_beginning_counts_as_a_failure(tmp_path):
+    Entry.objects.bulk_create(Entry(key=key) for key in "abcd")
+    with worker():
+        for folder in (tmp_path / str(number) for number in range(5)):
+            folder.mkdir()
+            job = enqueue("books_from_an_iterator", folder)
+            reached(folder, "a")
+            support.wait_for_renewal(job)
+            (folder / "go a").touch()
+            attempts = Attempt.objects.filter(job_id=job.pk, number=1)
+            wait_until(attempts.exists)
+            # If somebody writes at that moment, SQLite only says "busy", and the job is rightly put off.
+            if (first := attempts.get()).outcome != "released":
+                break
+
+    assert (first.outcome, "loop over list(queryset)" in first.message) == ("failed", True)
+
+
+@pytest.mark.only_on("sqlite")
+def test_an_iterator_that_another_job_has_left_hides_no_finished_step(tmp_path):
+    Entry.objects.bulk_create(Entry(key=key) for key in "abcd")
+    with worker("--concurrency", "1"):
+        output(enqueue("keeps_an_iterator"))
+        with transaction.atomic():
+            job = enqueue("advances_and_hangs", tmp_path)
+            Job.objects.filter(pk=job.pk).update(attempt=1)
+            now = datetime.now(UTC)
+            Mark.objects.create(job=job, name="/hang", kind="step", attempt=1, begun_at=now, done_at=now)
+        (tmp_path / "go hang").touch()
+        output(job)
+
+    assert visits(tmp_path) == {}
+
+
+def test_monitoring_counts_a_failure_that_the_handler_has_caught():
+    job = enqueue("compensates")
+    with worker("--drain") as process:
+        assert process.wait() == 0
+
+    assert read(job).output == "refunded"
+    counted = Tally.objects.filter(name=job.name).values_list("outcome", "error")
+    assert set(counted) == {("failed", "ValueError"), ("succeeded", "")}

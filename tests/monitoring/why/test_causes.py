@@ -1,0 +1,405 @@
+"""Each cause is found, in its order, and its remedy works."""
+
+import re
+from pathlib import Path
+from uuid import UUID, uuid4
+
+import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from django_backwave import operations, why
+from django_backwave.base.ids import made_at
+from django_backwave.base.wordings import WORDINGS
+from django_backwave.core.bounds import LAST_ATTEMPT
+from django_backwave.core.latches import Parent
+from django_backwave.core.outcome import NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE, Snoozed, Unroutable
+from django_backwave.core.states import JobState
+from django_backwave.core.steps import Step
+from django_backwave.features.steps.store import marks as steps
+from django_backwave.models import Job, Key
+from django_backwave.monitoring.reads import why as reading
+from django_backwave.store import expire
+from django_backwave.store.database import clock
+from django_backwave.store.enqueue import insert_children
+from django_backwave.store.heartbeat import withdraw
+from tests.api import handlers
+from tests.factories import (
+    FAILED,
+    GRACE,
+    NOW,
+    STRANGER,
+    WORKER,
+    after,
+    claim,
+    claimed,
+    new_job,
+    ready,
+    reclaimed,
+    report,
+    row,
+    send,
+)
+from tests.monitoring.why.support import NAME, codes, reasons, serve, texts
+from tests.store.latches.support import sweep
+
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
+
+
+@pytest.fixture(autouse=True)
+def _at_now():
+    with clock.virtual(lambda _: NOW):
+        yield
+
+
+def tried(outcome, **changes):
+    job = claimed(**changes)
+    send(report(job, outcome))
+    return row(job)
+
+
+def cancelled(actor="ana", **changes):
+    job = ready(**changes)
+    operations.cancel([job.pk], actor=actor)
+    return job
+
+
+def expired():
+    job = ready(now=after(-60), expires=10.0)
+    expire.expire_waiting(using="default", now=NOW)
+    return job
+
+
+def quarantined():
+    job = claimed(now=after(-GRACE))
+    send(report(job, Unroutable("no")), now=after(-GRACE))
+    send(report(reclaimed(job), Unroutable("no")))
+    return row(job)
+
+
+def paused(**target):
+    job = ready()
+    operations.pause(**target)
+    return job
+
+
+def cancelled_by_its_parent():
+    parent = ready(queue="first")
+    [child], _ = insert_children([new_job(after=(Parent(parent.pk),))], using="default")
+    operations.cancel([parent.pk])
+    sweep()
+    operations.requeue([parent.pk])
+    send(*map(report, claim("first", 1, worker=WORKER, lease=60, using="default", now=NOW)))
+    return row(child)
+
+
+def discarded():
+    job = quarantined()
+    operations.discard([job.pk])
+    return job
+
+
+def asleep():
+    job = claimed()
+    steps.put(Step("pause", "sleep", NOW, until=after(600)), job.key, worker=WORKER, using="default")
+    send(report(job, Snoozed(600)))
+    return row(job)
+
+
+OPERABLE = {
+    "after-cancelled": cancelled_by_its_parent,
+    "cancelled": cancelled,
+    "expired": expired,
+    "given-up": lambda: tried(FAILED, max_attempts=1),
+    "set-aside": quarantined,
+    "discarded": discarded,
+    "due-too-late": lambda: tried(Snoozed(600), expires=60.0),
+    "later": lambda: ready(run_after=after(600)),
+    "retry": lambda: tried(FAILED),
+    "snoozed": lambda: tried(Snoozed(600)),
+    "sleeping": asleep,
+    "queue-paused": lambda: paused(queue="default"),
+    "name-paused": lambda: paused(name=NAME),
+}
+
+
+@pytest.mark.parametrize("code", OPERABLE)
+def test_the_remedy_works(code):
+    serve()
+    job = OPERABLE[code]()
+    [found] = why(job).reasons
+    assert found.code == code
+
+    if found.operation == "resume":
+        operations.resume(queue=found.values.get("queue"), name=found.values.get("name"))
+    else:
+        getattr(operations, found.operation)([job.pk])
+
+    assert codes(job) == ["any-moment"]
+    [taken] = claim(job.queue, 1, worker=WORKER, lease=60, using="default", now=NOW)
+    assert taken.job_id == job.pk
+
+
+def test_every_code_is_documented_and_tested():
+    here = Path(__file__).parent
+    page = (here.parents[2] / "docs" / "why.md").read_text().partition("## The causes")[2]
+    others = (
+        *here.parents[1].glob("amqp/test_*.py"),
+        *here.parents[1].glob("client/test_outbox*.py"),
+        here.parents[1] / "features" / "schedules" / "test_deploys.py",
+        here.parent / "test_ways.py",
+    )
+    tests = "".join(path.read_text() for path in (*here.glob("test_*.py"), *others))
+    by_code = {key.partition("/")[0]: wording for key, wording in WORDINGS.items()}
+
+    assert set(re.findall(r"^\| `([a-z-]+)` \|", page, re.MULTILINE)) == set(by_code)
+    assert [code for code in by_code if not re.search(f'"{code}[" ]', tests)] == []
+    assert {code for code, wording in by_code.items() if wording.operation} == set(OPERABLE)
+
+
+def test_obstacles_come_in_order_and_go_one_by_one():
+    job = ready(run_after=after(7200))
+    operations.pause(name=NAME)
+    operations.pause(queue="default", actor="ana")
+    assert texts(job, after(3600)) == [
+        "It is due in 1 h.",
+        "The queue default has been paused for 1 h, by ana.",
+        "The job name shop.send_receipt has been paused for 1 h.",
+        "No worker is alive.",
+    ]
+
+    operations.run_now([job.pk])
+    operations.resume(name=NAME)
+    operations.resume(queue="default")
+    serve(now=after(-30))
+    assert codes(job) == ["no-worker"]
+    serve(excluded=["default"])
+    assert codes(job) == ["queue-unserved"]
+    serve(STRANGER, names=["other"])
+    assert codes(job) == ["name-unknown"]
+    serve(STRANGER)
+    assert codes(job, after(14)) == ["any-moment"]
+    [found] = reasons(job, after(15))
+    assert (found.code, found.values) == ("not-known", {"workers": [STRANGER], "seconds": 15})
+
+
+def test_a_job_that_workers_hand_back_is_not_just_due_later():
+    job = tried(Unroutable("no"))
+    serve(names=[])
+    assert codes(job) == ["name-unknown", "no-route"]
+    assert reasons(job)[1].until == after(3600)
+
+    serve()
+    operations.reschedule([job.pk], after(86400))
+    assert codes(job) == ["later", "no-route"]
+
+
+def test_a_job_whose_runner_did_not_start_is_not_told_of_a_quarantine():
+    serve()
+    [found] = reasons(tried(Unroutable(f"{NO_RUNNER_CAUSE}it exited with code 1", workers_fault=True)))
+
+    assert (found.code, found.until, found.act) == ("no-route", None, True)
+    assert "quarantined" not in found.remedy
+
+
+def test_errors_are_named_by_class():
+    serve()
+    assert texts(tried(FAILED)) == ["Try 1 of 3 failed with ValueError, and the next is due in 8 s."]
+    dead = tried(FAILED, max_attempts=1)
+    assert reasons(dead, after(9))[0].values == {"failures": 1, "error": "ValueError", "seconds": 9}
+
+    operations.requeue([dead.pk])
+    operations.reschedule([dead.pk], after(60))
+    assert codes(dead) == ["later"]
+
+
+@pytest.mark.parametrize(("keep", "until"), [(7200, after(7200)), (None, None)])
+def test_a_dead_job_says_how_long_it_is_kept(settings, keep, until):
+    settings.BACKWAVE = {"KEEP_DEAD": keep}
+    assert reasons(tried(FAILED, max_attempts=1), after(9))[0].until == until
+
+
+def test_an_earlier_cancel_is_not_blamed():
+    job = cancelled("ana")
+    assert texts(job, after(60)) == ["It was cancelled 1 min ago by ana."]
+
+    with clock.virtual(lambda _: after(60)):
+        operations.requeue([job.pk])
+        operations.cancel([job.pk])
+        assert why(job).reasons[0].values["actor"] is None
+
+
+def test_a_newer_generation_blocks_the_requeue():
+    task = handlers.echo.using(key="k", unique_for="unfinished")
+    old = task.enqueue()
+    old.cancel()
+    new = task.enqueue()
+    _, busy = why(old).reasons
+    assert (busy.code, busy.values) == ("key-busy", {"job": new.id})
+
+    new.cancel()
+    assert [each.code for each in why(old).reasons] == ["cancelled", "key-newer"]
+    assert why(old).reasons[1].remedy == ""  # only a dead letter can be discarded
+
+
+def test_a_dead_letter_tells_of_a_newer_job_of_its_key():
+    task = handlers.echo.using(key="k", unique_for="unfinished")
+    old = task.enqueue()
+    Job.objects.update(state=JobState.DEAD_LETTERED.value, finished_at=NOW)
+    assert [each.code for each in why(old).reasons] == ["given-up"]
+
+    new = task.enqueue()
+    new.cancel()
+    _, newer = why(old).reasons
+    assert (newer.code, newer.values) == ("key-newer", {"job": new.id, "state": "cancelled", "pruned": False})
+
+    Job.objects.filter(pk=new.id).delete()
+    Key.objects.update(settled_as=JobState.SUCCEEDED.value)
+    _, newer = why(old).reasons
+    assert newer.values == {"job": new.id, "state": "succeeded", "pruned": True}
+
+
+def test_a_job_that_waits_for_its_runner():
+    serve()
+    job = claimed()
+    Job.objects.update(cause=SLOW_RUNNER_CAUSE)
+    assert codes(job) == ["runner-starting"]
+    Job.objects.update(unroutable_since=NOW)
+    assert [(each.code, each.until) for each in reasons(job)] == [
+        ("no-route", None),
+        ("runner-starting", None),
+    ]
+
+
+def test_a_running_job():
+    serve()
+    job = claimed()
+    assert codes(job) == ["claimed"]
+    Job.objects.update(started_at=NOW)
+    assert (codes(job), texts(job, after(9))) == (["running"], ["It has been running for 9 s on host:1:a."])
+    operations.cancel([job.job_id])
+    assert codes(job) == ["stopping"]
+    assert codes(job, after(30)) == ["worker-silent"]
+    assert [(each.code, each.act) for each in reasons(job, after(60))] == [("lease-lapsed", True)]
+    serve(STRANGER, now=after(60))
+    assert [(each.code, each.act) for each in reasons(job, after(60))] == [("lease-lapsed", False)]
+
+
+@pytest.mark.parametrize("columns", [{}, {"started_at": NOW}, {"cancel_requested_at": NOW}])
+def test_a_job_whose_worker_has_exited_waits_for_the_end_of_its_lease(columns):
+    serve()
+    job = claimed()
+    Job.objects.update(**columns)
+    withdraw(WORKER, using="default")
+
+    [said] = reasons(job, after(9))
+
+    assert (said.code, said.until, said.act) == ("worker-silent", after(60), False)
+    assert said.values == {"worker": WORKER, "seconds": None}
+    assert said.text.startswith("Its worker host:1:a has exited or never reported. Its lease lasts until ")
+
+
+@pytest.mark.parametrize(
+    ("columns", "code"),
+    [
+        ({"state": JobState.WAITING}, "waiting"),
+        ({"state": JobState.SUCCEEDED}, "succeeded"),
+        ({"expires_at": NOW, "due_at": after(60)}, "expiring"),
+        ({"attempt": LAST_ATTEMPT}, "spent"),
+        ({"attempt": LAST_ATTEMPT, "state": JobState.DEAD_LETTERED}, "spent"),
+        ({"attempt": LAST_ATTEMPT, "state": JobState.CANCELLED}, "barrier"),
+        ({"state": 99}, "unreadable"),
+    ],
+)
+def test_causes_in_the_row_itself(columns, code):
+    serve()
+    assert codes(ready(**columns)) == [code]
+
+
+def test_only_jobs_that_a_claim_takes_come_first(monkeypatch):
+    serve()
+    for ahead in ({"priority": 5}, {"now": after(-5)}, {}):
+        ready(**ahead)
+    for other in (
+        {"priority": -1},
+        {"priority": 9, "due_at": after(1)},
+        {"queue": "other"},
+        {"name": "held"},
+        {"expires_at": NOW},
+    ):
+        ready(**other)
+    job, _ = ready(), ready()
+    operations.pause(name="held")
+    assert texts(job) == ["3 due jobs of its queue come first."]
+
+    monkeypatch.setattr(reading, "MOST_COUNTED", 2)
+    assert reasons(job)[0].values == {"count": 2, "at_least": True}
+    operations.change([job.pk], priority=6)
+    assert codes(job) == ["any-moment"]
+
+
+def test_slots_are_busy_only_if_those_of_every_able_worker_are():
+    serve(concurrency=1)
+    serve("elsewhere", queues=["other"])
+    claimed(), claimed()
+    first, second = ready(), ready()
+    assert (codes(first), codes(second)) == (["slots-busy"], ["slots-busy", "behind"])
+
+    serve(STRANGER, concurrency=1)
+    assert codes(first) == ["any-moment"]
+
+
+def test_busy_slots_name_the_job_that_has_run_longest_in_them():
+    serve()
+    serve(STRANGER, queues=["other"])
+    recent, hanging, elsewhere = claimed(), claimed(), claimed(worker=STRANGER)
+    for job, ago in ((recent, 1), (hanging, 90), (elsewhere, 500)):
+        Job.objects.filter(pk=job.job_id).update(started_at=after(-ago))
+
+    [busy] = reasons(ready())
+
+    assert busy.values == {"slots": 2, "job": str(hanging.job_id), "name": hanging.name, "seconds": 90}
+    assert f"{hanging.job_id} ({hanging.name}) has run longest, for 1 min 30 s" in busy.text
+
+
+def test_a_job_without_a_row():
+    job = cancelled("ana")
+    Job.objects.all().delete()
+
+    assert codes(job) == ["no-row", "operated"]
+    assert reasons(job, clock.after(made_at(job.pk), 60))[0].values == {"database": "default", "seconds": 60}
+    for undated in (uuid4(), UUID("ffffffff-ffff-7fff-bfff-ffffffffffff")):
+        assert texts(undated) == ["The database default has no job with this id."]
+
+
+def test_it_takes_ten_statements_at_most_and_reads_no_secrets():
+    serve(now=None)
+    for job in (ready(), claimed(), *(make() for code, make in OPERABLE.items() if "paused" not in code)):
+        with CaptureQueriesContext(connection) as sent:
+            reasons(job)
+        statements = [each["sql"] for each in sent if "SAVEPOINT" not in each["sql"]]
+        assert len(statements) <= 9  # and one for a real clock
+        read = re.sub(r"cause\W*(::text)? LIKE", "", " ".join(statements))  # only asked: is it discarded?
+        assert not re.search("payload|output|headers|cause|message|traceback", read)
+
+
+INSTANTS = st.sampled_from([after(-3e10), after(-1), NOW, after(1), after(2.5e11)])
+NUMBERS = st.sampled_from([0, 1, LAST_ATTEMPT])
+OPTIONAL = ("expires_at", "started_at", "finished_at", "cancel_requested_at", "unroutable_since", "due_at")
+
+
+@settings(max_examples=100, derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
+@given(
+    st.integers(0, 7),
+    INSTANTS,
+    st.fixed_dictionaries(
+        {"attempt": NUMBERS, "failures": NUMBERS}, optional=dict.fromkeys(OPTIONAL, INSTANTS)
+    ),
+)
+def test_any_row_has_a_reason(state, lease, columns):
+    serve()
+    job = ready(state=state, lease_expires_at=lease if state == JobState.RUNNING else None, **columns)
+
+    assert texts(job)[0].endswith(".")

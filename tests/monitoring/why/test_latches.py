@@ -1,0 +1,124 @@
+"""What holds a child up, in ``why``, the status, the doctor and the admin."""
+
+import json
+
+import pytest
+
+from django_backwave import operations, why
+from django_backwave.core.states import JobState
+from django_backwave.models import Job, Latch
+from django_backwave.monitoring.doctor import examine
+from django_backwave.monitoring.doctor_checks import Severity
+from tests.admin.conftest import staff, told, url
+from tests.monitoring.why.support import serve
+from tests.monitoring.why.test_schedules import run
+from tests.store.latches.support import FATAL, finish, many, one, start, sweep
+
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("mysql"),
+]
+
+
+def seen(result):
+    """Return the codes of why(), and the doctor's findings."""
+    serve(names=["step"], now=None)
+    checks = [each for each in examine(known=["step"], using="default") if each.check.endswith("-children")]
+    return [each.code for each in why(result).reasons] + [
+        each.check for each in checks if each.severity is not Severity.OK
+    ]
+
+
+def test_a_child_names_what_holds_it(clock):
+    first, second = one(), one()
+    child = one([first, second])
+    assert seen(child) == ["after"]
+    assert why(child).reasons[0].values == {"count": 2, "job": first.id, "name": "step", "state": "ready"}
+
+    finish(second, FATAL)
+    assert seen(child) == ["after-dead", "after", "held-children"]
+    assert f"See the job {second.id}: if you requeue it" in run("why", child.id)[1]
+    assert "waits for a failed job." in run("status")[1]
+    assert sum(queue["held"] for queue in json.loads(run("status", "--json")[1])["queues"]) == 1
+
+    second.requeue(), finish(second), first.cancel()
+    assert (seen(child), why(child).act) == (["after-untold"], False)
+    clock.advance(minutes=2)
+    assert (seen(child), why(child).act) == (["after-untold", "untold-children"], True)
+
+    sweep()
+    assert seen(child) == ["after-cancelled"]
+    child.requeue(), sweep()
+    assert seen(child) == ["after-dead", "held-children"]
+
+
+def test_the_end_of_a_chain_names_the_job_that_holds_everything_up():
+    first = one()
+    second = one(first)
+    last = one(one([one(second), one(second)]), if_failed="run_anyway")
+    assert (seen(last), why(last).act) == (["after"], False)
+
+    finish(first, FATAL)
+    assert (seen(last), why(last).act) == (["after-dead", "after", "held-children"], True)
+    assert f"Requeue the job {first.id}" in run("why", last.id)[1]
+
+    Job.objects.filter(pk=first.id).delete()
+    assert seen(last) == ["after-lost", "after", "stranded-children"]
+    assert f"Use Run now on the job {second.id}" in run("why", last.id)[1]
+
+
+def test_a_child_whose_parent_or_latch_was_deleted():
+    child = one(parent := one())
+
+    Job.objects.filter(pk=parent.id).delete()
+    assert seen(child) == ["after-lost", "stranded-children"]
+    Latch.objects.all().delete()
+    assert seen(child) == ["waiting", "stranded-children"]
+
+    operations.run_now([child.id])
+    assert seen(child) == ["any-moment"]
+
+
+def test_a_child_whose_latches_are_all_open():
+    child = one(one())
+    Latch.objects.update(ended_as=JobState.SUCCEEDED)
+
+    assert (seen(child), why(child).act) == (["after-untold", "stranded-children"], True)
+    assert "only one database node takes writes" in run("why", child.id)[1]
+    assert "If several database nodes take writes" in run("doctor")[1]
+
+
+def test_a_parent_that_is_gone_is_not_said_to_be_cancelled():
+    start(parent := one())
+    child = one(parent)
+    Job.objects.filter(pk=parent.id).delete()
+
+    sweep()
+
+    assert Job.objects.get(pk=child.id).cause == f"after {parent.id}, which is gone"
+    assert "which is gone" in why(child).reasons[0].text
+
+
+def test_the_admin_lists_relatives_with_the_failed_one_first():
+    def listed(**query):
+        return {str(job.pk) for job in ana.get(url("job", "changelist"), query).context["cl"].result_list}
+
+    ana, parents, dead = staff("ana", "view_job", "cancel_job"), many(30), one()
+    child = one([*parents, dead])
+    last = one(child)
+    finish(dead, FATAL)
+
+    before, after = ana.get(url("job", "change", child.id)).context["relatives"]
+
+    assert (len(before.rows), len(after.rows)) == (10, 1)
+    assert url("job", "change", dead.id) in before.rows[0][0]
+    assert f'?child={child.id}&amp;state=ready">30 ready' in before.counts[0]
+    assert listed(child=child.id, state="ready") == {each.id for each in parents}
+    assert (listed(parent=child.id), listed(parent="Failed"), listed(parent="7")) == (
+        {last.id},
+        {child.id},
+        set(),
+    )
+    assert "also reaches 1 job" in told(ana.post(url("job", "cancel", child.id), follow=True))[0]

@@ -1,0 +1,156 @@
+"""Why a schedule makes no job, in ``why``, the status and the doctor."""
+
+import json
+from io import StringIO
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from django_backwave import schedules
+from django_backwave.features.schedules import declared as declarations
+from django_backwave.features.schedules import reads as reading
+from django_backwave.testing import run_jobs
+from tests.features.schedules.handlers import daily, tick, unkeyable
+from tests.features.schedules.support import DAY, HOUR, declare, keeper, live, ticking
+from tests.monitoring.why.support import serve
+
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("mysql"),
+]
+
+
+def codes(name="tick"):
+    return [each.code for each in schedules.why(name).reasons]
+
+
+def alive(**changes):
+    serve(**{"schedules": list(declarations.declared()), "names": ["tick"], "now": None} | changes)
+
+
+def run(command, *arguments):
+    out = StringIO()
+    try:
+        call_command(f"backwave_{command}", *arguments, stdout=out, stderr=out)
+    except SystemExit as end:
+        return end.code, out.getvalue()
+    return 0, out.getvalue()
+
+
+def condition():
+    [status] = json.loads(run("status", "--json")[1])["schedules"]
+    [check] = [
+        each for each in json.loads(run("doctor", "--json")[1])["checks"] if each["check"] == "schedules"
+    ]
+    return status["condition"], check["severity"]
+
+
+def test_obstacles_go_one_by_one(clock):
+    assert codes() == ["no-schedule"]
+    ticking(overlap=False)
+    assert condition() == ("seen by no worker", "warning")
+    schedules.pause("tick", actor="ana")
+    assert (codes(), condition()) == (["schedule-paused", "no-worker"], ("paused", "ok"))
+    schedules.resume("tick")
+    alive(schedules=None)
+    assert codes() == ["schedule-unserved", "schedule-next"]
+    assert run("status", "--require-served")[0] == 1
+    clock.advance(minutes=65)
+    alive()
+    assert (codes(), condition()) == (["schedule-late", "schedule-next"], ("late", "warning"))
+    assert [run("status", "--max-due-age", most)[0] for most in ("299", "300")] == [1, 0]
+    keeper()
+    assert codes() == ["schedule-blocked", "any-moment", "schedule-next"]
+    run_jobs()
+    assert (codes(), condition()) == (["schedule-next"], ("on time", "ok"))
+    assert "0 * * * * UTC  2026-03-01 13:00:00  2026-03-01 14:00:00  on time" in run("status")[1]
+
+
+def test_a_failure_is_named_by_its_class_only(clock):
+    declare(unkeyable, "@hourly")
+    live(clock, 1.1 * HOUR, keeper())
+    alive()
+
+    code, said = run("why", "--schedule", "unkeyable")
+
+    assert (code, codes("unkeyable")[0], condition()) == (1, "schedule-failing", ("failing", "warning"))
+    assert "failing for 6 min: LookupError." in said
+    assert "s3cret" not in said
+
+
+def test_a_key_that_was_used_before(clock):
+    declare(daily, "@daily", occurrence="day:%m")
+    live(clock, 2 * DAY, keeper())
+    run_jobs()
+    alive()
+
+    answer = json.loads(run("why", "--schedule", "daily", "--json")[1])
+
+    assert [each["code"] for each in answer["reasons"]] == ["schedule-blocked", "succeeded", "schedule-next"]
+
+
+def test_a_schedule_that_code_has_dropped_raises_no_alarm(clock):
+    ticking()
+    keeper()
+    declarations._declared.clear()
+    clock.advance(DAY)
+    keeper()
+
+    assert condition() == ("not in this code", "ok")
+    assert run("status", "--max-due-age", "1", "--require-served")[0] == 0
+
+
+def test_a_stored_job_that_no_worker_knows():
+    schedules.put("tick", tick, "@daily")
+    alive(names=["other"])
+
+    assert (codes()[0], condition()) == ("schedule-unserved", ("no worker knows this job", "warning"))
+
+
+def test_the_bound_of_the_status_hides_no_late_schedule(clock, monkeypatch):
+    monkeypatch.setattr(reading, "MOST_STORED", 1)
+    for name, when in {"a": "@yearly", "m": "@hourly", "z": "@yearly"}.items():
+        schedules.put(name, tick, when)
+    clock.advance(DAY)
+
+    assert condition() == ("late", "warning")
+
+
+@pytest.mark.parametrize("arguments", [(), ("01a2a9f7-6d74-715a-9713-8ce641ac56e9", "--schedule", "tick")])
+def test_why_takes_a_job_or_a_schedule(arguments):
+    with pytest.raises(CommandError, match="either"):
+        run("why", *arguments)
+
+
+@pytest.mark.parametrize("trouble", ["paused", "blocked", "no worker knows this job"])
+def test_the_bound_of_the_status_hides_no_other_trouble(clock, monkeypatch, trouble):
+    monkeypatch.setattr(reading, "MOST_STORED", 1)
+    schedules.put(
+        "z",
+        daily if "knows" in trouble else tick,
+        "@daily",
+        **{"occurrence": "day"} if "knows" in trouble else {},
+    )
+    if trouble == "paused":
+        schedules.pause("z")
+    if trouble == "blocked":
+        live(clock, 2 * DAY, keeper())
+    schedules.put("a", tick, "* * * * *")
+    alive()
+
+    found = json.loads(run("status", "--json")[1])["schedules"]
+
+    assert {each["name"]: each["condition"] for each in found} == {"a": "on time", "z": trouble}
+
+
+def test_a_skipped_time_is_not_the_last_one(clock):
+    ticking(overlap=False)
+    live(clock, 5 * HOUR, keeper())
+    alive()
+
+    [found] = json.loads(run("status", "--json")[1])["schedules"]
+
+    assert (found["condition"], found["blocked_for"]) == ("blocked", 3 * 3600)
+    assert found["last_at"] == "2026-03-01 13:00:00+00:00"

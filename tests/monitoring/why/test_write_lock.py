@@ -1,0 +1,205 @@
+"""SQLite's one write lock: while somebody keeps it, starting a worker doesn't help."""
+
+import json
+import re
+import sqlite3
+from contextlib import closing, contextmanager
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import OperationalError, connection, connections, transaction
+from django.test import Client
+
+from django_backwave import operations, schedules
+from django_backwave import why as why_not
+from django_backwave.monitoring.doctor import examine
+from django_backwave.monitoring.doctor_checks import Limits, server
+from django_backwave.monitoring.reads import locks, why
+from django_backwave.store.database.locking import patience
+from tests.admin.conftest import VIEWS, staff, url
+from tests.api import handlers
+from tests.factories import after, claimed, lapsed, ready, row, second_connection
+from tests.monitoring.support import BEARER, PAGE, TOKEN, forget, scrape
+from tests.monitoring.why.support import codes, reasons, serve
+from tests.monitoring.why.test_schedules import run
+from tests.store.latches.support import one
+from tests.store.limits.handlers import single
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch):
+    monkeypatch.setattr(why, "TIME_LIMIT", 0.05)
+    monkeypatch.setattr(locks, "BRIEF", 0.05)
+
+
+@contextmanager
+def locked():
+    with second_connection() as other, connections[other].cursor() as cursor:
+        cursor.execute("BEGIN IMMEDIATE")
+        try:
+            yield
+        finally:
+            cursor.execute("ROLLBACK")
+
+
+def test_the_lock_takes_the_place_of_the_advice_to_start_a_worker():
+    job, gone = ready(), row(lapsed())
+    assert codes(job) == ["no-worker"]
+
+    with locked():  # so asking has kept no lock
+        assert codes(job) == ["database-locked", "no-worker"]
+        assert codes(gone) == ["database-locked", "lease-lapsed"]
+        for lock, other in (reasons(job), reasons(gone)):
+            assert (lock.act, "See to it first" in lock.remedy, other.remedy) == (True, True, "")
+
+    assert codes(job) == ["no-worker"]
+
+
+def test_a_schedule_and_the_admin_name_it_too():
+    schedules.put("digest", handlers.echo, "@daily")
+    job, viewer = ready(), staff("viewer", *VIEWS)
+
+    with locked():
+        found = [each.code for each in schedules.why("digest").reasons]
+        page = viewer.get(url("job", "change", job.pk)).content.decode()
+
+    assert found[:2] == ["database-locked", "no-worker"]
+    assert "which keeps all workers out" in page
+
+
+def test_beside_a_live_worker_it_asks_to_act_only_once_the_job_is_overdue():
+    job, later = ready(), ready(run_after=after(60))
+    serve()
+
+    with locked():
+        [at_once], [overdue] = reasons(job), reasons(job, after(20))
+        wait, lock = reasons(later)
+
+    assert (lock.code, lock.act, wait.remedy) == (
+        "database-locked",
+        False,
+        "To start it at once, use Run now.",
+    )
+    assert (at_once.code, at_once.act) == ("database-locked", False)
+    assert (overdue.code, overdue.act) == ("database-locked", True)
+    assert codes(job) == ["any-moment"]
+
+
+def test_full_slots_and_a_backlog_do_not_hide_it():
+    claimed(), ready()
+    job = ready(run_after=after(1))
+    serve(concurrency=1)
+    assert codes(job, after(2)) == ["slots-busy", "behind"]
+    assert all("don't help atomic jobs" in each.remedy for each in reasons(job, after(2)))
+
+    with locked():
+        *others, lock = reasons(job, after(2))
+
+    assert (lock.code, "kill" in lock.remedy) == ("database-locked", False)
+    assert [(each.code, each.remedy) for each in others] == [("slots-busy", ""), ("behind", "")]
+
+
+def test_beside_a_live_worker_it_is_named_for_all_that_is_unfinished():
+    schedules.put("digest", handlers.echo, "@daily")
+    running, parent, limited, done = claimed(), one(), single.enqueue("a"), one()
+    child = one(after=[parent])
+    done.cancel()
+    serve(now=None)
+
+    with locked():
+        last = [why_not(each).reasons[-1].code for each in (running.job_id, limited.id, child.id, done.id)]
+        assert schedules.why("digest").reasons[-1].code == "database-locked"
+
+    assert last == ["database-locked"] * 3 + ["cancelled"]
+
+
+def test_monitoring_names_it_first_once_no_worker_is_alive(settings):
+    settings.BACKWAVE = {"METRICS_TOKEN": TOKEN}
+    viewer = staff("viewer", *VIEWS)
+    one()
+
+    def said():
+        forget()
+        health = Client().get("/backwave/health", headers=BEARER).text
+        return [
+            re.findall('<li data-word="(.*?)">', viewer.get(PAGE).text)[:1] == ["locked"],
+            "write lock" in "".join(json.loads(run("status", "--json")[1])["warnings"][:1]),
+            "write lock" in "".join(health.splitlines()[1:2]),
+            bool(scrape()["needs_attention default database-locked"]),
+        ]
+
+    assert said() == [False] * 4
+    with locked():
+        assert said() == [True] * 4
+        first, *others = run("doctor", "--timeout=0.05", "--max-due-age=0")[1].splitlines()
+    assert first.startswith("warning: open-transactions:")
+    assert ["See to open-transactions first." in line for line in others if "late-jobs" in line] == [True]
+    serve(now=None)
+    with locked():  # as by a healthy atomic job
+        assert said() == [False] * 4
+
+
+def test_the_doctor_puts_it_before_other_remedies_and_hides_none():
+    operations.pause(queue="default")
+
+    def remedy():
+        results = examine(known=None, limits=Limits(timeout=0.05, pause_age=0), using="default")
+        return next(each.remedy for each in results if each.check == "pauses")
+
+    assert remedy() == "Resume the queue."
+    with locked():
+        assert remedy() == "See to open-transactions first. If this remains: Resume the queue."
+
+
+def test_the_doctor_does_not_take_a_failed_try_of_the_lock_for_the_lock(monkeypatch):
+    def fail(seconds, using):
+        raise OperationalError("disk I/O error")
+
+    operations.pause(queue="default")
+    monkeypatch.setattr(server, "write_lock_lasts", fail)
+
+    results = examine(known=None, limits=Limits(pause_age=0), using="default")
+
+    assert results[0].text == "could not be made: disk I/O error."
+    assert [each.remedy for each in results if each.check == "pauses"] == ["Resume the queue."]
+
+
+@pytest.mark.parametrize(
+    "page",
+    [("job", "cancel", "ID"), ("job", "matching_cancel"), ("pause", "pause")],
+    ids=lambda page: page[1],
+)
+def test_an_operation_in_the_admin_says_that_it_met_a_lock(page):
+    job, operator = ready(), staff("operator", *VIEWS, "cancel_job", "operate_job", "view_pause")
+    address = url(*(job.pk if each == "ID" else each for each in page))
+
+    with locked(), patience(0.05, "default"):
+        response = operator.post(address, {"kind": "queue", "target": "default"})
+
+    assert response.status_code == 503
+    assert "Another transaction has kept a lock" in response.text
+    assert codes(job) == ["no-worker"]
+
+
+def test_a_command_that_cannot_even_read_names_the_remedy(tmp_path):
+    def in_the_locked_file(run, sql, params, many, context):
+        with connection.wrap_database_errors, closing(sqlite3.connect(file, timeout=0)) as reader:
+            reader.execute("SELECT * FROM sqlite_master")
+
+    with closing(sqlite3.connect(file := tmp_path / "without-wal.sqlite3")) as holder:
+        holder.execute("BEGIN EXCLUSIVE")
+        with (
+            connection.execute_wrapper(in_the_locked_file),
+            pytest.raises(CommandError, match=r"database is locked\. End the process or the transaction"),
+        ):
+            call_command("backwave_status")
+
+
+def test_the_lock_of_the_one_who_asks_is_left_alone():
+    with transaction.atomic():
+        job = ready()
+        assert codes(job) == ["no-worker"]
+
+    assert row(job).pk == job.pk

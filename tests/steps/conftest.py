@@ -1,4 +1,0 @@
-"""The fixtures of these tests."""
-
-from tests.admin.conftest import superuser  # noqa: F401
-from tests.steps.support import plain, scene  # noqa: F401

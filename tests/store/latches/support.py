@@ -1,0 +1,64 @@
+"""Short ways through the store's doors, on the clock that is in force."""
+
+from itertools import count
+
+from django_backwave import enqueue_many
+from django_backwave.core.outcome import Failed
+from django_backwave.models import Job
+from django_backwave.store import retention
+from django_backwave.store.database import clock
+from django_backwave.store.latches.sweep import Sweeper
+from tests import factories
+from tests.factories import ERROR, SUCCEEDED, WORKER, report, send
+from tests.store.latches.handlers import step
+
+FATAL = Failed(ERROR, final=True)
+
+_queues = count()
+
+
+def now():
+    return clock.read("default") if clock.is_virtual() else None
+
+
+def one(after=None, **options):
+    """Enqueue a step in a queue of its own."""
+    return step.using(**{"after": after, "queue_name": f"q{next(_queues)}"} | options).enqueue()
+
+
+def many(number, after=None, **options):
+    return enqueue_many(step.using(after=after, **options), [((n,), {}) for n in range(number)])
+
+
+def claim(queue, limit=1):
+    return factories.claim(queue, limit, worker=WORKER, lease=3600, using="default", now=now())
+
+
+def start(result):
+    [job] = claim(result.task.queue_name)
+    return job
+
+
+def end(job, outcome=SUCCEEDED):
+    return send(report(job, outcome), now=now())[0]
+
+
+def finish(result, outcome=SUCCEEDED):
+    return end(start(result), outcome)
+
+
+def sweep():
+    """Sweep as a worker does until it would rest, and return how often."""
+    sweeper = Sweeper()
+    return next(number for number in range(1, 1000) if not sweeper.sweep(using="default").more)
+
+
+def prune():
+    return retention.prune(keep_done=60, keep_dead=60, using="default")
+
+
+def states(*results):
+    rows = {
+        str(job.pk): job.job_state.label for job in Job.objects.filter(pk__in=[each.id for each in results])
+    }
+    return " ".join(rows.get(each.id, "gone") for each in results)

@@ -1,0 +1,253 @@
+"""``using(after=...)`` with outputs, operators, pruning, keys and prepared enqueues."""
+
+import pickle
+from datetime import timedelta
+from itertools import permutations, repeat
+from random import Random
+from uuid import UUID, uuid4
+
+import pytest
+from django.db import transaction
+
+from django_backwave import JobState, PreparedEnqueue, enqueue_many, job, operations
+from django_backwave.exceptions import DuplicateKey, InvalidJob, ParentPruned
+from django_backwave.models import Job, Latch
+from django_backwave.testing import run_jobs
+from tests.store.latches.handlers import atotal, joined, render, step, total
+from tests.store.latches.support import FATAL, finish, many, one, prune, states, sweep
+
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.extra_on("postgres", "mysql"),
+]
+
+
+def ran():
+    return [run.result.id for run in run_jobs()]
+
+
+@pytest.mark.parametrize("task", [total, atotal], ids=["sync", "async"])
+def test_a_callback_reads_the_outputs_in_order(task, monkeypatch):
+    monkeypatch.setattr("django_backwave.client.relatives.SLICE", 2)
+    parents = many(5)
+    callback = task.using(after=parents[::-1], priority=99).enqueue()
+    run_jobs(limit=2)
+
+    assert callback.state is JobState.WAITING
+    assert callback.parents().counts() == {JobState.SUCCEEDED: 2, JobState.READY: 3}
+    assert (len(callback.parents()), callback.parents()[1].output) == (5, 1)
+    assert [each.id for each in parents[0].children()[:9]] == [callback.id]
+    assert run_jobs()[-1].result.output == [0, 1, 2, 3, 4]
+
+
+def test_parents_come_as_given_if_asked():
+    render.enqueue(3)
+    pages = enqueue_many(render, [((page,), {}) for page in (1, 2, 3, 4)])
+    text = joined.using(after=pages).prepare().dumps()
+    callbacks = [total.using(after=pages).enqueue(), PreparedEnqueue.loads(text).enqueue()]
+    run_jobs()
+
+    assert [each.wait(0) for each in callbacks] == [[3, 1, 2, 4], [1, 2, 3, 4]]
+
+
+def test_the_given_order_holds_for_each_child_at_any_size():
+    ids = [each.id for each in many(1100)]
+    Random(13).shuffle(ids)
+
+    for child in many(2, [*ids, ids[0]]):
+        assert [str(id) for id in child.parents(as_given=True)._ids] == ids
+
+
+def test_what_after_takes():
+    parent = one()
+
+    for given in (parent.handle, UUID(parent.id), f" {parent.id.upper()}\n", iter([parent]), {parent.id: 1}):
+        assert [each.id for each in one(given).parents()] == [parent.id]
+    assert pickle.loads(pickle.dumps(step.using(after=parent))).enqueue().state is JobState.WAITING  # noqa: S301
+    finish(parent)
+    assert one(parent).state is one([]).state is JobState.READY
+
+
+def test_refusals_come_before_any_sql(django_assert_num_queries):
+    ids = [uuid4() for _ in range(500)]
+    refused = {
+        "Enqueue that job first": lambda: one(step),
+        "use run_after": lambda: one(timedelta(hours=1)),
+        "got None. Leave None out": lambda: one([None]),
+        "got 'charge'. An id is a UUID": lambda: one("charge"),
+        "one flat list": lambda: one([ids[:2], ids[2]]),
+        "got 'cover'. Of a dict, pass the values": lambda: one({"cover": ids[0]}),
+        "Of a dict": lambda: one([{"cover": ids[0]}]),
+        "Pass what enqueue": lambda: one(object()),
+        "10,000 jobs at most": lambda: one(repeat(ids[0])),
+        "1,000,000 pairs": lambda: many(2000, ids),
+        "'run_anyway', got 'run'": lambda: one(ids, if_failed="run"),
+        "keeps its parents": lambda: one(ids, key="k", on_conflict="replace"),
+        "needs a task of BackWaveBackend": lambda: step.using(after=ids, backend="default"),
+    }
+    for said, call in refused.items():
+        with django_assert_num_queries(0), pytest.raises(InvalidJob, match=said):
+            call()
+    with pytest.raises(TypeError, match=r"Write using\(after"):
+        job(after=ids)(ran)
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+def test_an_unknown_parent_leaves_the_transaction_usable(key):
+    with transaction.atomic():
+        known = one()
+        with pytest.raises(InvalidJob, match="does not have"):
+            one([known, uuid4()], key=key)
+
+    assert Job.objects.get().latching is None
+
+
+@pytest.mark.parametrize("how", ["cancel", "expiry"])
+def test_a_cancel_runs_down_a_chain_and_the_clean_up_still_runs(clock, how):
+    chain = [one(expires=60)]
+    for _ in range(5):
+        chain.append(one(chain[-1]))
+    clean_up = one(chain[-1], if_failed="run_anyway")
+    chain[0].cancel() if how == "cancel" else clock.advance(minutes=2)
+
+    assert ran() == [clean_up.id]
+    assert Job.objects.get(pk=chain[1].id).cause == f"after {chain[0].id}, which was cancelled"
+
+
+def test_a_child_keeps_its_own_times(clock):
+    parent = one()
+    later, late = one(parent, run_after=clock.now + timedelta(hours=1)), one(parent, expires=60)
+    clock.advance(minutes=2)
+
+    assert ran() == [parent.id]
+    assert states(later, late) == "ready cancelled"
+
+
+def test_a_chain_goes_on_after_its_dead_letter_is_requeued():
+    parent = one()
+    child = one(parent)
+    finish(parent, FATAL)
+    assert ran() == []
+
+    parent.requeue()
+    finish(parent)
+
+    assert states(child) == "ready"
+
+
+@pytest.mark.parametrize("order", list(permutations(range(3))), ids=str)
+def test_a_cancelled_chain_runs_in_order_however_it_is_requeued(order):
+    chain = [one()]
+    chain += [second := one(chain[0], if_failed="cancel"), one(second)]
+    chain[0].cancel()
+    runs = ran()
+
+    for place in order:
+        chain[place].requeue()
+        runs += ran()
+
+    assert runs == [each.id for each in chain]
+
+
+def test_a_workflow_is_cancelled_and_requeued_by_its_tag():
+    parent, other = one(tags=[("order", "7")]), one(tags=[("order", "8")])
+    child = one(parent, tags=[("order", "7")], if_failed="run_anyway")
+
+    operations.cancel_matching(tag=("order", "7"))
+    assert ran() == [other.id]
+    operations.requeue_matching(tag=("order", "7"))
+
+    assert states(parent, child) == "ready waiting"
+    assert ran() == [parent.id, child.id]
+
+
+def test_run_now_skips_the_wait_for_good_and_reschedule_does_not(clock):
+    parent = one()
+    child = one(parent)
+    last = one(child)
+    finish(parent, FATAL)
+    operations.reschedule([child.id], clock.now)
+    assert ran() == []
+
+    operations.run_now([child.id])
+    finish(child, FATAL)
+    child.requeue()
+
+    assert ran() == [child.id, last.id]
+
+
+@pytest.mark.parametrize(
+    "state", [each for each in JobState if each is not JobState.RUNNING], ids=lambda each: each.label
+)
+def test_a_parent_stays_while_its_child_may_read_it(clock, state):
+    parent = one()
+    child = one(parent)
+    finish(parent)
+    clock.advance(hours=1)
+    Job.objects.filter(pk=child.id).update(state=state, finished_at=clock.now if state.is_terminal else None)
+
+    assert prune() == (state is JobState.SUCCEEDED)
+
+
+def test_an_old_dead_letter_ends_the_wait_and_everything_is_pruned(clock):
+    parent = one()
+    child = one(parent)
+    finish(parent, FATAL)
+    prune(), sweep()
+    assert states(child) == "waiting"
+
+    clock.advance(hours=1)
+    prune(), sweep()
+    assert states(parent, child) == "dead-lettered cancelled"
+    clock.advance(hours=1)
+    prune()
+
+    assert (Job.objects.count(), Latch.objects.count()) == (0, 0)
+
+
+@pytest.mark.parametrize(("outcome", "expected"), [((), "ready ready"), ((FATAL,), "cancelled ready")])
+def test_a_key_answers_for_its_pruned_job(clock, outcome, expected):
+    finish(one(key="charge:7", queue_name="pay"), *outcome)
+    clock.advance(hours=1)
+    assert prune() == 1
+    found = one(key="charge:7", queue_name="pay")
+
+    child, anyway = one(found), one(found, if_failed="run_anyway")
+    sweep()
+
+    assert states(child, anyway) == expected
+    assert anyway.parents().counts() == {found.state: 1}
+    with pytest.raises(ParentPruned):
+        list(anyway.parents())
+
+
+def test_a_repeated_workflow_finds_its_jobs_and_other_parents_are_refused():
+    def workflow():
+        return step.using(key="pack", after=step.using(key="pay").enqueue()).enqueue()
+
+    first, again = workflow(), workflow()
+
+    assert (first.created, first.state, again.id, Latch.objects.count()) == (
+        True,
+        JobState.WAITING,
+        first.id,
+        1,
+    )
+    with pytest.raises(DuplicateKey, match="does not wait for the jobs in after"):
+        step.using(key="pack", after=one()).enqueue()
+    assert step.using(key="pack", on_conflict="replace").enqueue(2).state is JobState.WAITING
+    first.cancel()
+    [new] = operations.run_again([first.id]).values()
+    assert Job.objects.get(pk=new.job_id).state == JobState.READY
+
+
+def test_a_prepared_enqueue_keeps_its_parents():
+    parent = one(key="k")
+    text = step.using(after=parent, if_failed="cancel").prepare().dumps()
+
+    child, again = (PreparedEnqueue.loads(text).enqueue() for _ in range(2))
+
+    assert (child.id, child.state, Latch.objects.count()) == (again.id, JobState.WAITING, 1)
+    finish(parent, FATAL)
+    assert states(child) == "cancelled"

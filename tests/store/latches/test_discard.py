@@ -1,0 +1,200 @@
+"""A discard closes a job that was given up: what it keeps, what it tells, and that nothing runs it again."""
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.test import override_settings
+
+from django_backwave import JobState, operations, why
+from django_backwave.exceptions import InvalidJob, JobCancelled
+from django_backwave.models import Action, Attempt, Job
+from django_backwave.monitoring.doctor_checks import rows as doctor
+from django_backwave.monitoring.doctor_checks.results import Limits
+from django_backwave.monitoring.reads.latches import held_by_failures
+from django_backwave.operations import DiscardResult, RequeueResult
+from django_backwave.store import retention
+from django_backwave.store.operate import matching
+from tests.factories import ready
+from tests.store.latches.support import FATAL, finish, one, start, states, sweep
+from tests.store.races import race
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
+
+TAG = ("order", "7")
+DAY = 24 * 3600
+
+
+def dead(after=None, **options):
+    job = one(after, **options)
+    finish(job, FATAL)
+    return job
+
+
+def test_the_history_stays_and_an_action_says_who_and_why(clock):
+    job = dead()
+    job.refresh()
+    cause, attempts = job.cause, list(Attempt.objects.values())
+    clock.advance(seconds=60)
+
+    done = operations.discard([job.id], note="Paid by transfer", actor="7 anna")
+
+    job.refresh()
+    assert list(done.values()) == [DiscardResult.DISCARDED]
+    assert (job.state, job.cause) == (JobState.CANCELLED, f"discarded: {cause}")
+    assert list(Attempt.objects.values()) == attempts
+    assert Action.objects.values_list("actor", "verb", "detail", "at").get() == (
+        "7 anna", "discard", "Paid by transfer", job.finished_at,
+    )  # fmt: skip
+    clock.advance(seconds=120)
+    [found] = why(job).reasons
+    assert (found.code, found.act, found.values) == ("discarded", False, {"actor": "7 anna", "seconds": 120})
+    with pytest.raises(JobCancelled, match="discarded"):
+        job.wait(0)
+    ended = doctor.finished_rows(JobState.CANCELLED, Limits(), using="default")
+    assert [*doctor.check_rows(ended), *doctor.check_history(ended, using="default")] == []
+
+
+def test_only_what_was_given_up_is_discarded_and_only_once():
+    jobs = {state: ready(state=state) for state in set(JobState) - {JobState.RUNNING}}
+    running = start(one()).job_id
+    ids = [running, *(job.pk for job in jobs.values())]
+
+    first, second = operations.discard(ids), operations.discard(ids)
+
+    given_up = {jobs[JobState.DEAD_LETTERED].pk, jobs[JobState.QUARANTINED].pk}
+    assert {pk for pk in ids if first[pk] is DiscardResult.DISCARDED} == given_up
+    assert set(second.values()) == {DiscardResult.NOT_DISCARDABLE}
+    assert set(Job.objects.exclude(cause="").values_list("pk", flat=True)) == given_up
+    assert sorted(Action.objects.values_list("job_id", flat=True)) == sorted(given_up), (
+        "even without an actor"
+    )
+
+
+def test_a_result_discards_its_job_and_no_reaction_follows():
+    job = dead(key="k")
+
+    with override_settings(BACKWAVE={"ON_DEAD_LETTER": "tests.store.latches.handlers.step"}):
+        assert async_to_sync(job.adiscard)(note="n") is DiscardResult.DISCARDED
+
+    assert Action.objects.get().detail == "n"
+    assert Job.objects.count() == 1
+    assert one(key="k", queue_name=job.task.queue_name).id == job.id, "the key stays taken"
+
+
+@pytest.mark.parametrize("note", ["x" * 501, "a\0", "\ud800", 7])
+def test_a_bad_note_changes_nothing(note):
+    job = dead()
+
+    with pytest.raises(InvalidJob, match="The note must"):
+        operations.discard([job.id], note=note)
+
+    assert states(job) == "dead-lettered"
+
+
+def test_children_fare_as_after_a_cancel():
+    parent = one()
+    child, anyway, freed = one(parent), one(parent, if_failed="run_anyway"), one(parent)
+    grandchild, requeued = one(child), one(parent, if_failed="cancel")
+    finish(parent, FATAL)
+    requeued.requeue()
+    operations.run_now([freed.id])
+    sweep()
+    assert held_by_failures(using="default").count() == 2
+
+    parent.discard()
+    sweep()
+
+    assert states(child, grandchild, requeued, anyway, freed) == "cancelled cancelled cancelled ready ready"
+    assert "which was discarded" in why(child).reasons[0].text
+    operations.requeue([child.id, grandchild.id])
+    sweep()
+    for held in (child, grandchild):
+        found = why(held).reasons[0]
+        assert (found.code, "Requeue" in found.remedy) == ("after-dead", False)
+
+
+@pytest.mark.parametrize("where", [{"tag": TAG}, {"state": JobState.CANCELLED}, {"name": "step"}])
+def test_only_a_requeue_by_id_runs_it_again(where):
+    """It is the child of one job that is requeued, and the parent of another."""
+    first = dead(tags=[TAG])
+    middle = dead(first, if_failed="run_anyway", tags=[TAG])
+    last = one(middle, if_failed="run_anyway", tags=[TAG])
+    last.cancel()
+    middle.discard()
+
+    operations.requeue_matching(**where)
+
+    assert states(middle, last) == "cancelled ready"
+    assert middle.requeue() is RequeueResult.REQUEUED
+    middle.cancel()
+    operations.requeue_matching(**where)
+    assert states(middle) != "cancelled", "it is no longer discarded"
+
+
+def test_a_requeued_parent_does_not_bring_back_a_discarded_child():
+    parent = dead(tags=[TAG])
+    child = one(parent, if_failed="cancel", tags=[TAG])
+    sweep()
+    Job.objects.filter(pk=child.id).update(state=JobState.QUARANTINED)
+    child.discard()
+
+    operations.requeue_matching(tag=TAG)
+
+    assert states(parent, child) == "ready cancelled"
+
+
+def test_all_that_match_are_discarded_in_slices(monkeypatch, clock):
+    monkeypatch.setattr(matching, "SLICE", 2)
+    jobs = []
+    for _ in range(3):
+        jobs.append(dead(tags=[TAG]))
+        clock.advance(seconds=1)
+    others = dead(), one(tags=[TAG])
+
+    first = operations.discard_matching(tag=TAG, error="ValueError", note="n", slices=1)
+    rest = operations.discard_matching(tag=TAG, note="n", before=first.before)
+
+    assert [each.counts for each in (first, rest)] == [{DiscardResult.DISCARDED: n} for n in (2, 1)]
+    assert states(*jobs, *others) == "cancelled cancelled cancelled dead-lettered ready"
+    assert Action.objects.filter(detail="n").count() == 3
+    with pytest.raises(ValueError, match=r"got READY\. To stop unfinished jobs, use cancel_matching"):
+        operations.discard_matching(state=JobState.READY)
+
+
+@pytest.mark.parametrize(
+    ("keep_dead", "days", "left"),
+    [(30 * DAY, 29, "cancelled gone"), (30 * DAY, 31, "gone gone"), (None, 999, "cancelled gone")],
+)
+def test_it_is_kept_as_long_as_a_new_dead_letter(clock, keep_dead, days, left):
+    job, plain = dead(), one()
+    clock.advance(seconds=20 * DAY)
+    job.discard()
+    plain.cancel()
+    clock.advance(seconds=days * DAY)
+    keeps = {"keep_done": 7 * DAY, "keep_dead": keep_dead, "using": "default"}
+
+    assert retention.prunable(**keeps) == retention.prune(**keeps)
+
+    assert states(job, plain) == left
+
+
+@pytest.mark.django_db(transaction=True)
+def test_of_a_discard_and_a_requeue_of_all_exactly_one_wins():
+    jobs = [dead() for _ in range(8)]
+
+    discards, requeues = race(
+        len(jobs),
+        lambda n: jobs[n].discard(),
+        lambda n: operations.requeue_matching(queue=jobs[n].task.queue_name).counts,
+    )
+
+    for job, discarded, requeued in zip(jobs, discards, requeues, strict=True):
+        won = discarded is DiscardResult.DISCARDED
+        assert (states(job), bool(requeued)) == (("cancelled", False) if won else ("ready", True))
+
+
+def test_a_job_that_is_discarded_after_the_slice_was_chosen_stays_so(monkeypatch):
+    job = dead()
+    monkeypatch.setattr(matching, "_ancestors", lambda *_: job.discard() and [])
+
+    assert not operations.requeue_matching(name="step").counts
+    assert states(job) == "cancelled"

@@ -1,0 +1,70 @@
+"""Threads that really race. BACKWAVE_TEST_ROUNDS=500 asks for more."""
+
+import os
+from threading import Barrier
+
+import pytest
+
+from django_backwave import JobState
+from django_backwave.core.protocol import Verdict
+from django_backwave.models import Job
+from django_backwave.store.database import failpoint
+from django_backwave.store.latches import rows
+from tests.factories import FAILED, report, send
+from tests.store.latches.support import claim, end, many, one, start, states, sweep
+from tests.store.races import PATIENCE, race, send_until_answered, together
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres", "mysql")]
+
+ROUNDS = int(os.environ.get("BACKWAVE_TEST_ROUNDS", "50"))
+
+
+@pytest.mark.slow
+def test_the_last_two_parents_end_at_one_instant():
+    for pair in zip(many(ROUNDS, queue_name="left"), many(ROUNDS, queue_name="right"), strict=True):
+        one(pair)
+    left, right = claim("left", ROUNDS), claim("right", ROUNDS)
+
+    race(ROUNDS, lambda number: end(left[number]), lambda number: end(right[number]))
+    sweep()
+
+    assert Job.objects.filter(state=JobState.READY).count() == ROUNDS
+
+
+def test_without_the_childs_lock_that_race_loses_it(monkeypatch):
+    child, both = one(many(2)), Barrier(2)
+    monkeypatch.setattr(rows, "lock_free", rows.states)
+    monkeypatch.setitem(failpoint._armed, "unblock: children freed", lambda: both.wait(PATIENCE))
+
+    together(*(lambda job=job: end(job) for job in claim("default", 2)))
+    sweep()
+
+    assert states(child) == "waiting"
+
+
+@pytest.mark.slow
+def test_an_enqueue_races_its_parents_claim_its_end_and_two_sweeps():
+    parents = [one() for _ in range(ROUNDS)]
+
+    def work(number):
+        while not (jobs := claim(parents[number].task.queue_name)):
+            pass
+        send_until_answered(report(jobs[0]), now=None)
+
+    race(
+        ROUNDS,
+        work,
+        lambda number: [one(parents[number]) for _ in range(2)],
+        lambda _: sweep(),
+        lambda _: sweep(),
+    )
+    sweep()
+
+    assert Job.objects.filter(state=JobState.READY).count() == 2 * ROUNDS
+
+
+def test_a_report_that_was_passed_over_takes_no_credit_for_another_outcome():
+    job = start(one())
+    end(job)
+
+    assert send(report(job, FAILED, passed_over=True), now=None) == [Verdict.STALE]

@@ -1,0 +1,128 @@
+"""A requeued parent holds its children again."""
+
+import pytest
+
+from django_backwave import JobState, operations
+from django_backwave.models import Job, Latch
+from django_backwave.store.latches.sweep import Sweeper
+from django_backwave.store.operate import matching
+from tests.store.latches.support import FATAL, end, finish, many, one, start, states, sweep
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
+
+TAG = ("book", "7")
+
+
+def test_a_callback_waits_for_the_page_that_was_requeued_while_others_ran():
+    first, second = one(), one()
+    done = one([first, second], if_failed="run_anyway")
+    finish(first, FATAL)
+
+    first.requeue()
+    finish(second)
+    sweep()
+    assert states(done) == "waiting"
+    finish(first, FATAL)
+
+    assert states(done) == "ready"
+
+
+@pytest.mark.parametrize(
+    "row",
+    [{}, {"lane": "crm"}, {"lane": "crm", "state": JobState.WAITING}],
+    ids=["ready", "ready with a lane", "in a lane"],
+)
+def test_a_child_that_was_free_waits_again(row):
+    parent = one()
+    child = one(parent, if_failed="run_anyway", key="k")
+    finish(parent, FATAL)
+    Job.objects.filter(pk=child.id).update(**{"state": JobState.READY} | row)
+
+    parent.requeue()
+    sweep()
+    assert Job.objects.values_list("state", "lane").get(pk=child.id) == (JobState.WAITING, None)
+    finish(parent)
+
+    assert states(child) == "ready"
+
+
+@pytest.mark.parametrize("if_failed", ["wait", "cancel", "run_anyway"])
+def test_a_requeue_before_the_sweep_spares_the_child(if_failed):
+    child = one(parent := one(), if_failed=if_failed)
+    parent.cancel(), parent.requeue(), sweep()
+    assert states(child) == "waiting"
+
+    finish(parent)
+
+    assert states(child) == "ready"
+
+
+def test_a_child_that_has_started_goes_on():
+    child = one(parent := one(), if_failed="run_anyway")
+    finish(parent, FATAL)
+    job = start(child)
+
+    parent.requeue()
+    end(job)
+
+    assert states(parent, child) == "ready succeeded"
+
+
+def test_a_clean_up_waits_for_all_of_1500_parents():
+    child = one(many(1500, tags=[TAG]), if_failed="run_anyway", tags=[TAG])
+    operations.cancel_matching(tag=TAG)
+    sweep()
+
+    operations.requeue_matching(tag=TAG)
+
+    assert (states(child), Latch.objects.filter(ended_as=None).count()) == ("waiting", 1500)
+
+
+def test_no_child_is_free_between_two_slices(clock, monkeypatch):
+    monkeypatch.setattr(matching, "SLICE", 2)
+    outsider = one()
+    chain = [one(outsider, if_failed="run_anyway", tags=[TAG])]
+    for _ in range(6):
+        chain.append(one(chain[-1], if_failed="run_anyway", tags=[TAG]))
+    for each in (outsider, *chain):
+        each.cancel()
+        clock.advance(seconds=1)
+    requeue, free = matching.actions.requeue, set()
+
+    def watched(*args, **options):
+        results = requeue(*args, **options)
+        sweep()
+        free.update(str(job.pk) for job in Job.objects.filter(state=JobState.READY))
+        return results
+
+    monkeypatch.setattr(matching.actions, "requeue", watched)
+    operations.requeue_matching(tag=TAG)
+
+    assert free == {chain[0].id}
+    assert states(outsider, *chain) == "cancelled ready" + 6 * " waiting"
+
+
+@pytest.mark.parametrize("shape", ["chain", "fan"])
+def test_an_undo_catches_up_with_a_cancel_that_still_spreads(monkeypatch, clock, shape):
+    last = first = one(queue_name="book")
+    if shape == "fan":
+        one(many(600, first, queue_name="book"), queue_name="book")
+    for _ in range(30 * (shape == "chain")):
+        last = one(last, queue_name="book")
+    first.cancel()
+    sweeper, requeue, races = Sweeper(), matching.actions.requeue, [None] * 3
+    sweeper.sweep(using="default")
+
+    def after_a_sweep(*args, **options):
+        if races:
+            races.pop()
+            clock.advance(seconds=1)
+            sweeper.sweep(using="default")
+        return requeue(*args, **options)
+
+    monkeypatch.setattr(matching.actions, "requeue", after_a_sweep)
+    operations.requeue_matching(queue="book")
+    sweep()
+
+    assert not Job.objects.filter(state=JobState.CANCELLED).exists()
+    assert [str(job.pk) for job in Job.objects.filter(state=JobState.READY)] == [first.id]

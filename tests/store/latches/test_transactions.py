@@ -1,0 +1,280 @@
+"""Two open transactions that meet at a parent or a child."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from django.db import DatabaseError, connection, connections, transaction
+
+from django_backwave import JobState, operations
+from django_backwave.core.latches import BLOCKING, IfFailed, Parent
+from django_backwave.exceptions import InvalidJob
+from django_backwave.models import Job, Latch
+from django_backwave.store import retention
+from django_backwave.store.database import failpoint
+from django_backwave.store.enqueue import insert_children
+from django_backwave.store.keys import lock_of_pending
+from tests import factories
+from tests.factories import NOW, WORKER, new_job, second_connection
+from tests.processes import wait_until
+from tests.store.latches.support import FATAL, claim, end, finish, now, one, prune, start, states, sweep
+from tests.store.races import PATIENCE, behind, somebody_waits, together
+
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.only_on("postgres", "mysql"),
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+]
+
+
+def keyed():
+    return one(key="k", queue_name="pay")
+
+
+def child_of(parent, using, if_failed=IfFailed.WAIT):
+    child = new_job(after=(Parent(Job.objects.get(pk=parent.id).pk),), if_failed=if_failed)
+    insert_children([child], using=using)
+    return child
+
+
+def state(job):
+    return Job.objects.get(pk=job.id).job_state.label
+
+
+def elsewhere(call):
+    try:
+        return call()
+    finally:
+        connections.close_all()
+
+
+LATER = {
+    "enqueue": lambda parent: keyed(),
+    "cancel": lambda parent: parent.cancel(),
+    "reschedule": lambda parent: operations.reschedule([parent.id], NOW),
+}
+
+
+@pytest.mark.parametrize("later", LATER)
+def test_a_child_of_a_keyed_parent_deadlocks_nobody(later):
+    parent = keyed()
+
+    with ThreadPoolExecutor(1) as pool, transaction.atomic():
+        child = one(parent)
+        other = pool.submit(elsewhere, keyed)
+        wait_until(lambda: somebody_else_waits() or other.done())
+        LATER[later](parent)
+    other.result(PATIENCE)
+
+    assert states(child) == "waiting"
+
+
+def test_a_child_takes_no_key_that_its_transaction_has_not_named():
+    parents = [one(key=key, queue_name="pay") for key in "ab"]
+
+    with transaction.atomic():
+        one(key="a", queue_name="pay")
+        child = one(parents)
+        assert not together(lambda: one(key="b", queue_name="pay"))[0].created
+    assert [Job.objects.get(pk=each.id).latching for each in parents] == [BLOCKING, None]
+    with transaction.atomic():
+        one(parents[0])
+        assert not together(lambda: one(key="a", queue_name="pay"))[0].created
+    for job in claim("pay", 2):
+        end(job)
+    sweep()
+
+    assert states(child) == "ready"
+
+
+SEVERAL = {
+    "cancel": operations.cancel,
+    "cancel_matching": lambda ids: operations.cancel_matching(queue="pay"),
+    "reschedule": lambda ids: operations.reschedule(ids, NOW),
+    "requeue": operations.requeue,
+    "run_again": operations.run_again,
+}
+
+
+@pytest.mark.parametrize("operation", SEVERAL)
+@pytest.mark.parametrize("keys", ["ab", "ba"])
+def test_an_operation_on_several_jobs_deadlocks_no_enqueues(operation, keys):
+    ids = [one(key=key, queue_name="pay").id for key in "ab"]
+    if operation in ("requeue", "run_again"):
+        operations.cancel(ids)
+
+    with ThreadPoolExecutor(1) as pool, transaction.atomic():
+        one(key=keys[0], queue_name="pay")
+        other = pool.submit(elsewhere, lambda: SEVERAL[operation](ids))
+        wait_until(somebody_else_waits)
+        one(key=keys[1], queue_name="pay")
+
+    assert other.result(PATIENCE)
+
+
+def test_a_cancel_of_several_jobs_deadlocks_no_child_of_one():
+    ids = [keyed().id, one().id]
+
+    with ThreadPoolExecutor(1) as pool, transaction.atomic():
+        one(ids[1])
+        other = pool.submit(elsewhere, lambda: operations.cancel(ids))
+        wait_until(somebody_else_waits)
+        keyed()
+
+    assert [result.value for result in other.result(PATIENCE).values()] == ["cancelled"] * 2
+
+
+def somebody_else_waits():
+    """Look from another connection, because PostgreSQL shows a transaction the same activity throughout."""
+    return together(somebody_waits)[0]
+
+
+def test_a_parent_whose_key_is_held_is_neither_waited_for_nor_locked():
+    parent = keyed()
+
+    with second_connection() as other, transaction.atomic(using=other):
+        lock_of_pending([parent.id], using=other)
+        child = one(parent)
+    assert Job.objects.get(pk=parent.id).latching is None
+    finish(parent)
+    sweep()
+
+    assert states(child) == "ready"
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_parent_is_not_pruned_under_an_open_enqueue(clock, has_ended):
+    parent, others = one(), [one() for _ in range(3)]
+    job = start(parent)
+    for each in others:
+        finish(each)
+    if has_ended:
+        end(job)
+
+    with second_connection() as view, transaction.atomic(using=view):
+        child = child_of(parent, view)
+        end(job)
+        clock.advance(hours=1)
+        assert prune() == len(others)
+    prune(), sweep()
+
+    assert (state(parent), state(child)) == ("succeeded", "ready")
+
+
+def test_the_pruner_does_not_wait_for_an_enqueue_and_then_miss_its_latch(clock, monkeypatch):
+    monkeypatch.setattr(retention, "PATIENCE", 60)
+    finish(parent := one())
+    clock.advance(hours=1)
+
+    with ThreadPoolExecutor(1) as thread, second_connection() as view:
+        with transaction.atomic(using=view):
+            child = child_of(parent, view)
+            pruned = thread.submit(together, prune)
+            wait_until(lambda: pruned.done() or somebody_waits())
+        pruned.result()
+
+    assert (state(parent), state(child)) == ("succeeded", "ready")
+
+
+@pytest.mark.parametrize("if_failed", ["wait", "run_anyway"])
+@pytest.mark.parametrize("outcome", [factories.SUCCEEDED, FATAL], ids=["succeeded", "dead"])
+def test_an_enqueue_that_meets_the_pruner_refuses_the_parent(clock, monkeypatch, outcome, if_failed):
+    finish(parent := one(), outcome)
+    clock.advance(days=31)
+
+    def enqueue():
+        enqueued.append(thread.submit(elsewhere, lambda: one(parent, if_failed=if_failed)))
+        wait_until(lambda: enqueued[0].done() or somebody_else_waits())
+
+    enqueued = []
+    monkeypatch.setitem(failpoint._armed, "prune: jobs deleted", enqueue)
+    with ThreadPoolExecutor(1) as thread:
+        assert prune() == 1
+
+    with pytest.raises(InvalidJob, match="it was pruned"):
+        enqueued[0].result()
+    assert not Job.objects.exists()
+
+
+def test_a_child_keeps_no_lock_on_a_parent_that_has_succeeded():
+    finish(parent := one())
+
+    with transaction.atomic():
+        one(parent)
+        assert together(lambda: operations.cancel([parent.id]))
+
+
+def test_a_success_during_the_enqueue_is_noticed(monkeypatch):
+    job = start(parent := one())
+    monkeypatch.setitem(failpoint._armed, "enqueue: latches written", lambda: together(lambda: end(job)))
+
+    assert one(parent).state is JobState.READY
+
+
+def test_a_claim_that_comes_first_keeps_the_child():
+    child = one(parent := one(), if_failed="run_anyway")
+    finish(parent, FATAL)
+
+    behind(
+        lambda using: factories.claim(
+            child.task.queue_name, 1, worker=WORKER, lease=60, using=using, now=now()
+        ),
+        parent.requeue,
+    )
+
+    assert states(parent, child) == "ready running"
+
+
+def test_a_requeue_that_comes_first_keeps_the_child_from_a_claim():
+    child = one(parent := one(), if_failed="run_anyway")
+    finish(parent, FATAL)
+
+    with second_connection() as operator, transaction.atomic(using=operator):
+        operations.requeue([parent.id], using=operator)
+        assert claim(child.task.queue_name) == []
+
+    assert states(child) == "waiting"
+
+
+@pytest.mark.parametrize("how", ["enqueued", "requeued"])
+@pytest.mark.parametrize("first", ["parent", "child"])
+def test_a_child_that_comes_during_its_parents_requeue_waits(how, first):
+    old = one(parent := one(), if_failed="run_anyway")
+    old.cancel()
+    finish(parent, FATAL)
+
+    def add_child(using):
+        if how == "enqueued":
+            child_of(parent, using, IfFailed.RUN_ANYWAY)
+        else:
+            operations.requeue([old.id], using=using)
+
+    if first == "child":
+        behind(add_child, parent.requeue)
+    else:
+        with second_connection() as operator, transaction.atomic(using=operator):
+            operations.requeue([parent.id], using=operator)
+            add_child("default")
+    sweep()
+    assert Job.objects.filter(state=JobState.WAITING).count() == 1
+    finish(parent)
+
+    assert Job.objects.filter(state=JobState.READY).count() == 1
+
+
+def test_an_error_of_the_database_in_a_childs_enqueue_leaves_the_transaction_usable():
+    def refuses():
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT * FROM no_such_table")
+
+    with transaction.atomic():
+        parent = one()
+        failpoint.arm("enqueue: row written", refuses)
+        try:
+            with pytest.raises(DatabaseError):
+                one(parent)
+        finally:
+            failpoint.disarm()
+
+    assert list(Job.objects.values_list("latching", flat=True)) == [None]
+    assert not Latch.objects.exists()

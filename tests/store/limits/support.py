@@ -1,0 +1,87 @@
+"""A worker's claims by hand, on the clock that is in force."""
+
+import json
+from contextlib import contextmanager
+from unittest import mock
+
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
+
+from django_backwave import enqueue_many
+from django_backwave.client import limits, registry
+from django_backwave.store.claim import claim as store_claim
+from django_backwave.store.claim_types import ClaimRequest
+from django_backwave.store.limits.claim import LimitClaimer
+from django_backwave.worker.lanes import Lanes
+from tests.factories import LEASE, WORKER
+from tests.store.latches.support import now
+
+
+def many(task, tenants):
+    return enqueue_many(task, [((each,), {}) for each in tenants])
+
+
+def tenants(jobs):
+    return "".join(json.loads(job.payload)["args"][0] for job in jobs)
+
+
+class Hand:
+    def __init__(self, tasks=None, monotonic=float, **options):
+        tasks = registry.tasks() if tasks is None else tasks
+        options = {"thorough": True, "random": float, "monotonic": monotonic} | options
+        self.lanes = Lanes(tasks, worker=WORKER, using="default", **options)
+        self.again_in = None
+
+    def claim(self, slots=10, **more):
+        """Make an ordinary claim."""
+        request = ClaimRequest("default", slots, slots, LEASE, **more)
+        return self.lanes.move_to_lanes(
+            store_claim(request, worker=WORKER, using="default", now=now()), request, now=now()
+        )
+
+    def start(self, slots=10, queue="default", **more):
+        """Fill free slots from the lanes."""
+        self.lanes.scan(None)
+        jobs = []
+        while room := slots - len(jobs):
+            taken = self.lanes.claim(ClaimRequest(queue, room, room, LEASE, **more), now=now())
+            jobs, self.again_in = jobs + taken.jobs, taken.again_in
+            if not taken.more:
+                break
+        return jobs
+
+
+def lasting(tasks=None, **options):
+    """Return a hand that behaves like a worker without --drain."""
+    return Hand(tasks, monotonic=lambda: now().timestamp(), thorough=False, **options)
+
+
+def changed(task, **options):
+    """Return a task as another release defines it."""
+    task = task.with_checked(**options)
+    return task.with_checked(limit=limits.completed(task))
+
+
+def statements(act):
+    with CaptureQueriesContext(connection) as sent:
+        act()
+    return len(sent)
+
+
+def start(*args, **kwargs):
+    return Hand().start(*args, **kwargs)
+
+
+@contextmanager
+def meanwhile(act):
+    """Call something once, between a worker's reading of the gates and its start."""
+    acts, real = [act], LimitClaimer._start
+
+    def interrupted(*args, **kwargs):
+        if acts:
+            acts.pop()()
+        return real(*args, **kwargs)
+
+    with mock.patch.object(LimitClaimer, "_start", interrupted):
+        yield
+    assert not acts

@@ -1,0 +1,154 @@
+"""What an operator types either takes effect, or is answered with why it may not."""
+
+import re
+
+import pytest
+from django.contrib.admin.utils import quote
+
+from django_backwave import models, operations, why
+from django_backwave.core.outcome import Snoozed
+from django_backwave.models import Action
+from tests.admin.conftest import staff, told, url
+from tests.monitoring.support import text_of
+from tests.store.latches.support import end
+from tests.store.limits.handlers import both, export
+from tests.store.limits.support import many, start, tenants
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
+
+
+@pytest.fixture
+def ana():
+    start()
+    return staff("ana", "view_limit", "view_job", "operate_job")
+
+
+def test_a_stop_holds_for_a_tenant_with_its_own_number(caplog):
+    result, *_ = many(export, "aaab")
+    operations.set_limit("export", each="tenant:a", at_once=3)
+    operations.set_limit("export", at_once=0)
+    assert start() == []
+    assert [each.values["limit"] for each in why(result).reasons if each.code == "limit-stopped"] == [
+        "export"
+    ]
+    operations.set_limit("export", each="tenant:b", at_once=2)
+
+    assert "action=stopped_limit limit=export/tenant:b" in caplog.text
+
+
+def closed_tenants():
+    many(export, "aabb")
+    for job in start():
+        end(job, Snoozed(30, closes=True))
+    assert start() == []
+
+
+def test_opening_a_limit_opens_its_tenants():
+    closed_tenants()
+
+    assert (operations.open_limit("export"), operations.open_limit("export")) == (True, False)
+    assert sorted(tenants(start())) == list("ab")
+    assert list(Action.objects.values_list("verb", "name")) == [("open_limit", "export")]
+
+
+def test_the_limits_page_opens_its_tenants(ana):
+    address = url("limit", "change", "export")
+    assert "Open now" not in ana.get(address).text
+    closed_tenants()
+    assert "Open now" in ana.get(address).text
+    ana.post(address, {"_open": ""})
+
+    assert len(start()) == 2
+
+
+@pytest.mark.parametrize(
+    ("name", "each"),
+    [
+        ("export", "tenant:a"),
+        ("export", "export/tenant:a"),
+        ("export", "\u200b \u201cexport/tenant:a\u201d\n"),
+        ("export/tenant:a", None),
+    ],
+)
+def test_a_pasted_lane_stops_its_tenant(name, each, caplog):
+    many(export, "ab")
+
+    assert operations.set_limit(name, each=each, at_once=0)
+    assert (tenants(start()), "action=" in caplog.text) == ("b", False)
+    assert operations.reset_limit(name, each=each)
+    assert tenants(start()) == "a"
+
+
+@pytest.mark.parametrize("name", ["a ", "export/a"])
+def test_a_tenant_with_jobs_is_taken_as_typed(name):
+    many(export, [name, "a"])
+    operations.set_limit("export", each=f"tenant:{name}", at_once=0)
+
+    assert [job.lane for job in start()] == ["export/tenant:a"]
+
+
+@pytest.mark.parametrize(
+    ("each", "advice"),
+    [("7", " Did you mean 'export/tenant:7'?"), ("Tenant:7", " Did you mean 'export/tenant:7'?"), ("8", "")],
+)
+def test_a_tenant_that_the_format_cannot_give_is_warned_of(each, advice, caplog):
+    many(export, [7])
+
+    assert operations.set_limit("export", each=each, at_once=0)
+    assert caplog.messages[-1].endswith(
+        f"'tenant:{{tenant}}', with the job's arguments filled in, got {each!r}.{advice}"
+    )
+
+
+def test_such_numbers_of_an_earlier_release_can_be_removed(clock):
+    start()
+    models.Limit.objects.create(key="export/7", spent_at=clock.now, set_at_once=0)
+
+    assert operations.reset_limit("export", each="7")
+
+
+def test_a_tenant_without_jobs_gets_its_numbers_and_a_warning_each_time(caplog):
+    many(export, ["acme"])
+    changed = [operations.set_limit("export", each="tenant:acne", at_once=0) for _ in range(2)]
+
+    assert changed == [True, False]
+    assert caplog.text.count("waits or has run lately. Did you mean 'export/tenant:acme'?") == 2
+
+
+def test_the_admin_finds_a_tenant_as_the_function_does(ana):
+    many(export, ["acme"])
+    address, found = url("limit", "change", "export"), url("limit", "change", quote("export/tenant:acme"))
+
+    def search(text):
+        page = ana.get(address, {"tenant": text}, follow=True)
+        return page.redirect_chain[-1][0], " ".join(told(page))
+
+    assert search("export/tenant:acme") == (found, "")
+    assert search("acme")[0] == address
+    assert search("acme")[1].endswith("got 'acme'. Did you mean 'export/tenant:acme'?")
+    assert search("tenant:acne")[1].endswith("Did you mean 'export/tenant:acme'?")
+    assert [search(each)[0] for each in ("\0", "x" * 300)] == [address] * 2
+
+
+def test_the_admin_saves_no_numbers_for_an_impossible_tenant(ana):
+    page = ana.post(url("limit", "change", quote("export/acme")), {"at_once": "0"})
+
+    assert "are written as 'tenant:{tenant}'" in text_of(page.text)
+    assert not Action.objects.exists()
+
+
+def test_the_admin_counts_jobs_under_each_limit_of_a_list(ana):
+    *_, waiter = many(both, "aaaaa")
+    start()
+    page = ana.get(url("limit", "change", quote("in all"))).text
+
+    assert "Running 2 of 5" in text_of(page)
+    assert "Waiting 3" in text_of(page)
+    assert "Together with per tenant" in text_of(page)
+    operations.set_limit("in all", at_once=2)
+    assert "Together with in all shut now" in text_of(
+        ana.get(url("limit", "change", quote("per tenant"))).text
+    )
+    operations.reset_limit("in all")
+    assert waiter.id in page
+    assert re.search(r"in all 2 of 5 \S \S 3 ", text_of(ana.get(url("limit", "changelist")).text))

@@ -1,0 +1,247 @@
+"""`migrate` behind an open reader: it holds nobody up, names the reader, and can always be run again."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import time
+from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
+
+import pytest
+from django.core.management import CommandError
+from django.db import OperationalError, connection, connections, transaction
+
+from django_backwave.core.states import JobState
+from django_backwave.models import Job
+from django_backwave.monitoring.doctor_checks.schema import check_migrations, check_schema
+from tests.databases import described
+from tests.postgres import PostgresServer
+from tests.processes import command, wait_until
+from tests.store.migrate.support import NAMES, OLD, alias, ask, database_at, migrate, reader
+from tests.worker.servers import alias_on, pgbouncer
+from tests.worker.support import enqueue, outcomes, read, started, wait_for_state, worker
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.only_on("postgres", "mysql"),
+]
+
+#: Seconds that a heartbeat or an enqueue may wait, and between two heartbeats of the tests' workers.
+LONGEST_WAIT, BEAT = 3, 1
+
+ALTERING = {
+    "postgresql": "SELECT COUNT(*) FROM pg_stat_activity WHERE datname = '{}' AND query LIKE 'ALTER%'",
+    "mysql": "SELECT COUNT(*) FROM information_schema.processlist WHERE db = '{}' AND info LIKE 'ALTER%'",
+}
+TIMEOUTS = {
+    "postgresql": ("lock_timeout", "statement_timeout"),
+    "mysql": ("lock_wait_timeout",),
+}
+
+
+def timeouts(using):
+    question = "SHOW {}" if connection.vendor == "postgresql" else "SELECT @@SESSION.{}"
+    return [ask(using, question.format(name)) for name in TIMEOUTS[connection.vendor]]
+
+
+def assert_complete(using=OLD):
+    assert [*check_migrations(using=using), *check_schema(using=using)] == []
+    assert described(using) == described("default")
+
+
+@pytest.mark.process
+def test_no_heartbeat_or_enqueue_waits_long_behind_a_migration(tmp_path):
+    waits, lease_ends = [], set()
+
+    def work():
+        began = time.monotonic()
+        enqueue("hold", tmp_path, due_in=3600, using=OLD)
+        waits.append(time.monotonic() - began)
+        lease_ends.add(read(held.job).lease_expires_at)
+
+    with database_at(NAMES[-1]) as name, worker(BACKWAVE_TEST_DATABASE_NAME=name):
+        held = started(tmp_path / "held", using=OLD)
+        later = {
+            "DJANGO_SETTINGS_MODULE": "tests.store.migrate.settings",
+            "BACKWAVE_TEST_DATABASE_NAME": name,
+        }
+        with contextlib.ExitStack() as backup:
+            backup.enter_context(reader())
+            with command("migrate", "django_backwave", **later) as migration:
+                wait_until(lambda: ask("default", ALTERING[connection.vendor].format(name)), what=migration)
+                end = time.monotonic() + 2 * LONGEST_WAIT
+                wait_until(lambda: work() or time.monotonic() > end)
+                assert migration.running
+                backup.close()
+                wait_until(lambda: work() or not migration.running)
+        held.go()
+        wait_for_state(held.job, JobState.SUCCEEDED)
+
+        assert migration.code == 0
+        assert "backwave_weight" in described(OLD)[Job._meta.db_table][1]
+        assert max(waits) < LONGEST_WAIT
+        assert max(b - a for a, b in pairwise(sorted(lease_ends))).total_seconds() < BEAT + LONGEST_WAIT
+        assert outcomes(held.job) == [(1, "succeeded")]
+
+
+def test_it_names_the_reader_gives_up_and_goes_on_later(settings):
+    settings.BACKWAVE = {"MIGRATE_TIMEOUT": 2}
+    printed = io.StringIO()
+    with database_at("0009"):
+        before = timeouts(OLD)
+        with reader() as session, pytest.raises(CommandError) as raised:
+            migrate(stdout=printed)
+        said = str(raised.value)
+
+        assert said.startswith("django_backwave.0012_latches gave up after 2 s: table django_backwave_job ")
+        assert f"session {session} (user {connection.settings_dict['USER']}" in said
+        assert f"pg_terminate_backend({session})." in said or f"KILL {session}." in said
+        exact = connection.vendor == "postgresql" or ask(OLD, "SELECT @@performance_schema")
+        assert ("probably" not in said) == bool(exact)
+        assert printed.getvalue().count("Table django_backwave_job is in use by ") == 1
+        assert timeouts(OLD) == before
+
+        assert "Done by an earlier run: CREATE TABLE" in migrate()
+        assert_complete()
+        assert timeouts(OLD) == before
+
+
+def test_it_can_be_interrupted_after_any_statement():
+    sent = []
+
+    def interrupt(execute, sql, *others):
+        result = execute(sql, *others)
+        if sql.startswith(("CREATE", "ALTER")) and sql not in sent:
+            sent.append(sql)
+            raise KeyboardInterrupt
+        return result
+
+    def ends():
+        with contextlib.suppress(KeyboardInterrupt), connections[OLD].execute_wrapper(interrupt):
+            return migrate()
+
+    with database_at("0009"):
+        while not ends():
+            assert len(sent) < 200
+
+        assert len(sent) > 20
+        assert_complete()
+
+
+@pytest.mark.only_on("postgres")
+class TestAnIndex:
+    def test_waits_for_a_writer_without_a_lock_that_blocks_others(self, settings):
+        """A plain CREATE INDEX would ask for a ShareLock, behind which every other writer queues."""
+        settings.BACKWAVE = {"MIGRATE_TIMEOUT": 0.2}
+        with database_at("0012"), alias("writer", OLD):
+            with transaction.atomic(using="writer"):
+                ask("writer", "DELETE FROM django_backwave_job")
+                with pytest.raises(CommandError, match="an index of django_backwave_job waits for"):
+                    migrate()
+
+            # Only a concurrent build gets as far as this beside a writer.
+            assert (
+                ask(OLD, "SELECT indexrelid::regclass FROM pg_index WHERE NOT indisvalid")
+                == "backwave_latching"
+            )
+            migrate()
+            assert_complete()
+
+    def test_names_an_old_snapshot_of_any_table(self, settings):
+        settings.BACKWAVE = {"MIGRATE_TIMEOUT": 1.1}
+        printed = io.StringIO()
+        with database_at("0012"), reader("django_migrations") as session:
+            with pytest.raises(CommandError, match=f"waits for session {session} "):
+                migrate()
+            settings.BACKWAVE = {"MIGRATE_TIMEOUT": 0.01}
+            with pytest.raises(CommandError, match=f"waits for session {session} "):
+                migrate(stdout=printed)
+
+        assert f"Index backwave_latching waits for session {session} " in printed.getvalue()
+
+    def test_that_the_server_still_builds_for_a_killed_run_is_waited_for(self):
+        def waiting(verb):
+            sql = "SELECT COUNT(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = "
+            return ask("default", f"{sql} '{name}' AND query LIKE '{verb} INDEX%'")
+
+        def run():
+            with alias(OLD, "default", NAME=name):
+                migrate()
+
+        def killed_run():
+            with alias(OLD, "default", NAME=name), contextlib.suppress(OperationalError):  # a deadlock
+                columns = "(latching, id) WHERE latching IS NOT NULL"
+                ask(OLD, f"CREATE INDEX CONCURRENTLY backwave_latching ON django_backwave_job {columns}")
+
+        with database_at("0012") as name, ThreadPoolExecutor(2) as pool:
+            with reader():
+                first = pool.submit(killed_run)
+                wait_until(lambda: waiting("CREATE"))
+                second = pool.submit(run)
+                wait_until(lambda: waiting("DROP"))
+            first.result(), second.result()
+
+            assert_complete()
+
+    def test_of_a_new_table_waits_for_no_snapshot(self, settings):
+        settings.BACKWAVE = {"MIGRATE_TIMEOUT": 1}
+        with database_at("0013"), reader("django_migrations"):
+            migrate()
+
+            assert_complete()
+
+    def test_is_not_ended_by_the_time_out_for_statements(self):
+        with database_at("0012"):
+            ask(
+                OLD,
+                """
+                CREATE FUNCTION note() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
+                    ASSERT current_setting('statement_timeout') = '0';
+                END $$;
+                CREATE EVENT TRIGGER note ON ddl_command_start EXECUTE FUNCTION note();
+                SET statement_timeout = '77s'
+            """,
+            )
+            migrate()
+
+            assert ask(OLD, "SHOW statement_timeout") == "77s"
+
+    @pytest.mark.process
+    def test_leaves_no_setting_in_a_poolers_session(self, tmp_path):
+        """Between two statements the pooler's one session may serve any other client."""
+        seen = set()
+
+        def look(execute, sql, *others):
+            if not connections["pooled"].in_atomic_block:
+                seen.update(timeouts("stranger"))
+            return execute(sql, *others)
+
+        with PostgresServer() as server, alias_on(server, "direct"):
+            migrate("0009", using="direct")
+            with (
+                pgbouncer(server, tmp_path, ignored="options") as port,
+                alias("pooled", "direct", PORT=port),
+                alias("stranger", "pooled"),
+                connections["pooled"].execute_wrapper(look),
+            ):
+                migrate("0012", using="pooled")
+                with transaction.atomic(using="direct"):
+                    ask("direct", "DELETE FROM django_backwave_job")
+                    ask("stranger", "SET statement_timeout = 500")  # as the role's own would be
+                    with pytest.raises(CommandError) as raised:
+                        migrate(using="pooled")
+                    ask("stranger", "RESET statement_timeout")
+                migrate(using="pooled")
+
+            assert "run migrate again with settings that lead past the pooler" in str(raised.value)
+            assert seen == {"0", "500ms"}
+            assert [*check_migrations(using="direct"), *check_schema(using="direct")] == []
+
+    def test_inside_a_transaction_is_built_as_django_does(self):
+        with database_at("0012"):
+            with transaction.atomic(using=OLD):
+                migrate()
+
+            assert_complete()

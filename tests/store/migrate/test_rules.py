@@ -1,0 +1,65 @@
+"""What a migration may do to a table that is in use, and that it comes with a new version."""
+
+from __future__ import annotations
+
+import re
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+from django.db import migrations, models
+
+import django_backwave
+from tests.store.migrate.support import NAMES
+
+#: The last migration of each release.
+RELEASES = {"0.1.0": "0009_unfinished_key_index", "0.2.0": "0016_bridge", "0.3.0": "0024_steps"}
+
+CHANGELOG = (Path(__file__).parents[3] / "CHANGELOG.md").read_text()
+
+
+def test_each_release_of_the_changelog_is_listed_here():
+    assert set(re.findall(r"^## \[(\d[\d.]*)\]", CHANGELOG, re.MULTILINE)) == RELEASES.keys()
+
+
+def test_a_new_migration_comes_with_a_new_version():
+    """`pip install --upgrade` leaves the old code in place if both have one version."""
+    version = django_backwave.__version__
+
+    assert RELEASES.get(version, NAMES[-1]) == NAMES[-1], f"{version} is released: raise the version"
+
+
+def is_harmless(operation, new_models):
+    """Say whether old workers can ignore an operation, and it needs no lock while it reads a table."""
+    if isinstance(operation, migrations.CreateModel | migrations.AlterModelOptions | migrations.AddIndex):
+        return True
+    if getattr(operation, "model_name_lower", None) in new_models:
+        return True
+    field = operation.field if isinstance(operation, migrations.AddField) else None
+    checked = models.PositiveIntegerField | models.PositiveSmallIntegerField | models.PositiveBigIntegerField
+    return bool(
+        field and field.null and not (field.unique or field.is_relation or isinstance(field, checked))
+    )
+
+
+@pytest.mark.parametrize("name", NAMES[NAMES.index(RELEASES["0.1.0"]) + 1 :])
+def test_a_migration_adds_only_tables_indexes_and_plain_nullable_columns(name):
+    operations = import_module(f"django_backwave.migrations.{name}").Migration.operations
+    new_models = {one.name_lower for one in operations if isinstance(one, migrations.CreateModel)}
+
+    assert [one.describe() for one in operations if not is_harmless(one, new_models)] == []
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        migrations.AddField("job", "weight", models.IntegerField(default=0)),
+        migrations.AddField("job", "weight", models.PositiveIntegerField(null=True)),
+        migrations.AddField("job", "weight", models.IntegerField(null=True, unique=True)),
+        migrations.AddConstraint("job", models.UniqueConstraint(fields=["key"], name="one")),
+        migrations.RemoveField("job", "key"),
+        migrations.RunSQL("SELECT 1"),
+    ],
+)
+def test_that_rule_refuses(operation):
+    assert not is_harmless(operation, {"latch"})

@@ -1,0 +1,1 @@
+"""Metrics, health and progress over HTTP."""
