@@ -42,15 +42,16 @@ def part_of(item: pytest.Function, database: str) -> str:
     """Return the part that has a test on a database."""
     marked = item.get_closest_marker
     repeat = database != "sqlite" and runs_on(item, "sqlite")
-    # What only a server can run stays in the plain run, and so does what is quick on SQLite.
-    can_wait = marked("slow") if database == "sqlite" else repeat
+    slow = marked("slow") and not marked("sample")
+    # A test stays in the plain run where no other database stands in, and on SQLite if `make test` has it.
+    can_wait = slow and runs_on(item, "postgres") if database == "sqlite" else repeat
     if marked("guarantee"):
         return FIRST
     if marked("extra") or (can_wait and database in _databases(item, "extra_on")):
         return EXTRA
     if repeat:
         return FIRST if marked("first") and not marked("slow") else REST
-    return REST if marked("rest") or (marked("slow") and not marked("sample")) else FIRST
+    return REST if slow or marked("rest") else FIRST
 
 
 def belongs(item: pytest.Function, part: str, database: str) -> bool:

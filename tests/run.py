@@ -102,7 +102,7 @@ def summary(reports: Mapping[tuple[str, str], Mapping[str, Any] | None]) -> Iter
     if {part for part, _ in reports} == {FIRST}:
         yield f"Left out: {left} slower tests and repeats on PostgreSQL, and MariaDB."
         yield "  `make test-rest test-extra` runs them. CONTRIBUTING.md lists the programs that it needs."
-        yield "  `.ci/run` also checks style, types and docs, and runs the simulator and the mutants."
+        yield "  `.ci/run` also checks style, types and docs, and runs the simulator."
 
 
 def _cores() -> int:

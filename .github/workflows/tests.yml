@@ -19,7 +19,7 @@ jobs:
       matrix:
         include:
           - { database: sqlite, targets: test test-rest test-sentry-2 check docs }
-          - { database: postgres, targets: test test-rest mutate } # The tests bring their own server.
+          - { database: postgres, targets: test test-rest } # The tests bring their own server.
           - { database: mysql, targets: test-rest, image: "mariadb:10.11" }
     services:
       mariadb:

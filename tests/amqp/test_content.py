@@ -22,7 +22,7 @@ from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.amqp.support import Delivery, sent
 
-pytestmark = [pytest.mark.rest, pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
 TEXT, JSON = "PAID é", '{"a":"é"}'

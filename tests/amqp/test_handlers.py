@@ -29,7 +29,11 @@ from tests.app.models import Entry
 from tests.factories import NOW
 from tests.worker.leaving import fail_in_a_loop, leave_a_loop
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest, pytest.mark.extra_on("mysql")]
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.rest,
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 
 async def book(message):

@@ -34,7 +34,7 @@ from tests.api import handlers
 from tests.client import keyed
 from tests.factories import WORKER, claim, report, send
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 without_database = pytest.mark.django_db(databases=[])
 
 send_receipt = handlers.send_receipt

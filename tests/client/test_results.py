@@ -24,7 +24,7 @@ from django_backwave.store.settle import settle
 from tests.api import handlers
 from tests.factories import claim, ready
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 BOOM = Failed(ErrorInfo(class_path="builtins.ValueError", message="boom", traceback="Tr: boom\n"))
 
 

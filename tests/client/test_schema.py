@@ -25,7 +25,7 @@ from django_backwave.testing import run_jobs
 from tests.api import handlers
 from tests.factories import WORKER, claim, report, send
 
-pytestmark = [pytest.mark.rest, pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
 HERE = "tests.client.test_schema.receipt"

@@ -13,7 +13,7 @@ from django_backwave.exceptions import InvalidArguments
 from django_backwave.testing import run_jobs
 from tests.client.shapes import Mailer, charge, pack, refund
 
-pytestmark = pytest.mark.extra_on("mysql")
+pytestmark = pytest.mark.extra_on("postgres", "mysql")
 
 
 @pytest.mark.django_db

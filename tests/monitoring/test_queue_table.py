@@ -20,7 +20,7 @@ from tests.monitoring.support import PAGE, counted, dead, text_of
 from tests.monitoring.why.support import serve
 from tests.store.latches.support import sweep
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 QUEUES = url("pause", "changelist")
 

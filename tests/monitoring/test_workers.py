@@ -32,7 +32,11 @@ from tests.worker.support import (
     worker,
 )
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.process, pytest.mark.extra_on("mysql")]
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.process,
+    pytest.mark.extra_on("sqlite", "mysql"),
+]
 
 FULL = bool(os.environ.get("BACKWAVE_TEST_FULL"))
 MODULES = {"BACKWAVE_TEST_MODULES": "tests.monitoring.hurried tests.monitoring.handlers"}

@@ -10,7 +10,11 @@ from tests.store.latches.support import end
 from tests.store.limits.handlers import export, free
 from tests.store.limits.support import start
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 
 class Name(str, Enum):  # noqa: UP042 - the older way, which formats by its name

@@ -15,7 +15,7 @@ from django_backwave.models import Action, Job, Pause
 from tests.app.jobs import add
 from tests.factories import claimed, ready, row
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 LATER = datetime(2030, 1, 1, tzinfo=UTC)
 

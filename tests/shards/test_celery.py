@@ -10,7 +10,7 @@ from django_backwave.testing import enqueued_jobs, run_jobs
 from tests.contrib.celery.conftest import folder, tasks  # noqa: F401
 from tests.shards.support import ALIASES, SHARDED
 
-pytestmark = [*SHARDED, pytest.mark.rest, pytest.mark.extra_on("mysql")]
+pytestmark = [*SHARDED, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
 @pytest.fixture

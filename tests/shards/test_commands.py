@@ -14,7 +14,7 @@ from django_backwave.testing import run_jobs
 from tests.shards.jobs import where
 from tests.shards.support import ALIASES, SHARDED
 
-pytestmark = [*SHARDED, pytest.mark.rest, pytest.mark.extra_on("mysql")]
+pytestmark = [*SHARDED, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
 def call(*arguments):

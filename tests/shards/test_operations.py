@@ -11,7 +11,7 @@ from tests.shards.jobs import tick, where
 from tests.shards.support import ALIASES, SHARDED
 from tests.shards.test_calls import declare
 
-pytestmark = [*SHARDED, pytest.mark.extra_on("mysql")]
+pytestmark = [*SHARDED, pytest.mark.extra_on("postgres", "mysql")]
 
 
 def ids_in(*aliases):

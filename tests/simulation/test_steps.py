@@ -12,7 +12,7 @@ from django_backwave.store import atomic, fence, marks
 from tests.simulation.faults import Plan
 from tests.simulation.runs import run
 
-pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres"), pytest.mark.extra_on("sqlite")]
 
 SITUATIONS = {
     *(f"step done: {word}" for word in ("plain", "atomic", "sleep", "paid")),

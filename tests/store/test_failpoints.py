@@ -68,6 +68,7 @@ def test_an_exception_between_two_writes_takes_all_back(point):
 
 @pytest.mark.slow
 @pytest.mark.process
+@pytest.mark.extra_on("sqlite", "mysql")  # the quick tests break the same transactions on every database
 @pytest.mark.parametrize("point", failpoint.POINTS)
 def test_a_death_between_two_writes_takes_all_back(point):
     """G2, G5: as the kernel's memory killer brings it; the database is left to clean up by itself."""

@@ -27,7 +27,11 @@ from tests.monitoring import handlers
 from tests.monitoring.support import BEARER, TOKEN, counted, dead, forget, scrape, table_locked
 from tests.monitoring.why.support import NAME, serve
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 METRICS, HEALTH = "/backwave/metrics", "/backwave/health"
 

@@ -26,6 +26,7 @@ pytestmark = [
     pytest.mark.process,
     pytest.mark.django_db(transaction=True),
     pytest.mark.only_on("sqlite", "postgres"),
+    pytest.mark.extra_on("sqlite"),
 ]
 
 SLOTS = 2

@@ -17,7 +17,7 @@ pytestmark = [
     pytest.mark.process,
     pytest.mark.slow,
     pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("mysql"),
+    pytest.mark.extra_on("postgres", "mysql"),
 ]
 
 

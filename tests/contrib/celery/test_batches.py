@@ -15,7 +15,11 @@ from tests.contrib.celery.test_workers import result, worker
 from tests.processes import journal, wait_until
 from tests.worker.support import end_lease, wait_for_state
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 BATCHED = ("-c", "1", "-I", "tests.features.runners.batched")
 

@@ -7,6 +7,8 @@ from django_backwave.models import Job
 from django_backwave.testing import run_jobs, virtual_clock
 from tests.kept.test_databases import SCHEMAS, STOPPED, upgrade
 
+pytestmark = pytest.mark.extra_on("postgres", "mysql")
+
 
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True)

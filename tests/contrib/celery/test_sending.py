@@ -27,7 +27,11 @@ from django_backwave.store.claim import claim
 from django_backwave.store.claim_types import ClaimRequest
 from tests.store.cursors import execute, traced
 
-pytestmark = [pytest.mark.django_db(transaction=True, databases=["default", "other"]), pytest.mark.rest]
+pytestmark = [
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+    pytest.mark.rest,
+    pytest.mark.extra_on("mysql"),
+]
 
 servers = pytest.mark.only_on("postgres", "mysql")
 

@@ -22,7 +22,12 @@ from tests.features.runners.support import APART, attempt, output, worker
 from tests.processes import journal, wait_until
 from tests.worker.support import outcomes, read, wait_for_state
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.process, pytest.mark.slow]
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.process,
+    pytest.mark.slow,
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 BATCHED = "tests.features.runners.batched"
 

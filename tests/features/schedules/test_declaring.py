@@ -14,7 +14,7 @@ from tests.factories import NOW
 from tests.features.schedules.handlers import daily, tick, unkeyable
 from tests.features.schedules.support import declare
 
-pytestmark = [pytest.mark.usefixtures("clock"), pytest.mark.rest]
+pytestmark = [pytest.mark.usefixtures("clock"), pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
 @pytest.fixture

@@ -16,7 +16,12 @@ from django_backwave.models import Job, Schedule
 from tests.features.schedules.handlers import daily, tick
 from tests.features.schedules.support import HOUR, SECOND, keeper, live, look, made, ticking
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.rest,
+    pytest.mark.extra_on("postgres", "mysql"),
+]
 
 meanwhile = []
 

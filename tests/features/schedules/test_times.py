@@ -13,7 +13,7 @@ from django_backwave.testing import run_schedules, virtual_clock
 from tests.features.schedules.handlers import daily, tick
 from tests.features.schedules.support import DAY, declare, keeper, live, made, ticking
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
 @pytest.fixture(autouse=True)

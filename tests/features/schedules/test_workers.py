@@ -24,7 +24,7 @@ from tests.worker.support import idle_worker, run_worker, wait_for_state
 
 pytestmark = [
     pytest.mark.django_db(transaction=True, databases=["default", "other"]),
-    pytest.mark.extra_on("mysql"),
+    pytest.mark.extra_on("sqlite", "mysql"),
 ]
 
 MODULES = {"BACKWAVE_TEST_MODULES": "tests.features.schedules.declared"}

@@ -21,6 +21,9 @@ from django_backwave.testing import run_jobs
 from tests.factories import NOW
 from tests.features.steps.support import DAY, book, booked, flow
 
+pytestmark = pytest.mark.extra_on("postgres", "mysql")
+
+
 HOUR = timedelta(hours=1)
 
 

@@ -26,7 +26,11 @@ from tests.processes import journal, wait_until
 from tests.worker import support
 from tests.worker.support import outcomes, read, wait_for_state
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.extra_on("sqlite", "mysql"),
+]
 
 KINDS = ["ledger_in_thread", "ledger_in_coroutine", "ledger_in_process"]
 

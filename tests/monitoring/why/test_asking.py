@@ -21,7 +21,7 @@ from tests.factories import (
 )
 from tests.monitoring.why.support import NAME, serve
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
 def command(*args):

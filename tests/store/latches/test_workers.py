@@ -24,7 +24,7 @@ from tests.store.test_plans import nodes, plan, sent_by
 from tests.worker import support
 from tests.worker.support import SHORT_LEASE, outcomes, read, run_worker, started, wait_for_state
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.extra_on("sqlite", "mysql")]
 
 MODULES = {"BACKWAVE_TEST_MODULES": "tests.store.latches.handlers"}
 ROWS = int(os.environ.get("BACKWAVE_TEST_ROWS", "600"))

@@ -17,7 +17,11 @@ from tests.store.limits.handlers import both, renamed, resize, single, text
 from tests.store.limits.support import Hand, changed, many
 from tests.worker import support
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.process]
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.process,
+    pytest.mark.extra_on("sqlite", "mysql"),
+]
 
 SECONDS = int(os.environ.get("BACKWAVE_TEST_SECONDS", "5"))
 worker = partial(support.worker, BACKWAVE_TEST_MODULES="tests.store.limits.handlers")

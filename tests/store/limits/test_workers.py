@@ -29,7 +29,11 @@ from tests.store.limits.support import Hand, many
 from tests.worker import support
 from tests.worker.proxy import Proxy
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.process, pytest.mark.extra_on("mysql")]
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.process,
+    pytest.mark.extra_on("sqlite", "mysql"),
+]
 
 HANDLERS = "tests.store.limits.handlers"
 UNHURRIED = {"BACKWAVE_TEST_MODULES": f"{HANDLERS} tests.store.limits.unhurried"}
