@@ -84,7 +84,7 @@ IMPURE = (
 )
 # File or folder → why it may: everybody else is handed an instant, a random number or an id.
 IMPURE_EXCEPTIONS = {
-    "amqp/consuming/calls.py": "tells hooks when a message's call began, which no row records",
+    "amqp/consuming/": "a message has no row yet, and so no instant from the database",
     "base/ids.py": "makes the ids of jobs",
     "management/reloader.py": "compares the times of files, which the host gives them, with that of a start",
     "store/database/clock.py": "asks for the time where the database is a file and its clock is ours",
