@@ -151,15 +151,17 @@ def test_waiting_handlers_leave_the_workers_own_threads_the_connections_that_tho
 
 
 @pytest.mark.parametrize("name", ["in_own_loop", "marked"])
-def test_a_handler_with_one_query_needs_one_connection_and_leaves_it_to_the_next(name):
+def test_a_handler_with_one_query_needs_one_connection_and_leaves_it_to_the_next(tmp_path, name):
     own = 4 if connection.vendor == "postgresql" else 3  # with the scheduler's, and the listener's
     with (
         rationed(own + 1) as user,
         worker(BACKWAVE_TEST_MODULES="tests.worker.crowded", **user.environment) as process,
     ):
-        jobs = [ready(now=None, name=each, max_attempts=1) for each in ("counts", name) * 4]
+        wait_until(Job.objects.filter(name="counts").exists)
+        held = started(tmp_path / "held", "hold_a_connection")
         process.wait_for(SHORT)
-        jobs += [ready(now=None, name=each, max_attempts=1) for each in (name, "counts") * 2]
+        jobs = [ready(now=None, name=each, max_attempts=1) for each in (name, "counts") * 4]
+        held.go()
 
         assert {wait_for_state(job, JobState.SUCCEEDED).failures for job in jobs} == {0}
 
