@@ -44,10 +44,14 @@ class AddOn:
     def close(self) -> None:
         """Called when the threads have ended."""
 
-    # In the poller's thread, on its connection. No job is claimed meanwhile, so do one bounded slice.
+    # In the poller's thread, on its connection. No job is claimed meanwhile, so do one bounded slice. An
+    # error fails the whole chore, also the parts of later add-ons, and the poller tries it again.
 
     def sweep(self) -> Swept:
-        """Do work that makes jobs due. It is called every few seconds, and at once if there is ``more``."""
+        """Do work that makes jobs due. It is called every few seconds, and before each scan of a drain.
+
+        While there is ``more``, it is called again at once, and a drain doesn't end.
+        """
         return Swept()
 
     def prune(self) -> bool:

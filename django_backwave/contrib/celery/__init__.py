@@ -5,6 +5,7 @@
 - Sending: ``transport.py`` hands one of the ``messages.py`` to ``sending.py``, over a ``connection.py``.
 - Running: ``running.py`` reads the task's ``history.py``, writes a mark with ``starts.py``, and calls
   Celery's tracer. ``follow_ups.py`` holds what the task sends, and ``ends.py`` stores an end from outside.
+- ``soft_limit.py`` interrupts a task, ``other_brokers.py`` warns, and ``private.py`` has Celery's internals.
 - ``control.py`` and ``revoke.py`` answer ``app.control``. Importing this package makes ``backwave://`` known.
 """
 
