@@ -30,7 +30,7 @@ from django_backwave.logs import get_logger, quoted
 from django_backwave.store.ends import ExpiredJob
 from django_backwave.store.expire import ExpiredLease
 from django_backwave.worker import clock
-from django_backwave.worker.database import hygiene
+from django_backwave.worker.database import hygiene, shortage
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.frames import forget_variables
 from django_backwave.worker.signalling import Signaller
@@ -74,6 +74,14 @@ class Reporter:
         """Send what is queued and end the thread, waiting for it up to ``timeout`` seconds."""
         self._queue.put(None)
         self.thread.join(timeout)
+        if self.thread.is_alive():  # its last item is under way, and the None is still in the queue
+            line = (
+                "action=notify_behind untold=%s: the worker ends before these log lines and signals were sent"
+            )
+            # In a thread, because it may be a log handler that hangs.
+            telling = threading.Thread(target=logger.warning, args=[line, self._queue.qsize()], daemon=True)
+            telling.start()
+            telling.join(1.0)
 
     def log(self, level: int, text: str, *values: object, exc_info: BaseException | None = None) -> None:
         """Queue a log line, so that the calling thread never waits for a log handler."""
@@ -161,6 +169,7 @@ class Reporter:
                 call, context = item
                 self._busy_since = clock.monotonic()
                 try:
+                    shortage.take_back()  # a log handler may query too
                     self._before()
                     (base.copy() if context is None else context).run(call, signaller)
                 except DatabaseError as error:
@@ -169,6 +178,8 @@ class Reporter:
                     logger.exception("action=notify_failed")
                 self._busy_since = None
                 self._log_dropped()
+                if self._queue.empty():
+                    signaller.rest()
         finally:
             hygiene.close_all()
 

@@ -6,6 +6,7 @@ import pytest
 from django.db import OperationalError, connection, transaction
 
 from django_backwave import operations
+from django_backwave.client.notes import Notes
 from django_backwave.core import tally as core
 from django_backwave.core.outcome import Released, Snoozed, Unroutable, timed_out
 from django_backwave.core.tally import OTHER, Kind, Span, minute_of
@@ -93,7 +94,7 @@ def test_it_counts_what_is_recorded_or_ends_a_job(keeper, outcome, started, row,
         job=job,
         report=ended,
         overdue=None,
-        step_errors=(),
+        notes=Notes(),
         seconds=0.1,
         started_at=1,
         ended_at=1.1,
@@ -145,7 +146,7 @@ def test_neighbours_in_a_batch_are_told_apart(keeper):
             "claimed_at": worker_clock.monotonic(),
         }
         ends.append(
-            (Mock(job=job, report=report(job), overdue=None, step_errors=(), **times), *send(report(job)))
+            (Mock(job=job, report=report(job), overdue=None, notes=Notes(), **times), *send(report(job)))
         )
     keeper.settled(ends, grace=GRACE)
     keeper.write()

@@ -3,12 +3,15 @@
 import asyncio
 import time
 from datetime import timedelta
+from pathlib import Path
 
 from asgiref.sync import sync_to_async
+from django.db import connection
 
 from django_backwave import job, schedule
 from tests.app.models import Entry
 from tests.processes import append
+from tests.worker.servers import ask
 
 
 def _work(journal, key):
@@ -58,3 +61,18 @@ def in_own_loop():
 async def marked(context):
     async with context.once("count"):
         return await asyncio.to_thread(Entry.objects.count)
+
+
+@job(name="keeps_session", max_attempts=1)
+def keeps_session(folder):
+    """Return the session's id before and after a wait under asyncio.run()."""
+    who = "SELECT pg_backend_pid()" if connection.vendor == "postgresql" else "SELECT CONNECTION_ID()"
+
+    async def twice():
+        before = await sync_to_async(ask)("default", who)
+        append(f"{folder}/journal", "asked")
+        while not Path(folder, "go").exists():
+            await asyncio.sleep(0.01)
+        return [before, await sync_to_async(ask)("default", who)]
+
+    return asyncio.run(twice())

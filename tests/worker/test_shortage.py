@@ -9,9 +9,7 @@ from django.db import connection
 from django_backwave.core.outcome import NO_CONNECTION_CAUSE
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
-from django_backwave.worker.database import patience
 from tests.app.models import Entry
-from tests.core.bench import claimed
 from tests.factories import ready
 from tests.processes import journal, run_command, wait_until
 from tests.worker.rationed import rationed
@@ -166,7 +164,34 @@ def test_a_handler_with_one_query_needs_one_connection_and_leaves_it_to_the_next
         assert {wait_for_state(job, JobState.SUCCEEDED).failures for job in jobs} == {0}
 
 
-def test_a_job_that_was_handed_back_comes_before_handlers_that_have_waited_less():
-    first, again = (patience.before_start(claimed(attempt=number, failures=0)) for number in (1, 4))
+def test_a_running_handler_keeps_its_session_in_asgirefs_thread(tmp_path):
+    with rationed(50) as user, worker(BACKWAVE_TEST_MODULES="tests.worker.crowded", **user.environment):
+        payload = json.dumps({"args": [str(tmp_path)], "kwargs": {}})
+        job = ready(now=None, name="keeps_session", payload=payload)
+        wait_until(lambda: journal(tmp_path / "journal"))
+        user.allow(1)
+        waiting = [Held(tmp_path / str(number), "hold_a_connection") for number in range(3)]
+        wait_until(lambda: all(read(each.job).started_at for each in waiting))
+        atomic = enqueue("write_and_enqueue", "x")  # it asks for room before it is handed back
+        wait_until(lambda: read(atomic).cause == NO_CONNECTION_CAUSE)
+        (tmp_path / "go").touch()
 
-    assert (first.head_start, again.head_start) == (0, 3 * patience.BRIEF)
+        before, after = wait_for_state(job, JobState.SUCCEEDED).output
+        assert before == after
+
+
+def test_receivers_and_a_first_atomic_job_use_the_spare_connection(tmp_path):
+    with (
+        rationed(50) as user,
+        worker(BACKWAVE_TEST_MODULES="tests.worker.receiving", **user.environment) as process,
+    ):
+        first = started(tmp_path / "first", "hold_a_connection")
+        user.allow(1)
+        jobs = [enqueue("look_up", "x", max_attempts=1) for _ in range(20)]
+        process.wait_for(SHORT)
+        first.go()
+        for job in jobs:
+            wait_for_state(job, JobState.SUCCEEDED)
+        wait_until(lambda: Entry.objects.count() == 2 * (1 + len(jobs)))
+
+        assert wait_for_state(enqueue("write_and_enqueue", "x", max_attempts=1), JobState.SUCCEEDED)

@@ -555,3 +555,16 @@ def test_many_failures_that_wait_to_be_told_hold_no_exceptions(run, caplog, monk
 
     [record] = [each for each in caplog.records if "outcome=failed" in each.getMessage()]
     assert not record.exc_info or record.exc_info[1] is None
+
+
+def test_signals_that_still_wait_at_the_end_are_counted(reporter, caplog):
+    begun, go = threading.Event(), threading.Event()
+    reporter.put(lambda _: begun.set() or go.wait(PATIENCE))
+    for _ in range(2):
+        reporter.put(bool)
+    assert begun.wait(PATIENCE)
+
+    reporter.stop(timeout=0.0)
+
+    wait_until(lambda: "action=notify_behind untold=3" in caplog.text)
+    go.set()

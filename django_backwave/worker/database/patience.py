@@ -1,12 +1,15 @@
 """For how long a connect waits on a full server. That depends on who connects, so the context holds it."""
 
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from django_backwave.client.context import StopSwitch
 from django_backwave.core.work import Claimed
+from django_backwave.exceptions import Stopped
 
 #: Seconds for the worker's own threads, and for a job that has not started and can go to another worker.
 BRIEF = 5.0
@@ -26,6 +29,19 @@ class Patience(NamedTuple):
     switch: StopSwitch | None = None
     head_start: float = 0.0
 
+    def stop_if_requested(self) -> None:
+        """Raise Stopped if the handler is to stop. It might catch the server's error, and skip its work."""
+        if self.switch is not None and (reason := self.switch.reason) is not None:
+            raise Stopped(reason)
+
+
+@dataclass(eq=False, slots=True)
+class Slot:
+    """Stands for one slot. A sync slot has its ``thread``, and counts the attempts that have ``ended``."""
+
+    thread: threading.Thread | None = None
+    ended: int = 0
+
 
 #: One try, which takes nothing from the slots.
 NONE = Patience(0.0)
@@ -34,7 +50,7 @@ NONE = Patience(0.0)
 current: ContextVar[Patience | None] = ContextVar("backwave_patience", default=None)
 
 #: The same object in all threads that work for one slot.
-slot: ContextVar[object] = ContextVar("backwave_slot", default=None)
+slot: ContextVar[Slot | None] = ContextVar("backwave_slot", default=None)
 
 _FIRST_TRY = Patience(BRIEF)
 

@@ -18,23 +18,20 @@ import math
 import os
 import threading
 from collections.abc import Callable, Iterable
-from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial, wraps
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from asgiref.sync import SyncToAsync
 from django.db import OperationalError, connections
 from django.db.utils import load_backend
 
 from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import is_full, one_line
-from django_backwave.store.database.open_transactions import needs_commit
 from django_backwave.worker import clock
-from django_backwave.worker.database import own_first, patience
-from django_backwave.worker.database.connections import answers, is_doubted, of_all_threads, opened_at
+from django_backwave.worker.database import outside_slots, own_first, patience
+from django_backwave.worker.database.connections import answers, doubted_at, is_doubted, of_all_threads
 from django_backwave.worker.database.patience import Patience
 from django_backwave.worker.database.sessions import is_own
 
@@ -75,27 +72,23 @@ class _Waiter:
     served: threading.Event = field(default_factory=threading.Event)
 
     def can_use(self, other: Any) -> bool:
-        return (
-            other.alias == self.connection.alias
-            and _opened[other].params == self.params
-            and not is_doubted(other)
-        )
+        is_old = other.since < doubted_at() if isinstance(other, _Spare) else is_doubted(other)
+        return other.alias == self.connection.alias and _opened[other].params == self.params and not is_old
 
 
 class _Opening(NamedTuple):
     """With what a connection was opened, and for which slot."""
 
     params: dict[str, Any]
-    slot: object
+    slot: patience.Slot | None
 
 
 class _Spare:
     """Holds the driver's connection in the place of Django's, while no thread has it."""
 
     def __init__(self, connection: Any) -> None:
-        self.alias, self.vendor, self.connection = connection.alias, connection.vendor, _detach(connection)
+        self.alias, self.connection, self.since = connection.alias, _detach(connection), clock.monotonic()
         _opened[self] = _Opening(_opened[connection].params, None)
-        opened_at(self)  # from now on, trouble with the server puts it in doubt
 
 
 class _State:
@@ -109,7 +102,7 @@ class _State:
         self.room_since = math.inf  # when the oldest wait began that asks for room
         self.room_until = self.refused_at = self.reported_at = -math.inf
         self.unconfirmed_at = -math.inf  # when a new connection was given up for the worker's own threads
-        self.emptying: Future[None] | None = None  # the closing of the connections in asgiref's thread
+        self.parents: _State | None = None
         self.report: Callable[[Refusal], None] = refused
 
 
@@ -230,21 +223,21 @@ def _waiting(backend: type[Any], connect: Callable[..., Any]) -> Callable[..., A
         if connection.settings_dict["OPTIONS"].get("pool") or type(connection) is not backend:
             return connect(connection, conn_params)
         _opened[connection] = _Opening(conn_params, patience.slot.get())
+        outside_slots.note(connection)
         return _open(connection, conn_params, partial(connect, connection, conn_params))
 
     return get_new_connection
 
 
 def _open(connection: Any, params: dict[str, Any], connect: Callable[[], Any]) -> Any:
-    """Return a connection of the driver's. When the patience is over, raise the server's refusal."""
+    """Return a connection of the driver's. Raises the server's refusal in the end, or Stopped."""
     comes_first, began = is_own(connection), clock.monotonic()
-    given = _patience_of(connection)
+    given = patience.current.get() or Patience(patience.BRIEF if comes_first else patience.LONG)
     waiter = _Waiter(connection, params, began - given.head_start)
     while True:
         if given.seconds and (raw := _take_idle(waiter)) is not None and _works(raw, connection):
             return raw
-        is_stopped = given.switch is not None and given.switch.reason is not None
-        is_last = is_stopped or _is_over(given, connection, clock.monotonic() - began)
+        is_last = _is_over(given, connection, clock.monotonic() - began)
         if is_last or comes_first or _takes_turn_to_try(connection.alias):
             try:
                 return _confirmed(connect(), connection.alias)
@@ -254,10 +247,7 @@ def _open(connection: Any, params: dict[str, Any], connect: Callable[[], Any]) -
                 _note_refusal(waiter, one_line(error), comes_first=comes_first)
         if (raw := _wait_for_hand_over(waiter)) is not None and _works(raw, connection):
             return raw
-
-
-def _patience_of(connection: Any) -> Patience:
-    return patience.current.get() or Patience(patience.BRIEF if is_own(connection) else patience.LONG)
+        given.stop_if_requested()
 
 
 def _is_over(given: Patience, connection: Any, waited: float) -> bool:
@@ -343,16 +333,11 @@ def _works(raw: Any, connection: Any) -> bool:
 def _forget_parent() -> None:
     """In a handler's fork, drop the slots' connections from the lists: they are the parent's."""
     global _state
-    _state = _State()
+    parents, _state = _state, _State()
+    _state.parents = parents  # a connection that is freed may say goodbye to the server, for the parent too
     _lent.connections = ()
     own_first.current = own_first.Confirmations()
-
-
-def _close_in_shared_thread() -> None:
-    """Close what ``asyncio.run()`` in a sync handler has opened. asgiref's thread for that is in no slot."""
-    for connection in connections.all(initialized_only=True):
-        if not needs_commit(connection):
-            connection.close()
+    outside_slots.forget()
 
 
 # Under the lock.
@@ -365,8 +350,7 @@ def _make_room(since: float) -> None:
     else:
         _state.room_since = min(since, _state.room_since) if now < _state.room_until else since
         _state.room_until = now + STAND_BACK
-        if _state.emptying is None or _state.emptying.done():
-            _state.emptying = SyncToAsync.single_thread_executor.submit(_close_in_shared_thread)
+        outside_slots.close_unused()
 
 
 def _takes_request_for_room(*, before: float) -> bool:

@@ -10,6 +10,7 @@ from contextvars import Context
 
 from django_backwave.core.outcome import Failed, Released
 from django_backwave.core.protocol import Report
+from django_backwave.worker.database import patience
 from django_backwave.worker.database.hygiene import Hygiene
 from django_backwave.worker.running import forks, stray_loops
 from django_backwave.worker.running.execution import Execution
@@ -47,6 +48,8 @@ class CleanUp:
         """
         may_begin = self.hygiene.before(execution.needed_database, execution.job)
         report = context.run(execution.run if may_begin else execution.put_off)
+        if (slot := context.get(patience.slot)) is not None:
+            slot.ended += 1
         # Released counts too: an atomic job that gets no connection is put off, and has not failed.
         self.after(execution, in_vain=isinstance(report.outcome, (Failed, Released)), lend=lend)
         return report

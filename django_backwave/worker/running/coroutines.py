@@ -20,6 +20,7 @@ from django_backwave.core.outcome import Failed
 from django_backwave.core.protocol import Report
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
+from django_backwave.worker.database import patience
 from django_backwave.worker.database.hygiene import close_all
 from django_backwave.worker.running import stray_loops
 from django_backwave.worker.running.clean_up import CleanUp
@@ -177,6 +178,7 @@ class Coroutines:
         self._loop.stop()
 
     async def _serve(self, inbox: asyncio.Queue[Execution | None]) -> None:
+        patience.slot.set(patience.Slot())
         touch_shared()
         following: Execution | None = None
         while not self._stopping:

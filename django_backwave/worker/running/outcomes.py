@@ -67,7 +67,7 @@ def of_error(attempt: AttemptState, task: BackWaveTask, error: BaseException) ->
         return _slowed(attempt, leaf) if isinstance(leaf, SlowDown) else Snoozed(leaf.seconds)
     if isinstance(leaf, EndAsCancelled):
         return Cancelled(str(leaf))
-    if (means_stop(error) or is_full(cause)) and attempt.switch.reason is not None:
+    if means_stop(error) and attempt.switch.reason is not None:
         return stopped(attempt, error)
     # Not an assignment: a frozen dataclass may be an exception, too.
     attempt.error = BaseException.with_traceback(error, handlers_frames(error.__traceback__))

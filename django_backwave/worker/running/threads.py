@@ -115,6 +115,7 @@ def base_context() -> contextvars.Context:
     """Return the context whose copies the jobs of one thread run in."""
 
     def touched() -> contextvars.Context:
+        patience.slot.set(patience.Slot(threading.current_thread()))
         touch_shared()
         return contextvars.copy_context()
 
@@ -126,7 +127,6 @@ def touch_shared() -> None:
 
     Otherwise each job would open new cache clients and task backends.
     """
-    patience.slot.set(object())
     usable(caches)
     usable(task_backends)
 

@@ -1,0 +1,11 @@
+"""A worker that imports this writes an entry at each start and end of a job."""
+
+from django.dispatch import receiver
+
+from django_backwave.compat import task_finished, task_started
+from tests.app.models import Entry
+
+
+@receiver([task_started, task_finished])
+def note(task_result, **_):
+    Entry.objects.create(key=f"{task_result.id} {task_result.status}")
