@@ -140,7 +140,7 @@ class StepOracles:
 
     def _fenced(self, call, job, old, what):
         handler, row = self.handlers.get(call), old.jobs[job]
-        holder = handler and (handler.job.job_id.hex, RUNNING, handler.worker, handler.job.attempt)
+        holder = handler and (handler.job.job_id.hex, RUNNING, handler.host.worker, handler.job.attempt)
         if holder != (job, row.state, row.worker, row.attempt) or row.lease <= handler.asked_fence:
             self._says("mark", job, f"{call.owner.name} {call.kind} has written {what} without a live lease")
 

@@ -24,6 +24,7 @@ from django_backwave.models import Job, Mark
 from django_backwave.store import atomic
 from django_backwave.store.postgres import plans
 from django_backwave.worker.database import outages
+from django_backwave.worker.running.state import Host
 from tests.app.models import Entry
 from tests.simulation.database import ALIAS, STEP_LINE
 from tests.simulation.workload import HORIZON
@@ -94,16 +95,17 @@ class StepError(Exception):
 class Handler:
     """One attempt of a job with steps, and what `Steps` needs of an `Execution`."""
 
-    using, landed, step = ALIAS, False, None
+    using, landed = ALIAS, False
 
     def __init__(self, process, execution, *, call, end, stopped):
         """``call`` makes a store call, ``end`` takes the outcome, ``stopped`` returns that of a stop."""
         self.process, self.execution, self.world = process, execution, process.world
-        self.worker, self.switch, self.notes = process.name, execution.switch, Notes()
+        self.host, self.switch, self.notes = Host(process.name, ALIAS), execution.switch, Notes()
         self._call, self._end, self._stopped = call, end, stopped
         self._oracles = self.world.step_oracles
         self._lines = script(execution.spec, self.world.streams)
-        self._steps = Steps(self, TASK, judge=_failed, replays=False)
+        self._steps = Steps(self, TASK)
+        self._steps._judge = _failed
         self._reason, self._advanced = None, False
         self.line = None
         self.began, self.saw = 0, {}  # when its latest call began, and the events of that moment
