@@ -61,7 +61,8 @@ class Hygiene:
         ``lend``: whether to end with ``lend``.
         """
         self._used_at = clock.monotonic()
-        for connection in known.in_use():
+        open_ones = known.in_use()
+        for connection in open_ones:
             # A server that a switch-over has made read-only still answers, and would fail job after job.
             is_suspect = failed_on is not None and connection.errors_occurred
             if not _passes(_is_clean, connection):
@@ -74,7 +75,7 @@ class Hygiene:
                 self._refused = failed_on
         for alias in pools.too_small:
             connections[alias].close()  # this gives it back to its pool
-        if lend:
+        if lend and open_ones:
             self.lend()
 
     def lend(self) -> None:
