@@ -4,6 +4,7 @@ No lease and no settle waits for that write. Its connection is open only meanwhi
 """
 
 import logging
+import math
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -21,6 +22,7 @@ from django_backwave.store.database.errors import is_full, one_line, refuses_dat
 from django_backwave.store.expire import ExpiredLease
 from django_backwave.store.settlements import settlement_of
 from django_backwave.worker import clock
+from django_backwave.worker.database import patience
 from django_backwave.worker.database.connections import drop_connection
 from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.database.sqlite import WriteLock
@@ -46,6 +48,7 @@ class TallyWriter(Watched):
         self._lock = threading.Lock()
         self._sums: defaultdict[tuple[Any, ...], list[float]] = defaultdict(lambda: [0, 0.0, 0.0])
         self._stopped = threading.Event()
+        self._served_at = clock.monotonic()  # when it last had a connection
         self.thread = own_thread(self.name, self.run)
 
     def settled(self, ends: Sequence[tuple[Execution, Verdict]], *, grace: float) -> None:
@@ -154,8 +157,11 @@ class TallyWriter(Watched):
     def _round(self) -> bool:
         self.round_at, self.connection = clock.monotonic(), connections[self._using]
         try:
-            return self.write()
+            with patience.of(patience.modest(-math.inf if self._stopped.is_set() else self._served_at)):
+                return self.write()
         finally:
+            if self.connection.connection is not None:
+                self._served_at = clock.monotonic()
             drop_connection(self._using)
 
 

@@ -5,6 +5,7 @@ hangs in a key function or a hook is replaced, so that it holds up no other sche
 """
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Iterator
@@ -20,7 +21,7 @@ from django_backwave.features.schedules.timetable import Look, Timetable
 from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import is_full, one_line
 from django_backwave.worker import clock
-from django_backwave.worker.database import outages
+from django_backwave.worker.database import outages, patience
 from django_backwave.worker.database.connections import drop_connection, drop_if_dead
 from django_backwave.worker.database.replacing import after_error, tidy
 from django_backwave.worker.database.sessions import own_connection
@@ -68,6 +69,7 @@ class Scheduler(Watched):
             schedules, using=runtime.using, writing=self._writing, builds=self._builds
         )
         self._throttle = WriteThrottle(runtime.using)
+        self._none_at = -math.inf  # when the last look found no schedule at all, so that the next can wait
         self._backoff = 0.0
 
     def run(self) -> None:
@@ -116,8 +118,9 @@ class Scheduler(Watched):
         if self._backoff:  # the server may have ended the idle session meanwhile
             drop_if_dead(runtime.using)
         try:
-            self._retire(timetable)
-            look = timetable.look()
+            with patience.of(patience.modest(self._none_at)):
+                self._retire(timetable)
+                look = timetable.look()
         except Exception as error:
             outages.met_by_handler(error, runtime.using)
             after_error(error, runtime.using)
@@ -128,6 +131,7 @@ class Scheduler(Watched):
             self._backoff = min(max(FIRST_BACKOFF, 2 * self._backoff), LONGEST_REST)
             return self._backoff
         self._backoff = 0.0
+        self._none_at = clock.monotonic() if look.rest is None else -math.inf
         self._report(look)
         self._close(own=look.rest is None)
         return LONGEST_REST if look.rest is None else min(look.rest, LOOK_EVERY)

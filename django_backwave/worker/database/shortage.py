@@ -100,10 +100,11 @@ class _State:
         self.sleeping: list[_Waiter] = []
         self.try_at: dict[str, float] = {}  # the aliases that are full, and when a slot may try each again
         self.room_since = math.inf  # when the oldest wait began that asks for room
+        self.room_for: _Waiter | None = None  # that wait, if it is in this process
         self.room_until = self.refused_at = self.reported_at = -math.inf
         self.unconfirmed_at = -math.inf  # when a new connection was given up for the worker's own threads
         self.parents: _State | None = None
-        self.report: Callable[[Refusal], None] = refused
+        self.report: Callable[[Refusal], None] | None = None  # in a runner
 
 
 class _Lent(threading.local):
@@ -143,13 +144,13 @@ def _is_acute() -> bool:
     return clock.monotonic() - _state.refused_at < ACUTE_FOR
 
 
-def refused(refusal: Refusal) -> None:
+def refused(refusal: Refusal, waiter: _Waiter | None = None) -> None:
     """Log the first refusal of a shortage, and make room if the waiting thread asks for that."""
     with _state.lock:
         now = clock.monotonic()
         is_new, _state.refused_at, _state.reported_at = now - _state.reported_at >= OVER_AFTER, now, now
         if refusal.room_since is not None:
-            _make_room(refusal.room_since)
+            _make_room(refusal.room_since, waiter)
     if is_new:
         logger.warning(
             "action=too_few_connections database=%s error=%s: jobs wait and take turns with the connections "
@@ -169,7 +170,8 @@ def lend(open_ones: list[Any]) -> None:
         for connection in lent:
             fitting = (each for each in _state.sleeping if each.raw is None and each.can_use(connection))
             first = min(fitting, key=lambda each: each.since, default=None) if _state.sleeping else None
-            if _takes_request_for_room(before=math.inf if first is None else first.since):
+            is_of_use = _state.room_for is not None and _state.room_for.can_use(connection)
+            if not is_of_use and _takes_request_for_room(before=math.inf if first is None else first.since):
                 _close(connection)
             elif first is not None:
                 first.raw, _state.room_since = _detach(connection), math.inf  # others will ask again
@@ -289,7 +291,11 @@ def _note_refusal(waiter: _Waiter, error: str, *, comes_first: bool) -> None:
         if comes_first:
             stand_back(list(_state.try_at))
         since = -math.inf if comes_first else min(each.since for each in (waiter, *_state.sleeping))
-    _state.report(Refusal(alias, error, since if now - since >= ROOM_AFTER else None))
+    refusal = Refusal(alias, error, since if now - since >= ROOM_AFTER else None)
+    if _state.report is None:
+        refused(refusal, waiter)
+    else:
+        _state.report(refusal)
 
 
 def _take_idle(waiter: _Waiter) -> Any:
@@ -343,12 +349,16 @@ def _forget_parent() -> None:
 # Under the lock.
 
 
-def _make_room(since: float) -> None:
+def _make_room(since: float, waiter: _Waiter | None) -> None:
+    """Close an idle connection, or else the next that is lent, but none that the waiter can take over."""
     now = clock.monotonic()
+    if waiter is not None and any(map(waiter.can_use, _state.idle)):
+        return
     if _state.idle:
         _close(next(iter(_state.idle)))
     else:
-        _state.room_since = min(since, _state.room_since) if now < _state.room_until else since
+        if since <= _state.room_since or now >= _state.room_until:
+            _state.room_since, _state.room_for = since, waiter
         _state.room_until = now + STAND_BACK
         outside_slots.close_unused()
 
