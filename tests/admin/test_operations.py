@@ -15,7 +15,7 @@ from django_backwave.models import Action, Job
 from tests.admin.conftest import VIEWS, staff, told, url
 from tests.factories import claimed, contents, ready, report, row, send
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = [pytest.mark.rest, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
 def run(client, action, *job_ids, query="", **data):

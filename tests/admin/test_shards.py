@@ -37,6 +37,7 @@ from tests.factories import NOW, claimed, ready, report, row, send
 from tests.shards.jobs import touch
 
 pytestmark = [
+    pytest.mark.rest,
     pytest.mark.django_db(databases=["default", "other"]),
     pytest.mark.extra_on("postgres", "mysql"),
 ]

@@ -30,7 +30,7 @@ from django_backwave.worker import clock as worker_clock
 from tests.amqp.support import Delivery, delivery, effects
 from tests.app.models import Entry
 
-pytestmark = pytest.mark.extra_on("mysql")
+pytestmark = [pytest.mark.rest, pytest.mark.extra_on("mysql")]
 
 
 committing = pytest.mark.django_db(transaction=True)

@@ -39,6 +39,7 @@ CLIENTS = ("exports", "gateway", "payments", "reports", "requests", "save_row", 
 
 # The test project runs on Djangos with and without the setting MAILERS.
 pytestmark = [
+    pytest.mark.rest,
     pytest.mark.django_db(transaction=True),
     pytest.mark.filterwarnings("ignore:.*MAILERS"),
     pytest.mark.not_on("postgres", "mysql"),

@@ -12,7 +12,12 @@ from tests.monitoring.support import BEARER, PAGE, scrape
 from tests.monitoring.test_overview import lines
 from tests.monitoring.why.support import NAME, codes, serve
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
+pytestmark = [
+    pytest.mark.rest,
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.extra_on("mysql"),
+]
 
 
 def job(due_in, since=None, **columns):

@@ -42,7 +42,7 @@ from tests.store.limits.support import Hand
 from tests.store.races import needs_row_locks
 from tests.worker.support import chores
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.rest, pytest.mark.django_db]
 
 DAY = 24 * 3600.0
 AHEAD = after(2 * DAY)

@@ -28,7 +28,11 @@ from tests.app.models import Entry
 from tests.factories import FAILED, NOW, claimed, report, send
 from tests.store.limits import handlers as limited
 
-pytestmark = [pytest.mark.only_on("sqlite"), pytest.mark.django_db(transaction=True, databases="__all__")]
+pytestmark = [
+    pytest.mark.rest,
+    pytest.mark.only_on("sqlite"),
+    pytest.mark.django_db(transaction=True, databases="__all__"),
+]
 
 #: Seconds for which a statement waits for the lock here.
 TIMEOUT = 0.05

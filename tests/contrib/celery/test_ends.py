@@ -27,7 +27,7 @@ from tests.processes import journal, wait_until
 from tests.report import NEEDS_NEW_CELERY
 from tests.store.races import needs_row_locks, somebody_waits
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = [pytest.mark.rest, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
 def run(**span):

@@ -18,7 +18,7 @@ from tests.factories import ready
 from tests.features.steps.support import DAY, flow
 from tests.monitoring.why.test_schedules import run
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.rest, pytest.mark.django_db]
 
 
 def approval(context):

@@ -25,7 +25,7 @@ from tests.monitoring.why.test_schedules import run
 from tests.store.latches.support import one
 from tests.store.limits.handlers import single
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.rest, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
 
 
 @pytest.fixture(autouse=True)
