@@ -16,6 +16,8 @@ EXPIRED_CAUSE = "expired"
 
 #: What a discard writes before the cause for which the job was given up.
 DISCARD_CAUSE = "discarded: "
+#: How the cause begins if the operator has said that the work was done otherwise.
+DONE_CAUSE = f"{DISCARD_CAUSE}done by hand: "
 
 #: How the cause of a job begins that was handed back because its worker could start no runner.
 NO_RUNNER_CAUSE = "its runner did not start: "

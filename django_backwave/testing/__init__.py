@@ -1,7 +1,7 @@
 """Helpers for your own tests: run jobs in the test itself, look at what is enqueued, move the clock.
 
 Nothing of the package imports this one. Names are loaded on first use: the pytest plugin lies in here, too,
-and is imported before the settings are read.
+and is imported before the settings are read. From this import on, likely mistakes are Python warnings too.
 """
 
 from __future__ import annotations
@@ -9,6 +9,8 @@ from __future__ import annotations
 import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
+
+from django_backwave import mistakes
 
 if TYPE_CHECKING:
     from django_backwave.testing.clock import Clock, virtual_clock
@@ -45,6 +47,8 @@ __all__ = [
     "run_schedules",
     "virtual_clock",
 ]
+
+mistakes.in_tests = True
 
 
 def __getattr__(name: str) -> Any:
