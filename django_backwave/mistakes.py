@@ -6,6 +6,7 @@ This is for what a release took and ran, and so can't be refused. Each warning n
 import os
 import warnings
 from collections.abc import Hashable
+from contextvars import ContextVar
 from importlib.util import find_spec
 
 from django_backwave.exceptions import LikelyMistake
@@ -15,6 +16,9 @@ logger = get_logger("mistakes")
 
 #: Whether the test helpers are loaded. A test run shows Python's warnings, and hides the log.
 in_tests = False
+
+#: The name of the job whose handler runs in this context.
+running: ContextVar[str] = ContextVar("backwave_running_job", default="")
 
 #: The mistakes that this process has logged.
 logged: set[Hashable] = set()

@@ -10,6 +10,7 @@ from django.core.checks import CheckMessage, Warning
 
 from django_backwave.checks.imports import imports_of
 from django_backwave.client import registry
+from django_backwave.client.arguments.annotated import is_member_class, shapes_of
 from django_backwave.client.arguments.declared import Declared, declared_by
 from django_backwave.client.arguments.hints import Hint, Unresolved
 
@@ -33,11 +34,13 @@ def hidden_classes() -> Iterator[CheckMessage]:
                 hint="Import what they name outside TYPE_CHECKING, or list the classes in @job(types=[...]).",
                 id="django_backwave.W020",
             )
-        flattened = (kind for kind in found.flattened | hidden.flattened if not issubclass(kind, task.types))
+        named = (kind for shape in shapes_of(task).values() for kind in shape.all_kinds())
+        kept = (*task.types, *filter(is_member_class, named))
+        flattened = (kind for kind in found.flattened | hidden.flattened if not issubclass(kind, kept))
         if names := ", ".join(sorted(kind.__qualname__ for kind in flattened)):
             yield Warning(
                 f"The annotations of the job {task.job_name!r} lead to {names}, whose instances pass as "
-                "JSON: the handler gets a plain list, dict, string or number in place of the fields.",
+                "JSON: the handler gets a plain list, dict, string or number in their place.",
                 hint="List the classes in @job(types=[...]), or annotate what the handler gets.",
                 id="django_backwave.W020",
             )

@@ -50,6 +50,8 @@ def results_of(
     found = []
     for job, end in zip(new, landed, strict=True):
         created = end.admission is Admission.NEW
+        if end.key is not None and job.intent is not None:
+            job = job._replace(intent=job.intent._replace(key=end.key))
         if end.job_id in rows:
             found.append(results.of_row(rows[end.job_id], backend, created=created))
         elif created and not read:

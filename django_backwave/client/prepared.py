@@ -103,6 +103,8 @@ class PreparedEnqueue:
         """Return it as JSON text."""
         rest = {"backend": self.backend, "deadline": self.until.isoformat(), "plain": self.plain}
         rest |= {"database": self.database} if self.database else {}
+        if self.job.intent and self.job.intent.owner:  # beside the job, so that older releases can load it
+            rest["owner"] = self.job.intent.owner
         return encode_json(
             {"version": VERSION, "id": self.id, "digest": self.digest, **rest, "job": to_json(self.job)}
         )
@@ -113,8 +115,9 @@ class PreparedEnqueue:
         try:
             document = decode_json(text)
             version, digest = document["version"], document["digest"]
+            job = from_json(UUID(document["id"]), document["job"])
             prepared = cls(
-                job=from_json(UUID(document["id"]), document["job"]),
+                job=job._replace(intent=job.intent and job.intent._replace(owner=document.get("owner"))),
                 backend=str(document["backend"]),
                 until=datetime.fromisoformat(document["deadline"]),
                 plain=bool(document["plain"]),

@@ -19,6 +19,7 @@ from uuid import UUID
 from asgiref.sync import sync_to_async
 from django.db import connections
 
+from django_backwave import mistakes
 from django_backwave.client.payload import shown
 from django_backwave.compat import TaskResultDoesNotExist
 from django_backwave.core.policy import duration
@@ -115,6 +116,12 @@ class _Wait:
                 "it commits, and its locks would be held during the wait. Wait after the atomic() block; "
                 "under ATOMIC_REQUESTS, in a view with @transaction.non_atomic_requests."
             )
+        if self._timeout is None and (name := mistakes.running.get()):
+            text = (
+                f"The handler of {name} waits for another job, without a time-out. If all slots do that, "
+                "none is left for those jobs, and the worker hangs. Use after=, or wait(timeout=...)."
+            )
+            mistakes.warn("waiting_handler", name, text)
         hidden = waits.is_hidden(self._using)
         if hidden and self._timeout is None and self.look() is None:
             raise CannotWait(

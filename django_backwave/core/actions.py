@@ -19,6 +19,7 @@ class RequeueResult(Enum):
     REQUEUED = "requeued"
     NOT_REQUEUEABLE = "not requeueable"  # it is not finished, or it succeeded: nothing was changed
     KEY_BUSY = "key busy"  # another generation of its key is unfinished: nothing was changed
+    SUPERSEDED = "superseded"  # a later enqueue has made a new job for its work: nothing was changed
     DISCARDED = "discarded"  # only in the admin, whose user may not have seen that: nothing was changed
     OUTDATED = "outdated"  # only in the admin, likewise: its key has a newer job, and nothing was changed
 

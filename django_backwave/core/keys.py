@@ -30,8 +30,13 @@ class Window(StrEnum):
     """Until when a key leads to the generation that exists, if not for a number of seconds."""
 
     FOREVER = "forever"
+    UNLESS_FAILED = "unless_failed"  # forever, unless the newest generation has ended without a success
     UNFINISHED = "unfinished"  # until no generation is unfinished
     PENDING = "pending"  # until the newest has started
+
+
+#: The windows that a success keeps open for good.
+LASTING = (Window.FOREVER, Window.UNLESS_FAILED)
 
 
 class Standing(Enum):
@@ -58,7 +63,8 @@ class Call(NamedTuple):
 class Intent(NamedTuple):
     """An enqueue's key and its options. ``names``: the task's job name and aliases.
 
-    ``occurrence``: of the schedule that enqueues, in its zone. It and ``call`` are never stored with a job.
+    ``occurrence``: of the schedule that enqueues, in its zone. ``owner``: the model and database of each row
+    that the key is made of, as in ``shop.Order@eu,,shop.Item``. No job stores them, or ``call``.
     """
 
     key: str
@@ -67,6 +73,7 @@ class Intent(NamedTuple):
     names: frozenset[str]
     occurrence: datetime | None = None
     call: Call | None = None
+    owner: str | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the fields that every release has."""
@@ -78,6 +85,7 @@ class Current(NamedTuple):
 
     ``newest``: how far the newest generation has come; ``age``: seconds since its enqueue; ``occurrence``:
     for which a schedule made it. ``overtaken``: an enqueue that was made after this one has written its work.
+    ``failed``: the newest generation is known to have ended without its work being done.
     """
 
     name: str
@@ -86,6 +94,7 @@ class Current(NamedTuple):
     age: float
     occurrence: datetime | None = None
     overtaken: bool = False
+    failed: bool = False
 
     @property
     def is_unfinished(self) -> bool:
@@ -130,6 +139,8 @@ def is_over(intent: Intent, current: Current) -> bool:
     match window := intent.window:
         case Window.FOREVER:
             return False
+        case Window.UNLESS_FAILED:
+            return current.failed and not current.is_unfinished
         case Window.UNFINISHED:
             return not current.is_unfinished
         case Window.PENDING:

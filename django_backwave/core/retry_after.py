@@ -1,9 +1,11 @@
 """Reads how long another service wants to be left alone."""
 
 import math
+import re
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
+from typing import NamedTuple
 
 from django_backwave.core.policy import SHORTEST_DELAY, delay_seconds
 
@@ -13,30 +15,81 @@ USUAL, LONGEST = 60.0, 24 * 3600.0
 #: Numbers from this one on are Unix times: as a delay it would be 31 years.
 _UNIX_TIME = 10**9
 
+#: The longest quota is a month's, so a number above it is most likely milliseconds.
+_MONTH, _YEAR = 31 * LONGEST, 366 * LONGEST
+
+_UNITS = {
+    **dict.fromkeys(("d", "day", "days"), LONGEST),
+    **dict.fromkeys(("h", "hr", "hour", "hours"), 3600.0),
+    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60.0),
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1.0),
+    "ms": 1e-3,
+    **dict.fromkeys(("us", "\N{MICRO SIGN}s"), 1e-6),
+    "ns": 1e-9,
+}
+_AMOUNT = re.compile(r"(\d+(?:\.\d+)?) ?([^\W\d_]+) ?", re.IGNORECASE)
+
 type RetryAfter = float | timedelta | datetime | str | bytes | None
 
 
-def read_retry_after(given: RetryAfter) -> tuple[float, datetime | None]:
-    """Return seconds, and the instant that replaces them if one was given. No header raises an error."""
+class Wait(NamedTuple):
+    """Seconds, or the instant that replaces them. ``doubt``: why they are probably not what was meant."""
+
+    seconds: float = USUAL
+    until: datetime | None = None
+    doubt: str = ""
+
+
+def read_retry_after(given: RetryAfter) -> Wait:
+    """Return how long to wait. No header raises an error."""
     if given is None:
-        return USUAL, None
+        return Wait()
     if isinstance(given, datetime):
-        return USUAL, given if given.tzinfo else given.astimezone()  # Django makes TIME_ZONE the local zone
+        return Wait(until=given if given.tzinfo else given.astimezone())  # Django makes TIME_ZONE local
+    if isinstance(given, str | bytes):
+        return _read_text((given.decode("latin-1") if isinstance(given, bytes) else given).strip()[:100])
     if isinstance(given, int | float) and (until := _as_unix_time(given)):
-        return USUAL, until
-    if not isinstance(given, str | bytes):
-        seconds = given.total_seconds() if isinstance(given, timedelta) else given
-        is_short = type(seconds) in (int, float) and seconds < SHORTEST_DELAY
-        return SHORTEST_DELAY if is_short else delay_seconds("SlowDown", seconds), None
-    text = (given.decode("latin-1") if isinstance(given, bytes) else given).strip()[:100]
+        return Wait(until=until)
+    seconds = given.total_seconds() if isinstance(given, timedelta) else given
+    if type(seconds) in (int, float) and seconds < SHORTEST_DELAY:
+        return Wait(SHORTEST_DELAY)
+    if isinstance(given, int | float) and _MONTH < given < _UNIX_TIME:
+        return Wait(LONGEST, doubt=f"{_as_days('SlowDown', given)} It counts as a day. {_IF_MEANT}")
+    return Wait(delay_seconds("SlowDown", seconds), doubt=doubt_about_delay("SlowDown", given, most=LONGEST))
+
+
+def doubt_about_delay(what: str, given: float | timedelta, *, most: float = _YEAR) -> str:
+    """Return a warning if a number of seconds is so high that it may be milliseconds."""
+    return f"{_as_days(what, given)} {_IF_MEANT}" if isinstance(given, int | float) and given > most else ""
+
+
+_IF_MEANT = "If the number is milliseconds, divide it by 1000; if it is meant, pass a timedelta."
+
+
+def _as_days(what: str, seconds: float) -> str:
+    return f"{what}({seconds:.0f}), which as seconds is {seconds / LONGEST:,.1f} days."
+
+
+def _read_text(text: str) -> Wait:
     with suppress(ValueError):
         if not math.isnan(float(text)):
-            return bounded(float(text)), _as_unix_time(float(text))
+            return Wait(bounded(float(text)), _as_unix_time(float(text)))
+    if (seconds := _with_units(text)) is not None:
+        return Wait(bounded(seconds))
     for parse in (parsedate_to_datetime, datetime.fromisoformat):
         with suppress(ValueError, OverflowError, IndexError):
             until = parse(text)
-            return USUAL, until.replace(tzinfo=until.tzinfo or UTC)
-    return USUAL, None
+            return Wait(until=until.replace(tzinfo=until.tzinfo or UTC))
+    doubt = f"SlowDown({text!r}), which is no duration or instant, and counts as a minute. Pass seconds."
+    return Wait(doubt=doubt if text else "")
+
+
+def _with_units(text: str) -> float | None:
+    """Return the seconds of a text such as ``6m0s``, ``250ms`` or ``2 minutes``."""
+    amounts = [(float(number), _UNITS.get(unit.lower())) for number, unit in _AMOUNT.findall(text)]
+    if not amounts or _AMOUNT.sub("", text) or not all(unit for _, unit in amounts):
+        return None
+    return sum(number * (unit or 0.0) for number, unit in amounts)
 
 
 def _as_unix_time(number: float) -> datetime | None:

@@ -20,7 +20,9 @@ class Key(models.Model):
     key's window is over, None for never. ``settled_as``: how the last generation ended, once its job has been
     pruned; until then the row stays, whatever its window. ``occurrence``: for which a schedule made the last
     generation. ``written_at``: when the enqueue was made that last wrote work. If that came through an
-    outbox, it is by the outbox's clock, and ``written_by`` is its id.
+    outbox, it is by the outbox's clock, and ``written_by`` is its id. ``owner``: the models and databases of
+    the rows that the key is made of. ``supersedes``: the last generation was made because the one before had
+    failed, so no older one may be requeued.
     """
 
     id = models.UUIDField(_("id"), primary_key=True, editable=False)
@@ -36,6 +38,8 @@ class Key(models.Model):
     occurrence = InstantField(_("occurrence"), null=True)
     written_at = InstantField(_("written at"), null=True)
     written_by = models.UUIDField(_("written by"), null=True)
+    owner = models.TextField(_("owner"), null=True)  # noqa: DJ001 - the release before leaves it out
+    supersedes = models.BooleanField(_("supersedes"), null=True)
 
     objects = Readable.as_manager()
 

@@ -16,6 +16,7 @@ from django.db.models.lookups import Exact
 
 from django_backwave.base.instants import to_utc
 from django_backwave.core.keys import Standing
+from django_backwave.core.outcome import DONE_CAUSE
 from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, AttemptOutcome, JobState
 from django_backwave.models import Attempt, Job, Key
 from django_backwave.store.database import compiled
@@ -35,6 +36,7 @@ class Generation(NamedTuple):
     """A generation. ``new``: its place among the jobs that this batch adds, if it is of them.
 
     ``late``: it waits, and has expired: no claim will ever run it. ``job``: its row, if all of that was read.
+    Work that an operator has done by hand has the ``state`` SUCCEEDED.
     """
 
     job_id: UUID
@@ -46,18 +48,26 @@ class Generation(NamedTuple):
     new: int | None = None
     late: bool = False
     job: Job | None = None
+    is_stopping: bool = False  # it runs, and a cancel has asked it to stop
 
     @classmethod
     def of(cls, job: Job, at: datetime, *, started: bool) -> Generation:
         """Return the generation in a row. ``started``: whether any attempt has started."""
-        state, standing = JobState(job.state), Standing.STARTED
+        state, standing = state_of_work(job), Standing.STARTED
         if state in TERMINAL:
             standing = Standing.SETTLED
         elif state in PENDING and not started:
             standing = Standing.PENDING
         late = state in PENDING and job.expires_at is not None and to_utc(job.expires_at) <= at
         number, enqueued_at = job.generation or 0, to_utc(job.enqueued_at)
-        return cls(job.pk, number, job.name, enqueued_at, standing, state, late=late)
+        stops = state is JobState.RUNNING and job.cancel_requested_at is not None
+        return cls(job.pk, number, job.name, enqueued_at, standing, state, late=late, is_stopping=stops)
+
+
+def state_of_work(job: Job) -> JobState:
+    """Return a job's state as its key counts it: work that was done by hand has succeeded."""
+    is_done = job.state == JobState.CANCELLED and job.cause.startswith(DONE_CAUSE)
+    return JobState.SUCCEEDED if is_done else JobState(job.state)
 
 
 def of_keys(pairs: Iterable[tuple[str, str]]) -> Q:

@@ -23,6 +23,7 @@ from django_backwave.base.instants import to_utc
 from django_backwave.core.bounds import STEP_BACK
 from django_backwave.core.keys import (
     FAR_BACK,
+    LASTING,
     Admission,
     Call,
     Current,
@@ -37,7 +38,7 @@ from django_backwave.core.keys import (
 from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, JobState
 from django_backwave.core.work import NewJob
 from django_backwave.models import Job, Key, Tag
-from django_backwave.store import generations
+from django_backwave.store import generations, key_owners
 from django_backwave.store.database import clock, compiled, held_keys
 from django_backwave.store.database.compiled import Statement, inserting, updating
 from django_backwave.store.database.failpoint import failpoint
@@ -57,7 +58,8 @@ class Landed(NamedTuple):
     """The result of an enqueue, with the job that it led to. ``generation`` is None without a key.
 
     ``settled_as``: how that one ended, None if it has not, or if its row was deleted by hand. ``job``: its
-    row, if the enqueue has read all of that and has left it as it was.
+    row, if the enqueue has read all of that and has left it as it was. ``key``: the job's key, if that is
+    longer than the one asked for.
     """
 
     admission: Admission
@@ -67,6 +69,8 @@ class Landed(NamedTuple):
     enqueued_at: datetime
     settled_as: JobState | None = None
     job: Job | None = None
+    key: str | None = None
+    is_stopping: bool = False  # the job runs, and a cancel has asked it to stop
 
 
 class Refused(Exception):
@@ -95,9 +99,12 @@ def enqueue(
     before any SQL. ``copies``: they repeat old work, and so overtake nothing that is still in an outbox.
     """
     refuse_foreign_transaction(using)
+    asked = jobs
     while True:
         with suppress(Moved), writing(using):
-            rows, at = _locked_rows(jobs, using, now)
+            rows, at = _locked_rows(asked, using, now)
+            if (jobs := key_owners.told_apart(asked, rows, using) or asked) is not asked:
+                rows, _ = _locked_rows(jobs, using, at)
             refuse_never_due(jobs, at)
             twins = _locked_twins(jobs, rows, at, using)
             failpoint("key: row locked")
@@ -112,7 +119,8 @@ def enqueue(
             plan.write(wakes=now is None)
             if twins:
                 _write_twins(twins, plan, using)
-            return landed
+            ends = zip(landed, jobs, asked, strict=True)
+            return [end if job is same else end._replace(key=job.key) for end, job, same in ends]
 
 
 def _refuse_unlatched(jobs: Sequence[NewJob], landed: Sequence[Landed], using: str) -> None:
@@ -191,6 +199,7 @@ def _first(key_id: UUID, job: NewJob, at: clock.When) -> dict[str, Any]:
         "used_at": at,
         "occurrence": _occurrence(intent),
         "written_at": at,
+        "owner": intent.owner,
     }
 
 
@@ -219,7 +228,7 @@ def rank(key_id: UUID, using: str) -> bytes:
 
 def _end(window: Window | float, start: Any) -> Any:
     """Return when a key may be forgotten whose last generation began at a ``clock.When``; None: never."""
-    if window is Window.FOREVER:
+    if window in LASTING:
         return None
     return start if isinstance(window, Window) else start + clock.span(window)
 
@@ -320,24 +329,27 @@ class _Known:
             newest=newest,
             age=(at - to_utc(row.enqueued_at)).total_seconds(),
             occurrence=row.occurrence and to_utc(row.occurrence),
-            overtaken=False,
+            failed=self.ended not in (None, JobState.SUCCEEDED),
         )
 
     def landed(self, verdict: Admission) -> Landed:
         """Return the result of an enqueue that starts no generation."""
         if self.unfinished:
             first = self.unfinished[0]
-            return Landed(verdict, first.job_id, first.number, first.name, first.enqueued_at)
+            found = Landed(verdict, first.job_id, first.number, first.name, first.enqueued_at)
+            return found._replace(is_stopping=first.is_stopping)
         row = self.row
         return Landed(verdict, row.job_id, row.generation, row.name, to_utc(row.enqueued_at), self.ended)
 
     def begin(self, job: NewJob, at: datetime, place: int) -> Landed:
         """Note a new generation, which is to be at this place among the jobs that are added."""
-        row, number = self.row, 1 if self.fresh else self.row.generation + 1
+        row, number, intent = self.row, 1 if self.fresh else self.row.generation + 1, _intent(job)
+        if not self.fresh:
+            row.supersedes = row.supersedes or intent.window is Window.UNLESS_FAILED or None
         self.fresh, self.changed = False, self.changed or not self.fresh
         row.generation, row.job_id, row.name, row.enqueued_at = number, job.id, job.name, at
         row.settled_as = self.ended = None
-        row.occurrence = _occurrence(_intent(job))
+        row.occurrence, row.owner = _occurrence(intent), row.owner or intent.owner
         self.unfinished.insert(0, Generation(job.id, number, job.name, at, Standing.PENDING, new=place))
         return Landed(Admission.NEW, job.id, number, job.name, at)
 
@@ -501,6 +513,8 @@ _CHANGING = (
     "occurrence",
     "written_at",
     "written_by",
+    "owner",
+    "supersedes",
 )
 
 
@@ -568,14 +582,15 @@ def remember_outcomes(job_ids: Collection[UUID], *, using: str) -> set[UUID]:
     """
     jobs = Job.objects.using(using).filter(pk__in=list(job_ids), key__isnull=False)
     keyed = {
-        job: Key.id_of(job.queue, job.key or "") for job in jobs.only("state", "queue", "key").readable()
+        job: Key.id_of(job.queue, job.key or "")
+        for job in jobs.only("state", "cause", "queue", "key").readable()
     }
     free, held = _lock_free(set(keyed.values()), using)
     leaving = []
     for job, key_id in keyed.items():
         row = free.get(key_id)
         if row is not None and row.job_id == job.pk:
-            row.settled_as = job.state
+            row.settled_as = generations.state_of_work(job).value
             leaving.append(row)
     Key.objects.using(using).bulk_update(leaving, ["settled_as"], batch_size=BATCH)
     return {job.pk for job, key_id in keyed.items() if key_id in held}

@@ -50,7 +50,7 @@ def send_receipt(context: JobContext, order_id: int, declined: bool = False) -> 
     return {"receipt": receipt}
 
 
-@job(queue_name="reports", key="sales:{day}")
+@job(queue_name="reports", key="sales:{day}", unique_for="unless_failed")
 def add_up_sales(day: str) -> dict[str, int]:
     """Add up the orders of the day before this one."""
     orders = Order.objects.filter(created_at__date=date.fromisoformat(day) - timedelta(days=1))
@@ -89,6 +89,7 @@ def tell_customer(context: JobContext, order: Order) -> str:
 @job(
     queue_name="reports",
     key="invoice:{order.pk}",
+    unique_for="unless_failed",
     process=True,
     timeout=3,
     max_memory=500,

@@ -181,7 +181,7 @@ def test_a_function_is_a_plain_one_at_module_level(function):
     [
         ("key", 7, "must be a string or a function, got 7"),
         ("on_conflict", "ignore", "one of 'return', 'new_generation', 'reject', 'replace', got 'ignore'"),
-        ("unique_for", "always", "one of 'forever', 'unfinished', 'pending', or from 1 to 1,000,000,000"),
+        ("unique_for", "always", "one of 'forever', 'unless_failed', 'unfinished', 'pending', or from 1 to"),
         ("unique_for", 0.5, "got 0.5"),
         ("unique_for", True, "got True"),
         ("unique_for", float("nan"), "got nan"),

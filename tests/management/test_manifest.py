@@ -94,7 +94,8 @@ class TestWithoutOptions:
             '      "key": "receipt:{order_id}",\n'
             '      "queue": "mail",\n'
             '      "schema": "receipt/2",\n'
-            '      "signature": "(order_id, copies=...)"\n'
+            '      "signature": "(order_id, copies=...)",\n'
+            '      "takes": {}\n'
             "    },\n"
             '    "report": {\n'
             '      "accepts": [],\n'
@@ -102,7 +103,8 @@ class TestWithoutOptions:
             '      "key": "tests.management.test_manifest.key_of()",\n'
             '      "queue": "default",\n'
             '      "schema": null,\n'
-            '      "signature": "(*, month)"\n'
+            '      "signature": "(*, month)",\n'
+            '      "takes": {}\n'
             "    }\n"
             "  },\n"
             '  "version": 1\n'

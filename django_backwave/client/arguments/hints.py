@@ -78,7 +78,7 @@ def _inner(value: Any) -> list[Any]:
 def _evaluated(node: ast.expr, hint: Hint) -> Iterator[Hint | Unresolved]:
     """Yield an expression's value, or else its parts: ``Sequence[Address]`` may lack only ``Sequence``."""
     try:
-        value = eval(ast.unparse(node), _namespace(hint))  # noqa: S307 - source code, never a row's text
+        value = eval(ast.unparse(node), namespace_of(hint))  # noqa: S307 - source code, never a row's text
     except Exception:
         if isinstance(node, ast.Name | ast.Attribute):
             yield Unresolved(hint.module, ast.unparse(node))
@@ -101,7 +101,8 @@ def _operands(node: ast.expr) -> list[ast.expr]:
     return parts
 
 
-def _namespace(hint: Hint) -> dict[str, Any]:
+def namespace_of(hint: Hint) -> dict[str, Any]:
+    """Return the names that the text of a hint can use."""
     owner = hint.owner
     body = vars(owner) if isinstance(owner, type) else {}
     module = getattr(owner, "__globals__", None) or getattr(sys.modules.get(hint.module), "__dict__", {})

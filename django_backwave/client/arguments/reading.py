@@ -62,6 +62,8 @@ class _Reader:
             return [self.value(each) for each in stored]
         if kind is dict:
             return {key: self.value(each) for key, each in stored.items()}
+        if kind is Reference:
+            return self._row_for(stored)
         if kind is not Tagged:
             return stored
         try:

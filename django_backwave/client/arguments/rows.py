@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from copy import copy
 from datetime import UTC, datetime
 from typing import Any, NamedTuple, cast
+from uuid import UUID
 
 from django.apps import apps
 from django.core.exceptions import ValidationError
@@ -21,7 +22,7 @@ from django_backwave.exceptions import RowGone
 
 
 class Reference(NamedTuple):
-    """Says which row an argument is. A composite ``pk`` is a tuple."""
+    """Says which row an argument is. A composite ``pk`` is a tuple. Without an ``alias`` routers decide."""
 
     model: type[Model]
     pk: Any
@@ -51,6 +52,13 @@ class Reference(NamedTuple):
             raise ValueError(f"its primary key is not of the type that {label} has")
         return cls(model, pk, alias)
 
+    @classmethod
+    def by_primary_key(cls, model: type[Model], pk: Any) -> Reference:
+        """Return the reference for which a bare primary key stands. Raises ValueError."""
+        if isinstance(pk, float):  # the ORM would cut it off
+            raise ValueError(pk)
+        return cls(model, _normal(model, pk), "")
+
     def content(self) -> list[Any]:
         """Return what ``read`` takes."""
         alias = [] if self.alias == DEFAULT_DB_ALIAS else [self.alias]
@@ -73,22 +81,34 @@ def fetch(references: Iterable[Reference]) -> dict[Reference, Model]:
         wanted[reference.model, reference.alias].append(reference)
     found: dict[Reference, Model] = {}
     for (model, alias), group in wanted.items():
+        alias = alias or router.db_for_write(model)
         rows = model._base_manager.using(alias).in_bulk([each.unread().pk for each in group])
         by_key = {_key_of(row): row for row in rows.values()}
-        found |= {each: by_key[each.pk] if each.pk in by_key else _fetch_one(each) for each in group}
+        found |= {each: by_key[each.pk] if each.pk in by_key else _fetch_one(each, alias) for each in group}
     return found
 
 
-def _fetch_one(reference: Reference) -> Model:
+def _fetch_one(reference: Reference, alias: str) -> Model:
     """Read a row whose key may be equal only for the database, as "abc" and "Abc" are for MySQL."""
-    model, pk, alias = reference
+    model, pk, _ = reference
     row: Model | None = model._base_manager.using(alias).filter(pk=reference.unread().pk).first()
     if row is not None:
         return row
     text = f"{model._meta.label} with the primary key {shown(pk)} is not in the database {alias!r}."
     if conf.value("ALLOW_SEPARATE_TRANSACTION") and alias != conf.jobs_database():
         raise cast("Any", model).DoesNotExist(f"{text} Its transaction may not have committed yet.")
-    raise RowGone(f"{text} If a missing row is normal for this job, pass the primary key instead.")
+    raise RowGone(f"{text} If a missing row is normal for this job, write @job(discard_on=RowGone).")
+
+
+def owner_of(row: Model) -> str:
+    """Return an instance's model and database, as in ``shop.Order@eu``; nothing if its key tells it apart."""
+    model: Any = row._meta.concrete_model
+    if isinstance(_key_of(row), UUID):
+        return ""
+    while getattr(model._meta.pk.remote_field, "parent_link", False):  # a child is the same row as its parent
+        model = model._meta.pk.related_model._meta.concrete_model
+    alias = alias_of(row)
+    return str(model._meta.label) + ("" if alias == DEFAULT_DB_ALIAS else f"@{alias}")
 
 
 def spelled_key(row: Model) -> Any:

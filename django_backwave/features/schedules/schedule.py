@@ -24,7 +24,7 @@ from django_backwave.compat import AnyTask, Task
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import MOST_OCCURRENCES, NAME_LENGTH, SCHEDULE_NAME_LENGTH
 from django_backwave.core.jsontext import decode_json, encode_json
-from django_backwave.core.keys import OnConflict, Window
+from django_backwave.core.keys import LASTING, OnConflict, Window
 from django_backwave.core.user_input import exact_name
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob, InvalidSchedule
@@ -284,7 +284,7 @@ def _check_key(schedule: Schedule) -> None:
         return
     samples = (_SAMPLE, datetime(2111, 11, 11, 13, 11, 11, tzinfo=UTC))
     first, second = (keys.intent_of(task, *schedule._values(each)) for each in samples)
-    only_once = task.unique_for is Window.FOREVER and task.on_conflict is not OnConflict.NEW_GENERATION
+    only_once = task.unique_for in LASTING and task.on_conflict is not OnConflict.NEW_GENERATION
     if first and first == second and only_once:
         raise InvalidSchedule(
             f"Every occurrence would have the key {shown(first.key)}, so the job would run only once. Make "

@@ -59,7 +59,7 @@ class Command(BaseCommand):
 
     def _check(self, code: Manifest, file: Path) -> None:
         committed = _read(file)
-        if committed == code:
+        if manifest.is_up_to_date(committed, code):
             self.stdout.write(f"{file} is up to date: {_jobs(code)}.")
             return
         breaches = manifest.breaches(committed, code)

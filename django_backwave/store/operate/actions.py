@@ -100,7 +100,8 @@ def requeue(
         spared = set(discarded.values_list("pk", flat=True))
         newest = outdated.among((pk for pk, state in states.items() if state in _REQUEUEABLE), using=using)
         old = newest.keys() if spare_outdated else set()
-        going = states.keys() - busy - never - spared - old
+        superseded = outdated.superseded(newest, using=using)
+        going = states.keys() - busy - never - spared - old - superseded
         Job.objects.using(using).filter(pk__in=going, state__in=_REQUEUEABLE).update(
             **({"failures": 0} if reset_failures else {}),
             cancel_requested_at=None,
@@ -124,6 +125,7 @@ def requeue(
         results = {job_id: _requeue_result(state, job_id in busy) for job_id, state in states.items()}
         results |= dict.fromkeys(old, RequeueResult.OUTDATED)
         results |= dict.fromkeys(spared, RequeueResult.DISCARDED)
+        results |= dict.fromkeys(superseded, RequeueResult.SUPERSEDED)
         results |= dict.fromkeys(never, RequeueResult.NOT_REQUEUEABLE)
         done = {
             job_id: result.value for job_id, result in results.items() if result is RequeueResult.REQUEUED

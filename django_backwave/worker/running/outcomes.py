@@ -5,11 +5,13 @@ from __future__ import annotations
 import logging
 from typing import Any
 
+from django_backwave import mistakes
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.payload import encode_output
 from django_backwave.core import retry_after
 from django_backwave.core.outcome import (
     BUSY_CAUSE,
+    DISCARD_CAUSE,
     NO_CONNECTION_CAUSE,
     NOTHING,
     Cancelled,
@@ -21,6 +23,7 @@ from django_backwave.core.outcome import (
     Succeeded,
     timed_out,
 )
+from django_backwave.core.outcome import cause_of as as_cause
 from django_backwave.core.protocol import StopReason
 from django_backwave.exceptions import Retry, SlowDown, Snooze
 from django_backwave.logs import get_logger
@@ -28,6 +31,7 @@ from django_backwave.store.atomic import DatabaseBusy, cause_of
 from django_backwave.store.database.errors import is_full
 from django_backwave.worker import clock
 from django_backwave.worker.database import outages, pools, shortage
+from django_backwave.worker.running import binding
 from django_backwave.worker.running.backoff import with_own_backoff
 from django_backwave.worker.running.errors import alone, describe, handlers_frames, means_stop
 from django_backwave.worker.running.state import AttemptState
@@ -63,12 +67,9 @@ def of_error(attempt: AttemptState, task: BackWaveTask, error: BaseException) ->
     if isinstance(leaf, DatabaseBusy):
         logger.warning("action=atomic_put_off job=%s name=%s: %s", attempt.job.job_id, attempt.job.name, leaf)
         return Released(BUSY_DELAY, BUSY_CAUSE)
-    if isinstance(leaf, Snooze):
-        return _slowed(attempt, leaf) if isinstance(leaf, SlowDown) else Snoozed(leaf.seconds)
-    if isinstance(leaf, EndAsCancelled):
-        return Cancelled(str(leaf))
-    if means_stop(error) and attempt.switch.reason is not None:
-        return stopped(attempt, error)
+    if (asked := _asked_for(attempt, task, error)) is not None:
+        return asked
+    binding.explain(leaf, task, attempt.job.payload)
     # Not an assignment: a frozen dataclass may be an exception, too.
     attempt.error = BaseException.with_traceback(error, handlers_frames(error.__traceback__))
     return Failed(
@@ -78,6 +79,22 @@ def of_error(attempt: AttemptState, task: BackWaveTask, error: BaseException) ->
         reported=attempt.notes.reported,
         expected=attempt.notes.expected,
     )
+
+
+def _asked_for(attempt: AttemptState, task: BackWaveTask, error: BaseException) -> Outcome | None:
+    """Return the outcome of an exception that is no failure."""
+    leaf = alone(error)
+    if isinstance(leaf, Snooze | Retry) and leaf.doubt:
+        mistakes.warn("doubtful_delay", attempt.job.name, f"{attempt.job.name} raised {leaf.doubt}")
+    if isinstance(leaf, Snooze):
+        return _slowed(attempt, leaf) if isinstance(leaf, SlowDown) else Snoozed(leaf.seconds)
+    if isinstance(leaf, EndAsCancelled):
+        return Cancelled(str(leaf))
+    if means_stop(error) and attempt.switch.reason is not None:
+        return stopped(attempt, error)
+    if isinstance(leaf, task.discard_on) and not isinstance(leaf, Retry):
+        return Cancelled(DISCARD_CAUSE + as_cause(describe(leaf)))
+    return None
 
 
 def with_backoff(attempt: AttemptState, outcome: Outcome, task: BackWaveTask) -> Outcome:

@@ -95,7 +95,24 @@ def define(request, tmp_path, monkeypatch):
 )
 def test_what_an_annotation_declares(define, annotation, names):
     assert sorted(declared_by(define(annotation)).classes) == names.split()
-    assert list(hidden_classes()) == []
+    assert not any("TYPE_CHECKING" in each.msg for each in hidden_classes())
+
+
+@pytest.mark.parametrize(
+    ("annotation", "names"),
+    [
+        ("Status | Point | bytes | Entry", "Point, bytes"),
+        ("list[Pair]", "Pair"),
+        ("Level", "Level"),  # the worker can't know a class that only type checkers import
+        ("Form | Parcel | list[Status]", None),
+    ],
+)
+def test_the_check_names_types_for_what_would_arrive_as_something_else(define, annotation, names):
+    define(annotation)
+
+    found = [(each.msg.split("lead to ")[1].split(", whose")[0], each.hint[:30]) for each in hidden_classes()]
+
+    assert found == ([(names, "List the classes in @job(types")] if names else [])
 
 
 @pytest.mark.parametrize("annotation", ["list[Box]", "classes.Box | None"])

@@ -115,7 +115,9 @@ def test_another_enum_with_the_value_does_not_hide_its_loss():
 
 
 def test_a_file_without_members_is_still_compared():
-    old = text_of("{tier}")
+    content = json.loads(text_of("{tier}"))
+    del content["jobs"]["send"]["takes"]
+    old = json.dumps(content)
 
     assert '"members"' not in old
     assert breaches(old, text_of("{tier}", tier=AFTER)) == []

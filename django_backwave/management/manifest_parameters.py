@@ -1,0 +1,43 @@
+"""What the parameters of a job take besides JSON, as a manifest lists it, and what a change of it breaks."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from django_backwave.client.arguments import annotated, objects, scalars
+from django_backwave.client.jobs import BackWaveTask
+
+#: The kinds of values of each parameter that takes anything else than JSON.
+type Takes = dict[str, list[str]]
+
+_JSON = "JSON"
+
+#: Precedes a model's label.
+_ROW = "row of "
+
+
+def takes_of(task: BackWaveTask) -> Takes:
+    """Return what a job's annotations say that its stored calls have."""
+    shapes = {} if task.json_only else annotated.shapes_of(task)
+    kinds = {name: {_name(task, each) for each in shapes[name].all_kinds(with_keys=False)} for name in shapes}
+    return {name: sorted(names) for name, names in kinds.items() if names - {_JSON}}
+
+
+def _name(task: BackWaveTask, kind: Any) -> str:
+    if annotated.is_concrete_model(kind):
+        return f"{_ROW}{kind._meta.label}"
+    is_tagged = objects.is_declarable(kind) or scalars.scalar_of(kind)
+    return (
+        kind.__qualname__ if is_tagged and (kind in task.types or not objects.passes_as_json(kind)) else _JSON
+    )
+
+
+def breaches_of_parameters(before: Takes, after: Takes, names: set[str]) -> Iterator[str]:
+    """Yield each of these parameters for which stored calls may bring what the handler no longer expects."""
+    for name in sorted(names):
+        olds, news = before.get(name, [_JSON]), after.get(name, [_JSON])
+        reads_row = len(news) == 1 and news[0].startswith(_ROW)  # from a stored primary key
+        if gone := [each for each in olds if each not in news and not (each == _JSON and reads_row)]:
+            yield (
+                f"stored jobs may bring {' or '.join(gone)} for {name!r}, which now takes "
+                f"{' or '.join(news)}. Let the handler and its annotation take both until none is left."
+            )
