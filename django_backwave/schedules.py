@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from django_backwave import conf, shards
 from django_backwave.base.wordings import reason
-from django_backwave.client import discovery, placement
+from django_backwave.client import discovery, placement, shard_choice
 from django_backwave.client.lookup import backend_for
 from django_backwave.client.options import PER_ENQUEUE
 from django_backwave.compat import AnyTask
@@ -26,10 +26,12 @@ from django_backwave.features.schedules.declared import declared_rules, declarin
 from django_backwave.features.schedules.schedule import (
     Schedule,
     check_schedule_name,
+    check_shard,
     checked,
     naming,
     next_times,
     repeated_key,
+    sharded_rows,
     storable,
     task_to_schedule,
 )
@@ -88,8 +90,6 @@ def put(
     from django_backwave.features.schedules.store import operate as store
     from django_backwave.store.database import clock
 
-    using = placement.for_name("schedules.put()")
-    will_write(using)
     with naming(name):
         made = checked(
             Schedule(
@@ -101,9 +101,12 @@ def put(
                 occurrence=occurrence,
                 overlap=overlap,
                 catch_up=catch_up,
-            ),
-            using=using,
+            )
         )
+    using = placement.for_name("schedules.put()", shard_choice.shard_of(sharded_rows(made)))
+    with naming(name):
+        check_shard(made, using)
+    will_write(using)
     _log_doubts(made.name, made.rule)
     changed = store.put(made.to_row(clock.read(using)), actor=actor, using=using)
     if changed and (warning := repeated_key(made)):

@@ -10,7 +10,7 @@ from uuid import UUID
 from django_backwave.client.payload import shown
 from django_backwave.compat import Task
 from django_backwave.core.bounds import MOST_PAIRS, MOST_PARENTS
-from django_backwave.core.latches import IfFailed, Parent
+from django_backwave.core.latches import IfFailed, Parent, placed
 from django_backwave.exceptions import InvalidJob
 
 
@@ -35,7 +35,8 @@ def _parent(given: Any, whole: Any, what: str) -> Parent:
         if isinstance(given, UUID | str):
             return Parent(UUID(str(given).strip()))
         job = getattr(given, "handle", given)
-        return Parent(UUID(str(job.id)), *((job.queue, job.key) if job.key else ()))
+        parent = Parent(UUID(str(job.id)), *((job.queue, job.key) if job.key else ()))
+        return placed(parent, getattr(job, "database", None))
     raise InvalidJob(
         f"{what} takes results, handles or ids of this package's jobs, got {shown(given)}. "
         + _advice(given, whole)

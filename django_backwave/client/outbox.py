@@ -10,7 +10,7 @@ from typing import NoReturn
 
 from django.db import connections
 
-from django_backwave import shards
+from django_backwave import conf, mistakes, shards
 from django_backwave.base.ids import made_at
 from django_backwave.base.instants import to_utc
 from django_backwave.client import results
@@ -23,7 +23,7 @@ from django_backwave.compat import AnyTask
 from django_backwave.conf import job_databases, usual_database
 from django_backwave.core.bridge import DELIVER, OUTBOX, snooze_after
 from django_backwave.core.keys import Call, OnConflict
-from django_backwave.core.latches import Parent
+from django_backwave.core.latches import Parent, ParentInShard
 from django_backwave.core.states import JobState
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import (
@@ -43,6 +43,7 @@ from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.silence import unless_silent
 from django_backwave.store.database.transactions import dropping_lost, will_write
 from django_backwave.store.enqueue import refuse_never_due
+from django_backwave.store.latches import elsewhere
 from django_backwave.store.reads import outbox
 
 logger = get_logger("worker")
@@ -65,12 +66,21 @@ def enqueue(
             f"{task.module_path} can't have both outbox and on_conflict={intent.on_conflict.value!r}: the "
             "key is checked after your call has returned. Use on_conflict='return'."
         )
+    if using not in (*conf.value("OTHER_DATABASES"), *job_databases()):
+        mistakes.warn(
+            "unwatched_outbox",
+            jobs[0].name,
+            f"{jobs[0].name} goes through the outbox {using!r}, in which monitoring, why() and wait() don't "
+            f'look, so a stuck delivery would go unnoticed. Add {using!r} to BACKWAVE["OTHER_DATABASES"].',
+        )
     at = made_at(jobs[0].id)
     refuse_never_due(jobs, at)
     with dropping_lost(using):
         if jobs[0].after:
             will_write(using)
         ahead = outbox.outstanding([each.id for each in jobs[0].after], using=using)
+    bare = [each.id for each in jobs[0].after if not isinstance(each, ParentInShard)]
+    elsewhere.refuse(jobs[0].name, bare, using=to)
     after = tuple(map(Parent, ahead))
     carriers = [_carrier(job, at, backend, after, shards.known(to)) for job in jobs]
     if intent or after:

@@ -51,14 +51,15 @@ def for_write() -> str:
     """Return the shard that the caller is working on, else the jobs' database."""
     if not conf.shards():
         return conf.named_database() or conf.usual_database()
-    return _implied() or _home()
+    return implied() or _home()
 
 
-def for_name(what: str) -> str:
+def for_name(what: str, otherwise: str | None = None) -> str:
     """Return the shard in which a name or a key is meant. The usual database must not answer for all."""
     if not conf.shards():
         return conf.jobs_database()
-    return _implied() or (_home() if conf.served or conf.routed_shard() else _refuse_unnamed(what))
+    chosen = implied() or (_home() if conf.served or conf.routed_shard() else otherwise)
+    return chosen or _refuse_unnamed(what)
 
 
 def for_operation(using: str | None, what: str) -> str:
@@ -86,7 +87,7 @@ def _home() -> str:
     return conf.jobs_database()
 
 
-def _implied() -> str | None:
+def implied() -> str | None:
     """Return the shard of a block, of the open transaction, or of the running ``on_commit`` callback."""
     if chosen := conf.chosen.get():
         return chosen

@@ -46,6 +46,34 @@ class Parent(NamedTuple):
     key: str | None = None
 
 
+class ParentInShard(Parent):
+    """A parent whose result or handle has told its shard. Only the enqueue needs that, so it isn't stored."""
+
+    database: str
+
+    def __reduce__(self) -> tuple[type[Parent], tuple[object, ...]]:
+        """Pickle a plain parent, which the release before can load."""
+        return Parent, tuple(self)
+
+
+def placed(parent: Parent, database: str | None) -> Parent:
+    """Return a parent that tells its shard, if that is known."""
+    if database is None:
+        return parent
+    told = ParentInShard(*parent)
+    told.database = database
+    return told
+
+
+def in_another_shard(name: str, parent_id: UUID, there: str, here: str) -> str:
+    """Return why a child can't be enqueued."""
+    return (
+        f"{name} goes to {here!r}, and can't come after the job {parent_id} in another shard, {there!r}. "
+        f"Enqueue it there with using(database={there!r}), or let a job there that comes after the parent "
+        f"enqueue it with using(outbox={there!r}, database={here!r})."
+    )
+
+
 #: A parent's id, with ``ended_as`` and ``fresh`` of its new latches.
 type NewLatch = tuple[UUID, int | None, bool | None]
 

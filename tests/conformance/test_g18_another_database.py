@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.guarantee("G18"), pytest.mark.django_db(transaction=Tr
 @pytest.fixture(params=[("default", "other"), ("other", "default")], ids=" to ".join)
 def aliases(request, settings):
     """The outbox, and the jobs' database."""
-    settings.BACKWAVE = {"DATABASE": request.param[1]}
+    settings.BACKWAVE = {"DATABASE": request.param[1], "OTHER_DATABASES": [request.param[0]]}
     return request.param
 
 

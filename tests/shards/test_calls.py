@@ -54,7 +54,11 @@ from tests.app.models import Entry
 from tests.shards.jobs import forward, fulfil, pay, tick, touch, where
 from tests.shards.support import ALIASES, SHARDED, entries, homes
 
-pytestmark = [*SHARDED, pytest.mark.extra_on("mysql")]
+pytestmark = [
+    *SHARDED,
+    pytest.mark.extra_on("mysql"),
+    pytest.mark.filterwarnings("ignore:Nothing has chosen a shard"),  # test_choice.py has that
+]
 
 
 def in_(alias):
@@ -232,9 +236,9 @@ def test_an_instance_is_not_saved_over_another_shards_row():
     with pytest.raises(InvalidShard, match="would write it to 'us'"):
         touch.using(outbox="eu", database="us").enqueue(entry)
     with pytest.raises(InvalidShard, match="add database="):
-        touch.using(outbox="eu").enqueue(entry)
+        tick.using(outbox="eu").enqueue(entry.pk)
     touch.using(database="eu").enqueue(entry)
-    touch.enqueue(entry)  # there the router leaves it where it is
+    touch.using(database="default").enqueue(entry)  # there the router leaves it where it is
     run_jobs()
 
     assert [entries(alias) for alias in ("default", "eu", "us")] == [[], ["of eu"], []]
@@ -416,7 +420,7 @@ def test_the_assertions_see_a_job_in_a_shards_outbox():
             assert_not_enqueued(tick)
         assert_not_enqueued(tick, "dusk")
         assert [(each.args, each.database) for each in enqueued_jobs()] == [(["noon"], "us")]
-        assert (enqueued_jobs(where), enqueued_jobs(queue="mail")) == ([], [])
+        assert (enqueued_jobs(where), enqueued_jobs(queue="messages")) == ([], [])
         run_jobs(queue="outbox")
 
 

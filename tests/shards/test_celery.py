@@ -5,7 +5,7 @@ from asgiref.sync import async_to_sync
 from django.db import connection, transaction
 
 from django_backwave import job, on_shard, why
-from django_backwave.exceptions import ForeignTransaction
+from django_backwave.exceptions import ForeignTransaction, InvalidShard
 from django_backwave.testing import enqueued_jobs, run_jobs
 from tests.contrib.celery.conftest import folder, tasks  # noqa: F401
 from tests.shards.support import ALIASES, SHARDED
@@ -69,3 +69,14 @@ def test_an_atomic_task_may_keep_its_result_in_the_default_database():
             assert [run.outcome for run in run_jobs()] == ["succeeded"]
         finally:
             cursor.execute("DROP TABLE django_celery_results_taskresult")
+
+
+def test_a_task_without_a_shard_is_refused_on_request(project, settings):
+    settings.BACKWAVE |= {"REQUIRE_SHARD": True}
+
+    with pytest.raises(InvalidShard, match="Nothing has chosen a shard"):
+        project.add.delay(1, 1)
+    with on_shard("default"):
+        project.add.delay(2, 2)
+
+    assert [each.args for each in enqueued_jobs()] == [[2, 2]]

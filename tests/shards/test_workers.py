@@ -47,7 +47,7 @@ def test_a_drain_follows_jobs_from_shard_to_shard_and_into_runners(shards):
     forward.using(database="asia").enqueue("us", "eu")
     polls.using(database="africa").enqueue()  # it is due again in each round
     results = [
-        where.enqueue(),
+        where.using(database="default").enqueue(),
         where.using(database="us").enqueue(),
         where_apart.using(database="eu").enqueue(),
     ]

@@ -169,7 +169,7 @@ def alias_of(row: Model) -> str:
     another row. Raises ValueError if it could be either: routers allow relations in both cases.
     """
     own, for_writes = row._state.db, router.db_for_write(row.__class__, instance=row)
-    if own is None or own == for_writes or _has_the_rows_of(own, for_writes):
+    if own is None or own == for_writes or has_the_rows_of(own, for_writes):
         return for_writes
     twin = copy(row)
     twin._state.db = for_writes
@@ -182,7 +182,8 @@ def alias_of(row: Model) -> str:
     )
 
 
-def _has_the_rows_of(alias: str, primary: str) -> bool:
+def has_the_rows_of(alias: str, primary: str) -> bool:
+    """Whether an alias is a declared replica of another, or a second name for it."""
     # It imports models, and jobs may be defined before the apps are ready.
     from django_backwave.store.database.aliases import address_of
 

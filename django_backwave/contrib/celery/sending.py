@@ -9,7 +9,17 @@ from celery import signals
 
 from django_backwave import conf
 from django_backwave.base.ids import new_id
-from django_backwave.client import builtin, discovery, hooks, keys, lanes, limits, payload, placement
+from django_backwave.client import (
+    builtin,
+    discovery,
+    hooks,
+    keys,
+    lanes,
+    limits,
+    payload,
+    placement,
+    shard_choice,
+)
 from django_backwave.client.lookup import first_of_ours
 from django_backwave.client.receipts import Enqueuing
 from django_backwave.client.results import JobResult
@@ -41,6 +51,8 @@ class Outgoing(NamedTuple):
     def write(self, *, joins: bool = False) -> None:
         """Write the job. ``joins``: in the open transaction, even for a detached task."""
         using, detached = _database(), self.definition.detached and not joins
+        if conf.shards():
+            shard_choice.check_chosen(self.job.name, using)
         found = connection.write(partial(self._insert, using), using=using, detached=detached)
         if found is None or found.created or self.message.headers.get("ignore_result"):
             return

@@ -23,6 +23,7 @@ from django_backwave.features.schedules.decide import CODE, STORED, Rule
 from django_backwave.features.schedules.schedule import (
     Schedule,
     check_schedule_name,
+    check_shard,
     checked,
     naming,
     task_to_schedule,
@@ -94,6 +95,7 @@ def schedule(
                 catch_up=catch_up,
             )
         )
+        check_shard(made, made.shard)
     if made.id in _declared:
         _, first = _declared[made.id]
         if first.module != origin.module or first.run is origin.run:

@@ -11,10 +11,11 @@ from itertools import takewhile
 from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS
+from django.db.models import Model
 
 from django_backwave import conf
 from django_backwave.base.ids import new_id
-from django_backwave.client import discovery, hooks, keys, lanes, placement, registry
+from django_backwave.client import discovery, hooks, keys, lanes, registry, shard_choice
 from django_backwave.client.arguments.reading import rebuilt, rows_in
 from django_backwave.client.arguments.tags import Call, call_in, has_tags, read_call
 from django_backwave.client.arguments.writing import encode_call
@@ -212,11 +213,8 @@ def naming(name: object) -> Iterator[None]:
         raise InvalidSchedule(f"Schedule {shown(name)}: {error}") from None
 
 
-def checked(schedule: Schedule, *, using: str | None = None) -> Schedule:
-    """Return a schedule with a copy of its arguments, or raise InvalidJob. Calls no key function or hook.
-
-    ``using``: the database of a stored schedule.
-    """
+def checked(schedule: Schedule) -> Schedule:
+    """Return a schedule with a copy of its arguments, or raise InvalidJob. Calls no key function or hook."""
     task, args, kwargs = schedule.task, schedule.args, schedule.kwargs
     if not isinstance(args, list | tuple):
         raise InvalidSchedule(f"args must be a list or a tuple, got {shown(args)}. For example: args=[7].")
@@ -237,12 +235,21 @@ def checked(schedule: Schedule, *, using: str | None = None) -> Schedule:
         raise InvalidSchedule(f"The arguments do not fit {task.module_path}: {misfit}. It takes: {takes}.")
     encode_call(task, args, schedule._kwargs(_SAMPLE))
     stored = call_in(encode_call(task, args, kwargs).text)
-    if schedule.shard is not None and (rows := rows_in(task, stored)):
-        placement.refuse_foreign_rows(rows, using or schedule.shard)
     schedule = replace(schedule, args=stored.args, kwargs=stored.kwargs)
     _check_key(schedule)
     lanes.fields_of(task, *schedule._values(_SAMPLE))
     return schedule
+
+
+def sharded_rows(schedule: Schedule) -> list[Model]:
+    """Return the instances among a checked schedule's arguments, in a project with shards."""
+    return rows_in(schedule.task, schedule.call) if conf.shards() else []
+
+
+def check_shard(schedule: Schedule, using: str | None) -> None:
+    """Refuse or warn if the jobs of a checked schedule would run in another shard than its instances'."""
+    if using and (rows := sharded_rows(schedule)):
+        shard_choice.check_rows(schedule.task, rows, using)
 
 
 def _check_count(value: object, what: str) -> None:

@@ -35,7 +35,7 @@ from django_backwave.store.database.locking import (
     waiting,
 )
 from django_backwave.store.engines import engine
-from django_backwave.store.latches import pins, rows
+from django_backwave.store.latches import elsewhere, pins, rows
 
 #: The id of the key of each job that has one.
 type KeyIds = dict[UUID, UUID]
@@ -106,10 +106,12 @@ def _read_parents(name: str, parents: Sequence[Parent], using: str) -> tuple[dic
     states |= _remembered([parent for parent in parents if parent.id not in states], using)
     for parent in parents:
         if parent.id not in states:
-            elsewhere = "is in another shard, or " if conf.shards() else ""
+            elsewhere.refuse(name, [parent.id], using=using)
+            away = "is in a shard that is away, or " if conf.shards() else ""
             raise InvalidJob(
                 f"{name} can't come after the job {parent.id}, which the database {using!r} does not "
-                f"have: it {elsewhere}was pruned, rolled back, or not committed yet. Leave it out of after."
+                f"have: it {away}is still in an outbox, was pruned, rolled back, or not committed yet. "
+                "Leave it out of after only if it has ended. After a job in an outbox, use the same outbox."
             )
     return {parent.id: states[parent.id] for parent in parents}, key_ids
 

@@ -287,8 +287,9 @@ def test_running_a_job_again_keeps_its_values(entry):
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_a_row_of_another_database_goes_through_its_outbox():
+def test_a_row_of_another_database_goes_through_its_outbox(settings):
     Entry.objects.create(pk=7, key="wrong")
+    settings.BACKWAVE = {"OTHER_DATABASES": ["other"]}
     show.using(outbox="other").enqueue(Entry.objects.using("other").create(pk=7, key="right"))
 
     run_jobs(database="other")

@@ -9,7 +9,7 @@ from django.core.management import call_command
 from django.db import connection, transaction
 
 from django_backwave import StepTimeout, asend_event, job, send_event
-from django_backwave.exceptions import ForeignTransaction, InvalidEvent
+from django_backwave.exceptions import ForeignTransaction, InvalidEvent, LikelyMistake
 from django_backwave.features.steps.store import events
 from django_backwave.models import Event, Job, Mark
 from django_backwave.store import retention
@@ -192,7 +192,8 @@ def test_a_transaction_on_another_database_is_refused(plain):
 @pytest.mark.django_db(databases=["default", "other"])
 def test_an_event_follows_a_job_through_its_outbox(plain):
     plain.start(approval, key="order:7")
-    copy = flow.using(key="order:7", outbox="other").enqueue()
+    with pytest.warns(LikelyMistake, match="Add 'other' to .*OTHER_DATABASES"):
+        copy = flow.using(key="order:7", outbox="other").enqueue()
     assert send_event(copy, "approved") is False
     run_jobs(database="other")
 
