@@ -14,7 +14,7 @@ from django.utils.module_loading import import_string
 from django_backwave import conf
 from django_backwave.client.backend import BackWaveBackend
 from django_backwave.client.options import alias_defaults
-from django_backwave.compat import InvalidTaskBackend, task_backends
+from django_backwave.compat import InvalidTaskBackend, Task, task_backends
 from django_backwave.core.policy import duration
 from django_backwave.core.user_input import misread_warning
 from django_backwave.store import reactions
@@ -144,7 +144,7 @@ def are_callables(value: Any) -> bool:
 
 def _is_callable(path: str) -> bool:
     try:
-        return callable(import_string(path))
+        return callable(found := import_string(path)) and not isinstance(found, Task)
     except Exception:  # whatever the module does when it is imported
         return False
 
@@ -184,6 +184,7 @@ RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
         lambda value: is_names(value) and len(set(value) & set(connections.settings) - {"all"}) == len(value),
         'a list of aliases of DATABASES, each once, and none of them "all"',
     ),
+    "REQUIRE_SHARD": _FLAG,
     "MODULES": (is_names, "a list of module names"),
     "ON_ENQUEUE": _HOOKS,
     "AROUND": _HOOKS,

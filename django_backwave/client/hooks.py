@@ -13,7 +13,7 @@ from django.utils.module_loading import import_string
 
 from django_backwave import conf
 from django_backwave.client.payload import plain_json, shown
-from django_backwave.compat import AnyTask
+from django_backwave.compat import AnyTask, Task
 from django_backwave.core.bounds import HEADERS_SIZE
 from django_backwave.core.jsontext import encode_json
 from django_backwave.exceptions import InvalidJob
@@ -76,7 +76,7 @@ def _imported(key: str, path: str) -> Callable[..., Any]:
         found = import_string(path)
     except ImportError as error:
         raise ImproperlyConfigured(f"BACKWAVE[{key!r}] names {path!r}, which fails: {error}.") from error
-    if not callable(found):
+    if not callable(found) or isinstance(found, Task):
         raise ImproperlyConfigured(f"BACKWAVE[{key!r}] names {path!r}, which cannot be called.")
     return found  # type: ignore[no-any-return]
 

@@ -23,6 +23,7 @@ from django.db import DatabaseError, InterfaceError
 from django_backwave.base.durations import seconds_between
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.payload import check_step_name, encode_result, end_of_wait, shown
+from django_backwave.compat import Task
 from django_backwave.core.bounds import LONGEST, MARK_LENGTH, NAME_LENGTH
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.outcome import (
@@ -229,7 +230,7 @@ class Steps:
 
     def step(self, name: str, function: Any, args: Any, kwargs: Any, *, atomic: bool) -> Any:
         """Run a function, and keep its result."""
-        if not callable(function):
+        if not callable(function) or isinstance(function, Task):
             if inspect.iscoroutine(function):
                 function.close()
             self._refuse(

@@ -1,0 +1,91 @@
+"""What people try with a task: they mock its ``enqueue``, call it, or use another queue's method on it."""
+
+from collections.abc import Callable
+from dataclasses import FrozenInstanceError
+from inspect import Parameter, Signature, ismethod
+from typing import TYPE_CHECKING, Any, NoReturn
+
+_LATER = "using(run_after=...).enqueue(...)"
+
+#: The methods of Celery, RQ, Huey, Dramatiq and Procrastinate, and what to write instead.
+_FOREIGN = {
+    **dict.fromkeys(("delay", "delay_on_commit", "send", "defer"), "enqueue(...)"),
+    **dict.fromkeys(("apply_async", "apply_async_on_commit", "send_with_options"), "using(...).enqueue(...)"),
+    **dict.fromkeys(("schedule", "enqueue_at", "enqueue_in"), _LATER),
+    **dict.fromkeys(("s", "si", "signature", "message"), "using(after=...).enqueue(...)"),
+    **dict.fromkeys(("apply", "run", "call_local", "fn"), "call(...)"),
+    "defer_async": "aenqueue(...)",
+}
+
+
+class _Patchable:
+    """A method that a test may replace. Patches go by the function, so ``using()`` doesn't escape them."""
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+        self._patches: dict[Callable[..., Any], list[Any]] = {}
+
+    def __get__(self, task: Any, owner: Any = None) -> Any:
+        if self._patches and task is not None and (patches := self._patches.get(task.func)):
+            return patches[-1]
+        # Looked up each time, because tests and error trackers patch Django's class.
+        return getattr(super(Manners, owner if task is None else task), self._name)
+
+    def patch(self, task: Any, value: Any) -> None:
+        """Replace the method. pytest's ``monkeypatch`` undoes that by setting what it found."""
+        patches = self._patches.setdefault(task.func, [])
+        original = getattr(super(Manners, task), self._name)
+        if value is original or (ismethod(value) and value == original):  # a mock would record ``==``
+            patches.clear()
+        elif len(patches) > 1 and patches[-2] is value:
+            patches.pop()
+        else:
+            patches.append(value)
+
+    def undo(self, task: Any) -> None:
+        """Take back the last patch, as ``mock`` does by deleting it."""
+        del self._patches.get(task.func, [])[-1:]
+
+
+_PATCHABLE = {name: _Patchable() for name in ("enqueue", "aenqueue")}
+
+
+class Manners:
+    """A base of our tasks. Type checkers see none of it, so they still report such calls."""
+
+    __slots__ = ()
+
+    if not TYPE_CHECKING:
+        enqueue, aenqueue = _PATCHABLE.values()
+        do_not_call_in_templates = True
+
+        def __call__(self, *args: Any, **kwargs: Any) -> NoReturn:
+            """Raise TypeError, which says what to write."""
+            raise TypeError(
+                f"{self.module_path} is a job, and can't be called. Write {self.name}.enqueue(...) to let a "
+                f"worker run it, or {self.name}.call(...) to run its function here and now."
+            )
+
+        # No call fits, so a mock with ``autospec`` refuses it too, and so does a check of signatures.
+        __call__.__signature__ = Signature(
+            [Parameter("self", Parameter.POSITIONAL_ONLY), Parameter("use_enqueue", Parameter.KEYWORD_ONLY)]
+        )
+
+        def __getattr__(self, name: str) -> Any:
+            if name not in _FOREIGN:
+                return object.__getattribute__(self, name)  # for Python's own error
+            raise AttributeError(
+                f"The job {self.module_path} has no {name}(). Write {self.name}.{_FOREIGN[name]}."
+            )
+
+
+def allow_patches(frozen: Any) -> None:
+    """Let tests replace the enqueues of a frozen dataclass, which can't define these methods itself."""
+
+    def patchable(name: str) -> _Patchable:
+        if name not in _PATCHABLE:
+            raise FrozenInstanceError(f"A job's {name!r} can't be changed. using() returns a changed copy.")
+        return _PATCHABLE[name]
+
+    frozen.__setattr__ = lambda task, name, value: patchable(name).patch(task, value)
+    frozen.__delattr__ = lambda task, name: patchable(name).undo(task)
