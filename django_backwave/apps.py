@@ -19,9 +19,11 @@ class BackWaveConfig(AppConfig):
     def ready(self) -> None:
         """Register the system checks, and keep our migrations from blocking workers."""
         from django_backwave import checks, compat, conf  # noqa: F401 - importing registers them
-        from django_backwave.base import internal_signals
+        from django_backwave.base import internal_signals, task_receivers
 
         pre_migrate.connect(_before_migrate, sender=self)
+        compat.task_enqueued.connect(task_receivers.warn_if_tasks_are_unset, sender=compat.ImmediateBackend)
+        compat.yield_names_in_the_shell()
         if conf.has_celery():
             # Its package makes backwave:// a broker.
             import_module("django_backwave.contrib.celery.other_brokers")

@@ -22,6 +22,7 @@ if TYPE_CHECKING or django.VERSION >= (6, 0):
         task_backends,
     )
     from django.tasks.backends.base import BaseTaskBackend
+    from django.tasks.backends.immediate import ImmediateBackend
     from django.tasks.base import DEFAULT_TASK_PRIORITY, TaskError
     from django.tasks.exceptions import (
         InvalidTask,
@@ -60,6 +61,7 @@ else:
             f"({error}). Install it: pip install 'django-backwave[django52]'. Django 6.0 needs no backport."
         ) from error
     from django_tasks.backends.base import BaseTaskBackend
+    from django_tasks.backends.immediate import ImmediateBackend
     from django_tasks.base import DEFAULT_TASK_PRIORITY, Task, TaskError
     from django_tasks.exceptions import InvalidTaskBackendError as InvalidTaskBackend
     from django_tasks.exceptions import InvalidTaskError as InvalidTask
@@ -97,6 +99,7 @@ __all__ = [
     "AnyResult",
     "AnyTask",
     "BaseTaskBackend",
+    "ImmediateBackend",
     "InvalidTask",
     "InvalidTaskBackend",
     "Task",
@@ -113,6 +116,22 @@ __all__ = [
     "task_started",
     "tasks_logger",
 ]
+
+
+def yield_names_in_the_shell() -> None:
+    """Let every other app's model win over ours of the same name, such as ``Event``, in ``manage.py shell``.
+
+    A ``shell`` command of our own would be ignored wherever an earlier app has one.
+    """
+    from django.core.management.commands.shell import Command
+
+    theirs = Command.get_auto_imports
+
+    def get_auto_imports(self: Any) -> Any:
+        paths = theirs(self)  # the last of a name wins
+        return paths and sorted(paths, key=lambda path: not path.startswith("django_backwave."))
+
+    Command.get_auto_imports = get_auto_imports  # type: ignore[method-assign]
 
 
 #: The attribute that marks this package's views outside the admin.

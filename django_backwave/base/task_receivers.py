@@ -1,10 +1,12 @@
 """Whether anybody receives one of Django's task signals. Building a result for nobody would cost each job."""
 
 import logging
+from typing import Any
 
 from django.dispatch import Signal
 from django.utils.log import RequireDebugFalse, RequireDebugTrue
 
+from django_backwave import conf, mistakes
 from django_backwave.compat import LOG_RECEIVERS, task_enqueued, task_finished, task_started, tasks_logger
 from django_backwave.core import celery
 from django_backwave.core.states import JobState
@@ -72,5 +74,23 @@ def has_listeners(signal: Signal) -> bool:
     return any(entry[0][0] not in _LOG_KEYS for entry in signal.receivers)
 
 
-#: The keys under which a signal lists the receivers that write Django's log lines.
-_LOG_KEYS = {id(receiver) for receiver in LOG_RECEIVERS}
+SET_TASKS = (
+    'Set TASKS = {"default": {"BACKEND": "django_backwave.BackWaveBackend", "QUEUES": []}}. If tasks are '
+    "meant to run at once, name ImmediateBackend there."
+)
+
+
+def warn_if_tasks_are_unset(task_result: Any, **_: Any) -> None:
+    """Receive the enqueues of ``ImmediateBackend``, which is Django's default."""
+    if not conf.has_tasks():
+        name = task_result.task.module_path
+        mistakes.warn(
+            "no_tasks_setting",
+            name,
+            f"{name} runs inside its caller, even if the transaction rolls back, and no worker gets it, "
+            f"because TASKS is not set. {SET_TASKS}",
+        )
+
+
+#: The keys under which a signal lists the receivers that write Django's log lines, and the one above.
+_LOG_KEYS = {id(receiver) for receiver in (*LOG_RECEIVERS, warn_if_tasks_are_unset)}

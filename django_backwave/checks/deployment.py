@@ -5,6 +5,7 @@ from typing import Any
 from django.conf import settings
 from django.core.checks import CheckMessage, Warning, register
 
+from django_backwave import conf
 from django_backwave.compat import TASKS_PACKAGE, task_backends
 
 #: Backends of Django that keep no job.
@@ -24,7 +25,7 @@ def check_deployment(**_: Any) -> list[CheckMessage]:
             id="django_backwave.W005",
         )
         for alias, entry in task_backends.settings.items()
-        if entry.get("BACKEND") in FORGETFUL and _is_set("TASKS")
+        if entry.get("BACKEND") in FORGETFUL and conf.has_tasks()
     ]
     if settings.DEBUG:
         messages.append(
@@ -35,8 +36,3 @@ def check_deployment(**_: Any) -> list[CheckMessage]:
             )
         )
     return messages
-
-
-def _is_set(name: str) -> bool:
-    """Whether the project sets it, and not only Django's defaults do."""
-    return bool(settings.is_overridden(name))  # type: ignore[misc] # the plugin takes it for a setting

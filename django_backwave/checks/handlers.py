@@ -14,20 +14,25 @@ from django.contrib.admin.apps import AdminConfig
 from django.core.checks import CheckMessage, Error, Warning, register
 from django.urls import get_resolver
 
+from django_backwave import conf
 from django_backwave.amqp import receivers
+from django_backwave.base.task_receivers import SET_TASKS
+from django_backwave.checks import sources
 from django_backwave.checks.annotations import hidden_classes
 from django_backwave.checks.imports import imports_of
 from django_backwave.checks.rabbitmq import misfits
 from django_backwave.checks.schedule_times import doubtful_times
 from django_backwave.checks.settings import is_names
 from django_backwave.client import discovery, lanes, limits, registry
+from django_backwave.client.lookup import OURS, is_ours
+from django_backwave.compat import TASKS_PACKAGE, InvalidTaskBackend, task_backends
 from django_backwave.exceptions import DuplicateJobName, InvalidJob
 from django_backwave.features.schedules.declared import declaring_modules
 
 
 @register()
 def check_handlers(**_: Any) -> list[CheckMessage]:
-    """Report duplicate names (E003), failing modules (E004), code out of reach (W001, W009), schemas (W007).
+    """Report duplicate names (E003), failing modules (E004), and code that no worker runs (W001, W005, W009).
 
     Runs discovery as a worker does. The URL configuration is imported as well, as Django's own
     checks do, so that jobs in views are seen whichever check comes first.
@@ -45,6 +50,8 @@ def check_handlers(**_: Any) -> list[CheckMessage]:
             get_resolver().url_patterns  # noqa: B018 - reading it imports it
     return [
         *_out_of_reach(found),
+        *_never_imported(),
+        *_run_at_once(),
         *_accepted_twice(),
         *_doubtful_limits(),
         *doubtful_times(),
@@ -67,33 +74,76 @@ def _import_failure(error: ImportError) -> CheckMessage:
     )
 
 
-def _out_of_reach(found: list[str]) -> Iterator[CheckMessage]:
-    missed = _modules_with_jobs() - set(found)
+def imported_first(found: Iterable[str]) -> list[str]:
+    """Return the modules that discovery has found, and those that Django's setup imports in a worker."""
     configs = list(apps.get_app_configs())
-    # A worker also imports everything that Django's setup imports.
     first = [*found, *(type(config).__module__ for config in configs)]
     first += [config.models_module.__name__ for config in configs if config.models_module]
     if any(isinstance(config, AdminConfig) for config in configs):
         first += [f"{config.name}.admin" for config in configs]
-    # Within a job's own package every import counts, for ``ready()`` may call any function there.
-    missed = _not_imported(missed, first, packages=_packages(missed), in_functions=True)
+    return first
+
+
+def unreached(modules: set[str], first: list[str], *, calling: Iterable[str]) -> set[str]:
+    """Return the loaded modules to which the first ones don't lead.
+
+    ``calling``: from these, imports in functions count too, within a job's own package.
+    """
+    missed = _not_imported(modules, calling, packages=_packages(modules), in_functions=True)
     # Another app may import that package. The sources of mere libraries would take seconds to read.
-    packages = _packages([*missed, *first, *(config.name for config in configs)]) - {"django"}
-    missed = _not_imported(missed, first, packages=packages, in_functions=False)
+    packages = _packages([*missed, *first, *(config.name for config in apps.get_app_configs())]) - {"django"}
+    return _not_imported(missed, first, packages=packages, in_functions=False)
+
+
+def how_to_reach(module: str) -> str:
+    """Return the remedy for a module that no worker imports."""
+    return f'Move it to a jobs module, or set BACKWAVE = {{"MODULES": [{module!r}]}}.'
+
+
+def _out_of_reach(found: list[str]) -> Iterator[CheckMessage]:
+    first = imported_first(found)
+    missed = unreached(_modules_with_jobs() - set(found), first, calling=first)  # ``ready()`` may call any
     for what, module in _defined():
         if module in missed:
             yield Warning(
                 f"No worker finds {what}: discovery does not import the module {module!r}.",
-                hint=f'Move it to a jobs module, or set BACKWAVE = {{"MODULES": [{module!r}]}}.',
+                hint=how_to_reach(module),
                 id="django_backwave.W001",
             )
     for name, module in declaring_modules().items():
         if module in missed:
             yield Warning(
                 f"No worker finds the schedule {name!r}: discovery does not import the module {module!r}.",
-                hint=f'Move it to a jobs module, or set BACKWAVE = {{"MODULES": [{module!r}]}}.',
+                hint=how_to_reach(module),
                 id="django_backwave.W009",
             )
+
+
+def _never_imported() -> Iterator[CheckMessage]:
+    modules = sources.decorated("django_backwave", "job")
+    with suppress(InvalidTaskBackend):  # Django says so itself
+        if "default" in task_backends.settings and is_ours(task_backends["default"]):
+            modules += sources.decorated(TASKS_PACKAGE, "task")
+    for module in sorted(set(modules) - sys.modules.keys()):
+        yield Warning(
+            f"No worker finds the job in {module!r}: discovery does not import that module.",
+            hint=how_to_reach(module),
+            id="django_backwave.W001",
+        )
+
+
+def _run_at_once() -> Iterator[CheckMessage]:
+    if conf.has_tasks():
+        return
+    plain = {task.func.__module__ for task in registry.tasks() if task.backend != OURS and not task.is_celery}
+    plain = {module for module in plain if not sources.is_test(module)}
+    if modules := sorted(plain.union(sources.decorated(TASKS_PACKAGE, "task"))):
+        yield Warning(
+            f"TASKS is not set, so each @task runs inside its caller, and no worker gets it. There are some "
+            f"in {', '.join(map(repr, modules[:3]))}.",
+            hint=SET_TASKS,
+            id="django_backwave.W005",
+        )
 
 
 def _accepted_twice() -> Iterator[CheckMessage]:

@@ -39,7 +39,7 @@ def discover() -> list[str]:
     A module that an app does not have is skipped. Raises ImportError, which names the module, if
     one fails while it is imported, or if one of ``BACKWAVE["MODULES"]`` does not exist.
     """
-    names = _modules()
+    names = module_names()
     for name in (*BUILTIN, *names):
         _load(name)
     return names
@@ -49,7 +49,7 @@ def discover_once() -> None:
     """Discover, unless it has been done in this process for the very same modules."""
     global _done_for
     with _lock:
-        names = _modules()
+        names = module_names()
         if names != _done_for:
             discover()
             _done_for = names
@@ -70,7 +70,8 @@ def celery_queues() -> set[str]:
     return set()
 
 
-def _modules() -> list[str]:
+def module_names() -> list[str]:
+    """Return the modules that discovery imports."""
     further = conf.value("MODULES")
     if isinstance(further, str):
         raise ImproperlyConfigured(f'BACKWAVE["MODULES"] must be a list of module names, got {further!r}.')

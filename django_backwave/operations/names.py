@@ -15,11 +15,18 @@ MOST_TRACKS = 900
 
 def known_queues(using: str) -> set[str]:
     """Return the queues that have ready jobs, and those that workers, code or settings name."""
-    discovery.discover_if_possible()
     workers = monitor.live_workers(using=using)
     return {
         *(queue for queue, _ in monitor.ready_tracks(limit=MOST_TRACKS, using=using)),
         *(queue for worker in workers for queue in without_lists(worker.queues or ())),
+        *declared_queues(),
+    }
+
+
+def declared_queues() -> set[str]:
+    """Return the queues that code or settings name."""
+    discovery.discover_if_possible()
+    return {
         *bridge.QUEUES,
         *(task.queue_name for task in registry.tasks()),
         *discovery.celery_queues(),

@@ -14,6 +14,7 @@ from django_backwave.checks import check_handlers, check_settings
 from django_backwave.checks.settings import RULES
 from django_backwave.client import registry
 from django_backwave.client.jobs import BackWaveTask
+from django_backwave.client.lookup import OURS
 
 pytestmark = pytest.mark.rest
 
@@ -239,7 +240,7 @@ def test_a_module_without_source_is_no_obstacle(settings, module):
     exec(  # noqa: S102
         "def pay(): ...", namespace := {"__name__": "shell_x"}
     )
-    registry.register(BackWaveTask.unchecked(func=namespace["pay"], job_name="shell"))
+    registry.register(BackWaveTask.unchecked(func=namespace["pay"], job_name="shell", backend=OURS))
 
     assert [message.id for message in check_handlers()] == ["django_backwave.W001"]
 

@@ -1,0 +1,50 @@
+"""Reads the project's own source files, to see what no worker or test has imported."""
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from django.apps import apps
+
+_OURS = Path(__file__).parents[1]
+_OF_TESTS = re.compile(r"(^|\.)(tests?|testing|conftest|tests?_\w+|\w+_tests?)(\.|$)")
+
+
+def is_test(module: str) -> bool:
+    """Whether a module belongs to the tests, by its name."""
+    return bool(_OF_TESTS.search(module))
+
+
+def is_own(path: Path) -> bool:
+    """Whether a file or folder is the project's, and not an installed library's or ours."""
+    return not ({"site-packages", "dist-packages"} & set(path.parts) or path.is_relative_to(_OURS))
+
+
+def app_sources() -> Iterator[tuple[str, str]]:
+    """Yield the name and the text of each module in the project's own apps, except their tests."""
+    roots = {Path(config.path): config.name for config in apps.get_app_configs()}
+    for root in filter(is_own, roots):
+        for folder, inner, files in root.walk():
+            inner[:] = [
+                each
+                for each in inner
+                if each in ("jobs", "tasks") or (folder / each / "__init__.py").exists()
+                if each != "migrations" and not is_test(each) and folder / each not in roots
+            ]
+            for path in (folder / each for each in files if each.endswith(".py")):
+                parts = path.relative_to(root).with_suffix("").parts
+                if not is_test(module := ".".join([roots[root], *parts]).removesuffix(".__init__")):
+                    with suppress(OSError):
+                        yield module, path.read_text(errors="replace")
+
+
+def decorated(package: str, decorator: str) -> list[str]:
+    """Return the apps' modules that use a package's decorator, with its default backend."""
+    imports = re.compile(rf"^from {package}[\w.]* import (\([^)]*|.*)\b{decorator}\b(?! as)", re.MULTILINE)
+    uses = re.compile(rf"^@{decorator}\b(?!.*backend=)", re.MULTILINE)
+    return [
+        module
+        for module, text in app_sources()
+        if f"@{decorator}" in text and imports.search(text) and uses.search(text)
+    ]

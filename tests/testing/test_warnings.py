@@ -1,0 +1,142 @@
+"""What a project gets wrong without an error: a name in a test, a module, TASKS, a name in the shell."""
+
+import sys
+from importlib import import_module
+from io import StringIO
+
+import pytest
+from django.core.management import call_command
+
+from django_backwave import job
+from django_backwave.base.task_receivers import has_listeners
+from django_backwave.checks import check_handlers
+from django_backwave.client import registry
+from django_backwave.compat import TASKS_PACKAGE, task_enqueued
+from django_backwave.exceptions import LikelyMistake
+from django_backwave.testing import assert_not_enqueued, enqueued_jobs, reach, run_jobs, spelling
+
+pytestmark = [pytest.mark.rest, pytest.mark.django_db, pytest.mark.not_on("postgres", "mysql")]
+
+JOB = "from django_backwave import (\n    job,\n)\n\n@job\ndef pay(): ...\n"
+TASK = f"from {TASKS_PACKAGE} import task\n\n@task\ndef pay(): ...\n"
+
+
+@pytest.fixture
+def shop(settings, monkeypatch, tmp_path):
+    """Return a function that installs an app with these modules; nothing of it outlives the test."""
+    monkeypatch.setattr(registry._registry, "_tasks", {})
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def install(**modules):
+        (tmp_path / "shop_x").mkdir()
+        for name, source in {"__init__": "", **modules}.items():
+            (tmp_path / "shop_x" / f"{name}.py").write_text(source)
+        settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "shop_x"]
+
+    yield install
+    reach._is_missed.cache_clear()
+    spelling._app_texts.cache_clear()
+    for name in [each for each in sys.modules if each.startswith("shop_x")]:
+        del sys.modules[name]
+
+
+def ids():
+    return [each.id[-4:] for each in check_handlers()]
+
+
+@job(queue_name="receipts")
+def send(): ...
+
+
+@pytest.mark.parametrize(
+    ("call", "nearest"),
+    [
+        (lambda: run_jobs(queue="defualt"), "default"),
+        (lambda: run_jobs(queue=["receipts", "reciepts"]), "receipts"),
+        (lambda: enqueued_jobs(queue="platinun"), "platinum"),
+        (lambda: assert_not_enqueued(send.using(queue_name="recepits")), "receipts"),
+        (lambda: assert_not_enqueued(f"{__name__}.sned"), f"{__name__}.send"),
+        (lambda: enqueued_jobs(f"{__name__}.sned"), f"{__name__}.send"),
+    ],
+    ids=range(6),
+)
+def test_a_misspelt_name_is_warned_of_with_the_nearest(call, nearest):
+    send.enqueue()
+    send.using(queue_name="PLATINUM".lower()).enqueue()
+
+    with pytest.warns(LikelyMistake, match=f"Did you mean '{nearest}'"):
+        call()
+
+
+def test_a_queue_that_only_the_code_names_may_be_empty(shop):
+    shop(views='GOLD = "gold"\ndef view(pay, id):\n    pay.using(queue_name=f"branch-{id}").enqueue()')
+
+    assert run_jobs(queue=["default", "gold", "branch-7"]) == []
+    with pytest.warns(LikelyMistake, match="the queue 'glod'"):
+        run_jobs(queue="glod")
+
+
+def test_a_job_that_only_a_function_imports_is_reported_by_the_check_and_by_its_test(shop, settings):
+    shop(billing=JOB, jobs="def later():\n    from . import billing")
+    assert ids() == ["W001"]
+
+    pay = import_module("shop_x.billing").pay
+    pay.enqueue()
+    with pytest.warns(LikelyMistake, match="does not import its module 'shop_x.billing'"):
+        run_jobs()
+
+    settings.BACKWAVE = {"MODULES": ["shop_x.billing"]}
+    pay.enqueue()
+    assert (len(run_jobs()), ids()) == (1, [])
+
+
+@pytest.mark.parametrize(
+    "modules",
+    [
+        {"jobs": "from . import billing"},
+        {"jobs": "import importlib\nimportlib.import_module('shop_x.bill' + 'ing')"},
+        {
+            "apps": "from django.apps import AppConfig\nclass Shop(AppConfig):\n    name = 'shop_x'\n"
+            "    def ready(self):\n        from . import billing"
+        },
+    ],
+)
+def test_a_job_that_workers_import_and_one_of_the_tests_are_no_mistake(shop, modules):
+    shop(billing=JOB, tests=JOB, **modules)
+    assert ids() == []
+
+    for module in ("billing", "tests"):
+        import_module(f"shop_x.{module}").pay.enqueue()
+
+    assert len(run_jobs()) == 2
+
+
+@pytest.mark.parametrize("module", ["tasks", "emails"])
+def test_a_task_without_the_setting_is_reported_and_warned_of(shop, settings, module):
+    shop(**{module: TASK})
+    assert ids() == ["W005"]
+    pay = import_module(f"shop_x.{module}").pay
+    with pytest.warns(LikelyMistake, match=f"shop_x.{module}.pay runs inside its caller"):
+        pay.enqueue()
+
+    settings.TASKS = {"default": {"BACKEND": f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"}}
+    pay.enqueue()
+    assert ids() == []
+
+
+def test_a_project_with_only_jobs_needs_no_setting_and_builds_no_result_for_our_receiver(shop):
+    shop(jobs=JOB)
+
+    assert (ids(), has_listeners(task_enqueued)) == ([], False)
+
+
+def test_in_the_shell_a_later_apps_model_wins_over_ours(monkeypatch, capsys):
+    from django.apps import apps
+
+    theirs = type("Event", (), {"__module__": __name__})
+    monkeypatch.setitem(globals(), "Event", theirs)
+    monkeypatch.setattr(apps, "get_models", lambda ours=apps.get_models(): [*ours, theirs])  # noqa: B008
+
+    call_command("shell", command="print(Event.__module__, Job.__module__)", stdout=StringIO())
+
+    assert capsys.readouterr().out.split() == [__name__, "django_backwave.models.job"]
