@@ -15,6 +15,7 @@ from django.utils.translation import gettext as _
 
 from django_backwave.admin import display
 from django_backwave.admin.links import address, linked
+from django_backwave.client import discovery
 from django_backwave.client.arguments.showing import value_text
 from django_backwave.client.arguments.tags import TYPED, read_call
 from django_backwave.core import celery
@@ -59,7 +60,8 @@ def details(
     payloads = excerpts.payloads(readable, using=using)
     messages = excerpts.messages([job for job in failed if job in readable], using=using)
     parents = _parents([job.pk for job in jobs if job.state == WAITING and job.lane is None], visible, site)
-    paused = pauses(using=using) if any(job.state in PENDING for job in jobs) else None
+    may_wait = any(job.state in PENDING for job in jobs)
+    paused = pauses(names_of=discovery.names_of, using=using) if may_wait else None
     in_steps = steps.waits([job.pk for job in jobs if job.state == READY and job.attempt], using=using)
     return {
         job.pk: Details(

@@ -61,6 +61,13 @@ def discover_if_possible() -> None:
         discover_once()
 
 
+def names_of(name: str) -> frozenset[str]:
+    """Return a job's name and aliases, given any of them, also if its module is not imported yet."""
+    if registry.resolve(name) is None:
+        discover_if_possible()
+    return registry.names_of(name)
+
+
 def celery_queues() -> set[str]:
     """Return the queues that the Celery app names, or none if discovery fails."""
     if conf.has_celery():

@@ -60,6 +60,11 @@ class Registry:
         """Return the task with this job name or alias, or None."""
         return self._tasks.get(name) or self._builtin.get(name)
 
+    def names_of(self, name: str) -> frozenset[str]:
+        """Return all names under which the jobs with this job name or alias may be stored."""
+        task = self.resolve(name)
+        return frozenset({name, task.job_name, *task.aliases} if task else {name})
+
     def names(self) -> list[str]:
         """Return the project's job names, aliases included, in order."""
         return sorted(self._tasks)
@@ -78,6 +83,7 @@ _registry = Registry()
 register = _registry.register
 register_builtin = _registry.register_builtin
 resolve = _registry.resolve
+names_of = _registry.names_of
 names = _registry.names
 served_names = _registry.served_names
 tasks = _registry.tasks

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 from uuid import UUID
 
 from django_backwave import conf
-from django_backwave.client import limits, placement
+from django_backwave.client import discovery, limits, placement
 from django_backwave.client.notes import Tag, words
 from django_backwave.client.payload import (
     check_name,
@@ -184,7 +184,7 @@ def run_again(
     """
     from django_backwave.store.operate import again
 
-    return _where_they_are(partial(again.run_again, names=_names_of, actor=actor), job_ids, using)
+    return _where_they_are(partial(again.run_again, names=discovery.names_of, actor=actor), job_ids, using)
 
 
 def reschedule(
@@ -270,7 +270,7 @@ def pause(
 
     Args:
         queue: The queue to pause. Give either this or ``name``.
-        name: The job name to pause, in every queue.
+        name: The job name to pause, in every queue and under all of the job's aliases.
         actor: Who asks, for the Action that records the change.
         using: The database alias. Default: the jobs' database.
 
@@ -293,7 +293,7 @@ def resume(
 
     Args:
         queue: The paused queue. Give either this or ``name``.
-        name: The paused job name.
+        name: The paused job name, or another name of that job.
         actor: Who asks, for the Action that records the change.
         using: The database alias. Default: the jobs' database.
 
@@ -308,7 +308,8 @@ def resume(
     using = placement.for_operation(using, "resume()")
     paused = store.pauses(using=using)
     exact = typed in (paused.names if queue is None else paused.queues)
-    return store.resume(kind, typed if exact else _looked_up(kind, typed, using), actor=actor, using=using)
+    target = typed if exact else _looked_up(kind, typed, using)
+    return store.resume(kind, target, names_of=discovery.names_of, actor=actor, using=using)
 
 
 def set_limit(
@@ -426,7 +427,7 @@ def cancel_matching(
 
     Args:
         queue: Only jobs in this queue.
-        name: Only jobs with this job name.
+        name: Only jobs with this job name, or with another name of that job.
         state: Only jobs in this JobState.
         enqueued_before: Only jobs enqueued before this datetime.
         tag: Only jobs with this tag: "vip", or ``("customer", "7")``.
@@ -473,7 +474,7 @@ def requeue_matching(
 
     Args:
         queue: Only jobs in this queue.
-        name: Only jobs with this job name.
+        name: Only jobs with this job name, or with another name of that job.
         state: Only jobs in this JobState.
         enqueued_before: Only jobs enqueued before this datetime.
         tag: Only jobs with this tag: "vip", or ``("customer", "7")``.
@@ -526,7 +527,7 @@ def discard_matching(
 
     Args:
         queue: Only jobs in this queue.
-        name: Only jobs with this job name.
+        name: Only jobs with this job name, or with another name of that job.
         state: Only jobs in this JobState: DEAD_LETTERED or QUARANTINED.
         enqueued_before: Only jobs enqueued before this datetime.
         tag: Only jobs with this tag: "vip", or ``("customer", "7")``.
@@ -637,14 +638,6 @@ def _warn_of_state(state: JobState, advice: str) -> None:
     from django_backwave.operations import names
 
     names.warn_if_unknown(Name(state.name, False), "state", advice)
-
-
-def _names_of(name: str) -> frozenset[str]:
-    """Return the job names of the task that has this one, as far as code tells."""
-    from django_backwave.client.discovery import task_of
-
-    task = task_of(name)
-    return frozenset({name, task.job_name, *task.aliases})
 
 
 def _ids(job_ids: Iterable[UUID | str]) -> list[UUID]:

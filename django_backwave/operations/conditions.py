@@ -4,6 +4,7 @@ from datetime import datetime
 
 from django.db.models import Q
 
+from django_backwave.client import discovery
 from django_backwave.client.notes import Tag, words
 from django_backwave.client.payload import check_name, check_queue, checked_instant, checked_word, shown
 from django_backwave.core.bounds import LANE_LENGTH
@@ -30,8 +31,8 @@ def matching(
         raise TypeError(f"state must be a JobState, such as JobState.READY; got {shown(state)}.")
     number = None if state is None else state.value
     queue = None if queue is None else check_queue(queue, "the condition")
-    name = None if name is None else check_name(name, "the condition")
-    values = {"queue": queue, "name": name, "state": number, "enqueued_at__lt": earlier}
+    names = None if name is None else discovery.names_of(check_name(name, "the condition"))
+    values = {"queue": queue, "name__in": names, "state": number, "enqueued_at__lt": earlier}
     given: dict[str, object] = {key: value for key, value in values.items() if value is not None}
     if tag is not None:
         given["pk__in"] = ids_with(*words([tag])[0])

@@ -15,6 +15,7 @@ from typing import Any
 from django.db import DatabaseError, connections
 
 from django_backwave import __version__
+from django_backwave.client import registry
 from django_backwave.core.bounds import LATE
 from django_backwave.core.driver.driver import Driver
 from django_backwave.core.protocol import Paused, Renewal, Renewed
@@ -126,7 +127,7 @@ class Heartbeat(Watched):
 
     def _read_pauses(self) -> None:
         using = self._runtime.using
-        paused = pauses(using=using)
+        paused = pauses(names_of=registry.names_of, using=using)
         if paused != self._pauses:
             queues, names = (",".join(sorted(each)) or "none" for each in paused)
             why = " ".join(each.text for each in all_paused(using=using)[:MOST_NAMED]) or "none"

@@ -17,6 +17,7 @@ from django.db.models import QuerySet
 from django_backwave import conf, shards
 from django_backwave.amqp import reads as messages
 from django_backwave.base.durations import seconds_between
+from django_backwave.client import discovery
 from django_backwave.core.bridge import DELIVER, MESSAGES, OUTBOX
 from django_backwave.core.outcome import short_class
 from django_backwave.core.states import GIVEN_UP, JobState
@@ -172,7 +173,7 @@ class Figures:
     @cached_property
     def paused(self) -> Pauses:
         """The paused queues and job names."""
-        return pauses(using=self.using)
+        return pauses(names_of=discovery.names_of, using=self.using)
 
     @cached_property
     def heads(self) -> dict[str, tuple[float, list[int]]]:

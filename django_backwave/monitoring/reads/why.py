@@ -23,6 +23,7 @@ from django_backwave.base.durations import seconds_between
 from django_backwave.base.ids import made_at
 from django_backwave.base.instants import to_utc
 from django_backwave.base.wordings import for_celery, for_sqlite, for_write_lock, reason
+from django_backwave.client import discovery
 from django_backwave.core import celery
 from django_backwave.core.bounds import LAST_ATTEMPT, LATE, SOON
 from django_backwave.core.bridge import MESSAGES
@@ -49,6 +50,7 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.database.timeouts import time_limit
+from django_backwave.store.operate.pause import pauses
 from django_backwave.store.reads import generations, monitor, outbox, queues, relatives
 from django_backwave.store.reads.failures import error_of
 from django_backwave.store.reads.pauses import MOST_NAMED, age, paused
@@ -356,7 +358,7 @@ class _Inquiry:
             yield due("snoozed" if last.outcome == AttemptOutcome.SNOOZED else "later")
 
     def _pauses(self) -> Iterator[Reason]:
-        for pause in monitor.pauses_of(self.job.queue, self.job.name, using=self.using):
+        for pause in monitor.pauses_of(self.job.queue, discovery.names_of(self.job.name), using=self.using):
             yield paused(pause, self.at)
 
     def _route(self) -> Iterator[Reason]:
@@ -409,7 +411,8 @@ class _Inquiry:
         if busy := not any(each.free_slots(held[each.name]) for each in self._able):
             yield self._slots_busy(leases)
             yield from verdicts.unleased(self._able)[:MOST_NAMED]
-        ahead = queues.ahead_of(self.job, most=MOST_COUNTED, at=self.at, using=self.using)
+        skipped = pauses(names_of=discovery.names_of, using=self.using).names
+        ahead = queues.ahead_of(self.job, skipped, most=MOST_COUNTED, at=self.at, using=self.using)
         seconds = seconds_between(self.job.due_at, self.at)
         if ahead.value:
             yield reason("behind/many" if ahead.more else "behind", count=ahead.value, at_least=ahead.more)

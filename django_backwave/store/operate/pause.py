@@ -1,5 +1,6 @@
 """Pause and resume: queues and job names of which workers claim nothing for now."""
 
+from collections.abc import Callable, Collection
 from datetime import datetime
 from enum import Enum
 from typing import NamedTuple
@@ -25,11 +26,14 @@ class Pauses(NamedTuple):
     names: frozenset[str]
 
 
-def pauses(*, using: str) -> Pauses:
-    """Return what is paused. Each worker asks with each heartbeat."""
+def pauses(*, names_of: Callable[[str], Collection[str]] = lambda name: (name,), using: str) -> Pauses:
+    """Return what is paused. Each worker asks with each heartbeat.
+
+    ``names_of`` adds a job's other names. They are not stored, because a later deploy may bring more.
+    """
     rows = list(Pause.objects.using(using).only("kind", "target").readable())
     queues, names = (frozenset(row.target for row in rows if row.kind == wanted) for wanted in (QUEUE, NAME))
-    return Pauses(queues, names)
+    return Pauses(queues, frozenset(each for name in names for each in names_of(name)))
 
 
 def pause(
@@ -60,11 +64,18 @@ def _pause(kind: Pause.Kind, target: str, *, actor: str, using: str, now: dateti
 
 
 def resume(
-    kind: Pause.Kind, target: str, *, actor: str = "", using: str, now: datetime | None = None
+    kind: Pause.Kind,
+    target: str,
+    *,
+    names_of: Callable[[str], Collection[str]] = lambda name: (name,),
+    actor: str = "",
+    using: str,
+    now: datetime | None = None,
 ) -> ResumeResult:
-    """End a pause, and record the call."""
+    """End a pause, also under a job's other names, and record the call."""
+    targets = names_of(target) if kind == NAME else [target]
     with writing(using):
-        deleted, _ = Pause.objects.using(using).filter(kind=kind, target=target).delete()
+        deleted, _ = Pause.objects.using(using).filter(kind=kind, target__in=targets).delete()
         result = ResumeResult.RESUMED if deleted else ResumeResult.NOT_PAUSED
         failpoint("resume: row deleted")
         _record("resume", kind, target, result, actor=actor, using=using, now=now)

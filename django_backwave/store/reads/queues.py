@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
@@ -47,10 +48,13 @@ def count(jobs: QuerySet[Any], most: int) -> Number:
     return Number(value=min(number, most), more=number > most)
 
 
-def ahead_of(job: Job, *, most: int, at: datetime, using: str) -> Number:
+def ahead_of(job: Job, paused_names: Collection[str], *, most: int, at: datetime, using: str) -> Number:
     """Count the jobs that claims take before a due job, among the first ``most`` of its queue."""
     connection = connections[using]
-    jobs, pauses = (connection.ops.quote_name(model._meta.db_table) for model in (Job, Pause))
+    jobs = connection.ops.quote_name(Job._meta.db_table)
+    names = {
+        f"name{number}": name for number, name in enumerate(["", *paused_names])
+    }  # IN takes no empty list
     tracks = monitor.ready_tracks(queue=job.queue, limit=MOST_TRACKS, using=using)
 
     def head(priority: int, due_by: str) -> str:
@@ -64,11 +68,12 @@ def ahead_of(job: Job, *, most: int, at: datetime, using: str) -> Number:
     heads.append(head(job.priority, "%(due)s") + " WHERE due_at < %(due)s OR id < %(id)s")
     sql = f"""
         SELECT COUNT(*), COUNT(CASE WHEN (expires_at IS NULL OR expires_at > %(at)s)
-                   AND name NOT IN (SELECT target FROM {pauses} WHERE kind = 'name') THEN 1 END)
+                   AND name NOT IN ({", ".join(f"%({each})s" for each in names)}) THEN 1 END)
           FROM ({" UNION ALL ".join(heads)} LIMIT {most + 1:d}) ahead"""
     stored = partial(InstantField().get_db_prep_value, connection=connection)
     job_id = Job._meta.pk.get_db_prep_value(job.pk, connection)
     with connection.cursor() as cursor:
-        cursor.execute(sql, {"queue": job.queue, "at": stored(at), "due": stored(job.due_at), "id": job_id})
+        values = {"queue": job.queue, "at": stored(at), "due": stored(job.due_at), "id": job_id}
+        cursor.execute(sql, values | names)
         seen, claimable = cursor.fetchone()
     return Number(value=min(claimable, most), more=seen > most)

@@ -1,0 +1,71 @@
+"""A job that was moved is one job under all of its names, for pauses and for filters."""
+
+import pytest
+
+from django_backwave import JobState, job, operations, why
+from django_backwave.client import registry
+from django_backwave.models import Job, Pause
+from django_backwave.monitoring.reads.figures import Figures
+from django_backwave.testing import run_jobs
+from tests.admin.conftest import staff, url
+from tests.app.jobs import add
+
+pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+
+NEW, OLD = "billing.invoice", "shop.bill"
+either_name = pytest.mark.parametrize("name", [NEW, OLD])
+
+
+@job(name=NEW, aliases=[OLD])
+def invoice(): ...
+
+
+@pytest.fixture
+def jobs():
+    """A job under each of the names, and behind them one of another job."""
+    made = invoice.enqueue(), invoice.enqueue(), add.enqueue(1, 2)
+    Job.objects.filter(pk=made[0].id).update(name=OLD)
+    return made
+
+
+@either_name
+def test_a_pause_holds_both_and_everybody_says_so(jobs, name):
+    operations.pause(name=name)
+
+    assert [why(each).reasons[0].code for each in jobs[:2]] == ["name-paused"] * 2
+    assert Figures("default").paused.names == {NEW, OLD}
+    assert len(run_jobs()) == 1
+    assert operations.resume(name=({NEW, OLD} - {name}).pop()).name == "RESUMED"
+    assert len(run_jobs()) == 2
+
+
+def test_a_pause_from_before_the_move_holds_the_new_name(jobs, monkeypatch):
+    with monkeypatch.context() as before:
+        before.setattr(registry._registry, "_tasks", {OLD: add})
+        operations.pause(name=OLD)
+
+    assert len(run_jobs()) == 1
+
+
+def test_the_admin_resumes_all_names():
+    operations.pause(name=NEW), operations.pause(name=OLD), operations.pause(queue=OLD)
+
+    staff("root", superuser=True).post(url("pause", "resume"), {"kind": "name", "target": NEW})
+
+    assert list(Pause.objects.values_list("kind", "target")) == [("queue", OLD)]
+
+
+@either_name
+def test_filters_take_both(jobs, name):
+    assert sum(operations.cancel_matching(name=name).counts.values()) == 2
+    assert sum(operations.requeue_matching(name=name, state=JobState.CANCELLED).counts.values()) == 2
+    Job.objects.update(state=JobState.DEAD_LETTERED)
+    assert sum(operations.discard_matching(name=name).counts.values()) == 2
+
+
+@pytest.mark.parametrize("query", [{"job": NEW}, {"name": "billing."}, {"name": "shop.bi"}])
+def test_the_admins_filters_take_both(jobs, query):
+    root = staff("root", superuser=True)
+
+    assert len(root.get(url("job", "changelist"), query).context["cl"].result_list) == 2
+    assert root.get(url("job", "matching_cancel"), query).context["total"] == "2 jobs"
