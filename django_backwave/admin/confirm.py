@@ -92,9 +92,10 @@ def _children(job_ids: Collection[UUID]) -> str:
     if not count:
         return ""
     text = ngettext(
-        "This also cancels %(count)s job that comes next, and so on. To let it run, use Run now on it first.",
-        "This also cancels %(count)s jobs that come next, and so on. To let them run, use Run now on them "
-        "first.",
+        "This also cancels %(count)s job that comes next, and so on, unless you say below that the work was "
+        "done by hand.",
+        "This also cancels %(count)s jobs that come next, and so on, unless you say below that the work was "
+        "done by hand.",
         count,
     )
     return text % {"count": f"{count:,}{'+' * (count == MOST_PARENTS)}"}

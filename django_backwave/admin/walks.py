@@ -5,7 +5,16 @@ from dataclasses import replace
 
 from django.db.models import Q
 
-from django_backwave.admin.filters import STATES, ChildFilter, ParentFilter, jobs_keyed, jobs_tagged, related
+from django_backwave.admin.filters import (
+    STATES,
+    ChildFilter,
+    ParentFilter,
+    jobs_keyed,
+    jobs_tagged,
+    name_contains,
+    named,
+    related,
+)
 from django_backwave.admin.paging import Walk
 from django_backwave.admin.times import SinceFilter, UntilFilter
 from django_backwave.admin.waits import waiting_for
@@ -70,8 +79,8 @@ def of_jobs(values: Values) -> Walk:
 def _searched(values: Values) -> Q:
     """Return the conditions that no index ever serves."""
     name, job, error = (values.get(each) for each in ("name", "job", "error"))
-    found = Q(name__contains=name) if name else Q()
-    found &= Q(name=job) if job else Q()
+    found = name_contains(name) if name else Q()
+    found &= named(job) if job else Q()
     return found & failed_with(error) if error else found
 
 

@@ -281,7 +281,7 @@ WORDINGS = {
     ),
     "after-cancelled": Wording(
         _("It was cancelled because it comes after the job %(job)s, which was %(state)s."),
-        _("Requeue both if the work is still wanted."),
+        _("If the work is still wanted, requeue that job, which brings this one back."),
         operation="requeue",
     ),
     # Under a limit.

@@ -21,7 +21,9 @@ class RequeueResult(Enum):
     KEY_BUSY = "key busy"  # another generation of its key is unfinished: nothing was changed
     SUPERSEDED = "superseded"  # a later enqueue has made a new job for its work: nothing was changed
     DISCARDED = "discarded"  # only in the admin, whose user may not have seen that: nothing was changed
-    OUTDATED = "outdated"  # only in the admin, likewise: its key has a newer job, and nothing was changed
+    OUTDATED = (
+        "outdated"  # likewise, or for a cancelled child: its key has a newer job, and nothing was changed
+    )
 
 
 class DiscardResult(Enum):

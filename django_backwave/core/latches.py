@@ -27,6 +27,9 @@ HOLD = "hold"
 #: of their latches may still have to be opened.
 BLOCKING, MUST_UNBLOCK = 1, 2
 
+#: How the cause of a child begins that a parent's end has cancelled.
+AFTER_CAUSE = "after "
+
 #: ``Latch.ended_as`` of a latch that an operator has opened.
 BY_HAND = -1
 

@@ -14,7 +14,7 @@ transaction is open only elsewhere. The others need ``using`` or ``on_shard``.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -27,6 +27,7 @@ from django_backwave import conf
 from django_backwave.client import discovery, limits, placement
 from django_backwave.client.notes import Tag, words
 from django_backwave.client.payload import (
+    check_done,
     check_name,
     check_new_queue,
     check_note,
@@ -47,7 +48,7 @@ from django_backwave.core.actions import (
 )
 from django_backwave.core.bounds import HIGHEST, LOWEST
 from django_backwave.core.limits import Numbers
-from django_backwave.core.states import GIVEN_UP, REQUEUEABLE, JobState
+from django_backwave.core.states import GIVEN_UP, REQUEUEABLE, TERMINAL, JobState
 from django_backwave.core.user_input import Name, exact_name, read_name, text_in
 from django_backwave.exceptions import InvalidJob
 from django_backwave.operations import conditions
@@ -124,6 +125,8 @@ def requeue(
 ) -> dict[UUID, RequeueResult]:
     """Make dead-lettered, quarantined and cancelled jobs due now; return what that did to each.
 
+    The jobs that were cancelled only because of them wait for them again, and are in the answer too.
+
     Args:
         job_ids: The jobs' ids, as UUIDs or strings.
         reset_failures: Whether each job gets all of its attempts again, or only those that it had left.
@@ -142,25 +145,33 @@ def requeue(
 
 
 def discard(
-    job_ids: Iterable[UUID | str], *, note: str = "", actor: str = "", using: str | None = None
+    job_ids: Iterable[UUID | str],
+    *,
+    note: str = "",
+    done: bool | None = None,
+    actor: str = "",
+    using: str | None = None,
 ) -> dict[UUID, DiscardResult]:
     """Close dead-lettered and quarantined jobs without running them; return what that did to each.
 
-    They become CANCELLED, and their children are treated as after a cancel.
+    They become CANCELLED.
 
     Args:
         job_ids: The jobs' ids, as UUIDs or strings.
         note: Why the jobs are discarded; it is kept in the Action.
+        done: True if the work was done by hand, so that their children run. False cancels the children.
+            Default: cancel them, with a warning.
         actor: Who asks, for the Action that records the change.
         using: The database alias. Default: the jobs' database.
 
     Example:
-        >>> operations.discard([dead_letter.id], note="Paid by bank transfer", actor="ana")
+        >>> operations.discard([dead_letter.id], note="Paid by bank transfer", done=True, actor="ana")
         {UUID('...'): <DiscardResult.DISCARDED: 'discarded'>}
     """
     from django_backwave.store.operate import discard as store
 
-    return _where_they_are(partial(store.discard, note=check_note(note), actor=actor), job_ids, using)
+    closing = partial(store.discard, note=check_note(note), done=check_done(done), actor=actor)
+    return _where_they_are(closing, job_ids, using)
 
 
 def run_again(
@@ -412,7 +423,7 @@ def cancel_matching(
     *,
     queue: str | None = None,
     name: str | None = None,
-    state: JobState | None = None,
+    state: JobState | Collection[JobState] | None = None,
     enqueued_before: datetime | None = None,
     tag: Tag | None = None,
     lane: str | None = None,
@@ -428,7 +439,7 @@ def cancel_matching(
     Args:
         queue: Only jobs in this queue.
         name: Only jobs with this job name, or with another name of that job.
-        state: Only jobs in this JobState.
+        state: Only jobs in this JobState, or in one of a list.
         enqueued_before: Only jobs enqueued before this datetime.
         tag: Only jobs with this tag: "vip", or ``("customer", "7")``.
         lane: Only jobs in this lane, "limit/tenant", or in any lane of "limit".
@@ -447,8 +458,8 @@ def cancel_matching(
     where = conditions.matching(queue, name, state, enqueued_before, tag, lane)
     using = placement.for_operation(using, "cancel_matching()")
     step = partial(matching.cancel_step, where, actor=actor, using=using)
-    if state is not None and state.is_terminal:
-        _warn_of_state(state, "a job that has ended can't be cancelled; discard_matching() closes dead ones")
+    for each in conditions.states(state) & TERMINAL:
+        _warn_of_state(each, "a job that has ended can't be cancelled; discard_matching() closes dead ones")
     return _explained(_all(step, before, slices), using, queue, name, tag, lane)
 
 
@@ -456,7 +467,7 @@ def requeue_matching(
     *,
     queue: str | None = None,
     name: str | None = None,
-    state: JobState | None = None,
+    state: JobState | Collection[JobState] | None = None,
     enqueued_before: datetime | None = None,
     tag: Tag | None = None,
     lane: str | None = None,
@@ -469,13 +480,13 @@ def requeue_matching(
 ) -> Matched:
     """Requeue every job that matches all given filters, the last ended first; return the counts by result.
 
-    Give at least one filter. Without ``state``, cancelled and expired jobs match too; discarded jobs never
-    do. After an interruption, call it again.
+    Give at least one filter. Without ``state``, cancelled and expired jobs match too, with a warning;
+    discarded jobs never do. After an interruption, call it again.
 
     Args:
         queue: Only jobs in this queue.
         name: Only jobs with this job name, or with another name of that job.
-        state: Only jobs in this JobState.
+        state: Only jobs in this JobState, or in one of a list.
         enqueued_before: Only jobs enqueued before this datetime.
         tag: Only jobs with this tag: "vip", or ``("customer", "7")``.
         lane: Only jobs in this lane, "limit/tenant", or in any lane of "limit".
@@ -499,10 +510,16 @@ def requeue_matching(
     where = conditions.matching(queue, name, state, enqueued_before, tag, lane, error)
     using = placement.for_operation(using, "requeue_matching()")
     step = partial(
-        matching.requeue_step, where, state=state, reset_failures=reset_failures, actor=actor, using=using
+        matching.requeue_step,
+        where,
+        state=_one(state),
+        reset_failures=reset_failures,
+        warn_of_cancelled=state is None,
+        actor=actor,
+        using=using,
     )
-    if state is not None and state not in REQUEUEABLE:
-        _warn_of_state(state, "only dead-lettered, quarantined and cancelled jobs can be requeued")
+    for each in conditions.states(state) - REQUEUEABLE:
+        _warn_of_state(each, "only dead-lettered, quarantined and cancelled jobs can be requeued")
     return _explained(_all(step, before, slices), using, queue, name, tag, lane, error)
 
 
@@ -510,12 +527,13 @@ def discard_matching(
     *,
     queue: str | None = None,
     name: str | None = None,
-    state: JobState | None = None,
+    state: JobState | Collection[JobState] | None = None,
     enqueued_before: datetime | None = None,
     tag: Tag | None = None,
     lane: str | None = None,
     error: str | None = None,
     note: str = "",
+    done: bool | None = None,
     actor: str = "",
     using: str | None = None,
     before: UUID | None = None,
@@ -534,6 +552,8 @@ def discard_matching(
         lane: Only jobs in this lane, "limit/tenant", or in any lane of "limit".
         error: Only jobs whose last attempt raised this class, such as "Order.DoesNotExist".
         note: Why the jobs are discarded; it is kept in the Action.
+        done: True if the work was done by hand, so that their children run. False cancels the children.
+            Default: cancel them, with a warning.
         actor: Who asks, for the Action that records the change.
         using: The database alias. Default: the jobs' database.
         before: The ``before`` of an earlier answer, to continue from there.
@@ -547,13 +567,16 @@ def discard_matching(
     from django_backwave.store.operate import matching
 
     where = conditions.matching(queue, name, state, enqueued_before, tag, lane, error)
-    if state is not None and state not in GIVEN_UP:
+    if others := conditions.states(state) - GIVEN_UP:
         raise ValueError(
             f"state must be DEAD_LETTERED or QUARANTINED, because no other job can be discarded; got "
-            f"{state.name}. To stop unfinished jobs, use cancel_matching()."
+            f"{min(others).name}. To stop unfinished jobs, use cancel_matching()."
         )
     using = placement.for_operation(using, "discard_matching()")
-    step = partial(matching.discard_step, where, state=state, note=check_note(note), actor=actor, using=using)
+    note, done = check_note(note), check_done(done)
+    step = partial(
+        matching.discard_step, where, state=_one(state), note=note, done=done, actor=actor, using=using
+    )
     return _explained(_all(step, before, slices), using, queue, name, tag, lane, error)
 
 
@@ -586,6 +609,11 @@ def _all(step: Callable[..., Step], before: UUID | None, slices: int | None) -> 
         if before is None:
             break
     return Matched(counts=counts, before=before)
+
+
+def _one(state: object) -> JobState | None:
+    """Return the state if only one is given, so that the others need not be searched."""
+    return state if isinstance(state, JobState) else None
 
 
 def _target(queue: str | None, name: str | None) -> tuple[Pause.Kind, str]:

@@ -1,5 +1,6 @@
 """Checks the filters of the operations on many jobs, and turns them into a condition."""
 
+from collections.abc import Collection
 from datetime import datetime
 
 from django.db.models import Q
@@ -11,10 +12,22 @@ from django_backwave.core.bounds import LANE_LENGTH
 from django_backwave.core.states import JobState
 
 
+def states(given: JobState | Collection[JobState] | None) -> frozenset[JobState]:
+    """Return the states that a filter names; none without that filter. Raises TypeError."""
+    if given is None:
+        return frozenset()
+    several = given if isinstance(given, Collection) else [given]
+    if not several or not all(isinstance(each, JobState) for each in several):
+        raise TypeError(
+            f"state must be a JobState, such as JobState.READY, or a list of them; got {shown(given)}."
+        )
+    return frozenset(several)
+
+
 def matching(
     queue: str | None,
     name: str | None,
-    state: JobState | None,
+    state: JobState | Collection[JobState] | None,
     enqueued_before: datetime | None,
     tag: Tag | None,
     lane: str | None,
@@ -27,12 +40,10 @@ def matching(
     from django_backwave.store.tags import ids_with
 
     earlier = None if enqueued_before is None else checked_instant(enqueued_before, "enqueued_before")
-    if state is not None and not isinstance(state, JobState):
-        raise TypeError(f"state must be a JobState, such as JobState.READY; got {shown(state)}.")
-    number = None if state is None else state.value
+    numbers = sorted(each.value for each in states(state)) or None
     queue = None if queue is None else check_queue(queue, "the condition")
     names = None if name is None else discovery.names_of(check_name(name, "the condition"))
-    values = {"queue": queue, "name__in": names, "state": number, "enqueued_at__lt": earlier}
+    values = {"queue": queue, "name__in": names, "state__in": numbers, "enqueued_at__lt": earlier}
     given: dict[str, object] = {key: value for key, value in values.items() if value is not None}
     if tag is not None:
         given["pk__in"] = ids_with(*words([tag])[0])

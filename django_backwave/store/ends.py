@@ -17,7 +17,7 @@ from django.db.models.expressions import RawSQL
 from django.db.models.functions import Concat
 
 from django_backwave.core.latches import MUST_UNBLOCK
-from django_backwave.core.outcome import CANCEL_CAUSE, DISCARD_CAUSE, EXPIRED_CAUSE, Decision
+from django_backwave.core.outcome import CANCEL_CAUSE, DISCARD_CAUSE, DONE_CAUSE, EXPIRED_CAUSE, Decision
 from django_backwave.core.states import CANCELLED, PENDING, JobState
 from django_backwave.models import Job
 from django_backwave.models.fields import ExactTextField
@@ -95,13 +95,13 @@ def cancelling(where: Q, at: Any, *, using: str) -> dict[str, Any]:
     }
 
 
-def discarding(at: Any, using: str) -> dict[str, Any]:
+def discarding(at: Any, using: str, *, done: bool) -> dict[str, Any]:
     """Return the columns that discard a job. It ends anew, so that it is not pruned right away."""
     return {
         "state": CANCELLED,
         "finished_at": at,
         "started_at": None,  # or the time until the discard would count as its run time
-        "cause": Concat(Value(DISCARD_CAUSE), "cause", output_field=ExactTextField()),
+        "cause": Concat(Value(DONE_CAUSE if done else DISCARD_CAUSE), "cause", output_field=ExactTextField()),
         **following(using),
     }
 

@@ -2,22 +2,18 @@
 
 import pytest
 
-from django_backwave import JobState, job, operations, why
+from django_backwave import JobState, operations, why
 from django_backwave.client import registry
 from django_backwave.models import Job, Pause
 from django_backwave.monitoring.reads.figures import Figures
 from django_backwave.testing import run_jobs
 from tests.admin.conftest import staff, url
 from tests.app.jobs import add
+from tests.operations.moved import NEW, OLD, invoice
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
-NEW, OLD = "billing.invoice", "shop.bill"
 either_name = pytest.mark.parametrize("name", [NEW, OLD])
-
-
-@job(name=NEW, aliases=[OLD])
-def invoice(): ...
 
 
 @pytest.fixture

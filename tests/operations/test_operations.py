@@ -9,7 +9,7 @@ from django.test import override_settings
 
 from django_backwave import operations
 from django_backwave.base.ids import new_id
-from django_backwave.core.states import JobState
+from django_backwave.core.states import REQUEUEABLE, JobState
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Action, Job, Pause
 from tests.app.jobs import add
@@ -102,7 +102,7 @@ def test_by_a_filter():
     assert set(Job.objects.filter(state=JobState.CANCELLED).values_list("pk", flat=True)) == set(mail)
     assert row(running).cancel_requested_at is None
 
-    done = operations.requeue_matching(name="shop.send", actor="7 anna")
+    done = operations.requeue_matching(name="shop.send", state=REQUEUEABLE, actor="7 anna")
     assert [result.value for result in done.counts] == ["requeued"]
     assert (
         operations.cancel_matching(queue="mail", enqueued_before=datetime(2020, 1, 1, tzinfo=UTC)).counts

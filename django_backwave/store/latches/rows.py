@@ -5,9 +5,10 @@ from itertools import batched
 from typing import Any
 from uuid import UUID
 
-from django.db.models import OuterRef, Q, QuerySet, Subquery
+from django.db.models import Case, OuterRef, Q, QuerySet, SmallIntegerField, Subquery, When
 
-from django_backwave.core.states import WAITING
+from django_backwave.core.outcome import DONE_CAUSE
+from django_backwave.core.states import CANCELLED, SUCCEEDED, WAITING
 from django_backwave.models import Job, Latch
 from django_backwave.models.readable import Readable
 from django_backwave.store.database import compiled
@@ -36,6 +37,12 @@ def jobs(ids: Collection[UUID], using: str) -> QuerySet[Job]:
 def states(ids: Iterable[UUID], using: str) -> dict[UUID, int]:
     """Return the state of each job that exists."""
     return {pk: state for batch in batched(ids, BATCH) for pk, state in read_states(batch, using=using)}
+
+
+def state_for_children() -> Case:
+    """Return, for a query of jobs, the state that counts for children: work done by hand is a success."""
+    done = When(state=CANCELLED, cause__startswith=DONE_CAUSE, then=SUCCEEDED)
+    return Case(done, default="state", output_field=SmallIntegerField())
 
 
 def lock_free(ids: Collection[UUID], using: str) -> dict[UUID, int]:

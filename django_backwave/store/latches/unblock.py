@@ -14,7 +14,7 @@ from uuid import UUID
 from django.db.models import Expression, Q
 from django.db.models.functions import Greatest
 
-from django_backwave.core.latches import BLOCKING, MUST_UNBLOCK, concerned, opens
+from django_backwave.core.latches import AFTER_CAUSE, BLOCKING, MUST_UNBLOCK, concerned, opens
 from django_backwave.core.states import READY, SUCCEEDED, WAITING, JobState
 from django_backwave.models import Latch
 from django_backwave.store import ends
@@ -59,7 +59,8 @@ def unblock_children(
 
 @compiled.once
 def _to_unblock(ids: Collection[UUID], *, using: str) -> Statement:
-    return selecting(rows.jobs(ids, using).filter(latching=MUST_UNBLOCK).values_list("pk", "state"))
+    ended = rows.jobs(ids, using).filter(latching=MUST_UNBLOCK)
+    return selecting(ended.values_list("pk", rows.state_for_children()))
 
 
 @compiled.once
@@ -173,7 +174,7 @@ def cancel(
     child_ids: Collection[UUID], parent: UUID, end: JobState | None, at: Expression, using: str
 ) -> int:
     """Cancel locked children for a parent's ``end``, which is None if it is gone. Return how many."""
-    cause = f"after {parent}, which " + ("is gone" if end is None else f"was {end.label}")
+    cause = f"{AFTER_CAUSE}{parent}, which " + ("is gone" if end is None else f"was {end.label}")
     waiting = rows.jobs(child_ids, using).filter(rows.AFTER_OTHERS)
     return waiting.update(**ends.ended(JobState.CANCELLED, cause, at, using))
 

@@ -3,7 +3,8 @@
 ``adjust`` has what they change of jobs that wait, ``pause`` queues and names, ``matching`` many jobs at once.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from datetime import datetime
 from itertools import batched
 from typing import Any
@@ -23,16 +24,20 @@ from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import waiting
 from django_backwave.store.ends import DISCARDED, cancelling
-from django_backwave.store.latches import rows, shut
+from django_backwave.store.latches import descendants, rows, shut
 from django_backwave.store.operate import locks, outdated
 
 _REQUEUEABLE = tuple(state.value for state in REQUEUEABLE)
+
+#: The ids in a statement that locks keys. One statement keeps their order, and SQLite takes 32,766 values.
+_MOST_IDS = 30_000
 
 
 def cancel(
     job_ids: Iterable[UUID],
     *,
     matching: Q | None = None,
+    tell_celery: bool = True,
     actor: str = "",
     using: str,
     now: datetime | None = None,
@@ -57,7 +62,8 @@ def cancel(
         done = {job_id: results[job_id].value for job_id in states if states[job_id] in UNFINISHED}
         record("cancel", done, actor=actor, at=at, using=using)
         ended = [job_id for job_id, state in states.items() if state in PENDING]
-        cut_short.send(None, job_ids=ended, using=using, killed=False)
+        if tell_celery:
+            cut_short.send(None, job_ids=ended, using=using, killed=False)
     return results
 
 
@@ -84,13 +90,12 @@ def requeue(
 
     A job doesn't change if another generation of its key is unfinished, or if it is no longer ``matching``.
     ``attempt`` is never reset, because the fence relies on it. Children that wait to run wait for the job
-    again (G14). Joins the caller's transaction, and records an Action if ``actor`` is given.
+    again (G14), and the answer also has those of ``bring_back``. Joins the caller's transaction, and records
+    an Action if ``actor`` is given.
     """
     ids = list(job_ids)
-    of_children = keys.ids_of(shut.let_go(ids, using=using), using=using)
-    with locks.holding(keys.ids_of(ids, using=using) | of_children, ids, using=using):
+    with holding_with_descendants(ids, using=using, now=now):
         busy = keys.hold(ids, among=_REQUEUEABLE, using=using, now=now)
-        _children_let_go(ids, using)  # for their keys, which come before all jobs
         states = locked_states(ids, using, matching)
         # The row that keeps an enqueue from being applied too late is no job, and no claim would take it.
         spent = Job.objects.using(using).filter(pk__in=states, attempt=LAST_ATTEMPT)
@@ -102,25 +107,10 @@ def requeue(
         old = newest.keys() if spare_outdated else set()
         superseded = outdated.superseded(newest, using=using)
         going = states.keys() - busy - never - spared - old - superseded
-        Job.objects.using(using).filter(pk__in=going, state__in=_REQUEUEABLE).update(
-            **({"failures": 0} if reset_failures else {}),
-            cancel_requested_at=None,
-            unroutable_since=None,
-            first_due_at=None,
-            expires_at=None,
-            started_at=None,
-            finished_at=None,
-            cause="",
-            output=None,
-            due_at=at,
-            state=JobState.READY.value,
-        )
         requeued = [job_id for job_id in going if states[job_id] in _REQUEUEABLE]
-        celery.mark_requeued(requeued, using=using)
-        add_ons.call("requeued", requeued, using=using)
-        shut.for_requeued(requeued, using=using)
-        for children in _children_let_go(requeued, using):
-            shut.call_back(requeued, children, using=using)
+        failures = {"failures": 0} if reset_failures else {}
+        _send_back(requeued, {**failures, "expires_at": None, "due_at": at}, using)
+        brought = bring_back(requeued, actor=actor, using=using, now=now)
         failpoint("requeue: rows written")
         results = {job_id: _requeue_result(state, job_id in busy) for job_id, state in states.items()}
         results |= dict.fromkeys(old, RequeueResult.OUTDATED)
@@ -134,10 +124,68 @@ def requeue(
         if done:
             notify.wake({notify.ANYWHERE}, using=using)
         outdated.warn({pk: newest[pk] for pk in done if pk in newest})
+    return brought | results
+
+
+@contextmanager
+def holding_with_descendants(ids: list[UUID], *, using: str, now: datetime | None) -> Iterator[None]:
+    """Open a transaction for sending jobs back, and lock the keys of all after them that this may change."""
+    family = [*ids, *descendants.cancelled(ids, using=using)]
+    let_go = [id for batch in batched(family, rows.BATCH) for id in shut.let_go(batch, using=using)]
+    with locks.holding(keys.ids_of([*family, *let_go], using=using), family, using=using):
+        for batch in batched(family, _MOST_IDS):  # keys come before all jobs
+            keys.hold(batch, using=using, now=now)
+        for batch in batched(family, rows.BATCH):
+            _children_let_go(batch, using)
+        yield
+
+
+def bring_back(
+    parent_ids: Collection[UUID], *, actor: str, using: str, now: datetime | None
+) -> dict[UUID, RequeueResult]:
+    """Let the jobs wait again that were cancelled only because of these locked ones; return the results.
+
+    Nobody has asked for them by name, so they keep their due times and expiries, and one stays cancelled if
+    it has expired since, or if its key has another job by now.
+    """
+    results: dict[UUID, RequeueResult] = {}
+    # Once more for those that came back: a sweep may have cancelled their children before they were locked.
+    while parent_ids and (found := descendants.cancelled(parent_ids, using=using)):
+        at, locked = clock.read(using, now), dict[UUID, int]()
+        refused = dict.fromkeys(outdated.among(found, using=using), RequeueResult.OUTDATED)
+        for batch in batched(found, _MOST_IDS):
+            refused |= dict.fromkeys(keys.hold(batch, using=using, now=now), RequeueResult.KEY_BUSY)
+        for batch in batched(found, rows.BATCH):
+            locked |= locked_states(batch, using, descendants.CANCELLED_BY_PARENT & ~Q(expires_at__lte=at))
+        parent_ids = descendants.free_to_return([id for id in locked if id not in refused], using=using)
+        for batch in batched(parent_ids, rows.BATCH):
+            _send_back(batch, {}, using)
+            record("requeue", dict.fromkeys(batch, "requeued"), actor=actor, at=at, using=using)
+        results |= refused | dict.fromkeys(parent_ids, RequeueResult.REQUEUED)
     return results
 
 
-def _children_let_go(job_ids: list[UUID], using: str) -> list[tuple[UUID, ...]]:
+def _send_back(requeued: Collection[UUID], values: dict[str, Any], using: str) -> None:
+    """Make locked jobs READY, or let them wait for their parents."""
+    Job.objects.using(using).filter(pk__in=requeued).update(
+        **values,
+        cancel_requested_at=None,
+        unroutable_since=None,
+        first_due_at=None,
+        started_at=None,
+        finished_at=None,
+        cause="",
+        output=None,
+        state=JobState.READY.value,
+    )
+    celery.mark_requeued(requeued, using=using)
+    add_ons.call("requeued", requeued, using=using)
+    shut.for_requeued(requeued, using=using)
+    for children in _children_let_go(requeued, using):
+        shut.call_back(requeued, children, using=using)
+
+
+def _children_let_go(job_ids: Collection[UUID], using: str) -> list[tuple[UUID, ...]]:
     """Lock the keys of the children that must wait again if these jobs are requeued; return slices."""
     slices = list(batched(shut.let_go(job_ids, using=using), rows.BATCH))
     for children in slices:

@@ -4,28 +4,32 @@ A discarded job is CANCELLED, so everything that counts dead letters forgets it,
 releases know what to do with it. Only its cause tells it from other cancelled jobs.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from datetime import datetime
 from uuid import UUID
 
 from django.db.models import Q
 
+from django_backwave import mistakes
 from django_backwave.core.actions import DiscardResult
 from django_backwave.core.bounds import ACTOR_LENGTH
-from django_backwave.core.states import GIVEN_UP
+from django_backwave.core.latches import HOLD, IfFailed
+from django_backwave.core.states import GIVEN_UP, WAITING
 from django_backwave.models import Action, Job
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.ends import discarding
-from django_backwave.store.latches import shut
+from django_backwave.store.latches import rows, shut
 from django_backwave.store.operate import locks
-from django_backwave.store.operate.actions import locked_states
+from django_backwave.store.operate.actions import bring_back, holding_with_descendants, locked_states
 
 
 def discard(
     job_ids: Iterable[UUID],
     *,
     note: str = "",
+    done: bool | None = None,
+    among: Collection[int] = GIVEN_UP,
     matching: Q | None = None,
     actor: str = "",
     using: str,
@@ -34,19 +38,39 @@ def discard(
     """Make dead-lettered and quarantined jobs CANCELLED; return what that did to each one that exists.
 
     Other jobs don't change, nor do those that are no longer ``matching``. The next sweep tells the children,
-    as after a cancel. Joins the caller's transaction, and records an Action even without an ``actor``.
+    as after a success if the work was ``done``, and else as after a cancel. None warns if that cancels any.
+    Joins the caller's transaction, and records an Action even without an ``actor``.
     """
     ids = list(job_ids)
-    with locks.of_jobs(ids, using=using):
+    if done is None:
+        _warn_of_children(ids, using)
+    with holding_with_descendants(ids, using=using, now=now) if done else locks.of_jobs(ids, using=using):
         states = locked_states(ids, using, matching)
-        going = {job_id for job_id, state in states.items() if state in GIVEN_UP}
+        going = {job_id for job_id, state in states.items() if state in among}
         at = clock.instant(using, now)
-        Job.objects.using(using).filter(pk__in=going, state__in=GIVEN_UP).update(**discarding(at, using))
-        shut.end_holds(going, using=using)
+        Job.objects.using(using).filter(pk__in=going, state__in=among).update(
+            **discarding(at, using, done=bool(done))
+        )
+        if done:
+            bring_back(going, actor=actor, using=using, now=now)
+        else:
+            shut.end_holds(going, using=using)
         failpoint("discard: rows written")
-        done = DiscardResult.DISCARDED
-        values = {"at": at, "actor": actor[:ACTOR_LENGTH], "result": done.value, "detail": note or None}
+        result = "done by hand" if done else DiscardResult.DISCARDED.value
+        values = {"at": at, "actor": actor[:ACTOR_LENGTH], "result": result, "detail": note or None}
         Action.objects.using(using).bulk_create(
             Action(verb="discard", job_id=job_id, **values) for job_id in sorted(going)
         )
-    return {job_id: done if job_id in going else DiscardResult.NOT_DISCARDABLE for job_id in states}
+    return {id: DiscardResult.DISCARDED if id in going else DiscardResult.NOT_DISCARDABLE for id in states}
+
+
+def _warn_of_children(job_ids: list[UUID], using: str) -> None:
+    patient = rows.shut(using).filter(if_failed__in=(IfFailed.WAIT, HOLD))
+    holding = patient.alias(state=rows.column_of("child_id")).filter(state=WAITING)
+    dead = rows.jobs(job_ids, using).filter(state__in=GIVEN_UP).alias(latch=rows.any_of(holding, "parent_id"))
+    for pk, name in dead.filter(latch__isnull=False).values_list("pk", "name")[:1]:
+        text = (
+            f"The discard of the job {pk} of {name} cancels the jobs that wait for it. Give done=True if its "
+            "work was done by hand, so that they run, or done=False if they are to be cancelled."
+        )
+        mistakes.warn("discard_cancels_children", name, text, about=pk)

@@ -6,7 +6,7 @@ or ends meanwhile. Each step looks at a bounded number of rows. Each transaction
 jobs, and checks the filter again under their locks. A requeue never takes a job that was discarded.
 """
 
-from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from enum import Enum
@@ -17,7 +17,9 @@ from uuid import UUID
 
 from django.db.models import Q, QuerySet
 
+from django_backwave import mistakes
 from django_backwave.base.instants import to_utc
+from django_backwave.core.actions import RequeueResult
 from django_backwave.core.latches import IfFailed
 from django_backwave.core.states import CANCELLED, GIVEN_UP, REQUEUEABLE, UNFINISHED, JobState
 from django_backwave.models import Job, Latch
@@ -25,6 +27,7 @@ from django_backwave.models.fields import by_instant
 from django_backwave.models.readable import Readable
 from django_backwave.store.database import clock
 from django_backwave.store.ends import DISCARDED
+from django_backwave.store.latches.descendants import CANCELLED_BY_PARENT
 from django_backwave.store.operate import actions
 from django_backwave.store.operate.discard import discard
 
@@ -68,6 +71,7 @@ def requeue_step(
     before: UUID | None = None,
     reset_failures: bool = True,
     spare_outdated: bool = False,
+    warn_of_cancelled: bool = False,
     actor: str = "",
     using: str,
 ) -> Step:
@@ -79,12 +83,10 @@ def requeue_step(
     ids, end = _last_ended(matching, _only(state, REQUEUEABLE), before, using)
     ids = list(dict.fromkeys([*_ancestors(ids, matching, state, _instant(before), using), *ids]))
     results: dict[UUID, Enum] = {}
-    while ids:
-        for batch in batched(ids, SLICE):
-            results |= requeue(batch, matching=matching & REQUEUEABLES, actor=actor, using=using)
-        ids = (
-            [] if state not in (None, JobState.CANCELLED) else _cancelled_with(ids, matching, results, using)
-        )
+    unasked = _among(Job.objects.using(using).filter(STOPPED), ids if warn_of_cancelled else ())
+    for batch in batched(ids, SLICE):
+        results |= requeue(batch, matching=matching & REQUEUEABLES, actor=actor, using=using)
+    _warn_of_cancelled([id for id in unasked if results.get(id) is RequeueResult.REQUEUED], using)
     return Step(results=results, before=end)
 
 
@@ -94,6 +96,7 @@ def discard_step(
     state: JobState | None = None,
     before: UUID | None = None,
     note: str = "",
+    done: bool | None = None,
     actor: str = "",
     using: str,
 ) -> Step:
@@ -101,7 +104,7 @@ def discard_step(
     ids, end = _last_ended(matching, _only(state, GIVEN_UP), before, using)
     results: dict[UUID, Enum] = {}
     for batch in batched(ids, SLICE):
-        results |= discard(batch, note=note, matching=matching, actor=actor, using=using)
+        results |= discard(batch, note=note, done=done, matching=matching, actor=actor, using=using)
     return Step(results=results, before=end)
 
 
@@ -122,21 +125,15 @@ def _last_ended(
     return ids, None if end is None else _bookmark(end)
 
 
-def _cancelled_with(ids: list[UUID], matching: Q, tried: Container[UUID], using: str) -> list[UUID]:
-    """Return the matching jobs to which the end of these has spread, the last first.
-
-    Sweeps cancel children level by level, also after a walk has begun, so its bookmark would miss them.
-    """
-    jobs = Job.objects.using(using).filter(matching, state=CANCELLED)
-    latches = (
-        Latch.objects.using(using).filter(ended_as__in=REQUEUEABLE).exclude(if_failed=IfFailed.RUN_ANYWAY)
-    )
-    found, level = dict[UUID, None](), ids
-    while level:
-        children = _related(latches, level, "parent_id", "child_id")
-        level = _among(jobs, [id for id in children if id not in found and id not in tried])
-        found |= dict.fromkeys(level)
-    return list(reversed(found))
+def _warn_of_cancelled(job_ids: list[UUID], using: str) -> None:
+    for pk, name in Job.objects.using(using).filter(pk__in=job_ids[:1]).values_list("pk", "name"):
+        more = f", and {len(job_ids) - 1:,} more like it" if job_ids[1:] else ""
+        text = (
+            f"requeue_matching() without state has requeued the job {pk} of {name}, which was cancelled or "
+            f"had expired{more}. Give state=JobState.DEAD_LETTERED to leave such jobs alone, or "
+            "state=[JobState.DEAD_LETTERED, JobState.QUARANTINED, JobState.CANCELLED] if you mean them too."
+        )
+        mistakes.warn("requeue_of_cancelled", name, text, about=pk)
 
 
 def _related(latches: QuerySet[Latch], ids: Iterable[UUID], side: str, other: str) -> set[UUID]:
@@ -176,6 +173,9 @@ def requeue_start(*, using: str) -> UUID:
 
 CANCELLABLE = Q(state__in=sorted(UNFINISHED))
 REQUEUEABLES = Q(state__in=sorted(state.value for state in REQUEUEABLE))
+
+#: A job that was cancelled on its own account, or has expired. A parent's requeue doesn't bring it back.
+STOPPED = Q(state=CANCELLED) & ~CANCELLED_BY_PARENT
 
 
 def count(matching: Q, *, using: str) -> Count:

@@ -10,6 +10,7 @@ import pytest
 from django.db import transaction
 
 from django_backwave import JobState, PreparedEnqueue, enqueue_many, job, operations
+from django_backwave.core.states import REQUEUEABLE
 from django_backwave.exceptions import DuplicateKey, InvalidJob, ParentPruned
 from django_backwave.models import Job, Latch
 from django_backwave.testing import run_jobs
@@ -156,7 +157,7 @@ def test_a_workflow_is_cancelled_and_requeued_by_its_tag():
 
     operations.cancel_matching(tag=("order", "7"))
     assert ran() == [other.id]
-    operations.requeue_matching(tag=("order", "7"))
+    operations.requeue_matching(tag=("order", "7"), state=REQUEUEABLE)
 
     assert states(parent, child) == "ready waiting"
     assert ran() == [parent.id, child.id]

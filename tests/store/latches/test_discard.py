@@ -5,6 +5,7 @@ from asgiref.sync import async_to_sync
 from django.test import override_settings
 
 from django_backwave import JobState, operations, why
+from django_backwave.core.states import REQUEUEABLE
 from django_backwave.exceptions import InvalidJob, JobCancelled
 from django_backwave.models import Action, Attempt, Job
 from django_backwave.monitoring.doctor_checks import rows as doctor
@@ -101,7 +102,7 @@ def test_children_fare_as_after_a_cancel():
     sweep()
     assert held_by_failures(using="default").count() == 2
 
-    parent.discard()
+    parent.discard(done=False)
     sweep()
 
     assert states(child, grandchild, requeued, anyway, freed) == "cancelled cancelled cancelled ready ready"
@@ -122,12 +123,12 @@ def test_only_a_requeue_by_id_runs_it_again(where):
     last.cancel()
     middle.discard()
 
-    operations.requeue_matching(**where)
+    operations.requeue_matching(**{"state": REQUEUEABLE} | where)
 
     assert states(middle, last) == "cancelled ready"
     assert middle.requeue() is RequeueResult.REQUEUED
     middle.cancel()
-    operations.requeue_matching(**where)
+    operations.requeue_matching(**{"state": REQUEUEABLE} | where)
     assert states(middle) != "cancelled", "it is no longer discarded"
 
 

@@ -73,7 +73,7 @@ def test_a_clean_up_waits_for_all_of_1500_parents():
     operations.cancel_matching(tag=TAG)
     sweep()
 
-    operations.requeue_matching(tag=TAG)
+    operations.requeue_matching(tag=TAG, state=JobState.CANCELLED)
 
     assert (states(child), Latch.objects.filter(ended_as=None).count()) == ("waiting", 1500)
 
@@ -96,7 +96,7 @@ def test_no_child_is_free_between_two_slices(clock, monkeypatch):
         return results
 
     monkeypatch.setattr(matching.actions, "requeue", watched)
-    operations.requeue_matching(tag=TAG)
+    operations.requeue_matching(tag=TAG, state=JobState.CANCELLED)
 
     assert free == {chain[0].id}
     assert states(outsider, *chain) == "cancelled ready" + 6 * " waiting"
@@ -121,7 +121,7 @@ def test_an_undo_catches_up_with_a_cancel_that_still_spreads(monkeypatch, clock,
         return requeue(*args, **options)
 
     monkeypatch.setattr(matching.actions, "requeue", after_a_sweep)
-    operations.requeue_matching(queue="book")
+    operations.requeue_matching(queue="book", state=JobState.CANCELLED)
     sweep()
 
     assert not Job.objects.filter(state=JobState.CANCELLED).exists()

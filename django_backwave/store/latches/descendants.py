@@ -1,0 +1,55 @@
+"""Finds the jobs that were cancelled only because of a job before them."""
+
+from collections import defaultdict
+from collections.abc import Collection
+from itertools import batched
+from uuid import UUID
+
+from django.db.models import Case, OuterRef, Q, Subquery, When
+
+from django_backwave.core.latches import AFTER_CAUSE, BY_HAND, IfFailed, cancels
+from django_backwave.core.states import CANCELLED, SUCCEEDED
+from django_backwave.models import Job, Latch
+from django_backwave.models.readable import Readable
+from django_backwave.store.latches import rows
+
+#: A job that a parent's end has cancelled. An operator's cancel, an expiry and a discard write other causes.
+CANCELLED_BY_PARENT = Q(state=CANCELLED, cause__startswith=AFTER_CAUSE)
+
+
+def cancelled(parent_ids: Collection[UUID], *, using: str) -> list[UUID]:
+    """Return the children of these jobs that a parent's end has cancelled, and theirs in turn."""
+    child = Job.objects.filter(pk=OuterRef("child_id")).values_list(Case(When(CANCELLED_BY_PARENT, then=1)))
+    latches = _binding(using).alias(is_cancelled=Subquery(child)).filter(is_cancelled=1)
+    found, level = set[UUID](), parent_ids
+    while level:
+        theirs = (latches.filter(parent_id__in=batch) for batch in batched(level, rows.BATCH))
+        level = {id for some in theirs for id in some.values_list("child_id", flat=True)} - found
+        found |= level
+    return sorted(found)
+
+
+def free_to_return(job_ids: Collection[UUID], *, using: str) -> list[UUID]:
+    """Return those of the cancelled jobs that no other job would cancel again, each after its parents."""
+    in_the_way: dict[UUID, set[UUID]] = {id: set() for id in job_ids}
+    children = defaultdict[UUID, list[UUID]](list)
+    state = Subquery(Job.objects.filter(pk=OuterRef("parent_id")).values_list(rows.state_for_children()))
+    for batch in batched(job_ids, rows.BATCH):
+        latches = _binding(using).filter(child_id__in=batch)
+        for child, parent, if_failed, its in latches.values_list("child_id", "parent_id", "if_failed", state):
+            if its in (None, CANCELLED) or cancels(if_failed, its):
+                in_the_way[child].add(parent)
+                children[parent].append(child)
+    free = [id for id in job_ids if not in_the_way[id]]
+    for parent in free:  # which grows meanwhile
+        for child in children[parent]:
+            in_the_way[child].discard(parent)
+            if not in_the_way[child]:
+                free.append(child)
+    return free
+
+
+def _binding(using: str) -> Readable[Latch]:
+    """Return the latches whose children still need their parents' success."""
+    latches = Latch.objects.using(using).exclude(if_failed=IfFailed.RUN_ANYWAY)
+    return latches.exclude(ended_as__in=(SUCCEEDED, BY_HAND))
