@@ -1,0 +1,153 @@
+"""``manage.py backwave_clear_copy``: keeps a restored copy of production from doing production's work."""
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import batched
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.db import DatabaseError, connections, router
+from django.db.models import QuerySet
+
+from django_backwave import conf
+from django_backwave.amqp.sequences import flush_of
+from django_backwave.amqp.store import sequences
+from django_backwave.client import discovery
+from django_backwave.core.bounds import LAST_ATTEMPT
+from django_backwave.core.states import REQUEUEABLE, UNFINISHED
+from django_backwave.features.schedules.decide import Row
+from django_backwave.features.schedules.declared import declared_rules
+from django_backwave.features.schedules.reads import Survey
+from django_backwave.features.schedules.store.operate import set_paused
+from django_backwave.management.database import usable_database
+from django_backwave.models import Job, Lease, Outgoing
+from django_backwave.store.database import clock
+from django_backwave.store.database.aliases import VENDORS, address_of, watched
+from django_backwave.store.database.errors import one_line
+from django_backwave.store.ends import DISCARDED
+from django_backwave.store.expire import expire_dead
+from django_backwave.store.operate.actions import cancel
+from django_backwave.store.operate.discard import discard
+from django_backwave.store.operate.matching import SLICE
+from django_backwave.store.reads import monitor
+
+ACTOR = "backwave_clear_copy"
+
+
+class Command(BaseCommand):
+    """Looks at all databases before it changes the first."""
+
+    help = "In a restored copy of production: discard all jobs that could run, and pause all schedules."
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        """Declare the options."""
+        add = parser.add_argument
+        add("--noinput", "--no-input", action="store_false", dest="interactive", help="Don't ask first.")
+        where = "Clear only this database; repeat it for several. Default: all that have the jobs' tables."
+        add("--database", action="append", dest="databases", metavar="ALIAS", help=where)
+
+    def handle(self, *, interactive: bool, databases: list[str] | str | None, **_: Any) -> None:
+        """Show the counts, ask, and clear."""
+        try:
+            discovery.discover_once()
+        except ImportError as error:
+            raise CommandError(f"Nothing was changed, because schedules could be missed. {error}") from error
+        given = [databases] if isinstance(databases, str) else databases
+        aliases = [usable_database(alias) for alias in given or _with_tables()]
+        for using in aliases:
+            self.stdout.write(
+                f"{_described(using)}\n"
+                f"  unfinished jobs to cancel and discard: {_unfinished(using).count():,}\n"
+                f"  dead letters and cancelled jobs to discard: {_requeueable(using).count():,}\n"
+                f"  unsent messages to delete: {Outgoing.objects.using(using).count():,}\n"
+                f"  schedules to pause: {sum(1 for _ in _active_schedules(using)):,}"
+            )
+        if conf.value("RABBITMQ") is not None:
+            self.stderr.write(
+                "BACKWAVE['RABBITMQ'] is set. If it names production's broker, workers here would send to "
+                "it, and a consumer would take production's messages. Change it before you start either."
+            )
+        _refuse_in_use(aliases)
+        if interactive:
+            self._ask()
+            _refuse_in_use(aliases)
+        for using in aliases:
+            _clear(using)
+            self.stdout.write(f"Cleared {_described(using)}.")
+
+    def _ask(self) -> None:
+        try:
+            answer = input("This can't be undone. If none of these databases is production's, type 'copy': ")
+        except EOFError:
+            answer = ""
+        if answer.strip() != "copy":
+            raise CommandError("Nothing was changed.")
+
+
+def _with_tables() -> list[str]:
+    """Return the databases with our tables. No setting has to list an outbox, so each alias is asked."""
+    found = {address_of(alias): alias for alias in conf.job_databases()}
+    for alias in dict.fromkeys([*watched(), *connections]):
+        connection = connections[alias]
+        if connection.vendor in VENDORS and router.allow_migrate_model(alias, Job):
+            try:
+                if Job._meta.db_table in connection.introspection.table_names():
+                    found.setdefault(address_of(alias), alias)
+            except DatabaseError as error:
+                raise CommandError(
+                    f"Nothing was changed: {_described(alias)} cannot be reached: {one_line(error)}. If it "
+                    "has no jobs, name the others with --database."
+                ) from error
+    return list(found.values())
+
+
+def _described(using: str) -> str:
+    host, port, name = (connections[using].settings_dict[key] for key in ("HOST", "PORT", "NAME"))
+    return f"{using!r} (database {name} on {host or 'this host'}{f', port {port}' if port else ''})"
+
+
+def _refuse_in_use(aliases: list[str]) -> None:
+    for using in aliases:
+        workers = [each.name for each in monitor.live_workers(using=using)]
+        if live := workers + [each.name for each in monitor.live_consumers(clock.read(using), using=using)]:
+            raise CommandError(
+                f"Nothing was changed: {_described(using)} may be production, because {live[0]} works on it. "
+                f"If it is a copy, stop its workers and consumers, and wait {monitor.SILENCE:.0f} seconds."
+            )
+
+
+def _unfinished(using: str) -> QuerySet[Job]:
+    return Job.objects.using(using).filter(state__in=UNFINISHED)
+
+
+def _requeueable(using: str) -> QuerySet[Job]:
+    return Job.objects.using(using).filter(~DISCARDED, state__in=REQUEUEABLE, attempt__lt=LAST_ATTEMPT)
+
+
+def _active_schedules(using: str) -> Iterator[Row]:
+    """Yield the schedules that are not paused, also the declared ones that have no row yet."""
+    survey, last = Survey(declared_rules(using), using=using), ""
+    while page := survey.page(after=last, search="", size=SLICE):
+        yield from (each.row for each in page if not each.row.paused_at)
+        last = page[-1].row.id
+
+
+def _clear(using: str) -> None:
+    """Go in this order, because deleting a message enqueues a job, and only an ended job can be discarded."""
+
+    def in_slices(rows: QuerySet[Any], change: Callable[..., object]) -> None:
+        for ids in batched(rows.values_list("pk", flat=True), SLICE):
+            change(ids, actor=ACTOR, using=using)
+
+    for row in _active_schedules(using):
+        set_paused(row, True, actor=ACTOR, using=using)
+    in_slices(Outgoing.objects.using(using).all(), partial(sequences.discard, flush_of=flush_of))
+    # Celery's result backend may still be production's, and its errbacks would be new jobs.
+    in_slices(_unfinished(using), partial(cancel, tell_celery=False))
+    for worker in set(Lease.objects.using(using).values_list("worker", flat=True)):
+        while expire_dead(worker, ordered=True, jitter=lambda: 0.0, using=using):
+            pass
+    # No requeue by a filter takes a discarded job.
+    in_slices(
+        _requeueable(using), partial(discard, note="A copy of production", done=False, among=REQUEUEABLE)
+    )
