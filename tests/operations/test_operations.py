@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from django.test import override_settings
@@ -10,8 +10,9 @@ from django.test import override_settings
 from django_backwave import operations
 from django_backwave.base.ids import new_id
 from django_backwave.core.states import REQUEUEABLE, JobState
-from django_backwave.exceptions import InvalidJob
+from django_backwave.exceptions import InvalidJob, LikelyMistake
 from django_backwave.models import Action, Job, Pause
+from tests.admin.conftest import staff, told, url
 from tests.app.jobs import add
 from tests.factories import claimed, ready, row
 
@@ -160,3 +161,16 @@ def test_every_name_is_exported():
         "discard", "discard_matching",
     }  # fmt: skip
     assert all(getattr(operations, name).__doc__ for name in operations.__all__)
+
+
+def test_a_due_time_after_the_expiry_is_a_mistake():
+    job = ready(expires_at=LATER)
+    operations.reschedule([job.pk], LATER - timedelta(seconds=1))
+
+    with pytest.warns(LikelyMistake, match=f"{job.pk} .* expires by then"):
+        operations.reschedule([job.pk], LATER)
+
+    page = staff("root", superuser=True).post(
+        url("job", "reschedule", job.pk), {"due_at": "2999-01-01T12:00"}, follow=True
+    )
+    assert ("expires by then" in told(page)[0], row(job).due_at) == (True, LATER)
