@@ -281,7 +281,7 @@ WORDINGS = {
     ),
     "after-cancelled": Wording(
         _("It was cancelled because it comes after the job %(job)s, which was %(state)s."),
-        _("If the work is still wanted, requeue that job, which brings this one back."),
+        _("If the work is still wanted, requeue that job, and this one unless it comes back with it."),
         operation="requeue",
     ),
     # Under a limit.

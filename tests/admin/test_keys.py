@@ -502,7 +502,7 @@ def submit(client, page, *, untick=False):
     """Send the form with a requeue's button, as a browser would."""
     [form] = [each for each in re.findall("<form.*?</form>", page.text, re.S) if ">Requeue" in each]
     fields = re.findall(r'type="hidden" name="(.*?)" value="(.*?)"', form)
-    ticked = [] if untick else [(name, "on") for name in re.findall(r'name="(\w+)" checked', form)]
+    ticked = [] if untick else [(name, "on") for name in re.findall(r'name="(spare_outdated)" checked', form)]
     action = re.match(r'<form method="post" action="(.*?)"', form)
     address = action[1] if action else page.wsgi_request.get_full_path()
     body = urlencode(fields + ticked)

@@ -261,7 +261,7 @@ def child(what):
 
 
 def discard_all(_):
-    assert operations.discard_matching(name="step")
+    assert operations.discard_matching(name="step", done=False)
     sweep()
 
 

@@ -40,7 +40,7 @@ from django_backwave.core.policy import UNROUTABLE_CAP
 from django_backwave.core.states import FAILURES, GIVEN_UP, PENDING, UNFINISHED, AttemptOutcome, JobState
 from django_backwave.core.steps import Kind, word_of
 from django_backwave.features.steps import reads as steps
-from django_backwave.models import Attempt, Job, Key, Lease, Worker
+from django_backwave.models import Attempt, Job, Key, Lease, Pause, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
 from django_backwave.monitoring.reads import discarded, lane_waits, latches, limits, locks, verdicts
@@ -50,7 +50,6 @@ from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.database.timeouts import time_limit
-from django_backwave.store.operate.pause import pauses
 from django_backwave.store.reads import generations, monitor, outbox, queues, relatives
 from django_backwave.store.reads.failures import error_of
 from django_backwave.store.reads.pauses import MOST_NAMED, age, paused
@@ -357,9 +356,14 @@ class _Inquiry:
         else:
             yield due("snoozed" if last.outcome == AttemptOutcome.SNOOZED else "later")
 
+    @cached_property
+    def _pause_rows(self) -> list[Pause]:
+        return monitor.pauses_of(self.job.queue, using=self.using)
+
     def _pauses(self) -> Iterator[Reason]:
-        for pause in monitor.pauses_of(self.job.queue, discovery.names_of(self.job.name), using=self.using):
-            yield paused(pause, self.at)
+        for pause in self._pause_rows:
+            if pause.kind == Pause.Kind.QUEUE or self.job.name in discovery.names_of(pause.target):
+                yield paused(pause, self.at)
 
     def _route(self) -> Iterator[Reason]:
         job, workers = self.job, self._workers
@@ -411,7 +415,8 @@ class _Inquiry:
         if busy := not any(each.free_slots(held[each.name]) for each in self._able):
             yield self._slots_busy(leases)
             yield from verdicts.unleased(self._able)[:MOST_NAMED]
-        skipped = pauses(names_of=discovery.names_of, using=self.using).names
+        targets = (each.target for each in self._pause_rows if each.kind == Pause.Kind.NAME)
+        skipped = {name for target in targets for name in discovery.names_of(target)}
         ahead = queues.ahead_of(self.job, skipped, most=MOST_COUNTED, at=self.at, using=self.using)
         seconds = seconds_between(self.job.due_at, self.at)
         if ahead.value:

@@ -101,9 +101,9 @@ def actions_on(job_id: UUID, *, limit: int = 100, using: str) -> list[Action]:
     return list(Action.objects.using(using).filter(job_id=job_id).order_by("-at", "-pk").readable()[:limit])
 
 
-def pauses_of(queue: str, names: Collection[str], *, using: str) -> list[Pause]:
-    """Return the pauses that hold jobs of a queue, and of a job with these names."""
-    either = Q(kind=Pause.Kind.QUEUE, target=queue) | Q(kind=Pause.Kind.NAME, target__in=names)
+def pauses_of(queue: str, *, using: str) -> list[Pause]:
+    """Return the pauses that may hold jobs of a queue: its own, and those of all job names."""
+    either = Q(kind=Pause.Kind.QUEUE, target=queue) | Q(kind=Pause.Kind.NAME)
     return list(Pause.objects.using(using).filter(either).order_by("-kind").readable())
 
 

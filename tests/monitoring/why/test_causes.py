@@ -90,8 +90,7 @@ def cancelled_by_its_parent():
     [child], _ = insert_children([new_job(after=(Parent(parent.pk),))], using="default")
     operations.cancel([parent.pk])
     sweep()
-    operations.requeue([parent.pk])
-    send(*map(report, claim("first", 1, worker=WORKER, lease=60, using="default", now=NOW)))
+    Job.objects.filter(pk=parent.pk).update(state=JobState.SUCCEEDED)  # after a requeue by 0.3.0
     return row(child)
 
 

@@ -220,8 +220,9 @@ class TestInTheAdmin:
         stopped.cancel()
         assert 'name="spare_cancelled" checked' in root.get(url("job", "matching_requeue")).text
 
-        root.post(url("job", "matching_requeue"), {"spare_cancelled": "on"})
+        page = root.post(url("job", "matching_requeue"), {"spare_cancelled": "on"}, follow=True)
 
+        assert told(page) == ["2 requeued, cancelled and expired jobs left out"]
         assert states(parent, child, stopped) == "ready waiting cancelled"
 
     @pytest.mark.parametrize(("form", "state"), [({"done": "on"}, "ready"), ({}, "cancelled")])
