@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 from uuid import UUID
 
 from django.db import transaction
 
-from django_backwave.exceptions import InvalidJob
+from django_backwave.exceptions import InvalidJob, LikelyMistake
 from django_backwave.models import Job, Pause
 from django_backwave.store import enqueue
 from django_backwave.store.operate import actions, adjust, discard, pause
@@ -112,11 +113,16 @@ class Operator(Person):
         """Do one thing to these jobs."""
         when = at(self._world.clock.micros + round(draw.between(-2.0, 15.0) * SECOND))
         given: dict[str, Any] = {"actor": self.name, "using": ALIAS}
+
+        def reschedule() -> None:
+            with suppress(LikelyMistake):  # of a time after the expiry, once the change is written
+                adjust.reschedule(ids, when, **given)
+
         acts: dict[str, Callable[[], Any]] = {
             "cancel": lambda: actions.cancel(ids, **given),
             "requeue": lambda: actions.requeue(ids, reset_failures=draw.chance(0.7), **given),
-            "discard": lambda: discard.discard(ids, **given),
-            "reschedule": lambda: adjust.reschedule(ids, when, **given),
+            "discard": lambda: discard.discard(ids, done=False, **given),
+            "reschedule": reschedule,
             "run-now": lambda: adjust.run_now(ids, **given),
             "change": lambda: adjust.change(ids, priority=7, queue=draw.pick(QUEUES), **given),
             "pause": lambda: pause.pause(Pause.Kind.QUEUE, QUEUES[0], **given),
