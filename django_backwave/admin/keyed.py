@@ -123,7 +123,7 @@ def _row(each: Job, job: Job, now: datetime, site: str) -> Row:
             display.state_badge(each),
             display.when(each.enqueued_at, now),
             NOTHING if each.finished_at is None else display.when(each.finished_at, now),
-            each.attempt,
+            each.start_number,
             display.failures(each),
         ),
     )

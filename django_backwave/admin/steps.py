@@ -13,6 +13,7 @@ from django_backwave.core.states import UNFINISHED
 from django_backwave.core.steps import PREFIX, Kind
 from django_backwave.features.steps import reads as steps
 from django_backwave.models import Job
+from django_backwave.store.reads import monitor
 
 
 def timeline(job: Job, *, now: datetime, secrets: bool, using: str) -> Table | None:
@@ -21,12 +22,13 @@ def timeline(job: Job, *, now: datetime, secrets: bool, using: str) -> Table | N
     if not marks and not events:
         return None
     kinds = {Kind.STEP: _("step"), Kind.SLEEP: _("sleep"), Kind.RECEIVE: _("receive")}
+    numbers = _start_numbers(job, using)
     rows = [
         (
             each.name.removeprefix(PREFIX),
             kinds.get(each.kind, each.kind),
             _state(each, goes_on=job.state in UNFINISHED),
-            each.attempt,
+            numbers.get(each.attempt, NOTHING) if numbers else each.attempt,
             display.when(each.begun_at, now),
             _end(each, now),
             _text(each.text),
@@ -49,6 +51,14 @@ def timeline(job: Job, *, now: datetime, secrets: bool, using: str) -> Table | N
     columns = {_("Step"): TEXT, _("Kind"): TEXT, _("State"): TEXT, _("Attempt"): COUNT, _("Begun"): TEXT}
     columns |= {_("Took, or until"): TEXT} | ({_("Result"): "bw-result"} if secrets else {})
     return Table(_("Steps"), columns, [row[: len(columns)] for row in rows])
+
+
+def _start_numbers(job: Job, using: str) -> dict[int, int]:
+    """Return the attempts' numbers for people by the fence's, which marks have; nothing if they are equal."""
+    if not job.unstarted:
+        return {}
+    ended = monitor.history(job.pk, secrets=False, using=using)
+    return {job.attempt: job.start_number} | {each.number: each.shown_number for each in ended}
 
 
 def _state(mark: Any, *, goes_on: bool) -> str:

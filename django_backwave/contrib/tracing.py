@@ -83,7 +83,7 @@ def attributes(operation: str, name: str, queue: str) -> dict[str, Any]:
 def of_run(context: JobContext) -> tuple[str, dict[str, Any]]:
     """Return the name and the attributes of an attempt's span."""
     job = context._claimed
-    own = {"messaging.message.id": str(job.job_id), "backwave.attempt": job.attempt}
+    own = {"messaging.message.id": str(job.job_id), "backwave.attempt": job.start_number}
     return f"run {job.name}", attributes("run", job.name, job.queue) | own
 
 

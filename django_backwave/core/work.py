@@ -219,6 +219,7 @@ class _Row(NamedTuple):
     generation: int | None
     latching: int | None  # not None if the job had children at the claim
     lane: str | None  # where it waited under a limit
+    unstarted: int | None  # how many earlier claims ended before the handler's start
     # Add columns above this line. A claim computes or converts the fields below it.
     due_at: datetime
     enqueued_at: datetime
@@ -256,6 +257,11 @@ class Claimed(_Row):
     def key(self) -> AttemptKey:
         """The attempt that this claim began."""
         return AttemptKey(self.job_id, self.attempt)
+
+    @property
+    def start_number(self) -> int:
+        """The attempt's number as handlers and people see it. ``attempt`` is the fence's."""
+        return self.attempt - (self.unstarted or 0)
 
     @property
     def backoff(self) -> Backoff:

@@ -34,6 +34,8 @@ class Attempt(models.Model):
         verbose_name=_("job"),
     )
     number = models.PositiveIntegerField(_("number"))
+    # The number that its handler saw; 0 if that never started. Older releases leave it null.
+    start_number = models.IntegerField(_("start number"), null=True)
     worker = ExactCharField(_("worker"), max_length=WORKER_LENGTH)
     started_at = InstantField(_("started at"), null=True)
     finished_at = InstantField(_("finished at"))
@@ -56,3 +58,8 @@ class Attempt(models.Model):
 
     def __str__(self) -> str:
         return f"{self.job_id} #{self.number}: {self.outcome}"
+
+    @property
+    def shown_number(self) -> int:
+        """Its number for people, whichever release has written it; 0 if its handler never started."""
+        return self.number if self.start_number is None else self.start_number

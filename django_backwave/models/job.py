@@ -5,6 +5,7 @@ from typing import Any
 
 from django.db import models
 from django.db.models import F
+from django.db.models.functions import Coalesce
 from django.utils.translation import gettext_lazy as _
 
 from django_backwave.base.ids import new_id
@@ -72,6 +73,11 @@ class Job(models.Model):
 
     # The fence's epoch: it rises with every claim and never falls, not even on requeue.
     attempt = models.PositiveIntegerField(_("attempt"), default=0)
+    # How many of those claims ended before the handler's start, and the last claim that has kept this count.
+    # An older worker shows its handler ``attempt`` itself. The next claim sees the gap and drops the count,
+    # so that no handler sees a number twice.
+    unstarted = models.IntegerField(_("unstarted claims"), null=True)
+    counted_attempt = models.IntegerField(_("last counted attempt"), null=True)
     failures = models.PositiveIntegerField(_("failures"), default=0)
     worker = ExactCharField(_("worker"), max_length=WORKER_LENGTH, blank=True, default="")
     lease_expires_at = InstantField(_("lease expires at"), null=True)
@@ -167,6 +173,16 @@ class Job(models.Model):
     def job_state(self) -> JobState:
         """The state as a member of its enum."""
         return JobState(self.state)
+
+    @property
+    def start_number(self) -> int:
+        """The latest attempt's number as handlers and people see it; 0 before the first."""
+        return self.attempt - (self.unstarted or 0)
+
+    @staticmethod
+    def one_more_unstarted() -> Any:
+        """Return the new ``unstarted`` of a job whose claim ends before its handler's start."""
+        return Coalesce("unstarted", 0) + 1
 
     @property
     def backoff(self) -> Backoff:

@@ -36,6 +36,7 @@ class ExpiredLease:
     """A lease that was disposed of: it had lapsed, or its worker's process was gone."""
 
     key: AttemptKey
+    start_number: int
     name: str
     queue: str
     worker: str
@@ -97,7 +98,7 @@ def _expire_dead(
 
 #: A sweep reads only these columns, so invalid values in others can't stop it.
 _READ = (
-    *("name", "queue", "worker", "attempt", "failures", "max_attempts"),
+    *("name", "queue", "worker", "attempt", "unstarted", "failures", "max_attempts"),
     *("backoff_base", "backoff_cap", "backoff_jitter", "started_at"),
 )
 
@@ -186,6 +187,7 @@ def _attempt(lease: Lease, decision: Decision, at: datetime) -> Attempt:
     return Attempt(
         job_id=lease.pk,
         number=lease.attempt,
+        start_number=lease.start_number,
         worker=lease.worker,
         started_at=lease.started_at,
         finished_at=at,
@@ -197,6 +199,7 @@ def _expired(lease: Lease, decision: Decision, at: datetime) -> ExpiredLease:
     kind = Kind(minute_of(at), lease.name, lease.queue, decision.outcome.value, error_in(decision))
     return ExpiredLease(
         key=AttemptKey(lease.pk, lease.attempt),
+        start_number=lease.start_number,
         name=lease.name,
         queue=lease.queue,
         worker=lease.worker,

@@ -3,13 +3,13 @@
 from collections.abc import Collection
 from datetime import datetime
 
-from django.db.models import F
+from django.db.models import Case, F, When
 from django.db.models.lookups import IsNull
 
 from django_backwave.core.outcome import Decision, under_cancel
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
-from django_backwave.models import Lease
+from django_backwave.models import Job, Lease
 from django_backwave.models.lease import LeaseQuerySet
 from django_backwave.store import ends, fence
 from django_backwave.store.database import clock, notify
@@ -59,6 +59,8 @@ _BACK = Decision(JobState.READY, AttemptOutcome.RELEASED, failures=0)
 def _hand_back(key: AttemptKey, decision: Decision, worker: str, using: str, now: datetime | None) -> int:
     kept = {"failures": F("failures"), "cause": decision.cause or F("cause")}
     values = ends.decided(decision, clock.read(using, now), using) | kept
+    # A start is on record only if a failover has lost the outcome of an attempt that did run.
+    values["unstarted"] = Case(When(started_at=None, then=Job.one_more_unstarted()), default="unstarted")
     count = fence.held([key.job_id], key.attempt, worker, using=using, now=now).update(**values)
     failpoint("release: row written")
     return count

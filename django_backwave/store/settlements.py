@@ -12,10 +12,10 @@ from django.db.models import Case, Value, When
 from django.db.models.functions import Coalesce
 
 from django_backwave.core.bounds import KEPT_ATTEMPTS
-from django_backwave.core.outcome import Decision, decide
+from django_backwave.core.outcome import Cancelled, Decision, Released, Unroutable, decide
 from django_backwave.core.protocol import Report
 from django_backwave.core.work import AttemptKey
-from django_backwave.models import Attempt
+from django_backwave.models import Attempt, Job
 from django_backwave.models.fields import EncodedJSON, InstantField
 from django_backwave.store import ends
 from django_backwave.store.database import clock
@@ -29,6 +29,7 @@ class Settlement(NamedTuple):
     """What a settle writes for one report. The engine overrides ``decision`` if a cancel was requested.
 
     ``recorded``: whether the attempt gets a row in the job's history. ``progress`` is JSON text.
+    ``unstarted``: whether it ended before its handler's start and without a failure, and so gets no number.
     """
 
     key: AttemptKey
@@ -37,6 +38,7 @@ class Settlement(NamedTuple):
     recorded: bool
     tags: tuple[tuple[str, str], ...]
     progress: str | None
+    unstarted: bool = False
 
     @property
     def job_id(self) -> UUID:
@@ -62,7 +64,8 @@ def settlement_of(report: Report, *, unroutable_grace: float) -> Settlement:
         # The job was released before the worker looked for its handler, so it stays unroutable.
         decision = decision._replace(unroutable=True)
     recorded = decision.recorded or report.started_after is not None
-    return Settlement(job.key, report, decision, recorded, report.tags, report.progress)
+    unstarted = report.started_after is None and isinstance(outcome, Released | Unroutable | Cancelled)
+    return Settlement(job.key, report, decision, recorded, report.tags, report.progress, unstarted)
 
 
 class CompletionResult(Enum):
@@ -78,6 +81,7 @@ class _AttemptRow(NamedTuple):
 
     job_id: UUID
     number: int
+    start_number: int
     worker: str
     started_at: datetime | None
     finished_at: datetime
@@ -90,8 +94,8 @@ class _AttemptRow(NamedTuple):
     def of(cls, settlement: Settlement, worker: str, at: datetime) -> _AttemptRow:
         error, outcome = settlement.decision.error, settlement.decision.outcome.value
         texts = (error.class_path, error.message, error.traceback) if error else ()
-        number = settlement.key.attempt
-        return cls(settlement.job_id, number, worker, settlement.started_at, at, outcome, *texts)
+        numbers = settlement.key.attempt, 0 if settlement.unstarted else settlement.report.job.start_number
+        return cls(settlement.job_id, *numbers, worker, settlement.started_at, at, outcome, *texts)
 
 
 def trim_attempts(keys: Collection[AttemptKey], *, using: str) -> None:
@@ -119,6 +123,8 @@ def row_values(group: list[Settlement], at: datetime, using: str) -> dict[str, A
     }
     if decision.keeps_cause:
         del values["cause"]
+    if group[0].unstarted:
+        values["unstarted"] = Job.one_more_unstarted()
     starts = {each.job_id: started for each in group if (started := each.started_at) is not None}
     if starts:
         values["started_at"] = ValueByKey("started_at", starts)

@@ -176,5 +176,5 @@ class Heartbeat(Watched):
                     logging.WARNING,
                     "action=handler_unleased job=%s name=%s attempt=%s seconds=%.0f: the attempt has ended, "
                     "but its code still runs and keeps a slot",
-                    *(job.job_id, job.name, job.attempt, seconds),
+                    *(job.job_id, job.name, job.start_number, seconds),
                 )

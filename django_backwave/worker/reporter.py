@@ -285,7 +285,7 @@ def _log_attempt(
         job.job_id,
         job.name,
         job.queue,
-        job.attempt,
+        job.start_number,
         outcome_name,
         execution.seconds,
         note,
@@ -301,7 +301,7 @@ def _log_overdue(execution: Execution) -> None:
         "keeps its slot, and a retry may overlap it",
         job.job_id,
         job.name,
-        job.attempt,
+        job.start_number,
         job.timeout_seconds,
     )
 
@@ -312,7 +312,7 @@ def _log_too_late(execution: Execution, report: Report) -> None:
         "reported as timed out",
         report.job.job_id,
         report.job.name,
-        report.job.attempt,
+        report.job.start_number,
         decide(report.outcome, report.job, jitter=0.0, unroutable_grace=0.0).outcome.value,
         execution.seconds,
     )
@@ -336,7 +336,7 @@ def _log_expired_leases(leases: list[ExpiredLease]) -> None:
             "action=lease_expired job=%s name=%s attempt=%s worker=%s next=%s",
             lease.key.job_id,
             lease.name,
-            lease.key.attempt,
+            lease.start_number,
             lease.worker,
             lease.state.label,
         )

@@ -56,7 +56,7 @@ class JobLine:
         """Say how it came to where it stands."""
         if self.job is None:
             return ["finished long ago"]
-        facts = [f"attempt {self.job.attempt}"] if self.job.attempt else []
+        facts = [f"attempt {self.job.start_number}"] if self.job.start_number else []
         if self.job.failures:
             facts.append(f"{self.job.failures} of {self.job.max_attempts} failures")
         return [*facts, *self._time(self.job)]

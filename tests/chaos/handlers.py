@@ -114,7 +114,7 @@ def flow(context, seconds: float) -> None:
     def work(step: str, effect) -> int:
         _note(context, step, "ran")
         effect()
-        return context.attempt
+        return context._claimed.attempt
 
     _begin(context)
     worked = context.step("work", work, "work", lambda: time.sleep(seconds))
@@ -171,18 +171,18 @@ def _begin(context) -> int:
     journals.append(
         Path(os.environ["BACKWAVE_CHAOS_FOLDER"]) / journals.EFFECTS,
         job=str(context.job_id),
-        attempt=context.attempt,
+        attempt=context._claimed.attempt,
         pid=os.getpid(),
         at=time.time(),
     )
-    return context.attempt
+    return context._claimed.attempt
 
 
 def _note(context, step: str, verb: str, value: object = None) -> None:
     journals.append(
         Path(os.environ["BACKWAVE_CHAOS_FOLDER"]) / journals.STEPS,
         job=str(context.job_id),
-        attempt=context.attempt,
+        attempt=context._claimed.attempt,
         step=step,
         verb=verb,
         value=value,
@@ -192,4 +192,4 @@ def _note(context, step: str, verb: str, value: object = None) -> None:
 def _write_line(context) -> None:
     from tests.chaos.models import Line  # this module is imported by processes without the ledger, too
 
-    Line.objects.create(job_id=context.job_id, attempt=context.attempt)
+    Line.objects.create(job_id=context.job_id, attempt=context._claimed.attempt)

@@ -52,6 +52,7 @@ def claimed(**changes) -> Claimed:
         "logical_key": None,
         "latching": None,
         "lane": None,
+        "unstarted": None,
         "generation": None,
         "due_at": NOW,
         "enqueued_at": NOW - timedelta(hours=1),

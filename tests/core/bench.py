@@ -65,6 +65,7 @@ def claimed(number: int = 1, **changes: Any) -> Claimed:
         "logical_key": None,
         "latching": None,
         "lane": None,
+        "unstarted": None,
         "generation": None,
         "due_at": EPOCH,
         "enqueued_at": EPOCH,

@@ -257,3 +257,10 @@ def _wait(context, folder: str, *, obedient: bool) -> None:
 def _until(path: Path) -> None:
     while not path.exists():
         threading.Event().wait(0.01)
+
+
+@job(takes_context=True)
+def number_of_attempt(context, seconds: float) -> list[int]:
+    """Take so long, and return the attempt's number as the context and the result have it."""
+    threading.Event().wait(seconds)
+    return [context.attempt, context.task_result.attempts]

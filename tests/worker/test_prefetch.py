@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import time
 from contextlib import contextmanager
@@ -220,3 +221,13 @@ def test_a_pause_hands_back_what_waits_while_what_runs_goes_on(tmp_path, what):
         wait_until(lambda: set(crowd.states()) == {JobState.SUCCEEDED}, what=crowd.states)
 
     assert {row.failures for row in crowd.rows()} == {0}
+
+
+def test_a_job_that_was_handed_back_starts_as_attempt_1():
+    enqueue_many("number_of_attempt", [(1.0 if number in (300, 301) else 0,) for number in range(600)])
+
+    process = run_worker("--drain", *FEW)
+
+    assert Job.objects.filter(attempt__gt=1).exists(), "nothing was handed back"
+    assert [row.output for row in Job.objects.all()] == [[1, 1]] * 600
+    assert set(re.findall(r" attempt=(\d+) ", process.output)) == {"1"}

@@ -113,7 +113,7 @@ def running(figures: Figures, viewer: Viewer) -> Table:
         name = linked(viewer.url("job", "change", job.pk), display.breaking(job.name))
         rows.append(
             [
-                display.two_lines(name, _("attempt %(number)s") % {"number": job.attempt}),
+                display.two_lines(name, _("attempt %(number)s") % {"number": job.start_number}),
                 duration(seconds_between(job.started_at, figures.at)),
                 display.two_lines(display.progress_bar(progress), message) if progress else NOTHING,
             ]

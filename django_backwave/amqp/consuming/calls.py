@@ -49,6 +49,7 @@ def _context(receiver: Receiver, message: Message, id: str) -> JobContext:
         priority=job.priority,
         payload=job.payload,
         attempt=0,
+        unstarted=None,
         failures=0,
         max_attempts=job.max_attempts,
         backoff_base=job.backoff.base,

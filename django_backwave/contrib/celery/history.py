@@ -42,8 +42,8 @@ def read(context: JobContext) -> Past:
     """Return the past of an attempt."""
     marks = store.marks_of(context.job_id, using=context.database)
     since = marks.get(store.REQUEUED, 0)
-    is_first = context.attempt == 1
-    earlier = [] if is_first else attempts_before(context.job_id, context.attempt, using=context.database)
+    claims = context._claimed.attempt  # marks and history have the fence's numbers
+    earlier = [] if claims == 1 else attempts_before(context.job_id, claims, using=context.database)
     attempts = {each.number: each for each in earlier if each.number > since}
     failures = [each for each in attempts.values() if each.outcome in FAILURES]
     started = marks.get(store.STARTED, 0)

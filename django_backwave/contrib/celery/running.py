@@ -124,7 +124,8 @@ class _Attempt:
             _watch(self._task)
         self._app.set_current()
         # A requeue before the first attempt matters only for the expiry and for a chord.
-        has_past = self._context.attempt > 1 or any(map(self._message.headers.get, ("expires", "group")))
+        was_claimed = self._context._claimed.attempt > 1
+        has_past = was_claimed or any(map(self._message.headers.get, ("expires", "group")))
         past = history.read(self._context) if has_past else Past()
         if past.revoked:
             raise EndAsCancelled("revoked")

@@ -340,7 +340,7 @@ class WatchingExecution(Execution):
         if self._end is not None:
             return self.report_of_end()
         line = "action=process_ended job=%s name=%s attempt=%s pid=%s: its runner %s"
-        logger.warning(line, self.job.job_id, self.job.name, self.job.attempt, runner.pid, death.how)
+        logger.warning(line, self.job.job_id, self.job.name, self.job.start_number, runner.pid, death.how)
         self.switch.safe = False
         outcome = self._outcome_of(death, stack)
         if isinstance(outcome, Failed | TimedOut | InDoubt):

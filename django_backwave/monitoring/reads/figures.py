@@ -166,7 +166,7 @@ class Figures:
     def running_longest(self, most: int) -> list[Lease]:
         """Return the jobs whose handlers started first."""
         started = self.leases.exclude(started_at=None).order_by("started_at")
-        return list(started.only("name", "worker", "attempt", "started_at", "progress")[:most])
+        return list(started.only("name", "worker", "attempt", "unstarted", "started_at", "progress")[:most])
 
     # Queues.
 

@@ -63,12 +63,14 @@ class Pick(NamedTuple):
     def of(cls, row: tuple[Any, ...], at: datetime) -> "Pick":
         """Return the job in a row of ``SELECTED``."""
         require(_fit(*map(type, row)))
-        *plain, due_at, enqueued_at, unroutable_since, expires_at = row
+        *plain, due_at, enqueued_at, unroutable_since, expires_at, counted_attempt = row
         since = None if unroutable_since is None else (at - to_utc(unroutable_since)).total_seconds()
         left = None if expires_at is None else (to_utc(expires_at) - at).total_seconds()
         job = Claimed._make(
             (*plain, to_utc(due_at), to_utc(enqueued_at), at, since, True, None, None, (), None, left)
         )
+        if job.unstarted is not None and counted_attempt != job.attempt:
+            job = job._replace(unstarted=None)  # an older worker has claimed it since
         return cls(job, expires_at)
 
     @property
@@ -127,15 +129,17 @@ def lease_jobs(
 
     Without row locks, another worker may have claimed some since they were picked.
     """
-    groups: defaultdict[tuple[int, float], list[Pick]] = defaultdict(list)
+    groups: defaultdict[tuple[int, int | None, float], list[Pick]] = defaultdict(list)
     for pick in picked:
         own = pick.job.lease_seconds
-        groups[pick.job.attempt, lease if own is None else own].append(pick)
+        groups[pick.job.attempt, pick.job.unstarted, lease if own is None else own].append(pick)
     claimed = []
-    for (attempt, seconds), picks in groups.items():
+    for (attempt, unstarted, seconds), picks in groups.items():
         ids = [pick.job.job_id for pick in picks]
         changed = claimable.filter(pk__in=ids, attempt=attempt).update(
             attempt=attempt + 1,
+            unstarted=unstarted,
+            counted_attempt=attempt + 1,
             worker=worker,
             started_at=None,
             progress=None,
@@ -151,7 +155,7 @@ def lease_jobs(
     return claimed
 
 
-_COLUMNS = [*CLAIMED, "due_at", "enqueued_at", "unroutable_since", "expires_at"]
+_COLUMNS = [*CLAIMED, "due_at", "enqueued_at", "unroutable_since", "expires_at", "counted_attempt"]
 
 #: What is read of a job. JSON stays text: handlers' threads decode it.
 SELECTED = [Job.as_stored(name) if name in JSON_COLUMNS else name for name in _COLUMNS]

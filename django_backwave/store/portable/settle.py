@@ -90,7 +90,7 @@ def _same_values(settlement: Settlement) -> Hashable:
     """Return a key that is equal for settlements that can share one UPDATE of the jobs' rows."""
     output = settlement.decision.output if len(settlement.decision.output or "") > SHORT_OUTPUT else None
     decision = settlement.decision._replace(outcome=AttemptOutcome.SUCCEEDED, error=None, output=output)
-    return (settlement.key.attempt, settlement.progress, decision)
+    return (settlement.key.attempt, settlement.unstarted, settlement.progress, decision)
 
 
 def _under_cancel(settlement: Settlement) -> Settlement:

@@ -78,11 +78,11 @@ def _complete_sql(jobs: str, attempts: str, instant: str, *, notifies: bool) -> 
                    {ends.following_sql("true", notifies=notifies)}
               FROM (SELECT %(id)s::uuid AS id, %(attempt)s::int AS attempt) v
              WHERE {fence.GUARD.format(instant=instant)}
-            RETURNING j.id, j.attempt, j.finished_at, j.latching
+            RETURNING j.id, j.attempt, j.unstarted, j.finished_at, j.latching
         ), history AS (
-            INSERT INTO {attempts} (job_id, number, worker, started_at, finished_at, outcome,
+            INSERT INTO {attempts} (job_id, number, start_number, worker, started_at, finished_at, outcome,
                    error_class, message, traceback)
-            SELECT id, attempt, %(worker)s, %(started_at)s::timestamptz, finished_at, %(outcome)s,
-                   '', '', ''
+            SELECT id, attempt, attempt - COALESCE(unstarted, 0), %(worker)s, %(started_at)s::timestamptz,
+                   finished_at, %(outcome)s, '', '', ''
               FROM done
         ) SELECT latching IS NOT NULL FROM done"""

@@ -171,6 +171,8 @@ def _start_sql(instant: str, statement: str, *, paced: bool, hinted: bool) -> st
         ), claimed AS (
             UPDATE {_JOBS} j
                SET state = {RUNNING}, attempt = j.attempt + 1, worker = %(worker)s, started_at = NULL,
+                   unstarted = CASE WHEN j.counted_attempt = j.attempt THEN j.unstarted END,
+                   counted_attempt = j.attempt + 1,
                    progress = NULL, lease_expires_at = {_MOMENT} + make_interval(secs => {clock.LEASE})
               FROM pick WHERE j.id = pick.id AND j.id = ANY(ARRAY(SELECT id FROM pick))
             RETURNING pick.nth, {returned(_MOMENT)}

@@ -79,13 +79,14 @@ def _settle_sql(
         )"""
     return f"""mine AS MATERIALIZED (
             SELECT v.id, v.attempt, v.word, v.place, {_reported("states", "smallint", "v")} AS state,
+                   held.unstarted,
                    held.asked AND {_reported("states", "smallint", "v")} <> {SUCCEEDED} AS cancelled,
                    {_reported("claims", "timestamptz", "v")}
                    + make_interval(secs => v.started_after) AS started_at
               FROM unnest(%(ids)s::uuid[], %(numbers)s::int[], %(words)s::int[], %(started_afters)s::float8[])
                    WITH ORDINALITY AS v(id, attempt, word, started_after, place)
              CROSS JOIN LATERAL (
-                SELECT j.cancel_requested_at IS NOT NULL AS asked
+                SELECT j.cancel_requested_at IS NOT NULL AS asked, COALESCE(j.unstarted, 0) AS unstarted
                   FROM {jobs} j
                  WHERE {fence.GUARD.format(instant=instant)}
                    {"" if with_parents else "AND j.latching IS NULL"}
@@ -98,6 +99,8 @@ def _settle_sql(
                             ELSE {moment}
                                  + make_interval(secs => LEAST({_reported("due_ins", "float8")}, {LONGEST:f}))
                             END,
+                   unstarted = CASE WHEN {_reported("unstarteds", "bool")} THEN m.unstarted + 1
+                               ELSE j.unstarted END,
                    worker = '', lease_expires_at = NULL,
                    started_at = COALESCE(m.started_at, j.started_at),
                    finished_at = CASE WHEN {_HAS_ENDED} THEN {moment} END,
@@ -113,9 +116,11 @@ def _settle_sql(
                    {ends.following_sql(_HAS_ENDED, notifies=notifies)}
               FROM mine m WHERE j.id = m.id AND j.id = ANY(ARRAY(SELECT id FROM mine))
         ), history AS (
-            INSERT INTO {attempts} (job_id, number, worker, started_at, finished_at, outcome,
+            INSERT INTO {attempts} (job_id, number, start_number, worker, started_at, finished_at, outcome,
                    error_class, message, traceback)
-            SELECT m.id, m.attempt, %(worker)s, m.started_at, {moment},
+            SELECT m.id, m.attempt,
+                   CASE WHEN {_reported("unstarteds", "bool")} THEN 0 ELSE m.attempt - m.unstarted END,
+                   %(worker)s, m.started_at, {moment},
                    CASE WHEN m.cancelled THEN %(cancelled)s ELSE {_reported("outcomes", "varchar")} END,
                    {_reported("classes", "text")}, {_reported("messages", "text")},
                    {_reported("tracebacks", "text")}
@@ -139,15 +144,15 @@ _NO_ERROR = ErrorInfo(class_path="", message="", traceback="")
 def _arrays(settlements: Sequence[Settlement]) -> dict[str, str]:
     """Return a batch as arrays. The first four have an element for each job, the others for each variant.
 
-    A variant is a distinct combination of decision, ``recorded``, progress and time of the claim. There are
+    A variant is a distinct combination of decision, the two flags, progress and time of the claim. There are
     few, because a busy worker's jobs mostly were claimed together and have succeeded without output.
     """
-    numbers: dict[tuple[Decision, bool, str | None, datetime], int] = {}
+    numbers: dict[tuple[Decision, bool, bool, str | None, datetime], int] = {}
     variants = [
-        numbers.setdefault((s.decision, s.recorded, s.progress, s.report.job.claimed_at), len(numbers) + 1)
+        numbers.setdefault((s.decision, s.recorded, s.unstarted, s.progress, s.report.job.claimed_at), len(numbers) + 1)
         for s in settlements
     ]
-    decisions, recordeds, progresses, claims = zip(*numbers, strict=True)
+    decisions, recordeds, unstarteds, progresses, claims = zip(*numbers, strict=True)
     errors = [decision.error or _NO_ERROR for decision in decisions]
     return {
         "ids": arrays.uuids([settlement.report.job.job_id for settlement in settlements]),
@@ -165,6 +170,7 @@ def _arrays(settlements: Sequence[Settlement]) -> dict[str, str]:
         "lates": arrays.flags([decision.stays_late for decision in decisions]),
         "unroutables": arrays.flags([decision.unroutable for decision in decisions]),
         "recordeds": arrays.flags(recordeds),
+        "unstarteds": arrays.flags(unstarteds),
         "classes": arrays.texts([error.class_path for error in errors]),
         "messages": arrays.texts([error.message for error in errors]),
         "tracebacks": arrays.texts([error.traceback for error in errors]),

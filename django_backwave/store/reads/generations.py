@@ -18,6 +18,7 @@ _SHOWN = (
     "due_at",
     "finished_at",
     "attempt",
+    "unstarted",
     "failures",
     "max_attempts",
     "schema",

@@ -144,7 +144,7 @@ def _report(ended: list[ExpiredLease], *, ordered: bool) -> None:
                 "action=released_after_end job=%s name=%s attempt=%s worker=%s next=%s",
                 lease.key.job_id,
                 lease.name,
-                lease.key.attempt,
+                lease.start_number,
                 lease.worker,
                 lease.state.label,
             )

@@ -55,7 +55,7 @@ def _print_job(
         [number, job.name.rpartition(".")[2], job.job_state.label],
         list(notes) or [job.cause],
         attempts=[
-            f"{attempt.number} {attempt.outcome:<9} {workers.label_of(attempt.worker)}"
+            f"{attempt.shown_number} {attempt.outcome:<9} {workers.label_of(attempt.worker)}"
             for attempt in attempts
         ],
         gateway=f"{_count(len(calls), 'call')}, {_count(keys, 'key')}" if calls else "-",
