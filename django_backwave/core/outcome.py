@@ -22,6 +22,9 @@ DONE_CAUSE = f"{DISCARD_CAUSE}done by hand: "
 #: How the cause of a job begins that was handed back because its worker could start no runner.
 NO_RUNNER_CAUSE = "its runner did not start: "
 
+#: How it begins if the runner has died before it called the handler.
+NOT_BEGUN_CAUSE = "the handler had not begun when its runner "
+
 #: The cause that a heartbeat writes on a claimed job while it waits for its runner's start.
 SLOW_RUNNER_CAUSE = "its runner is slow to start"
 

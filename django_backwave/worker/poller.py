@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from django.db import DatabaseError, InterfaceError, connections
 
+from django_backwave.client import registry
 from django_backwave.core.driver.dispatch import is_lanes
 from django_backwave.core.driver.driver import Driver
 from django_backwave.core.protocol import (
@@ -29,6 +30,7 @@ from django_backwave.store.claim import claim, scan
 from django_backwave.store.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.database.errors import one_line
 from django_backwave.store.engines import engine
+from django_backwave.store.reads.drain import left_undone
 from django_backwave.store.release import holds_unknown, release_unknown
 from django_backwave.store.settle import settle, settle_and_claim
 from django_backwave.worker import clock
@@ -66,6 +68,7 @@ class Poller(Watched):
         super().__init__("poller")
         self._runtime = runtime
         self._attempts = attempts
+        self._add_ons = add_ons
         self._lanes = lanes
         self._failover = failover
         self._poller_queue = runtime.poller_queue
@@ -73,6 +76,7 @@ class Poller(Watched):
         self._chores = Chores(runtime, add_ons, feed=attempts.feed, poller=self)
         self._can_combine = engine(runtime.using).settle_and_claim is not None
         self._failing: set[str] = set()  # the kinds of command that have failed since the last recovery
+        self.left_nothing = False  # set at the end of a drain that has run all that it should
 
     def run(self) -> None:
         """Serve until the worker has exited."""
@@ -82,8 +86,34 @@ class Poller(Watched):
         try:
             while not runtime.exited.is_set():
                 self._round()
+            if self._attempts.ask(lambda driver: driver.drained):
+                self._check_drain()
         finally:
             drop_connection(runtime.using)
+
+    def _check_drain(self) -> None:
+        """Ask the database, because another process may have run or handed back the same jobs."""
+        runtime, names = self._runtime, registry.served_names()
+        try:
+            left = left_undone(
+                runtime.options.serves,
+                names=names,
+                unable=set(names) - set(self._attempts.served_names()),
+                closed={queue for each in self._add_ons for queue in each.closed_queues()},
+                using=runtime.using,
+            )
+        except (DatabaseError, InterfaceError) as error:
+            line = "action=drain_incomplete error=%s: the worker can't tell whether all due jobs have run"
+            runtime.reporter.log(logging.ERROR, line, type(error).__name__)
+            return
+        self.left_nothing = left is None
+        if left is not None:
+            runtime.reporter.log(
+                logging.ERROR,
+                "action=drain_incomplete job=%s name=%s: this job, and perhaps others, did not run for lack "
+                "of a runner, a database connection or RabbitMQ. Ask backwave_why about it, and drain again",
+                *left,
+            )
 
     def _round(self) -> None:
         """Feed the queued events, and carry out one command.

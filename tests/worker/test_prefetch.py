@@ -230,4 +230,4 @@ def test_a_job_that_was_handed_back_starts_as_attempt_1():
 
     assert Job.objects.filter(attempt__gt=1).exists(), "nothing was handed back"
     assert [row.output for row in Job.objects.all()] == [[1, 1]] * 600
-    assert set(re.findall(r" attempt=(\d+) ", process.output)) == {"1"}
+    assert set(re.findall(r" attempt=(\d+) ", str(process))) == {"1"}

@@ -137,6 +137,7 @@ class Driver:
         self._stop_at: float | None = None
         self._handlers_stopped = False
         self._exited = False
+        self.drained = False  # it ends because it has found nothing more to claim
 
     # The worker calls these.
 
@@ -575,6 +576,7 @@ class Driver:
 
     def _end(self, now: float) -> list[Command]:
         if self.options.drain and self._drained(now):
+            self.drained |= not self._ending
             self._stopping = True
         commands = self._stop_if_stuck(now)
         if not self._ending:

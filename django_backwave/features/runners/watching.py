@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.notes import Progress
 from django_backwave.core.outcome import (
+    NOT_BEGUN_CAUSE,
     SLOW_RUNNER_CAUSE,
     ErrorInfo,
     Failed,
@@ -349,7 +350,7 @@ class WatchingExecution(Execution):
 
     def _outcome_of(self, death: Death, stack: str) -> Outcome:
         if self.started_at is None and death.reason is None:
-            return Unroutable(storable(f"the handler had not begun when its runner {death.how}"))
+            return Unroutable(storable(NOT_BEGUN_CAUSE + death.how))
         error = _with_stack(describe(ProcessDied(f"its runner {death.how}")), stack)
         if death.reason is StopReason.TIMEOUT:
             error = timed_out(self.job.timeout_seconds or 0.0, traceback=error.traceback).error

@@ -75,7 +75,9 @@ def move_to_lanes(
                 groups[lane, job.attempt].append(job.job_id)
         for (lane, attempt), ids in groups.items():
             held = fence.held(ids, attempt, worker, using=using, now=now)
-            count += held.update(state=WAITING, lane=lane, worker="", lease_expires_at=None, unstarted=Job.one_more_unstarted())
+            count += held.update(
+                state=WAITING, lane=lane, worker="", lease_expires_at=None, unstarted=Job.one_more_unstarted()
+            )
     return count == len(jobs)
 
 

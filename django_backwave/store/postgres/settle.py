@@ -149,7 +149,9 @@ def _arrays(settlements: Sequence[Settlement]) -> dict[str, str]:
     """
     numbers: dict[tuple[Decision, bool, bool, str | None, datetime], int] = {}
     variants = [
-        numbers.setdefault((s.decision, s.recorded, s.unstarted, s.progress, s.report.job.claimed_at), len(numbers) + 1)
+        numbers.setdefault(
+            (s.decision, s.recorded, s.unstarted, s.progress, s.report.job.claimed_at), len(numbers) + 1
+        )
         for s in settlements
     ]
     decisions, recordeds, unstarteds, progresses, claims = zip(*numbers, strict=True)

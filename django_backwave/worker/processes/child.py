@@ -87,9 +87,10 @@ class Line:
         """Send a beat. A child uses the line as its heartbeat file."""
         self._say("beat")
 
-    def ended(self, *, recycled: bool, worked: bool) -> None:
-        """Report a clean end, whether a new child should replace this one, and whether it has run a job."""
-        self._say(f"{(End.RECYCLED if recycled else End.ENDED).value} {'worked' if worked else 'idle'}")
+    def ended(self, *, recycled: bool, worked: bool, left_jobs: bool = False) -> None:
+        """Report a clean end. The arguments are the worker's properties."""
+        end = End.RECYCLED if recycled else End.ENDED
+        self._say(f"{end.value} {'worked' if worked else 'idle'}{' left-jobs' if left_jobs else ''}")
 
     def _say(self, words: str) -> None:
         # A supervisor that is gone, or listens to nobody for hours, holds up no worker.
@@ -118,7 +119,7 @@ class Child:
         self.name: str | None = None
         self.beat_at: float | None = None
         self.end: End | None = None
-        self.is_loaded = self.lacks_database = self.has_worked = False
+        self.is_loaded = self.lacks_database = self.has_worked = self.has_left_jobs = False
 
     def listen(self) -> int | None:
         """Read the child's messages, and return its exit code if it has ended; negative for a signal."""
@@ -139,7 +140,7 @@ class Child:
         if word == "started":
             self.name = rest
         elif word != "beat":
-            self.end, self.has_worked = End(word), rest == "worked"
+            self.end, self.has_worked, self.has_left_jobs = End(word), "worked" in rest, "left-jobs" in rest
         self.beat_at = clock.monotonic()
 
     def stop(self) -> None:

@@ -107,6 +107,7 @@ class Supervisor:
         self._several = len(shards) > 1
         self._loaded = False  # a child has loaded the project
         self._worked = False  # a child has run jobs since all shards were last begun to be drained
+        self._left_jobs: dict[str | None, bool] = {}  # by shard, as its last child to drain has found
         self._proven = False  # a child has come up
         self._asked = False
         self._signals = signals.StopSignals(self._kill_all)
@@ -128,6 +129,7 @@ class Supervisor:
                 now = clock.monotonic()
                 for each in self._dead_workers.values():
                     each.settle_all(now)
+                self._code = self._code or int(any(self._left_jobs.values()))
         finally:
             self.exited.set()
         logger.info("action=supervisor_stopped pid=%s code=%s", os.getpid(), self._code)
@@ -208,6 +210,8 @@ class Supervisor:
             logger.info("action=child_ended worker=%s recycled=%s", child.name, child.end is End.RECYCLED)
             seat.deaths = 0
             seat.closed = seat.drained = self._drain and child.end is not End.RECYCLED
+            if seat.drained:
+                self._left_jobs[seat.shard] = child.has_left_jobs
         else:
             if now - child.started_at >= STEADY:
                 seat.deaths = 0

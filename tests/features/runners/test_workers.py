@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db import connection
 
 from django_backwave import job, operations, why
@@ -269,6 +269,23 @@ def test_a_runner_that_cannot_start_costs_no_failure_and_its_jobs_are_left_to_ot
         assert not Job.objects.filter(failures__gt=0).exists()
 
 
+@once
+@pytest.mark.parametrize("options", [(), ("--processes", "2")])
+def test_a_drain_fails_while_no_runner_starts(options, tmp_path):
+    def drain(**more):
+        return support.run_worker("--drain", *options, **environment(tmp_path, **more))
+
+    jobs = [enqueue("where") for _ in range(3)]
+
+    failed = drain(BACKWAVE_TEST_START_WITHIN="0.001")
+    Job.objects.update(due_at=datetime.now(UTC))
+
+    assert failed.wait() == 1
+    failed.wait_for("action=drain_incomplete", f"name={APART}.where")
+    assert drain().wait() == 0
+    assert {read(each).job_state for each in jobs} == {JobState.SUCCEEDED}
+
+
 @job(process=True)
 def needs_a_runner():
     pass
@@ -279,7 +296,8 @@ def test_under_call_command_the_job_is_handed_back_with_the_reason(caplog):
     caplog.set_level("ERROR", "django_backwave")  # or the command sets a level that outlasts this test
     result = needs_a_runner.enqueue()
 
-    call_command("backwave_worker", processes=1, drain=True, verbosity=0)
+    with pytest.raises(CommandError, match="The drain has left due jobs"):
+        call_command("backwave_worker", processes=1, drain=True, verbosity=0)
 
     row = Job.objects.get(pk=result.id)
     assert (row.job_state, row.failures) == (JobState.READY, 0)

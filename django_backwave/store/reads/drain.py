@@ -1,0 +1,56 @@
+"""Finds the jobs that a drain leaves undone through a worker's own trouble."""
+
+from collections.abc import Callable, Collection, Iterator
+from uuid import UUID
+
+from django.db.models import Q, QuerySet
+
+from django_backwave.core.outcome import BUSY_CAUSE, NO_CONNECTION_CAUSE, NO_RUNNER_CAUSE, NOT_BEGUN_CAUSE
+from django_backwave.core.policy import UNROUTABLE_CAP
+from django_backwave.models import Job
+from django_backwave.store.database import clock
+from django_backwave.store.limits.lanes import queues_with_waiting
+from django_backwave.store.pending import ready_jobs, waiting_jobs
+from django_backwave.store.reads.monitor import ready_tracks
+from django_backwave.store.reads.pauses import pauses
+
+#: The most pairs of queue and priority that are searched.
+MOST_TRACKS = 10_000
+
+_HANDED_BACK = Q(first_due_at__isnull=False) & (
+    Q(cause__in=(NO_CONNECTION_CAUSE, BUSY_CAUSE))
+    | Q(cause__startswith=NO_RUNNER_CAUSE)
+    | Q(cause__startswith=NOT_BEGUN_CAUSE)
+)
+
+
+def left_undone(
+    serves: Callable[[str], bool],
+    *,
+    names: Collection[str],
+    unable: Collection[str],
+    closed: Collection[str],
+    using: str,
+) -> tuple[UUID, str] | None:
+    """Return the id and the name of one such job, if there is any. It may be another worker's hand-back.
+
+    ``names``: the job names that the worker knows. ``unable``: those for which it gets no runner.
+    ``closed``: the queues that it can't serve now.
+    """
+    at, paused = clock.read(using, None), pauses(using=using)
+    trouble = _HANDED_BACK | Q(name__in=unable, due_at__lte=at) | Q(queue__in=closed)
+    # A hand-back makes a job due a little later. The bound keeps the search off all other later jobs.
+    wanted = Q(trouble, name__in=set(names) - paused.names, due_at__lte=clock.after(at, UNROUTABLE_CAP))
+    for queue, jobs in _pending(using):
+        if serves(queue) and queue not in paused.queues:
+            for job_id, name in jobs.filter(wanted).values_list("pk", "name")[:1]:
+                return job_id, name
+    return None
+
+
+def _pending(using: str) -> Iterator[tuple[str, QuerySet[Job]]]:
+    """Yield the jobs that are ready or in a lane, one range of an index at a time."""
+    for queue, priority in ready_tracks(limit=MOST_TRACKS, using=using):
+        yield queue, ready_jobs(using).filter(queue=queue, priority=priority)
+    for queue in queues_with_waiting(using):
+        yield queue, waiting_jobs(using).filter(queue=queue, lane__isnull=False)

@@ -1,0 +1,76 @@
+"""Which jobs make a drain fail."""
+
+import pytest
+
+from django_backwave import operations
+from django_backwave.core.outcome import (
+    BUSY_CAUSE,
+    NO_CONNECTION_CAUSE,
+    NO_RUNNER_CAUSE,
+    NOT_BEGUN_CAUSE,
+    Released,
+    Snoozed,
+    Unroutable,
+)
+from django_backwave.core.states import WAITING
+from django_backwave.store.database import clock
+from django_backwave.store.reads.drain import left_undone
+from tests.factories import FAILED, claimed, ready, report, send
+
+pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+
+NAME = "shop.send_receipt"
+
+
+def left(serves=bool, **changes):
+    values = {"names": [NAME], "unable": (), "closed": ()} | changes
+    return left_undone(serves, **values, using="default")
+
+
+def ended(outcome):
+    send(report(job := claimed(now=None, queue="mail"), outcome, started_after=None), now=None)
+    return job
+
+
+@pytest.mark.parametrize(
+    "outcome",
+    [
+        Released(1.0, NO_CONNECTION_CAUSE),
+        Released(1.0, BUSY_CAUSE),
+        Unroutable(f"{NO_RUNNER_CAUSE}it exited", workers_fault=True),
+        Unroutable(f"{NOT_BEGUN_CAUSE}hung"),
+    ],
+)
+def test_a_job_that_a_worker_could_not_start_counts_where_it_is_served(outcome):
+    job = ended(outcome)
+
+    assert left() == (job.job_id, NAME)
+    assert left(serves=lambda queue: queue != "mail") is None
+    assert left(names=["other"]) is None
+
+
+@pytest.mark.parametrize("outcome", [FAILED, Snoozed(1.0), Unroutable("its arguments do not fit")])
+def test_a_jobs_own_trouble_does_not_count(outcome):
+    ended(outcome)
+
+    assert left() is None
+
+
+@pytest.mark.parametrize("pause", [{"queue": "mail"}, {"name": NAME}])
+def test_a_paused_job_does_not_count(pause):
+    ended(Released(1.0, NO_CONNECTION_CAUSE))
+    operations.pause(**pause)
+
+    assert left() is None
+
+
+@pytest.mark.parametrize("row", [{}, {"state": WAITING, "lane": "crm"}])
+def test_a_due_job_that_the_worker_left_unclaimed_counts(row):
+    ready(now=None, run_after=clock.after(clock.read("default"), 3600), **row)
+    ready(now=None, state=WAITING)
+    assert left(unable=[NAME], closed=["default"]) is None
+
+    job = ready(now=None, **row)
+
+    assert left() is None
+    assert left(unable=[NAME]) == left(closed=["default"]) == (job.pk, NAME)
