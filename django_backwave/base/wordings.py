@@ -216,6 +216,17 @@ WORDINGS = {
         _("If the runner hangs, the worker kills it within two minutes, and hands the job back."),
     ),
     "running": Wording(_("It has been running for %(time)s on %(worker)s.")),
+    "no-progress": Wording(
+        _(
+            "The job %(job)s (%(name)s) has no time-out, and has run on %(worker)s for %(time)s without "
+            "progress."
+        ),
+        _(
+            "If it hangs, restart that worker. Give such jobs a timeout, or let their handler call "
+            "context.progress()."
+        ),
+        act=True,
+    ),
     # After other jobs.
     "after": Wording(
         ngettext_lazy(

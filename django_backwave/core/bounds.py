@@ -61,5 +61,8 @@ MOST_LIMITS = 10
 #: Seconds after which a wait needs attention.
 LATE = 60.0
 
+#: Seconds after which a handler that has no time-out and reports no progress may have hung.
+LONG_RUN = 3 * 3600.0
+
 #: Seconds within which even a busy worker looks at the head of its queue again.
 SOON = 15.0

@@ -89,6 +89,7 @@ def _thresholds(limits: Limits) -> rules.Thresholds:
         "max_due_age": limits.due_age,
         "max_dead": limits.dead,
         "max_paused": limits.pause_age,
+        "max_running": limits.running,
         "require_served": LATE,  # a deploy may leave a queue alone for a moment
         **dict.fromkeys(("lapsed", "untold", "unroutable", "schedule-late"), min(LATE, limits.due_age)),
     }

@@ -279,6 +279,15 @@ def silent(figures: Figures) -> Iterator[Concern]:
         yield _of(said, seconds, "lease", query={"worker": worker.name}, example=leases.first)
 
 
+def no_progress(figures: Figures) -> Iterator[Concern]:
+    """The running job of each name that has shown no progress for longest, if it has no time-out."""
+    longest: dict[str, Concern] = {}
+    for job, said in verdicts.no_progress(figures.leases, figures.at):
+        if job.name not in longest or said.values["seconds"] > longest[job.name].value:
+            longest[job.name] = _of(said, said.values["seconds"], "lease", example=_the(job.pk))
+    return iter(longest.values())
+
+
 def kept_slots(figures: Figures) -> Iterator[Concern]:
     """The handlers that still run long after their attempts have ended."""
     return (_of(said, said.values["seconds"], "worker") for said in verdicts.unleased(figures.workers))

@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from django_backwave.core.bounds import LATE
+from django_backwave.core.bounds import LATE, LONG_RUN
 from django_backwave.monitoring import findings
 from django_backwave.monitoring.findings import Concern
 from django_backwave.monitoring.reads.figures import Figures
@@ -55,6 +55,7 @@ RULES = {
     "no-consumer": Rule("unserved", "require_served", "consumers", findings.no_consumer),
     "consumer-stuck": Rule("blocked", "max_due_age", "consumers", findings.stuck_consumers),
     "silent": Rule("silent", "notice", None, findings.silent),
+    "no-progress": Rule("blocked", "max_running", "long-runs", findings.no_progress),
     "slot-kept": Rule("blocked", "notice", "kept-slots", findings.kept_slots),
     "paused": Rule("paused", "max_paused", "pauses", findings.paused),
     "limit-stopped": Rule("paused", "max_paused", "stopped-lanes", findings.stopped_limits),
@@ -71,6 +72,7 @@ ATTENTION: Thresholds = {
     "max_due_age": LATE,
     "max_dead": 0,
     "max_paused": LONG_PAUSE,
+    "max_running": LONG_RUN,
     "require_served": ANY,
     "no_worker": ANY,
     "notice": ANY,
@@ -80,7 +82,8 @@ ATTENTION: Thresholds = {
 
 def thresholds_of(options: Mapping[str, object]) -> dict[str, float]:
     """Return the thresholds among the parameters of the health check, or the options of a command."""
-    numbers = {name: options.get(name) for name in ("max_due_age", "max_due", "max_dead", "max_paused")}
+    names = ("max_due_age", "max_due", "max_dead", "max_paused", "max_running")
+    numbers = {name: options.get(name) for name in names}
     given = {name: value for name, value in numbers.items() if isinstance(value, int | float)}
     return given | ({"require_served": ANY} if options.get("require_served") else {})
 

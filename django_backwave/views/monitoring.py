@@ -32,6 +32,7 @@ class _Limits(forms.Form):
     max_due_age = forms.FloatField(min_value=0, required=False)
     max_dead = forms.IntegerField(min_value=0, required=False)
     max_paused = forms.FloatField(min_value=0, required=False)
+    max_running = forms.FloatField(min_value=0, required=False)
     require_served = _Flag(required=False)
 
 
@@ -71,7 +72,8 @@ def health(request: HttpRequest) -> HttpResponse:
             400,
             *(f"{name} can't be {shown(given[name])}. {errors[0]}" for name, errors in form.errors.items()),
         )
-    for name, unit in (("max_due_age", "seconds"), ("max_paused", "seconds"), ("max_dead", "jobs")):
+    for name in ("max_due_age", "max_paused", "max_running", "max_dead"):
+        unit = "jobs" if name == "max_dead" else "seconds"
         if warning := misread_warning(str(given.get(name)), unit):
             warn_once(logger, "action=doubtful_number parameter=%s: %s", name, warning)
     if found := problems(thresholds_of(form.cleaned_data)):

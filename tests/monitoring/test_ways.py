@@ -93,6 +93,7 @@ class Scene:
             serve(**healthy | self.worker)
 
     def running(self, job, lease=10**6):
+        Job.objects.filter(pk=job.id).update(timeout_seconds=10**6)
         return claim(
             job.task.queue_name, 1, worker=WORKER, lease=lease, using="default", now=time.read("default")
         )[0]
@@ -111,8 +112,12 @@ class Way(NamedTuple):
     clear: Callable | None = None
 
 
-QUIET = "A job is due later, sleeps, awaits an event, follows a pace, runs, or comes after one that does"
+QUIET = (
+    "A job is due later, sleeps, awaits an event, follows a pace, runs with a time-out or progress, "
+    "or comes after one that does"
+)
 PAUSED, STOPPED = "A queue or a name is paused", "A schedule is paused, or a limit stopped"
+HUNG = "A job runs without a time-out or progress"
 SLOT_KEPT = "A handler keeps a slot after its attempt, and no job is late"
 KEPT = [Unleased("019b0000-0000-7000-8000-000000000001", "shop.ship", 6 * 3600)]
 
@@ -229,6 +234,17 @@ def running(lease=10**6, cancel=False, **worker):
         if cancel:
             job.cancel()
         return scene.wait(job, **worker)
+
+    return make
+
+
+def without_time_out(progress_after=None):
+    def make(scene):
+        job = running()(scene)
+        at = time.after(Job.objects.get().started_at, progress_after or 0)
+        progress = progress_after and {"done": 1, "total": None, "message": "", "at": at.isoformat()}
+        Job.objects.update(timeout_seconds=None, **({"progress": progress} if progress else {}))
+        return job
 
     return make
 
@@ -453,6 +469,9 @@ WAYS = {
     "behind a paused name": Way(behind_many_paused, "late", "not-known"),
     # Running.
     "running": Way(running(), "", "running", QUIET),
+    "hung": Way(without_time_out(), "no-progress", "running no-progress", HUNG),
+    "hung after some progress": Way(without_time_out(60), "no-progress", "running no-progress", HUNG),
+    "running, with progress": Way(without_time_out(5 * 3600), "", "running", QUIET),
     "asked to stop": Way(running(cancel=True), "", "stopping", QUIET),
     "silent": Way(silent, "silent", "worker-silent", "A worker is silent, and its leases last"),
     "lapsed": Way(running(lease=60, none=True), "lapsed no-worker", "lease-lapsed"),
@@ -592,6 +611,8 @@ def test_every_tool_says_what_it_should(name, superuser, clock, request):
     assert alarms(superuser, about) == (expected, set(way.rules.split()), way.codes.split())
     if "max_paused" in cells["health"]:
         assert alarms(superuser, about, max_paused=3600)[0] == expected | {"health", "status"}
+    if "max_running" in cells["health"]:
+        assert alarms(superuser, about, max_running=3600)[0] == set(TOOLS)
     if way.clear:
         way.clear(about)
         assert alarms(superuser, None) == (set(), set(), [])

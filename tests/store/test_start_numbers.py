@@ -7,7 +7,7 @@ from django.db import transaction
 from django.db.models import F
 from django.urls import reverse
 
-from django_backwave.compat import task_backends
+from django_backwave.client.lookup import first_of_ours
 from django_backwave.core.outcome import Cancelled, Released, Unroutable
 from django_backwave.core.steps import Step
 from django_backwave.features.steps.store import marks
@@ -63,7 +63,8 @@ def test_a_claim_takes_a_number_unless_it_is_known_not_to_have_started(way):
 
     assert row(job).start_number == starts
     assert {each.start_number for each in attempts(job)} <= {starts}
-    assert ((job := again(job)).attempt, job.start_number) == (3, starts + 1)
+    job = again(job)
+    assert (job.attempt, job.start_number) == (3, starts + 1)
 
 
 def test_one_batch_counts_each_job_for_itself():
@@ -107,7 +108,7 @@ def test_the_result_and_the_page_begin_with_the_first_start(admin_client):
 
     page = admin_client.get(reverse("admin:django_backwave_job_change", args=[job.job_id])).text
 
-    assert task_backends["default"].get_result(str(job.job_id)).attempts == 2
+    assert first_of_ours().get_result(str(job.job_id)).attempts == 2
     assert re.findall('"bw-attempt" aria-label="(.*?)"', page) == ["Attempt 2", "Attempt 1", "Not started"]
     assert re.search(r"Attempt</dt>\s*<dd[^>]*>2<", page)
     assert re.findall(r">(\d+)</td>", page.partition('id="bw-steps"')[2].partition("</table>")[0]) == ["1"]

@@ -68,6 +68,13 @@ class Command(AnsweringCommand, ShardedCommand):
             help="Warn if something has been paused for longer. Default: %(default)s.",
         )
         add(
+            "--max-running",
+            type=seconds(0),
+            default=_LIMITS.running,
+            metavar="S",
+            help="Warn if a job has run for longer without a time-out or progress. Default: %(default)s.",
+        )
+        add(
             "--max-transaction-age",
             type=seconds(0),
             default=_LIMITS.transaction_age,
@@ -87,6 +94,7 @@ class Command(AnsweringCommand, ShardedCommand):
             due_age=options["max_due_age"],
             dead=options["max_dead"],
             pause_age=options["max_paused"],
+            running=options["max_running"],
             transaction_age=options["max_transaction_age"],
         )
         others = other_databases(options["database"])

@@ -64,6 +64,12 @@ class Command(AnsweringCommand, ShardedCommand):
             help="Exit with 1 if something is paused for longer.",
         )
         add(
+            "--max-running",
+            type=seconds(0),
+            metavar="S",
+            help="Exit with 1 if a job has run for longer without a time-out or progress.",
+        )
+        add(
             "--require-served",
             action="store_true",
             help="Exit with 1 if nobody serves a schedule, a broker queue, or a queue or name with jobs.",

@@ -1,16 +1,28 @@
 """What both ``why()`` and the rules of monitoring say of a wait, so that they can't disagree."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+from typing import Any
 
+from django.db.models import QuerySet
+
+from django_backwave.base.durations import seconds_between
 from django_backwave.base.wordings import reason
+from django_backwave.client import discovery
+from django_backwave.client.notes import Progress
+from django_backwave.core import celery
 from django_backwave.core.bounds import LATE
 from django_backwave.core.bridge import DELIVER, PUBLISH
-from django_backwave.models import Worker
+from django_backwave.models import Job, Worker
+from django_backwave.models.fields import by_instant
 from django_backwave.reasons import Reason
 
 #: Seconds for which a limited job still counts as unroutable once it is due again. After that it only waits
 #: for its limit, and whether a worker can run it is unknown until its next start.
 UNROUTABLE_IN_LANE = 30.0
+
+#: How many of the longest runs are examined for progress.
+MOST_RUNS = 1_000
 
 #: The wording for each of the package's own jobs that is put off, and so never due for long, in an outage.
 PUT_OFF = {DELIVER: "undelivered", PUBLISH: "unsent"}
@@ -25,6 +37,21 @@ def unserved(workers: Sequence[Worker], queue: str, name: str) -> Reason | None:
         return None
     elsewhere = any(name in each.names for each in workers)
     return reason("name-unknown/here" if elsewhere else "name-unknown", queue=queue, name=name)
+
+
+def no_progress(jobs: QuerySet[Any], at: datetime) -> Iterator[tuple[Job, Reason]]:
+    """Say of the running jobs that no time-out will end for how long each has shown no progress."""
+    rows: Any = jobs.filter(lease_expires_at__gt=at, timeout_seconds=None, started_at__isnull=False)
+    rows = rows.only("name", "queue", "worker", "schema", "started_at", "progress").readable()
+    for job in rows.order_by(by_instant("started_at"))[:MOST_RUNS]:
+        # The row of a Celery task lacks its time limit.
+        if job.started_at and (job.schema != celery.SCHEMA or discovery.task_of(job.name).timeout is None):
+            progress = Progress.read(job.progress)
+            seconds = seconds_between((progress and progress.at) or job.started_at, at)
+            yield (
+                job,
+                reason("no-progress", job=str(job.pk), name=job.name, worker=job.worker, seconds=seconds),
+            )
 
 
 def unleased(workers: Sequence[Worker]) -> list[Reason]:

@@ -25,7 +25,7 @@ from django_backwave.base.instants import to_utc
 from django_backwave.base.wordings import for_celery, for_sqlite, for_write_lock, reason
 from django_backwave.client import discovery
 from django_backwave.core import celery
-from django_backwave.core.bounds import LAST_ATTEMPT, LATE, SOON
+from django_backwave.core.bounds import LAST_ATTEMPT, LATE, LONG_RUN, SOON
 from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.latches import Side
 from django_backwave.core.outcome import (
@@ -309,6 +309,9 @@ class _Inquiry:
         if said.code in ("claimed", "runner-starting"):
             yield from self._handed_back()
         yield said
+        if (self._since(self.job.started_at) or 0.0) > LONG_RUN:
+            hung = verdicts.no_progress(Job.objects.using(self.using).filter(pk=self.job.pk), self.at)
+            yield from (each for _, each in hung if each.values["seconds"] > LONG_RUN)
 
     def _running(self) -> Reason:
         job = self.job

@@ -10,9 +10,9 @@ from django_backwave.core.policy import UNROUTABLE_CAP
 from django_backwave.models import Job
 from django_backwave.store.database import clock
 from django_backwave.store.limits.lanes import queues_with_waiting
+from django_backwave.store.operate.pause import pauses
 from django_backwave.store.pending import ready_jobs, waiting_jobs
 from django_backwave.store.reads.monitor import ready_tracks
-from django_backwave.store.reads.pauses import pauses
 
 #: The most pairs of queue and priority that are searched.
 MOST_TRACKS = 10_000

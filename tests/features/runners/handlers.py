@@ -41,6 +41,7 @@ guard.MARGIN = float(os.environ.get("BACKWAVE_TEST_MARGIN", "60"))
 pool.IDLE_FOR = float(os.environ.get("BACKWAVE_TEST_IDLE_FOR", "300"))
 pool.START_WITHIN = float(os.environ.get("BACKWAVE_TEST_START_WITHIN", "120"))
 heartbeat.ANNOUNCE_EVERY = float(os.environ.get("BACKWAVE_TEST_ANNOUNCE_EVERY", "10"))
+heartbeat.LONG_RUN = float(os.environ.get("BACKWAVE_TEST_LONG_RUN", "10800"))
 heartbeat.LATE = float(os.environ.get("BACKWAVE_TEST_LATE", "60"))
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 

@@ -154,6 +154,7 @@ def test_every_check_answers_in_a_fixed_order():
         "unroutable-jobs",
         "stopped-lanes",
         "consumers",
+        "long-runs",
         "kept-slots",
         "pauses",
         "schedules",
