@@ -29,7 +29,10 @@ def backwave_progress(context: template.Context, job: object, *, reload: bool = 
     try:
         job_id = UUID(str(getattr(job, "id", job)).strip())
     except ValueError:
-        raise ValueError(f"backwave_progress takes a job's id, result or handle, got {shown(job)}.") from None
+        raise ValueError(
+            f"backwave_progress takes a job's id, result or handle, got {shown(job)}. "
+            "Read a handle's text with JobHandle.loads() first."
+        ) from None
     shard = shards.known(placement.of_job(job_id, getattr(job, "database", None)))
     values = {
         "id": job_id,

@@ -136,7 +136,7 @@ def test_a_router_that_is_told_of_the_shard_keeps_everything_there():
 @pytest.mark.django_db
 @pytest.mark.parametrize("start", ["", "\n ", "/* why */ ", "-- why\n", "WITH one AS (SELECT 1) "])
 def test_a_write_is_told_from_a_read_however_it_begins(start):
-    with writing_only_to("other"):
+    with writing_only_to("other", "shop.job"):
         assert ask("default", f"{start}SELECT 'update it'") == ["update it"]
-    with pytest.raises(NotAtomic), writing_only_to("other"):
+    with pytest.raises(NotAtomic), writing_only_to("other", "shop.job"):
         ask("default", f"{start}delete from app_entry")  # noqa: S608

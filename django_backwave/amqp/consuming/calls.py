@@ -31,7 +31,7 @@ def call(receiver: Receiver, message: Message, id: str, around: Sequence[Hook]) 
             receiver.handle(message, id)
 
     using = receiver.database
-    with shards.in_database(shards.known(using)), writing_only_to(using), stray_loops.same_loop(name):
+    with shards.in_database(shards.known(using)), writing_only_to(using, name), stray_loops.same_loop(name):
         if around:
             surrounded(around, _context(receiver, message, id), within_hooks)
         else:

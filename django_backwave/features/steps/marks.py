@@ -105,7 +105,10 @@ class StepMarks:
                 waits=attempt.stop_if_requested,
             ):
                 attempt.switch.safe = not has_row_locks(attempt.using)
-                with writing_only_to(attempt.using), stray_loops.same_loop(attempt.job.name):
+                with (
+                    writing_only_to(attempt.using, attempt.job.name),
+                    stray_loops.same_loop(attempt.job.name),
+                ):
                     made.append(work())
         except Exception:
             if not landed:

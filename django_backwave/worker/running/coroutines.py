@@ -8,15 +8,17 @@ context, and with it a thread and connections, of its own.
 import asyncio
 import contextvars
 import threading
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
+from types import CoroutineType
 from typing import Any
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 
-from django_backwave.core.outcome import Failed
+from django_backwave import mistakes
+from django_backwave.core.outcome import Failed, Succeeded
 from django_backwave.core.protocol import Report
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
@@ -231,6 +233,8 @@ class Coroutines:
                 task.cancel()
             report = await self._undisturbed(task)
             execution.interrupt = None
+        if started.tasks and (text := unfinished_tasks(execution, started.tasks)):
+            mistakes.log("unfinished_tasks", execution.job.name, text)
         cancelled: set[asyncio.Task[Any]] = set()
         while started:
             for one in started.tasks - cancelled:  # only once: a second cancel would interrupt its clean-up
@@ -258,6 +262,21 @@ class Coroutines:
                 if slot is not None:
                     slot.uncancel()
         return None if task.cancelled() else task.result()
+
+
+def unfinished_tasks(execution: Execution, tasks: Iterable[asyncio.Task[Any]]) -> str | None:
+    """Return a warning if a handler has succeeded, and has left tasks that it meant to go on."""
+    if execution.report is None or not isinstance(execution.report.outcome, Succeeded):
+        return None
+    going_on = (task.get_coro() for task in tasks if not (task.done() or task.cancelling()))
+    # The loop's own tasks that close async generators have no coroutine of this type.
+    if not (names := sorted({each.__qualname__ for each in going_on if isinstance(each, CoroutineType)})):
+        return None
+    return (
+        f"{execution.job.name} has returned before its tasks, which are now cancelled: {', '.join(names)}. "
+        "Await or cancel them. For a client that handlers share, connect with "
+        "asyncio.create_task(connect(), context=contextvars.Context())."
+    )
 
 
 def _after(clean_up: CleanUp, execution: Execution, report: Report) -> bool:

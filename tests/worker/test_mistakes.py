@@ -1,0 +1,77 @@
+"""The warnings about what a handler leaves undone, or does to its transaction."""
+
+import asyncio
+import contextvars
+
+import pytest
+from django.db import connection, transaction
+
+from django_backwave import job
+from django_backwave.exceptions import LikelyMistake
+from django_backwave.testing import run_jobs
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest, pytest.mark.extra_on("postgres")]
+
+
+async def send_mail():
+    await asyncio.Event().wait()
+
+
+@job
+async def starts_a_task(how):
+    task = asyncio.create_task(send_mail(), context=contextvars.Context() if how == "apart" else None)
+    if how == "cancelled":
+        task.cancel()
+    if how == "failed":
+        raise OSError
+
+
+@job(atomic=True)
+def runs_sql(*statements):
+    with connection.cursor() as cursor:
+        for sql in statements:
+            cursor.execute(sql)
+
+
+@job(atomic=True)
+def rolls_a_savepoint_back():
+    with transaction.atomic():
+        transaction.set_rollback(True)
+
+
+def test_a_task_that_a_handler_leaves_is_named():
+    starts_a_task.enqueue("forgotten")
+
+    with pytest.warns(LikelyMistake, match="starts_a_task has returned before its tasks.*send_mail"):
+        run_jobs()
+
+
+@pytest.mark.parametrize("how", ["apart", "cancelled", "failed"])
+def test_a_task_that_loses_no_work_is_no_mistake(how):
+    starts_a_task.enqueue(how)
+
+    assert run_jobs(raise_errors=False)
+
+
+@pytest.mark.parametrize("sql", ["COMMIT", " rollback;"])
+def test_a_statement_that_ends_an_atomic_jobs_transaction_is_named(sql):
+    runs_sql.enqueue(sql)
+
+    with pytest.warns(LikelyMistake, match="runs_sql ends its atomic transaction with (COMMIT|ROLLBACK)"):
+        run_jobs(raise_errors=False)
+
+
+@pytest.mark.only_on("mysql")
+def test_ddl_ends_it_on_mysql():
+    runs_sql.enqueue("DROP TABLE IF EXISTS no_such_table")
+
+    with pytest.warns(LikelyMistake, match="with DROP"):
+        run_jobs(raise_errors=False)
+
+
+def test_a_savepoint_and_a_temporary_table_leave_it_open():
+    rolls_a_savepoint_back.enqueue()
+    drop = "DROP TEMPORARY TABLE" if connection.vendor == "mysql" else "DROP TABLE"
+    runs_sql.enqueue("CREATE TEMPORARY TABLE scratch (n int)", f"{drop} scratch")
+
+    assert len(run_jobs()) == 2
