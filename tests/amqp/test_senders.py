@@ -18,7 +18,7 @@ from django_backwave.models import Attempt, Job, Outgoing, Worker
 from tests.amqp.support import FULL, WITH_BROKER, Crash, end_leases, run, wait_until_done, worker
 from tests.factories import ready
 from tests.processes import wait_until
-from tests.worker.support import enqueue, read, wait_for_state
+from tests.worker.support import enqueue, read, run_worker, wait_for_state
 
 pytestmark = [*WITH_BROKER, pytest.mark.extra_on("sqlite", "mysql")]
 
@@ -165,3 +165,12 @@ def test_a_worker_without_the_setting_lets_messages_wait(tmp_path):
         wait_until(lambda: "link-away" in [each.code for each in why(id).reasons])
 
     assert Job.objects.get(pk=id).failures == 0
+
+
+def test_a_drain_fails_if_messages_wait_for_the_link():
+    id = publish("", "orders", 1)
+
+    drain = run_worker("--drain")
+
+    assert (drain.code, Job.objects.get(pk=id).failures) == (1, 0), drain
+    assert drain.said("action=drain_incomplete", str(id))

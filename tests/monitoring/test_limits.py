@@ -138,7 +138,7 @@ def test_a_backlog_in_old_lanes_is_judged_by_its_new_limit(admin_client):
 def test_a_hung_holder_is_found_among_many_lanes(admin_client):
     many(export, "00")
     start()
-    Job.objects.update(started_at=after(-HOURS))
+    Job.objects.update(started_at=after(-HOURS), timeout_seconds=10**6)
     six_hours_old()
     many(export, range(1, 450))
     many(resize, range(450))

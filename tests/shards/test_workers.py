@@ -6,12 +6,15 @@ import signal
 import threading
 import time
 from contextlib import ExitStack, contextmanager, suppress
+from datetime import timedelta
 from itertools import cycle, pairwise
 
 import pytest
 from django.db import OperationalError, connections, transaction
+from django.utils import timezone
 
 from django_backwave.base.ids import new_id
+from django_backwave.core.outcome import NO_RUNNER_CAUSE
 from django_backwave.core.states import UNFINISHED
 from django_backwave.models import Job
 from django_backwave.monitoring import health
@@ -57,6 +60,17 @@ def test_a_drain_follows_jobs_from_shard_to_shard_and_into_runners(shards):
     assert drain.code == 0, drain
     assert [each.wait(0) for each in results] == [None, "us", "eu"]
     assert [entries(alias) for alias in ALIASES] == [["hop:0"], ["hop:1"], ["hop:2"], []]
+
+
+def test_a_drain_fails_if_one_shard_has_a_job_that_got_no_runner(shards):
+    result = where_apart.using(database="eu").enqueue()
+    soon = timezone.now() + timedelta(seconds=50)  # as a hand-back leaves it
+    Job.objects.using("eu").update(first_due_at=timezone.now(), due_at=soon, cause=NO_RUNNER_CAUSE)
+
+    drain = run(shards, "backwave_worker", "--shard", "all", "--drain")
+
+    assert drain.code == 1, drain
+    assert drain.said("action=drain_incomplete", result.id)
 
 
 def test_a_worker_says_that_it_serves_one_shard_unless_it_was_told_to(shards):
