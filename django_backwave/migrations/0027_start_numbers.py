@@ -7,7 +7,7 @@ class Migration(migrations.Migration):
     """Adds nullable columns, which older processes ignore."""
 
     dependencies = [
-        ("django_backwave", "0025_first_due"),
+        ("django_backwave", "0026_key_owner"),
     ]
 
     operations = [
