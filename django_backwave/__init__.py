@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from django_backwave.amqp.first_time import first_time
     from django_backwave.client.backend import BackWaveBackend
     from django_backwave.client.context import JobContext
+    from django_backwave.client.declared_steps import Step
     from django_backwave.client.handles import JobHandle
     from django_backwave.client.jobs import aenqueue_many, enqueue_many, job
     from django_backwave.client.limits import Limit
@@ -63,6 +64,7 @@ _HOMES = {
     "Retry": "django_backwave.exceptions",
     "SlowDown": "django_backwave.exceptions",
     "Snooze": "django_backwave.exceptions",
+    "Step": "django_backwave.client.declared_steps",
     "StepFailed": "django_backwave.exceptions",
     "StepTimeout": "django_backwave.exceptions",
     "Stopped": "django_backwave.exceptions",
@@ -99,6 +101,7 @@ __all__ = [
     "Retry",
     "SlowDown",
     "Snooze",
+    "Step",
     "StepFailed",
     "StepTimeout",
     "Stopped",

@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from django.utils.module_loading import import_string
 
-type Hook = Literal["worker", "steps", "receiving", "requeued", "rescheduled"]
+type Hook = Literal["worker", "steps", "steps_of", "receiving", "requeued", "rescheduled"]
 
 #: Each hook's classes or functions, in the order in which they are called.
 HOOKS: dict[Hook, tuple[str, ...]] = {
@@ -21,6 +21,8 @@ HOOKS: dict[Hook, tuple[str, ...]] = {
     ),
     # ``Steps(attempt, task)``: the steps of one attempt, if its task declares any.
     "steps": ("django_backwave.features.steps.run.Steps",),
+    # ``(job_id, using=)``: returns a job's steps for ``JobResult.steps()``.
+    "steps_of": ("django_backwave.features.steps.states.steps_of",),
     # The store calls the others inside its transaction, when it has locked and written the jobs' rows.
     # ``(job_ids, using=, now=)``: a settle has made these jobs wait for an event.
     "receiving": ("django_backwave.features.steps.store.events.wake",),

@@ -21,7 +21,7 @@ from django_backwave.client.arguments.tags import TYPED, read_call
 from django_backwave.core import celery
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.states import CANCELLED, GIVEN_UP, PENDING, READY, REQUEUEABLE, WAITING, JobState
-from django_backwave.core.steps import Kind
+from django_backwave.core.steps import Kind, without_suffix
 from django_backwave.features.steps import reads as steps
 from django_backwave.models import Job
 from django_backwave.models.job import STATE_LABELS
@@ -68,7 +68,11 @@ def details(
             arguments=arguments_line(payloads.get(job.pk, ""), is_celery=job.schema == celery.SCHEMA),
             error=errors.get(job.pk, ""),
             message=_line(messages.get(job.pk, "")),
-            waits_for=[*_waits(job, parents, site), *_in_step(in_steps.get(job.pk)), *_paused(job, paused)],
+            waits_for=[
+                *_waits(job, parents, site),
+                *_in_step(in_steps.get(job.pk), secrets=job in readable),
+                *_paused(job, paused),
+            ],
             is_discarded=job.pk in closed,
         )
         for job in jobs
@@ -126,12 +130,12 @@ def _waits(job: Job, parents: dict[UUID, SafeString], site: str) -> Iterator[Saf
         yield format_html(_("in the lane {lane}"), lane=linked(url, job.lane.removesuffix("/")))
 
 
-def _in_step(wait: steps.Wait | None) -> Iterator[str]:
+def _in_step(wait: steps.Wait | None, *, secrets: bool) -> Iterator[str]:
     if wait is not None:
         text = (
             _("sleeps in the step %(step)s") if wait.kind == Kind.SLEEP else _("waits in the step %(step)s")
         )
-        yield text % {"step": wait.name}
+        yield text % {"step": wait.name if secrets else without_suffix(wait.name)}
 
 
 def _paused(job: Job, paused: Pauses | None) -> Iterator[str]:

@@ -1,5 +1,6 @@
 """The timeline on a job's page: its steps, and then the events that it has not received."""
 
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
@@ -9,24 +10,27 @@ from django.utils.translation import gettext as _
 from django_backwave.admin import display
 from django_backwave.admin.table import COUNT, TEXT, Table
 from django_backwave.base.durations import NOTHING, duration, seconds_between
+from django_backwave.client.arguments.showing import value_text
 from django_backwave.core.states import UNFINISHED
-from django_backwave.core.steps import PREFIX, Kind
+from django_backwave.core.steps import PREFIX, Kind, kind_of, without_suffix
 from django_backwave.features.steps import reads as steps
+from django_backwave.features.steps.states import state_of
+from django_backwave.features.steps.values import is_typed, with_tags
 from django_backwave.models import Job
 from django_backwave.store.reads import monitor
 
 
 def timeline(job: Job, *, now: datetime, secrets: bool, using: str) -> Table | None:
-    """Return the table, or None if it has no rows. Results, errors and values need ``secrets``."""
+    """Return the table, or None if it has no rows. Suffixes, results, errors and values need ``secrets``."""
     marks, events = steps.timeline(job.pk, secrets=secrets, using=using)
     if not marks and not events:
         return None
-    kinds = {Kind.STEP: _("step"), Kind.SLEEP: _("sleep"), Kind.RECEIVE: _("receive")}
+    kinds: dict[str, str] = {Kind.STEP: _("step"), Kind.SLEEP: _("sleep"), Kind.RECEIVE: _("receive")}
     numbers = _start_numbers(job, using)
     rows = [
         (
-            each.name.removeprefix(PREFIX),
-            kinds.get(each.kind, each.kind),
+            (str if secrets else without_suffix)(each.name.removeprefix(PREFIX)),
+            kinds.get(kind_of(each.kind), each.kind),
             _state(each, goes_on=job.state in UNFINISHED),
             numbers.get(each.attempt, NOTHING) if numbers else each.attempt,
             display.when(each.begun_at, now),
@@ -62,13 +66,14 @@ def _start_numbers(job: Job, using: str) -> dict[int, int]:
 
 
 def _state(mark: Any, *, goes_on: bool) -> str:
-    if mark.failed:
-        return display.badge(_("timed out") if mark.kind == Kind.RECEIVE else _("failed"), "bad")
-    if mark.done_at is not None:
-        return display.badge(_("done"), "good")
-    if goes_on and mark.until:
-        return display.badge(_("waiting"), "active")
-    return display.badge(_("unfinished"), "quiet")
+    badges = {
+        "timed_out": (_("timed out"), "bad"),
+        "failed": (_("failed"), "bad"),
+        "done": (_("done"), "good"),
+        "waiting": (_("waiting"), "active"),
+        "unfinished": (_("unfinished"), "quiet"),
+    }
+    return display.badge(*badges[state_of(mark, failed=mark.failed, goes_on=goes_on)])
 
 
 def _end(mark: Any, now: datetime) -> str:
@@ -78,4 +83,6 @@ def _end(mark: Any, now: datetime) -> str:
 
 
 def _text(text: str) -> str:
+    with suppress(ValueError):  # it is cut off
+        text = value_text(with_tags(text)) if is_typed(text) else text
     return format_html('<code dir="auto">{}</code>', display.cut(text, steps.SHOWN)) if text else NOTHING

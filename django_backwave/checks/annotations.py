@@ -11,7 +11,7 @@ from django.core.checks import CheckMessage, Warning
 from django_backwave.checks.imports import imports_of
 from django_backwave.client import registry
 from django_backwave.client.arguments.annotated import is_member_class, shapes_of
-from django_backwave.client.arguments.declared import Declared, declared_by
+from django_backwave.client.arguments.declared import Declared, declared_by, kept_in_arguments
 from django_backwave.client.arguments.hints import Hint, Unresolved
 
 
@@ -35,7 +35,7 @@ def hidden_classes() -> Iterator[CheckMessage]:
                 id="django_backwave.W020",
             )
         named = (kind for shape in shapes_of(task).values() for kind in shape.all_kinds())
-        kept = (*task.types, *filter(is_member_class, named))
+        kept = (*kept_in_arguments(task), *filter(is_member_class, named))
         flattened = (kind for kind in found.flattened | hidden.flattened if not issubclass(kind, kept))
         if names := ", ".join(sorted(kind.__qualname__ for kind in flattened)):
             yield Warning(

@@ -182,11 +182,23 @@ class Renewed:
 
 @dataclass(frozen=True, slots=True)
 class Recounted:
-    """A handler with steps has changed the number of its job's failures before this attempt."""
+    """A handler with steps has changed its job's failures before this attempt, or how many it may have."""
 
     now: float
     key: AttemptKey
     failures: int
+    max_attempts: int
+
+
+@dataclass(frozen=True, slots=True)
+class Retimed:
+    """A step with a time-out has begun or ended, and so its handler may now run until ``ends_at``."""
+
+    now: float
+    key: AttemptKey
+    began_at: float
+    timeout: float
+    ends_at: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -258,6 +270,7 @@ Event = (
     | Withdrawn
     | Completed
     | Recounted
+    | Retimed
     | Settled
     | Renewed
     | ChoreDone

@@ -30,6 +30,7 @@ class Mark(models.Model):
     kind = ExactCharField(_("kind"), max_length=10, null=True)
     error = ExactTextField(_("error"), null=True)
     until = InstantField(_("until"), null=True)
+    detail = ExactTextField(_("detail"), null=True)
 
     objects = Readable.as_manager()
 

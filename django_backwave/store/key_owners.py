@@ -6,7 +6,7 @@ its first job meant, the *owner*, and another one gets a longer key: ``bill:7`` 
 
 from collections.abc import Sequence
 from hashlib import blake2b
-from itertools import batched
+from itertools import batched, combinations
 
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, connections
@@ -35,6 +35,13 @@ def told_apart(jobs: Sequence[NewJob], rows: Sequence[Key], using: str) -> list[
     for ids in batched(shared, BATCH):
         Key.objects.using(using).filter(pk__in=ids, forget_at__isnull=False).update(forget_at=None)
     return moved if shared else None
+
+
+def possible_keys(key: str, owner: str | None) -> list[str]:
+    """Return the keys that an enqueue for this owner may have got."""
+    parts = [each for each in (owner or "").split(",") if each]
+    others = (",".join(some) for count in range(len(parts)) for some in combinations(parts, count + 1))
+    return [key, *(_longer(key, other) for other in others)]
 
 
 def differing(own: str | None, stored: str | None) -> str:

@@ -12,13 +12,14 @@ from django_backwave.core.driver.holding import TIMEOUT_GRACE
 from django_backwave.core.outcome import Outcome, timed_out
 from django_backwave.core.protocol import Renewal, Report, StopReason
 from django_backwave.core.work import Claimed
+from django_backwave.exceptions import Stopped
 from django_backwave.features.steps.run import Steps
 from django_backwave.store.database import clock as store_clock
 from django_backwave.store.heartbeat import renew
 from django_backwave.testing import clock
 from django_backwave.worker import clock as worker_clock
 from django_backwave.worker.running.execution import Execution
-from django_backwave.worker.running.state import Host
+from django_backwave.worker.running.state import Deadline, Host
 
 #: The share of a lease after which it is renewed while the clock is moved.
 BEAT_AFTER = 0.5
@@ -52,10 +53,10 @@ class Attempt(Execution):
         # A rollback has taken back the renewals that were made in it.
         for at in self._beats:
             self._renew(at)
-        timeout = self.job.timeout_seconds
-        if report.settled or timeout is None or self._ran_for() < timeout + TIMEOUT_GRACE:
+        if report.settled or not self._is_over(TIMEOUT_GRACE):
             return report
-        self.overdue = report._replace(outcome=timed_out(timeout, still_running=True), tags=(), progress=None)
+        outcome = timed_out(self.deadline.timeout, still_running=True)
+        self.overdue = report._replace(outcome=outcome, tags=(), progress=None)
         return self.overdue
 
     @property
@@ -68,6 +69,21 @@ class Attempt(Execution):
     def now(self) -> datetime:
         """Return the virtual time, if there is one. Otherwise a coroutine could not ask the database."""
         return super().now() if clock.current() is None else store_clock.read(self.using)
+
+    def time_step(self, seconds: float | None) -> None:
+        """Count a step's time-out by the virtual clock."""
+        if not self.switch.was_requested(StopReason.TIMEOUT):
+            now = (self.started_at or 0.0) + self._ran_for()
+            self.step_deadline = None if seconds is None else Deadline(seconds, now + seconds)
+
+    def before_mark(self) -> None:
+        """Record no step of a handler that a worker would have given up on."""
+        if self._is_over(TIMEOUT_GRACE):
+            raise Stopped(StopReason.TIMEOUT)
+
+    def _is_over(self, grace: float = 0.0) -> bool:
+        # A microsecond is the virtual clock's smallest step, and less is an error of rounding.
+        return (self.started_at or 0.0) + self._ran_for() > self.deadline.ends_at + grace - 5e-7
 
     def _report(self, outcome: Outcome, *, settled: bool = False) -> Report:
         # Always the longest backoff, so that a test knows how far to move the clock.
@@ -107,8 +123,7 @@ class Attempt(Execution):
             self.request_stop(StopReason.CANCEL)
         elif renewal is Renewal.LOST:
             self.request_stop(StopReason.LEASE_LOST)
-        timeout = self.job.timeout_seconds
-        if timeout is not None and self._ran_for() >= timeout:
+        if self._is_over():
             self.request_stop(StopReason.TIMEOUT)
 
     def _ran_for(self) -> float:

@@ -302,7 +302,7 @@ def _log_overdue(execution: Execution) -> None:
         job.job_id,
         job.name,
         job.start_number,
-        job.timeout_seconds,
+        execution.deadline.timeout,
     )
 
 

@@ -9,7 +9,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_backwave import send_event
 from django_backwave.core.outcome import Snoozed
-from django_backwave.core.steps import Step
+from django_backwave.core.steps import StepRecord
 from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Event, Job, Mark
@@ -32,8 +32,8 @@ from tests.features.steps.support import DAY, book, booked, plain  # noqa: F401
 
 pytestmark = [pytest.mark.guarantee("G19"), pytest.mark.django_db(transaction=True)]
 
-DONE = Step("charge", "step", NOW, done=True, result="1")
-WAITING = Step("approved:1", "receive", NOW, until=after(999))
+DONE = StepRecord("charge", "step", NOW, done=True, result="1")
+WAITING = StepRecord("approved:1", "receive", NOW, until=after(999))
 RECEIVES = Snoozed(999, receives=True)
 
 
@@ -142,7 +142,7 @@ def test_an_open_transaction_of_a_sender_delays_no_heartbeat_settle_wake_or_clai
         events.send(job.job_id, "approved", "2", using="default", now=NOW)
         assert send(report(job, RECEIVES))[0].name == "APPLIED"
         again = reclaimed(job)
-        events.remove(events.oldest(job.job_id, "approved", using="default")[0], using="default")
+        events.remove(events.oldest(job.job_id, ["approved"], using="default")[0], using="default")
         assert put(again, WAITING._replace(done=True))
 
     assert Event.objects.get().value == 1

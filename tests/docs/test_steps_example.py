@@ -1,52 +1,113 @@
-"""The order on the page about steps is run as it stands there."""
+"""The order and the newsletter on the page about steps are run as they stand there."""
 
 from datetime import timedelta
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import DEFAULT, Mock
 
 import pytest
+from django.contrib.auth.models import User
 from django.http import HttpResponse
+from django.shortcuts import get_object_or_404
 
+from django_backwave import send_event
 from django_backwave.testing import run_jobs
+from tests.app.models import Account, Entry
 from tests.docs.blocks import DOCS, blocks
 
-EXAMPLE, ITS_TEST = (block.code for block in blocks(DOCS / "steps.md"))
+ORDER, NEWSLETTER, STATUS, ITS_TEST = (block.code for block in blocks(DOCS / "steps.md"))
+WEEK = timedelta(days=8)
 
 pytestmark = [pytest.mark.django_db, pytest.mark.not_on("postgres", "mysql")]
 
 
-class Gateway:
-    refunds = 0
-
-    def charge(self, order_id, key):
-        return "ch_1"
-
-    def refund(self, charge):
-        self.refunds += 1
+class CardDeclined(Exception):
+    pass
 
 
 @pytest.fixture
-def shop(empty_registries):
-    names = {"__name__": "shop.jobs", "HttpResponse": HttpResponse, "gateway": Gateway()}
-    names |= {name: Mock(return_value=None) for name in ("book", "ship")}
-    exec(EXAMPLE + ITS_TEST, names)  # noqa: S102
-    return SimpleNamespace(**names)
+def shop(empty_registries, clock, rf):
+    names = {"__name__": "shop.jobs", "HttpResponse": HttpResponse, "get_object_or_404": get_object_or_404}
+    names |= {"Order": Account, "CardDeclined": CardDeclined, "book": Mock(return_value=None)}
+    names["gateway"] = Mock(charge=Mock(return_value="ch_1"), refund=Mock(return_value="re_1"))
+    names["carrier"] = Mock(ship=Mock(return_value="parcel 1"))
+    exec(ORDER + NEWSLETTER + ITS_TEST, names)  # noqa: S102
+    order, request = Account.objects.create(cents=990), rf.post("/")
+    request.user = User.objects.create(username="ana")
+    return SimpleNamespace(
+        **names, names=names, order=order, click=lambda: names["approve"](request, order.pk).status_code
+    )
 
 
-@pytest.mark.parametrize(("answer", "shipped", "refunds"), [("yes", 1, 0), ("no", 0, 1)])
-def test_the_answer_decides(shop, rf, answer, shipped, refunds):
-    shop.fulfil.enqueue(7)
+def end(until=WEEK):
+    return run_jobs(until=until, replay=True, raise_errors=False)[-1].result.output
+
+
+def counts(shop):
+    return [each.call_count for each in (shop.carrier.ship, shop.book, shop.gateway.refund)]
+
+
+@pytest.mark.parametrize("early", [False, True])
+def test_an_approved_order_is_shipped_and_a_double_click_is_refused(shop, early):
+    shop.fulfil.using(queue_name="vip").enqueue(shop.order)
+    if not early:
+        run_jobs(replay=True)
+
+    assert [shop.click(), shop.click()] == [202, 409]
+    assert (end(), counts(shop)) == ("shipped", [1, 1, 0])
+
+
+def test_a_withdrawn_order_is_refunded(shop, capsys):
+    result = shop.fulfil.enqueue(shop.order)
     run_jobs(replay=True)
+    exec(STATUS, {**shop.names, "job_id": result.id})  # noqa: S102
+    send_event(result, "withdrawn")
 
-    assert shop.decide(rf.post("/", {"answer": answer}), 7).status_code == 202
-    run_jobs(until=timedelta(minutes=1), replay=True)
-
-    assert (shop.ship.call_count, shop.gateway.refunds) == (shipped, refunds)
+    assert capsys.readouterr().out == "charge done\napproved waiting\n"
+    assert (shop.click(), end(), counts(shop)) == (409, "refunded", [0, 0, 1])
 
 
-def test_an_answer_before_the_order_or_after_its_refund_is_refused(shop, rf):
-    request = rf.post("/", {"answer": "yes"})
+def test_a_declined_card_ends_the_order(shop):
+    shop.gateway.charge.side_effect = CardDeclined
+    shop.fulfil.enqueue(shop.order)
 
-    assert shop.decide(request, 7).status_code == 409
-    shop.test_an_order_without_approval_is_refunded(run_jobs)
-    assert shop.decide(request, 7).status_code == 409
+    assert (end(), shop.gateway.charge.call_count, counts(shop)) == ("declined", 1, [0, 0, 0])
+
+
+def test_a_carrier_that_hangs_leads_to_the_refund(shop, clock):
+    shop.carrier.ship.side_effect = lambda *_, **__: clock.advance(minutes=1)
+    shop.fulfil.enqueue(shop.order)
+    shop.click()
+
+    assert (end(), counts(shop)) == ("refunded", [3, 0, 1])
+
+
+def test_an_approval_while_the_refund_waits_for_its_retry_is_refused(shop):
+    shop.gateway.refund.side_effect = [OSError, "re_1"]
+    shop.fulfil.enqueue(shop.order)
+    end(timedelta(days=7))
+
+    assert (shop.click(), end(), counts(shop)) == (409, "refunded", [0, 0, 2])
+    assert len({each.kwargs["key"] for each in shop.gateway.refund.call_args_list}) == 1
+
+
+def test_an_answer_before_the_order_or_after_its_refund_is_refused(shop):
+    assert shop.click() == 409
+    shop.test_an_order_without_approval_is_refunded(run_jobs, shop.order)
+    assert shop.click() == 409
+
+
+def test_the_newsletter_reaches_each_member_once_although_a_mail_fails(shop):
+    def mail(member):
+        fails()
+        sent.append(member.key)
+        Entry.objects.filter(pk=member.pk).update(value="mailed")
+
+    fails, sent = Mock(side_effect=[DEFAULT, DEFAULT, OSError, *[DEFAULT] * 4]), []
+    Entry.objects.bulk_create(Entry(key=key) for key in "abcdef")
+    unmailed = Mock(filter=lambda mailed: Entry.objects.filter(value="").order_by("key"))
+    shop.names.update(mail=mail, Member=Mock(objects=unmailed))
+    shop.send_newsletter.enqueue()
+
+    end()
+
+    assert sent == list("abcdef")

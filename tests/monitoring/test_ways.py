@@ -29,7 +29,7 @@ from django_backwave.core.outcome import (
     Snoozed,
     Unroutable,
 )
-from django_backwave.core.steps import Step
+from django_backwave.core.steps import StepRecord
 from django_backwave.core.tally import Kind, minute_of
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.features.schedules import declared as declarations
@@ -133,7 +133,9 @@ def ended(outcome, **options):
 def in_a_step(kind, *, event=False):
     def make(scene):
         running, now = scene.running(job := waiter.enqueue()), time.read("default")
-        steps.put(Step("pause", kind, now, until=now + LATER), running.key, worker=WORKER, using="default")
+        steps.put(
+            StepRecord("pause", kind, now, until=now + LATER), running.key, worker=WORKER, using="default"
+        )
         end(running, Snoozed(LATER.total_seconds()))
         if event:
             send_event(job, "pause")

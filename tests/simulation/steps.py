@@ -35,7 +35,9 @@ WORDS = ("paid", "approved")
 #: Seconds of a wait that outlasts the run, so that only an event ends it.
 FOR_EVER = 100_000.0
 
-TASK = SimpleNamespace(module_path="simulated", steps=("plain", "atomic", "sleep", *WORDS))
+TASK = SimpleNamespace(
+    module_path="simulated", job_name="simulated", types=(), steps=("plain", "atomic", "sleep", *WORDS)
+)
 
 
 class Line(NamedTuple):
@@ -105,7 +107,7 @@ class Handler:
         self._oracles = self.world.step_oracles
         self._lines = script(execution.spec, self.world.streams)
         self._steps = Steps(self, TASK)
-        self._steps._judge = _failed
+        self._steps._functions._judge = _failed
         self._reason, self._advanced = None, False
         self.line = None
         self.began, self.saw = 0, {}  # when its latest call began, and the events of that moment
@@ -120,10 +122,11 @@ class Handler:
         """It has no second connection, so a write that fails ends the attempt."""
         return SimpleNamespace(write=lambda write: write(using=ALIAS))
 
-    def count_from(self, failures):
+    def count_from(self, failures, max_attempts):
         process = self.process
         self.execution.job = self.job._replace(failures=failures)
-        self.world.at(0.0, lambda: process.feed(Recounted(process.now(), self.job.key, failures)), process)
+        counts = self.job.key, failures, max_attempts
+        self.world.at(0.0, lambda: process.feed(Recounted(process.now(), *counts)), process)
 
     def before_mark(self): ...
 
@@ -184,7 +187,7 @@ class Handler:
         if line.word == "sleep":
             return self._steps.sleep(line.name, line.seconds)
         if line.word in WORDS:
-            return self._steps.receive(line.name, line.seconds)
+            return self._steps.receive([line.name], line.seconds)[1]
         return self._steps.step(line.name, self._function, (line, call), {}, atomic=line.word == "atomic")
 
     def _function(self, line, call):

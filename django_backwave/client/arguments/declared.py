@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from django_backwave.client import registry
 from django_backwave.client.arguments import objects
 from django_backwave.client.arguments.hints import Hint, Unresolved, hints_of, parts_of
+from django_backwave.client.arguments.scalars import scalar_of
 from django_backwave.client.payload import shown
 from django_backwave.exceptions import InvalidJob
 
@@ -86,15 +87,21 @@ def classes_named(task: BackWaveTask, name: str) -> set[type]:
     return found.classes.get(name, set())
 
 
+def kept_in_arguments(task: BackWaveTask) -> tuple[type, ...]:
+    """Return those of a job's ``types`` that count for its arguments, and not only for its steps."""
+    return tuple(kind for kind in task.types if kind is bytes or objects.is_declarable(kind))
+
+
 def as_types(value: Any, what: str) -> tuple[type, ...]:
     """Return the ``types`` of ``@job``. Raises InvalidJob."""
     if not isinstance(value, tuple | list):
         raise InvalidJob(f"{what} must be a list of classes, got {shown(value)}. For example: [Address].")
     for kind in value:
-        if kind is not bytes and not objects.is_declarable(kind):
+        is_built_in = isinstance(kind, type) and (kind in (dict, int, tuple) or scalar_of(kind))
+        if not is_built_in and not objects.is_declarable(kind):
             raise InvalidJob(
-                f"{what} takes enums, dataclasses, named tuples, pydantic models and bytes, got "
-                f"{shown(kind)}. Take it out: models, UUIDs, dates, times and Decimals need no declaration, "
-                "and other classes can't be stored."
+                f"{what} takes enums, dataclasses, named tuples, pydantic models and bytes, and for the "
+                f"results of steps also UUID, Decimal, dates, times, tuple and dict, got {shown(kind)}. Take "
+                "it out: models need no declaration, and other classes can't be stored."
             )
     return tuple(value)

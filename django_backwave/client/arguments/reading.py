@@ -25,7 +25,7 @@ def rebuilt(task: BackWaveTask, call: Call, row_for: Callable[[Reference], Any] 
     """Return a call with values in place of its tags, without a query. Raises InvalidArguments."""
     if not call.typed:
         return call
-    reader = _Reader(task, row_for)
+    reader = Reader(task, row_for)
     return Call(reader.value(call.args), reader.value(call.kwargs))
 
 
@@ -40,6 +40,7 @@ class Arguments:
     def __init__(self, task: BackWaveTask, call: Call) -> None:
         """Raise InvalidArguments if this code can't rebuild the call."""
         self._task, self._call = task, call
+        self.may_be_gone = False  # a step may have deleted a row
         self.references: dict[Reference, None] = {}  # a set with an order
         self.unread = rebuilt(task, call, self._note)
 
@@ -49,14 +50,18 @@ class Arguments:
 
     def read(self) -> Call:
         """Return the call with its rows as they are now. Raises RowGone."""
-        return rebuilt(self._task, self._call, rows.fetch(self.references).__getitem__)
+        found = rows.fetch(self.references, may_be_gone=self.may_be_gone)
+        return rebuilt(self._task, self._call, found.__getitem__)
 
 
-class _Reader:
+class Reader:
+    """Turns JSON with tags into values. ``row_for`` returns the instance for a reference."""
+
     def __init__(self, task: BackWaveTask, row_for: Callable[[Reference], Any]) -> None:
         self._task, self._row_for = task, row_for
 
     def value(self, stored: Any) -> Any:
+        """Return a stored value without its tags. Raises InvalidArguments."""
         kind = type(stored)
         if kind is list:
             return [self.value(each) for each in stored]

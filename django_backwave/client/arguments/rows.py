@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
+from contextlib import suppress
 from copy import copy
 from datetime import UTC, datetime
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, NoReturn, cast
 from uuid import UUID
 
 from django.apps import apps
-from django.core.exceptions import ValidationError
+from django.core.exceptions import ObjectDoesNotExist, ValidationError
 from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.db.models import Model
 from django.db.models.base import ModelState
@@ -74,8 +75,11 @@ class Reference(NamedTuple):
         return row
 
 
-def fetch(references: Iterable[Reference]) -> dict[Reference, Model]:
-    """Read rows, with one query for each model and database. Raises RowGone or DoesNotExist."""
+def fetch(references: Iterable[Reference], *, may_be_gone: bool = False) -> dict[Reference, Model]:
+    """Read rows, with one query for each model and database. Raises RowGone or DoesNotExist.
+
+    A row that ``may_be_gone`` comes with only its primary key, and RowGone is raised at its other fields.
+    """
     wanted = defaultdict[tuple[type[Model], str], list[Reference]](list)
     for reference in references:
         wanted[reference.model, reference.alias].append(reference)
@@ -84,8 +88,24 @@ def fetch(references: Iterable[Reference]) -> dict[Reference, Model]:
         alias = alias or router.db_for_write(model)
         rows = model._base_manager.using(alias).in_bulk([each.unread().pk for each in group])
         by_key = {_key_of(row): row for row in rows.values()}
-        found |= {each: by_key[each.pk] if each.pk in by_key else _fetch_one(each, alias) for each in group}
+        other = _unless_gone if may_be_gone else _fetch_one
+        found |= {each: by_key[each.pk] if each.pk in by_key else other(each, alias) for each in group}
     return found
+
+
+def _unless_gone(reference: Reference, alias: str) -> Model:
+    def refresh_from_db(*_: Any, **__: Any) -> NoReturn:
+        raise RowGone(
+            f"{row._meta.label} with the primary key {shown(reference.pk)} was deleted after the job had "
+            "begun its steps, and only its primary key is left. Let an earlier step return the fields that "
+            "you need."
+        )
+
+    with suppress(RowGone, ObjectDoesNotExist):
+        return _fetch_one(reference, alias)
+    row = reference._replace(alias=alias).unread()
+    vars(row)["refresh_from_db"] = refresh_from_db  # which is how Django loads a deferred field
+    return row
 
 
 def _fetch_one(reference: Reference, alias: str) -> Model:

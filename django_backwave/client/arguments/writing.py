@@ -16,7 +16,7 @@ from django.utils.functional import Promise
 from django_backwave import conf
 from django_backwave.client import payload
 from django_backwave.client.arguments import objects
-from django_backwave.client.arguments.declared import classes_named
+from django_backwave.client.arguments.declared import classes_named, kept_in_arguments
 from django_backwave.client.arguments.rows import Reference
 from django_backwave.client.arguments.scalars import scalar_of
 from django_backwave.client.arguments.tags import COLLECTIONS, ENUM, OBJECT, ROW, Call, Tagged
@@ -63,7 +63,7 @@ def encode_call(
     Raises InvalidArguments for a value that can't be stored, and InvalidJob above ``MAX_PAYLOAD`` bytes.
     """
     most = conf.size("MAX_PAYLOAD") if most is None else most
-    writer = _Writer(task, most)
+    writer = Writer(task, most)
     by_position = [writer.argument(at, value) for at, value in enumerate(args)]
     by_name = {writer.argument(None, name): writer.argument(name, value) for name, value in kwargs.items()}
     call = Call(by_position, by_name, writer.typed)
@@ -73,22 +73,29 @@ def encode_call(
     return Encoded(text, call, writer.had_tags)
 
 
-class _TooLarge(Exception):
+class TooLarge(Exception):
     """The call can't fit, whatever the rest of it is."""
 
 
-class _Writer:
-    __slots__ = ("_left", "_most", "_task", "had_tags", "typed")
+class Writer:
+    """Turns values into JSON with tags. ``typed``: it has written a tag."""
+
+    __slots__ = ("_kept", "_left", "_most", "_task", "had_tags", "typed")
 
     def __init__(self, task: BackWaveTask, most: int) -> None:
         self._task, self._most, self._left = task, most, most * _ROOM
+        self._kept = task.types and kept_in_arguments(task)
         self.typed = self.had_tags = False
+
+    def value(self, value: Any) -> Any:
+        """Return any value as JSON with tags. Raises TypeError, ValueError, OverflowError or TooLarge."""
+        return self._loose(value, 0)
 
     def argument(self, place: int | str | None, value: Any) -> Any:
         """Return an argument as JSON with tags. ``place`` is its position or name, None for a name itself."""
         try:
             return self._key(value) if place is None else self._loose(value, 0)
-        except (_TooLarge, OverflowError):  # len() of a huge range overflows
+        except (TooLarge, OverflowError):  # len() of a huge range overflows
             raise InvalidJob(
                 f"The payload of {self._task.module_path} is far more than {self._most:,} bytes of JSON. "
                 "Store the data elsewhere and hand over its key, or raise BACKWAVE['MAX_PAYLOAD']."
@@ -113,7 +120,7 @@ class _Writer:
         kind = type(value)
         if kind is Tagged:
             return self._given_tag(value, depth)
-        if issubclass(kind, self._task.types):
+        if issubclass(kind, self._kept):
             return self._exact(value, depth)
         if issubclass(kind, str | int | float):
             return self._simple(value)
@@ -190,13 +197,13 @@ class _Writer:
         elif isinstance(value, int):
             self._left -= value.bit_length() // 4
         if self._left < 0:
-            raise _TooLarge
+            raise TooLarge
         return value
 
     def _key(self, key: Any) -> Any:
         if type(key) is str:
             return self._simple(key)
-        if issubclass(type(key), self._task.types):
+        if issubclass(type(key), self._kept):
             raise TypeError(f"Dict key that would lose its type ({shown(key)}; use a plain string)")
         return self._simple(payload.checked_key(key))
 
@@ -207,7 +214,7 @@ class _Writer:
         payload.check_depth(depth)
         self._left -= _VALUE * len(value)
         if self._left < 0:
-            raise _TooLarge
+            raise TooLarge
         if kind is list or (kind is not dict and not isinstance(value, Mapping)):
             return [write(item, depth + 1) for item in value]
         plain = {self._key(key): write(item, depth + 1) for key, item in value.items()}

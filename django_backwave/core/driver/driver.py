@@ -49,6 +49,7 @@ from django_backwave.core.protocol import (
     Renewal,
     Renewed,
     Report,
+    Retimed,
     Scan,
     Scanned,
     Settle,
@@ -224,8 +225,10 @@ class Driver:
                 self._held.began(key, timeout, now)
             case Completed(now, key):
                 self._completed(key, now)
-            case Recounted(_, key, failures):
-                self._held.recount(key, failures)
+            case Recounted(_, key, failures, max_attempts):
+                self._held.recount(key, failures, max_attempts)
+            case Retimed(_, key, began_at, timeout, ends_at):
+                self._held.retime(key, began_at, timeout, ends_at)
             case Settled(now, verdicts):
                 self._settled(now, verdicts)
             case Renewed():

@@ -152,10 +152,16 @@ class Holding:
         held = self._timed[key] = self.running[key]
         held.timeout, held.began_at, held.alarm_at = timeout, now, now + timeout
 
-    def recount(self, key: AttemptKey, failures: int) -> None:
+    def retime(self, key: AttemptKey, began_at: float, timeout: float, ends_at: float) -> None:
+        """Move the alarm of a handler, unless it has gone off."""
+        if (held := self.running.get(key)) is not None and not held.stopped_for_time_out:
+            self._timed[key] = held
+            held.timeout, held.began_at, held.alarm_at = timeout, began_at, ends_at
+
+    def recount(self, key: AttemptKey, failures: int, max_attempts: int) -> None:
         """Note from how many failures the report of an overdue handler has to count."""
         if (held := self.running.get(key)) is not None:
-            held.job = held.job._replace(failures=failures)
+            held.job = held.job._replace(failures=failures, max_attempts=max_attempts)
 
     def time_outs(self, now: float, *, stopping: bool, random: Callable[[], float]) -> list[Command]:
         """Ask handlers to stop at their time-out; report those still running after ``TIMEOUT_GRACE``.

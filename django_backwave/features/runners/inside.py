@@ -78,10 +78,15 @@ class InsideExecution(Execution):
         self.began = self.error = None
         self.notes = SILENT
 
-    def count_from(self, failures: int) -> None:
+    def count_from(self, failures: int, max_attempts: int) -> None:
         """Set the job's failures, and tell the worker of them."""
-        super().count_from(failures)
-        self._send(messages.Recounted(failures))
+        super().count_from(failures, max_attempts)
+        self._send(messages.Recounted(failures, max_attempts))
+
+    def time_step(self, seconds: float | None) -> None:
+        """Have the worker watch a step's time-out."""
+        super().time_step(seconds)
+        self._send(messages.Retimed(seconds))
 
     def before_mark(self) -> None:
         """Record no step of a handler that is about to be killed."""

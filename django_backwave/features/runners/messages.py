@@ -75,9 +75,17 @@ class Completed:
 
 @dataclass(frozen=True, slots=True)
 class Recounted:
-    """A step has changed the number of the job's failures before this attempt."""
+    """A step has changed the number of the job's failures before this attempt, or how many it may have."""
 
     failures: int
+    max_attempts: int
+
+
+@dataclass(frozen=True, slots=True)
+class Retimed:
+    """A step with this time-out has begun; None: it has ended."""
+
+    seconds: float | None
 
 
 class Ended(NamedTuple):
@@ -105,6 +113,7 @@ type Message = (
     | Committed
     | Completed
     | Recounted
+    | Retimed
     | Ended
 )
 

@@ -281,8 +281,10 @@ class WatchingExecution(Execution):
                 self._turn.close()
             case messages.Completed():
                 self._completed()
-            case messages.Recounted(failures):
-                self.count_from(failures)
+            case messages.Recounted(failures, max_attempts):
+                self.count_from(failures, max_attempts)
+            case messages.Retimed(seconds):
+                self.time_step(seconds)
             case messages.Ended():
                 self._end = message
                 self._note_start(message.started_at)
@@ -353,7 +355,7 @@ class WatchingExecution(Execution):
             return Unroutable(storable(NOT_BEGUN_CAUSE + death.how))
         error = _with_stack(describe(ProcessDied(f"its runner {death.how}")), stack)
         if death.reason is StopReason.TIMEOUT:
-            error = timed_out(self.job.timeout_seconds or 0.0, traceback=error.traceback).error
+            error = timed_out(self.deadline.timeout, traceback=error.traceback).error
         if self.recorded is not None and not self.landed:
             return InDoubt(error)  # only the history knows whether the COMMIT has landed
         if death.reason is StopReason.TIMEOUT:

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from asgiref.sync import sync_to_async
+from django.db.models import Model
 
-from django_backwave.client import discovery, placement, registry
+from django_backwave import conf
+from django_backwave.client import discovery, placement, registry, shard_choice
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.options import AnyJob, database_alias
 from django_backwave.client.payload import check_key, check_step_word, encode_event, shown
@@ -18,6 +22,7 @@ from django_backwave.logs import get_logger, quoted
 from django_backwave.store.database.transactions import will_write
 
 if TYPE_CHECKING:
+    from django_backwave.features.steps.targets import Keyed
     from django_backwave.models import Job
 
 logger = get_logger("jobs")
@@ -29,6 +34,8 @@ def send_event(
     value: Any = None,
     *,
     key: str | None = None,
+    for_call: Mapping[str, Any] | None = None,
+    unless_late: bool = False,
     using: str | None = None,
 ) -> bool:
     """Send an event to a job, in the caller's transaction. The job gets it from ``context.receive()``.
@@ -38,10 +45,13 @@ def send_event(
     any write.
 
     Args:
-        job: A result, a handle or an id. With ``key``, the decorated function.
+        job: A result, a handle or an id. With ``key`` or ``for_call``, the decorated function.
         name: A word from the job's ``steps``.
-        value: What ``receive()`` returns. It is stored as JSON, as an output is.
+        value: What ``receive()`` returns. It is stored as the result of a step is.
         key: The job's key, such as ``"order:7"``.
+        for_call: In place of ``key``, the arguments that the key is made of, by name.
+        unless_late: Send nothing, and return False, if the job has ended, is past its wait for this event,
+            has an answer already, or has had a step fail and doesn't wait for it.
         using: The database alias. Default: the job's shard, or where an enqueue would go.
 
     Example:
@@ -49,33 +59,28 @@ def send_event(
         ... def fulfil(context, order_id):
         ...     return context.receive("approved", timeout=3600)
         >>> result = fulfil.enqueue(7)
-        >>> send_event(fulfil, "approved", "ana", key="order:7")
+        >>> send_event(fulfil, "approved", "ana", for_call={"order_id": 7}, unless_late=True)
         True
         >>> run_jobs()[-1].result.output
         'ana'
     """
-    from django_backwave.features.steps.store import events  # this module may load before the models
-    from django_backwave.store import enqueue  # this module may load before the models
+    # This module may load before the models.
+    from django_backwave.features.steps import targets
+    from django_backwave.features.steps.store import events
+    from django_backwave.store.database.locking import writing
 
     try:
         name = check_step_word(name, "The name in send_event()")
-        using, text = database_alias(using, "using of send_event()"), encode_event(value)
-        key = None if key is None else check_key(key, "key of send_event()")
+        using, keyed = database_alias(using, "using of send_event()"), _keyed(job, name, key, for_call)
     except InvalidJob as error:
         raise InvalidEvent(str(error)) from None
-    using = using or (_database_of(job) if key is None else _database_of_key(job))
-    try:
-        enqueue.refuse_foreign_transaction(using)
-    except ForeignTransaction:
-        raise ForeignTransaction(
-            f"A transaction is open on another database than {using!r}, so the event would be committed even "
-            "if yours rolls back. Enqueue a job with using(outbox=...) that calls send_event(), or open "
-            f"transaction.atomic(using={using!r}) as well."
-        ) from None
+    using = using or (_database_of(job) if keyed is None else _database_of_key(job, for_call))
+    _refuse_foreign_transaction(using)
     will_write(using)
-    row = _by_id(job, name, using) if key is None else _by_key(job, key, name, using)
+    row = targets.by_key(job, keyed, using) if keyed else targets.by_id(_id_of(job), using)
+    text = _encoded(job if isinstance(job, BackWaveTask) else _task_of(row, name), name, value)
     if row is None:
-        target = quoted(key or str(getattr(job, "id", job)))
+        target = quoted(keyed.key if keyed else str(getattr(job, "id", job)))
         logger.warning("action=event_not_sent event=%s to=%s: there is no such job", quoted(name), target)
         return False
     if events.of(row.pk, using).count() >= MOST_EVENTS:
@@ -83,7 +88,10 @@ def send_event(
             f"The job {row.pk} has {MOST_EVENTS:,} events that it has not received, and can't keep more. "
             "Store such data in a table of your own, and send one event for it."
         )
-    events.send(row.pk, name, text, using=using)
+    with writing(using) if unless_late else nullcontext():
+        if unless_late and (row.state not in UNFINISHED or events.is_late(row.pk, name, using=using)):
+            return False
+        events.send(row.pk, name, text, using=using)
     return row.state in UNFINISHED
 
 
@@ -93,32 +101,70 @@ async def asend_event(
     value: Any = None,
     *,
     key: str | None = None,
+    for_call: Mapping[str, Any] | None = None,
+    unless_late: bool = False,
     using: str | None = None,
 ) -> bool:
     """The async version of ``send_event``."""
-    return await sync_to_async(send_event)(job, name, value, key=key, using=using)
+    send = sync_to_async(send_event)
+    return await send(job, name, value, key=key, for_call=for_call, unless_late=unless_late, using=using)
 
 
-def _by_key(task: object, key: str, name: str, using: str) -> Job | None:
-    from django_backwave.store.reads import generations
+def _keyed(task: object, name: str, key: Any, for_call: Any) -> Keyed | None:
+    from django_backwave.features.steps import targets
 
+    if key is None and for_call is None:
+        return None
+    if key is not None and for_call is not None:
+        raise InvalidEvent("send_event() takes either key or for_call. Leave one out.")
     if not isinstance(task, BackWaveTask):
-        raise InvalidEvent(f"With key=, send_event() takes the function that has @job, got {shown(task)}.")
+        how = "for_call" if key is None else "key"
+        raise InvalidEvent(f"With {how}=, send_event() takes the function that has @job, got {shown(task)}.")
     _check_declared(task, name)
-    # An older generation may have been requeued, and then that is the one that waits.
-    row = generations.unfinished(task.queue_name, key, using=using)
-    row = row or next(iter(generations.listed(task.queue_name, key, limit=1, using=using)), None)
-    return row if row is not None and row.name in (task.job_name, *task.aliases) else None
+    if key is None:
+        return targets.key_of_call(task, for_call)
+    return targets.Keyed(check_key(key, "key of send_event()"))
+
+
+def _refuse_foreign_transaction(using: str) -> None:
+    from django_backwave.store import enqueue
+
+    try:
+        enqueue.refuse_foreign_transaction(using)
+    except ForeignTransaction:
+        raise ForeignTransaction(
+            f"A transaction is open on another database than {using!r}, so the event would be committed even "
+            "if yours rolls back. Enqueue a job with using(outbox=...) that calls send_event(), or open "
+            f"transaction.atomic(using={using!r}) as well."
+        ) from None
+
+
+def _encoded(task: BackWaveTask | None, name: str, value: Any) -> str:
+    """Return an event's value as it is stored. Without the job's definition, it can only be JSON."""
+    from django_backwave.features.steps import values
+
+    if task is None:
+        return encode_event(value)
+    try:
+        stored = values.encode(task, value, conf.size("MAX_OUTPUT"))
+    except Exception as error:  # a lazy value runs code that may raise anything
+        remedy = "Send what a job takes as an argument, within BACKWAVE['MAX_OUTPUT']."
+        raise InvalidEvent(f"{error} in the event's value. {remedy}") from error
+    stored.warn(task, f"the value of the event {name!r}")
+    return stored.text
 
 
 def _database_of(job: object) -> str:
     return placement.of_job(_id_of(job), getattr(job, "database", None)) or placement.for_write()
 
 
-def _database_of_key(task: object) -> str:
+def _database_of_key(task: object, for_call: Mapping[str, Any] | None) -> str:
     if isinstance(task, BackWaveTask) and task.database is not None:
         return placement.for_enqueue(task)
-    return placement.for_name("send_event() with a key")
+    rows = [each for each in (for_call or {}).values() if isinstance(each, Model)]
+    # As for the enqueue, an instance counts before the caller's shard.
+    home = shard_choice.shard_of(rows) if conf.shards() and not conf.chosen.get() else None
+    return home or placement.for_name("send_event() with a key")
 
 
 def _id_of(job: object) -> UUID:
@@ -127,22 +173,17 @@ def _id_of(job: object) -> UUID:
     except ValueError:
         raise InvalidEvent(
             f"send_event() takes a job's result, handle or id, got {shown(job)}. To find a job by its key, "
-            'write send_event(fulfil, "approved", key="order:7").'
+            'write send_event(fulfil, "approved", for_call={"order_id": 7}).'
         ) from None
 
 
-def _by_id(job: object, name: str, using: str) -> Job | None:
-    from django_backwave.store.reads import generations, outbox
-
-    job_id = _id_of(job)
-    found = generations.states_of([job_id], using=using)
-    found = found or generations.states_of([outbox.led_to(job_id, using=using)], using=using)
-    for row in found.values():
-        discovery.discover_if_possible()
-        if (task := registry.resolve(row.name)) is not None:
-            _check_declared(task, name)
-        return row
-    return None
+def _task_of(row: Job | None, name: str) -> BackWaveTask | None:
+    if row is None:
+        return None
+    discovery.discover_if_possible()
+    if (task := registry.resolve(row.name)) is not None:
+        _check_declared(task, name)
+    return task
 
 
 def _check_declared(task: BackWaveTask, name: str) -> None:

@@ -6,12 +6,16 @@ from functools import partial
 
 from django.db import connections
 
-from django_backwave.core.steps import Step
+from django_backwave.core.steps import StepRecord
 from django_backwave.features.steps.store import marks as store
 from django_backwave.logs import get_logger
 from django_backwave.store.atomic import LeaseGone, bound, stepping
 from django_backwave.store.database.locking import has_row_locks, writing
-from django_backwave.store.database.open_transactions import autocommits, handler_has_transaction
+from django_backwave.store.database.open_transactions import (
+    autocommits,
+    handler_has_transaction,
+    needs_commit,
+)
 from django_backwave.store.database.transactions import when_committed
 from django_backwave.worker import clock
 from django_backwave.worker.database.connections import (
@@ -36,8 +40,10 @@ class StepMarks:
 
     def __init__(self, attempt: AttemptState) -> None:
         self._attempt = attempt
-        self.known: dict[str, Step] = {}
+        self.known: dict[str, StepRecord] = {}
         self.bytes = 0  # the size of all results
+        self.max_attempts = attempt.job.max_attempts  # the job's own, while its row may have a step's
+        self.has_failure = False
         self._used_at = clock.monotonic()
         self._expires = attempt.job.expires_in is not None
 
@@ -56,6 +62,14 @@ class StepMarks:
         using = self._attempt.using
         return autocommits(using) and not handler_has_transaction(using, ask_server=False)
 
+    @property
+    def other_transaction(self) -> str | None:
+        """An alias on which the handler has a transaction open, which a wait would roll back."""
+        known = connections.all(initialized_only=True)
+        return next(
+            (each.alias for each in known if each.settings_dict["AUTOCOMMIT"] and needs_commit(each)), None
+        )
+
     def connect(self) -> None:
         """Call this before a statement, so that it is not sent over a connection that has died meanwhile."""
         now, using = clock.monotonic(), self._attempt.using
@@ -63,28 +77,32 @@ class StepMarks:
             drop_if_dead(using)
         self._used_at = now
 
-    def write(self, step: Step, *, advances: bool = True) -> Step:
-        """Write a step's mark by itself. ``advances``: the job gets all its tries again."""
+    def write(self, step: StepRecord, *, advances: bool = True, max_attempts: int = 0) -> StepRecord:
+        """Write a step's mark by itself. ``advances``: the job gets all its tries again, or so many."""
         self.connect()
-        resets = advances and self._is_behind
-        if not self._attempt.mark_writer.write(partial(self._put_afresh if resets else self._put, step)):
+        most = max(max_attempts, self.max_attempts)
+        resets = advances and self._is_behind(step, most)
+        put = partial(self._put_afresh, step, most) if resets else partial(self._put, step)
+        if not self._attempt.mark_writer.write(put):
             raise LeaseGone
         self._note(step)
         if resets:
-            self._advanced()
+            self._advanced(most)
         return step
 
-    def write_with(self, work: Callable[[], Step], *, then: Callable[[], object] = lambda: None) -> Step:
+    def write_with(
+        self, work: Callable[[], StepRecord], *, then: Callable[[], object] = lambda: None
+    ) -> StepRecord:
         """Call a function, and write the step that it returns, in one transaction.
 
         ``then`` is called in that transaction after the mark, when the job's row is locked.
         """
-        attempt, made, landed = self._attempt, list[Step](), list[Step]()
+        attempt, made, landed = self._attempt, list[StepRecord](), list[StepRecord]()
 
         def write(now: datetime | None) -> bool:
             if written := self._put(made[0], now, using=attempt.using):
-                if self._is_behind:
-                    self._start_afresh(now, using=attempt.using)
+                if self._is_behind(made[0], self.max_attempts):
+                    self._start_afresh(self.max_attempts, now, using=attempt.using)
                 then()
                 when_committed(connections[attempt.using], committed)
             return written
@@ -92,7 +110,8 @@ class StepMarks:
         def committed() -> None:
             attempt.switch.safe = False
             self._note(made[0])
-            self._advanced()
+            if self._is_behind(made[0], self.max_attempts):
+                self._advanced(self.max_attempts)
             landed.append(made[0])
 
         self.connect()
@@ -119,28 +138,33 @@ class StepMarks:
             attempt.switch.safe = False
         return made[0]
 
-    @property
-    def _is_behind(self) -> bool:
-        return bool(self._attempt.job.failures or self._expires)
+    def _is_behind(self, step: StepRecord, max_attempts: int) -> bool:
+        """Whether the job's row needs new numbers. A step after a last error must not bring new tries."""
+        job = self._attempt.job
+        is_behind = job.failures or self._expires or job.max_attempts != max_attempts
+        return bool(is_behind and not step.detail.get("after_error"))
 
-    def _advanced(self) -> None:
+    def _advanced(self, max_attempts: int) -> None:
         self._expires = False
-        if self._attempt.job.failures:
-            self._attempt.count_from(0)
+        self._attempt.count_from(0, max_attempts)
 
-    def _put(self, step: Step, now: datetime | None = None, *, using: str) -> bool:
+    def _put(self, step: StepRecord, now: datetime | None = None, *, using: str) -> bool:
         return store.put(step, self._attempt.job.key, worker=self._attempt.host.worker, using=using, now=now)
 
-    def _put_afresh(self, step: Step, *, using: str) -> bool:
+    def _put_afresh(self, step: StepRecord, max_attempts: int, *, using: str) -> bool:
         with writing(using):
             bound(using)
             if written := self._put(step, using=using):
-                self._start_afresh(using=using)
+                self._start_afresh(max_attempts, using=using)
         return written
 
-    def _start_afresh(self, now: datetime | None = None, *, using: str) -> None:
-        store.start_afresh(self._attempt.job.key, worker=self._attempt.host.worker, using=using, now=now)
+    def _start_afresh(self, max_attempts: int, now: datetime | None = None, *, using: str) -> None:
+        store.start_afresh(
+            self._attempt.job.key, max_attempts, worker=self._attempt.host.worker, using=using, now=now
+        )
 
-    def _note(self, step: Step) -> None:
+    def _note(self, step: StepRecord) -> None:
         self.known[step.name] = step
+        self.max_attempts = step.detail.get("max_attempts", self.max_attempts)
+        self.has_failure |= bool(step.error or step.detail.get("after_error"))
         self.bytes += len((step.result or "").encode())

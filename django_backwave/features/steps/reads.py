@@ -8,7 +8,7 @@ from uuid import UUID
 from django.db.models import Q, TextField, Value
 from django.db.models.functions import Coalesce, Left
 
-from django_backwave.core.steps import MOST_EVENTS, MOST_STEPS, PREFIX, Kind
+from django_backwave.core.steps import MOST_EVENTS, MOST_STEPS, Kind
 from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models.fields import as_text
@@ -23,19 +23,20 @@ class Wait(NamedTuple):
     name: str
     kind: str
     until: datetime | None
+    events: list[str]
 
 
 def waits(job_ids: Collection[UUID], *, using: str) -> dict[UUID, Wait]:
     """Return the wait of each job that is in one. A deploy may leave other steps open: the last counts."""
-    found = steps.of(job_ids, using).filter(done_at=None).only("job_id", "name", "kind", "until").readable()
-    rows = steps.in_order(found).values_list("job_id", "name", "kind", "until")
-    last = {job_id: Wait(name.removeprefix(PREFIX), *others) for job_id, name, *others in rows}
+    found = steps.in_order(steps.of(job_ids, using).filter(done_at=None).defer("result").readable())
+    records = {mark.job_id: steps.record_of(mark) for mark in found}
+    last = {pk: Wait(each.name, each.kind, each.until, each.events) for pk, each in records.items()}
     return {job_id: wait for job_id, wait in last.items() if wait.kind in (Kind.SLEEP, Kind.RECEIVE)}
 
 
-def was_woken(job_id: UUID, name: str, *, using: str) -> bool:
-    """Whether a job has an event of this name that has made it due already."""
-    return events.of(job_id, using).filter(name=name, fresh=None).exists()
+def was_woken(job_id: UUID, names: Collection[str], *, using: str) -> bool:
+    """Whether a job has an event of these names that has made it due already."""
+    return events.of(job_id, using).filter(name__in=names, fresh=None).exists()
 
 
 def timeline(job_id: UUID, *, secrets: bool, using: str) -> tuple[list[Any], list[Any]]:

@@ -1,138 +1,101 @@
-"""The steps of one attempt: those with a mark are replayed, and the others run and get one (G19).
-
-Only a result or StepFailed reaches the handler. Anything else that happens in a step ends the attempt, and
-the handler is left by Suspended. Catching that changes nothing: no further step runs, and the attempt ends in
-the same way.
-"""
+"""The steps of one attempt: those with a mark are replayed, and the others run and get one (G19)."""
 
 import asyncio
 import hashlib
 import inspect
-import re
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from contextvars import copy_context
-from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple, NoReturn
+from typing import Any
 
-from asgiref.sync import async_to_sync, sync_to_async
+from asgiref.sync import sync_to_async
 from django.db import DatabaseError, InterfaceError
 
-from django_backwave.base.durations import seconds_between
+from django_backwave import mistakes
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.client.payload import check_step_name, encode_result, end_of_wait, shown
+from django_backwave.client.payload import check_step_name, shown
 from django_backwave.compat import Task
-from django_backwave.core.bounds import LONGEST, MARK_LENGTH, NAME_LENGTH
+from django_backwave.core.bounds import MARK_LENGTH, NAME_LENGTH
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.outcome import (
     HELD_BACK_CAUSE,
-    Failed,
     Outcome,
     Released,
-    Snoozed,
     Unroutable,
-    cause_of,
     short_class,
 )
-from django_backwave.core.protocol import StopReason
-from django_backwave.core.steps import MOST_BYTES, MOST_STEPS, PREFIX, Kind, Step, word_of
+from django_backwave.core.steps import MOST_BYTES, MOST_STEPS, PREFIX, Kind, StepRecord, word_of
 from django_backwave.exceptions import (
-    InvalidOutput,
+    InvalidArguments,
     InvalidStep,
-    Retry,
     Snooze,
     StepFailed,
     StepTimeout,
-    Stopped,
     Suspended,
 )
-from django_backwave.features.steps.caught import report_caught_step
-from django_backwave.features.steps.marks import StepMarks
+from django_backwave.features.steps import branches, calls, values, waits
+from django_backwave.features.steps.course import Course, note
+from django_backwave.features.steps.functions import Functions
 from django_backwave.features.steps.store import events
 from django_backwave.logs import get_logger
-from django_backwave.store.atomic import DatabaseBusy, LeaseGone
-from django_backwave.store.database import clock
-from django_backwave.store.database.errors import is_outage, one_line, reads_old_snapshot
-from django_backwave.worker.database import outages, pools
-from django_backwave.worker.running import outcomes
+from django_backwave.store.database.errors import is_outage
+from django_backwave.worker.database import outages
 from django_backwave.worker.running.errors import alone
 from django_backwave.worker.running.state import AttemptState
 
 logger = get_logger("worker")
 
-_NO_LOOP = re.compile("no (current|running) event loop")
 
-
-class Ending(NamedTuple):
-    """How a step has ended the attempt.
-
-    Hooks see the ``error``. Without an ``outcome``, the error also decides the attempt's outcome.
-    """
-
-    error: BaseException
-    outcome: Outcome | None = None
-
-
-class _Failure(NamedTuple):
-    """A step's last error, and the job's failures before it."""
-
-    error: BaseException
-    outcome: Failed
-    failures: int
-
-
-class Steps:
+class Steps(Course):
     """Implements the context's ``step``, ``sleep`` and ``receive``."""
 
     def __init__(self, attempt: AttemptState, task: BackWaveTask) -> None:
-        self._attempt, self._task = attempt, task
+        super().__init__(attempt, task)
         self.replays = False  # a test wants the attempt to end after each step
-        self._marks = StepMarks(attempt)
         self.is_loaded = attempt.job.attempt == 1
+        self._functions = Functions(self)
         self._outer = sys.exception()  # a test may run jobs in an ``except`` block
         self._reached: set[str] = set()
-        self._failures: dict[str, _Failure] = {}
-        self._unreported: dict[str, BaseException] = {}
-        self._follows_failure = False  # the handler has met a failure, and no step has run since
-        self._inside: str | None = None  # the step that is under way
-        self._coroutine: asyncio.Task[Any] | None = None  # the task of an async handler
         self._unawaited: list[str] = []  # the steps of coroutines that have not started
         self._abandoned: str | None = None  # the step for which the handler has stopped waiting
-        self.ending: Ending | None = None
 
     # For the execution.
 
     @property
     def failures(self) -> int:
         """The job's failures since its last new mark."""
-        return self._attempt.job.failures
+        return self.attempt.job.failures
 
     @property
     def caught(self) -> list[BaseException]:
         """The errors of this attempt that the handler has got as StepFailed, and caught."""
-        return [each.error for each in self._failures.values()]
+        return [each.error for each in self._functions.failures.values()]
 
     def load(self) -> None:
         """Read the steps of earlier attempts, if the database answers."""
         if not self.is_loaded:
             try:
-                self.is_loaded = self._marks.load()
+                self.is_loaded = self.marks.load()
             except (DatabaseError, InterfaceError) as error:
                 if not is_outage(error):
                     raise
-                outages.met_by_handler(error, self._attempt.using)
+                outages.met_by_handler(error, self.attempt.using)
 
     def held_back(self) -> Unroutable | None:
         """Return why the handler must not start: the job has recorded a word that it doesn't declare."""
-        for word in map(word_of, self._marks.known):
-            if word not in self._task.steps:
+        for word in map(word_of, self.marks.known):
+            if word not in self.task.steps:
                 return Unroutable(
                     f"{HELD_BACK_CAUSE}{word!r}, which is not in steps=. If it was renamed, give it its old "
                     "name again. If it was removed, leave its name there"
                 )
         return None
+
+    def expect_rows(self) -> bool:
+        """Note that there are rows among the arguments, and return whether a step may have deleted one."""
+        self._functions.has_rows = True
+        return bool(self.marks.known)
 
     def outcome_of(self, error: BaseException) -> Outcome | None:
         """Return the attempt's outcome, if a step has ended it with this error and has decided that."""
@@ -143,14 +106,19 @@ class Steps:
         value = None
         with self._leaving():
             value = handler()
-        return self._unless_ended(value)
+        self._refuse_return()
+        self._warn_of_events()
+        return value
 
     async def acall(self, handler: Callable[[], Awaitable[Any]]) -> Any:
         """Do what ``call`` does with an async handler."""
-        value, self._coroutine = None, asyncio.current_task()
+        value, self.coroutine = None, asyncio.current_task()
         with self._leaving():
             value = await handler()
-        return self._unless_ended(value)
+        self._refuse_return()
+        with suppress(asyncio.CancelledError):  # the handler has returned, so a stop comes too late
+            await sync_to_async(self._warn_of_events)()
+        return value
 
     @contextmanager
     def _leaving(self) -> Iterator[None]:
@@ -160,57 +128,54 @@ class Steps:
             if self.ending is not None:
                 if isinstance(error, Exception) and error is not self.ending.error:
                     line = "action=after_suspension job=%s name=%s: a step had ended the attempt already"
-                    logger.warning(line, self._attempt.job.job_id, self._attempt.job.name, exc_info=error)
+                    logger.warning(line, self.attempt.job.job_id, self.attempt.job.name, exc_info=error)
             elif isinstance(error, StepFailed):
-                self._not_caught(error)
+                self._functions.not_caught(error)
             else:
                 raise
         finally:
-            classes = (short_class(each.outcome.error.class_path) for each in self._failures.values())
-            self._attempt.notes.step_errors = tuple(each[:NAME_LENGTH] for each in classes)
-            self._report_caught()
+            classes = (
+                short_class(each.outcome.error.class_path) for each in self._functions.failures.values()
+            )
+            self.attempt.notes.step_errors = tuple(each[:NAME_LENGTH] for each in classes)
+            self._functions.report_caught()
 
-    def _report_caught(self) -> None:
-        """Report the failures of steps that the handler has caught.
-
-        Otherwise a bug in a step would go unnoticed: each job would take its fallback, such as a refund, and
-        succeed.
-        """
-        while self._unreported:
-            name, error = self._unreported.popitem()
-            copy_context().run(report_caught_step, self._attempt.job, self._attempt.notes, name, error)
-
-    def _not_caught(self, error: StepFailed) -> None:
-        """Record the step's own exception, so that filters and alerts find it."""
-        self._attempt.notes.step, self.ending = error.step, Ending(error)
-        self._unreported.pop(error.step, None)
-        if (failure := self._failures.pop(error.step, None)) is not None:
-            self.ending = Ending(failure.error, replace(failure.outcome, final=True))
-            self._attempt.count_from(failure.failures)
-
-    def _unless_ended(self, value: Any) -> Any:
+    def _refuse_return(self) -> None:
         if self.ending is not None:
             raise self.ending.error
         if problem := self._not_awaited():
-            raise InvalidStep(f"{self._task.module_path} has returned, but {problem}")
-        for step in self._marks.known.values():
+            raise InvalidStep(f"{self.task.module_path} has returned, but {problem}")
+        for step in self.marks.known.values():
             if step.error is not None and step.name not in self._reached:
                 line = (
                     "action=step_failure_skipped job=%s name=%s step=%s: an earlier attempt has met this "
                     "failure and the last has not, so both branches may have run"
                 )
-                logger.warning(line, self._attempt.job.job_id, self._attempt.job.name, step.name)
-        return value
+                logger.warning(line, self.attempt.job.job_id, self.attempt.job.name, step.name)
+
+    def _warn_of_events(self) -> None:
+        """Tell of the events that the handler has not received: their senders may count on them."""
+        job, names = self.attempt.job, []
+        with suppress(DatabaseError, InterfaceError):  # the job has succeeded all the same
+            self.marks.connect()
+            names = sorted(set(events.of(job.job_id, self.attempt.using).values_list("name", flat=True)))
+        if names:
+            text = (
+                f"The job {job.job_id} of {job.name} ends without having received "
+                f"{', '.join(map(repr, names))}. With send_event(..., unless_late=True), the sender learns "
+                "that an event comes too late."
+            )
+            mistakes.warn("unreceived_event", job.name, text, about=job.job_id)
 
     def refuse_completion(self) -> None:
         """End the attempt if ``context.atomic()`` must not complete the job now."""
         if self.ending is not None:
             raise Suspended
         if problem := self._not_awaited():
-            self._refuse(f"context.atomic(): {problem}")
-        if self._inside is not None:
-            self._refuse(
-                f"context.atomic() would complete the job inside the step {self._inside!r}. Give that step "
+            self.refuse(f"context.atomic(): {problem}")
+        if self.inside is not None:
+            self.refuse(
+                f"context.atomic() would complete the job inside the step {self.inside!r}. Give that step "
                 "atomic=True."
             )
 
@@ -218,12 +183,12 @@ class Steps:
 
     def scoped(self, name: str) -> str:
         """Return a name for ``idempotency_key()`` or ``once()`` that no other step can have."""
-        if self._inside is None:
-            self._refuse(
-                f"{self._task.module_path} has steps, so idempotency_key() and once() belong inside a step's "
+        if self.inside is None:
+            self.refuse(
+                f"{self.task.module_path} has steps, so idempotency_key() and once() belong inside a step's "
                 'function: context.step("charge", lambda: charge(key=context.idempotency_key())).'
             )
-        whole = f"{PREFIX}{self._inside}/{name}"
+        whole = f"{PREFIX}{self.inside}/{name}"
         if len(whole) <= MARK_LENGTH:
             return whole
         return f"{PREFIX}/{hashlib.sha256(whole.encode('utf-8', 'surrogatepass')).hexdigest()}"
@@ -233,19 +198,40 @@ class Steps:
         if not callable(function) or isinstance(function, Task):
             if inspect.iscoroutine(function):
                 function.close()
-            self._refuse(
+            self.refuse(
                 f"The step {shown(name)} takes a function and its arguments, got {shown(function)}. Write "
                 "context.step(name, send, order_id), and not context.step(name, send(order_id))."
             )
-        return self._reach(Kind.STEP, name, partial(self._work, partial(function, *args, **kwargs), atomic))
+        call = calls.fingerprint(self.attempt.job.job_id, function, args, kwargs)
+        work = partial(self._functions.run, partial(function, *args, **kwargs), atomic)
+        return self._reach(Kind.STEP, name, work, call=call)[1]
 
     def sleep(self, name: str, length: Any) -> None:
         """End the attempt until the time is over."""
-        self._reach(Kind.SLEEP, name, partial(self._sleep, length))
+        self._reach(Kind.SLEEP, name, partial(waits.sleep, self, length))
 
-    def receive(self, name: str, timeout: Any) -> Any:
-        """Take the oldest event of a name, or end the attempt until there is one."""
-        return self._reach(Kind.RECEIVE, name, partial(self._receive, timeout))
+    def receive(self, names: Sequence[Any], timeout: Any) -> tuple[str, Any]:
+        """Take the oldest event of these names, or end the attempt until there is one."""
+        name, *others = names
+        if not all(isinstance(each, str) and word_of(each) in self.task.steps for each in others):
+            self.refuse(
+                f"context.receive_any() in {self.task.module_path} takes words from @job(steps=…), one by "
+                f"one, got {shown(others)}."
+            )
+        words = list(dict.fromkeys(word_of(str(each)) for each in names))
+        if len(words) > 1 and isinstance(name, str):
+            name = self._begun_as(name, words)
+        step, value = self._reach(Kind.RECEIVE, name, partial(waits.receive, self, words, timeout))
+        if step.event not in words:
+            self.hold_back(f"{step.name!r} with the event {step.event!r}, for which it no longer waits")
+        return step.event or "", value
+
+    def _begun_as(self, name: str, words: list[str]) -> str:
+        """Return the name under which a wait has begun, if a deploy has put another event first since."""
+        others = (word + name.removeprefix(word_of(name)) for word in words)
+        known = self.marks.known
+        begun = (each for each in others if each in known and each not in self._reached)
+        return next((each for each in begun if known[each].kind == Kind.RECEIVE), name)
 
     def in_thread(self, name: str, call: Callable[[], Any]) -> Coroutine[Any, Any, Any]:
         """Make a call of ``step``, ``sleep`` or ``receive`` for a coroutine.
@@ -259,9 +245,9 @@ class Steps:
         self._unawaited.remove(name)
         # Only the handler's own task may await a step. The handler could return before another task, and of
         # two waits side by side only one would count.
-        if (own := self._coroutine) is None or asyncio.current_task() is not own:
-            self._refuse(
-                f"{self._task.module_path} awaits the step {shown(name)} in another task or event loop. "
+        if (own := self.coroutine) is None or asyncio.current_task() is not own:
+            self.refuse(
+                f"{self.task.module_path} awaits the step {shown(name)} in another task or event loop. "
                 "Steps run one after the other: await each in the async handler itself, and gather "
                 "coroutines inside one step."
             )
@@ -270,89 +256,145 @@ class Steps:
             return await sync_to_async(call)()
         finally:
             # A cancelled step's thread goes on, so the handler must not act as if the step had failed.
-            if own.cancelling() > cancels and self._attempt.switch.reason is None:
+            if own.cancelling() > cancels and self.attempt.switch.reason is None:
                 self._abandoned = self._abandoned or name
 
     # What all kinds share.
 
-    def _reach(self, kind: Kind, name: str, advance: Callable[[Step], Step]) -> Any:
-        """Advance a step unless it is done; then return its result, or raise its failure."""
+    def _reach(
+        self, kind: Kind, name: str, advance: Callable[[StepRecord], StepRecord], call: Sequence[str] = ()
+    ) -> tuple[StepRecord, Any]:
+        """Advance a step unless it is done; then return it with its result, or raise its failure."""
         if self.ending is not None:
             raise Suspended
         handled = sys.exception()
         try:
-            self._report_caught()  # first, because a crash in this step would lose the report
+            self._functions.report_caught()  # first, because a crash in this step would lose the report
             step = self._admit(kind, name)
+            self._compare(step, call)
             if not step.done:
-                step = self._advance(step, advance, handled)
-            result = decode_json(step.result or "null")
+                step = self._advance(step.noting(call=call) if call else step, advance, handled)
+            result = self._result_of(step)
         except BaseException as error:
-            self._end(error)
+            self.end(error)
         if step.error is not None:
-            self._follows_failure = True
-            raise (StepTimeout if kind is Kind.RECEIVE else StepFailed)(step.name, step.error)
-        return result
+            self._functions.follows_failure = True
+            failure = StepTimeout if kind is Kind.RECEIVE else StepFailed
+            raise failure(step.name, step.error, step.detail.get("causes", ()))
+        return step, result
 
-    def _advance(self, step: Step, advance: Callable[[Step], Step], handled: BaseException | None) -> Step:
-        attempt = self._attempt
+    def _compare(self, step: StepRecord, call: Sequence[str]) -> None:
+        """Notice that a step is met with other arguments than in an earlier attempt."""
+        if not calls.differ(step.detail.get("call", ()), call):
+            return
+        word, name = word_of(step.name), self.task.job_name
+        remedy = f"In a loop, end the name with the item's primary key, as in f'{word}:{{item.pk}}'."
+        if step.done and calls.is_shifted(step, call, self.marks.known):
+            raise InvalidStep(
+                f"The step {step.name!r} of {name} has finished for another item than the one that it has "
+                f"now, which would be skipped. {remedy}"
+            )
+        if step.done:
+            text = (
+                f"{name} has come to its finished step {word!r} with other arguments, and has got the old "
+                f"result. {remedy} Work out what changes inside the step's function."
+            )
+            mistakes.warn("changed_step", name, text, about=word)
+
+    def _result_of(self, step: StepRecord) -> Any:
+        if not step.detail.get("typed"):
+            return decode_json(step.result or "null")
+        try:
+            with self.recording():
+                self.marks.connect()
+                return values.decode(self.task, step.result or "null")
+        except InvalidArguments as error:
+            self.hold_back(f"{step.name!r} with a result that this code can't read: {error}")
+
+    def _advance(
+        self, step: StepRecord, advance: Callable[[StepRecord], StepRecord], handled: BaseException | None
+    ) -> StepRecord:
+        attempt = self.attempt
         attempt.notes.step = step.name
         attempt.stop_if_requested()
         if handled is not None and handled is not self._outer and _may_pass(handled):
-            _note(
-                handled,
-                "No step starts while this error is handled. Raise it inside a step, and catch StepFailed.",
-            )
-            self._end(handled)
+            step = self._after_error(step, handled)
+        elif self.marks.has_failure and (
+            why := branches.left_behind(step.name, self.marks.known, self._reached)
+        ):
+            self.hold_back(why)
         if attempt.switch.leaving:
-            self._end(Snooze(1), Released())
-        self._inside = step.name
+            self.end(Snooze(1), Released())
+        self.inside = step.name
         try:
             with self.recording():
                 step = advance(step)
         finally:
-            self._inside = None
+            self.inside = None
         # A replay must not hide that the handler has stopped waiting for the step.
-        is_awaited = not (self._abandoned or (self._coroutine and self._coroutine.cancelling()))
+        is_awaited = not (self._abandoned or (self.coroutine and self.coroutine.cancelling()))
         if self.replays and step.error is None and is_awaited:
-            self._end(Snooze(1), Released())
-        attempt.notes.step, self._follows_failure = None, False
+            self.end(Snooze(1), Released())
+        attempt.notes.step, self._functions.follows_failure = None, False
         return step
 
-    def _admit(self, kind: Kind, name: str) -> Step:
+    def _after_error(self, step: StepRecord, error: BaseException) -> StepRecord:
+        """Let a step run while an error is handled, but only if no retry follows that error."""
+        job, leaf = self.attempt.job, alone(error)
+        if isinstance(leaf, Snooze) or not (
+            self.task.is_final(error) or job.failures + 1 >= job.max_attempts
+        ):
+            note(
+                error,
+                "No step starts while this error is handled. Raise it inside a step, and catch StepFailed.",
+            )
+            self.end(error)
+        self._functions.follows_failure = True
+        return step.noting(after_error=True)
+
+    def _admit(self, kind: Kind, name: str) -> StepRecord:
         """Return the step that the handler has come to, or refuse it."""
-        what = f"context.{kind}({shown(name)}) in {self._task.module_path}"
+        what = f"context.{kind}({shown(name)}) in {self.task.module_path}"
         name = check_step_name(name, what)
         if problem := self._misplaced(kind) or self._misnamed(name):
             raise InvalidStep(f"{what}: {problem}")
         self._reached.add(name)
-        step = self._marks.known.get(name) or Step(name, kind.value, self._attempt.now())
+        step = self.marks.known.get(name) or StepRecord(name, kind.value, self.attempt.now())
         if step.kind != kind:
-            cause = f"{HELD_BACK_CAUSE}{name!r} as a {step.kind}, but now it is a {kind}"
-            self._end(Snooze(1), Unroutable(f"{cause}. Give the new one another name"))
+            self.hold_back(
+                f"{name!r} as a {step.kind}, but now it is a {kind}. Give the new one another name"
+            )
+        if kind is not Kind.STEP and word_of(name) in self._functions.options:
+            raise InvalidStep(f"{what}: the options of a Step are for a function. Declare the bare word.")
         return step
 
     def _misplaced(self, kind: Kind) -> str | None:
         if asyncio._get_running_loop() is not None:
             return f"in a coroutine, write `await context.a{kind}(…)`."
-        if self._inside is not None:
-            return f"the step {self._inside!r} is still running. Steps run one after the other."
+        if self.inside is not None:
+            return f"the step {self.inside!r} is still running. Steps run one after the other."
         if problem := self._not_awaited():
             return problem
-        if self._attempt.landed:
+        if self.attempt.landed:
             return "context.atomic() has completed the job. Put that block last."
-        if not self._marks.commits_at_once:
+        if not self.marks.commits_at_once:
             return (
                 "a step commits by itself, so it needs autocommit and no open transaction. Use atomic=True."
+            )
+        if alias := self.marks.other_transaction:
+            return (
+                f"a transaction is open on {alias!r}. A wait or a retry would roll it back, and the step "
+                "would stay done. Open it inside the step's function."
             )
         return None
 
     def _misnamed(self, name: str) -> str | None:
-        if word_of(name) not in self._task.steps:
+        if word_of(name) not in self.task.steps:
             return f"add {word_of(name)!r} to @job(steps=…)."
         if name in self._reached:
-            return f"each step needs a name of its own. In a loop, number it: '{word_of(name)}:1'."
-        if name not in self._marks.known and (
-            len(self._marks.known) >= MOST_STEPS or self._marks.bytes > MOST_BYTES
+            return f"each step needs a name of its own. In a loop, add a primary key: '{word_of(name)}:7'."
+        if name not in self.marks.known and (
+            len(self.marks.known) >= MOST_STEPS or self.marks.bytes > MOST_BYTES
         ):
             return (
                 f"a job keeps {MOST_STEPS:,} steps with {MOST_BYTES >> 20} MiB of results at most. Let an "
@@ -372,172 +414,6 @@ class Steps:
                 "function. Put asyncio.timeout() inside that function, and catch StepFailed."
             )
         return None
-
-    @contextmanager
-    def recording(self) -> Iterator[None]:
-        """Surround our own statements. Their errors are no step's failure, whatever ``retry_on`` says."""
-        try:
-            yield
-        except LeaseGone:
-            self._attempt.switch.request_stop(StopReason.LEASE_LOST)
-            self._end(Stopped(StopReason.LEASE_LOST))
-        except (DatabaseError, InterfaceError) as error:
-            if not is_outage(error) or pools.starved(error):
-                raise
-            outages.met_by_handler(error, self._attempt.using)
-            again = Retry(1, f"the step {self._inside!r} could not be recorded: {one_line(error)}")
-            again.__cause__ = error
-            self._end(again)
-
-    def _judge(self, error: Exception) -> Outcome:
-        """Return what a step's error would make of the attempt."""
-        attempt, task = self._attempt, self._task
-        outcome = outcomes.of_error(attempt, task, error)
-        # An outage is retried whatever ``retry_on`` says. Otherwise a failover would fail each job in a step.
-        if isinstance(outcome, Failed) and is_outage(alone(error)):
-            outcome = replace(outcome, final=isinstance(alone(error), task.give_up_on))
-        outcome = outcomes.with_backoff(attempt, outcome, task)
-        attempt.error = None  # the handler may yet go on
-        return outcome
-
-    def _refuse(self, text: str) -> NoReturn:
-        self._end(InvalidStep(text))
-
-    def _end(self, error: BaseException, outcome: Outcome | None = None) -> NoReturn:
-        if self.ending is None:
-            self.ending = Ending(error, outcome)
-        raise Suspended from None
-
-    # A step with a function.
-
-    def _work(self, function: Callable[[], Any], atomic: bool, step: Step) -> Step:
-        marks, called, returned = self._marks, False, False
-
-        def work() -> Step:
-            nonlocal called, returned
-            called = True
-            done = self._done(step, self._awaited(self._called(function), atomic=atomic))
-            returned = True
-            return done
-
-        # A requeue must see that this step has begun, or it would take back the failure that led here.
-        if self._follows_failure and step.name not in marks.known:
-            marks.write(step, advances=False)
-        try:
-            done = marks.write_with(work) if atomic else work()
-            self._refuse_open_transaction()
-        except DatabaseBusy as error:
-            # This may recur in each attempt, so it must count as a failure.
-            if reads_old_snapshot(error.__cause__ or error):
-                raise Retry(
-                    1,
-                    f"the atomic step {step.name!r} can't begin while a query is being read: on SQLite, "
-                    "loop over list(queryset), and not over iterator()",
-                ) from error
-            raise
-        except (InvalidOutput, InvalidStep, LeaseGone):
-            raise
-        except Exception as error:
-            if self.ending is not None or not called or (returned and is_outage(error)):
-                raise
-            return self._failed(step, error)
-        return done if atomic else marks.write(done)
-
-    def _called(self, function: Callable[[], Any]) -> Any:
-        try:
-            return function()
-        except RuntimeError as error:
-            if self._coroutine is None or not _NO_LOOP.search(str(error)):
-                raise
-            raise InvalidStep(
-                f"The function of the step {self._inside!r} is called in a thread, without an event loop. "
-                "Put gather(), shield() and create_task() into an `async def`, and pass that."
-            ) from error
-
-    def _awaited(self, value: Any, *, atomic: bool) -> Any:
-        if not inspect.isawaitable(value):
-            return value
-        if atomic:
-            getattr(value, "close", str)()
-            raise InvalidStep(f"The atomic step {self._inside!r} got a coroutine. Give it a plain function.")
-
-        async def wait() -> Any:
-            return await value
-
-        return async_to_sync(wait)()
-
-    def _done(self, step: Step, value: Any) -> Step:
-        if self.ending is not None:  # the function has caught Suspended
-            raise Suspended
-        self._attempt.before_mark()
-        return step._replace(done=True, result=encode_result(f"the step {step.name!r}", value))
-
-    def _refuse_open_transaction(self) -> None:
-        if not self._marks.commits_at_once:
-            self._refuse(
-                f"The step {self._inside!r} has left a transaction open. Use atomic() in a with statement."
-            )
-
-    def _failed(self, step: Step, error: Exception) -> Step:
-        """Record a step's error if there will be no other try; or else end the attempt with it."""
-        job = self._attempt.job
-        _note(error, f"In the step {step.name!r}.")
-        outcome = self._judge(error)
-        # A step that was told to stop may fail for that reason, as in its ``finally``.
-        stop = self._attempt.switch.reason if isinstance(outcome, Failed) else None
-        is_last = job.failures + 1 >= job.max_attempts
-        if stop is not None or not isinstance(outcome, Failed) or not (outcome.final or is_last):
-            # The step's effect may have begun. Mark it, so that code which drops the step holds the job back.
-            if step.name not in self._marks.known and self._marks.commits_at_once:
-                with suppress(DatabaseError, InterfaceError, LeaseGone):
-                    self._marks.write(step, advances=False)
-            if stop is None:
-                self._end(error, outcome)
-            stopped = Stopped(stop)
-            stopped.__cause__ = error
-            self._end(stopped)
-        self._refuse_open_transaction()
-        failed = self._marks.write(step._replace(done=True, error=cause_of(outcome.error)))
-        self._failures[step.name] = _Failure(error, outcome, job.failures)
-        self._unreported[step.name] = error
-        return failed
-
-    # Waits.
-
-    def _sleep(self, length: Any, step: Step) -> Step:
-        step, left = self._timed(step, length)
-        return self._wait(step, left) if left > 0 else self._marks.write(step._replace(done=True))
-
-    def _receive(self, timeout: Any, step: Step) -> Step:
-        step, left = self._timed(step, timeout)  # first, so that an event that has come in time is seen
-        word, using = word_of(step.name), self._attempt.using
-        if (event := events.oldest(self._attempt.job.job_id, word, using=using)) is not None:
-            event_id, value = event
-            received = partial(step._replace, done=True, result=value)
-            # Lock the job before its event, in the same order as ``events.wake``. That then skips the job,
-            # and doesn't wait.
-            return self._marks.write_with(received, then=partial(events.remove, event_id, using=using))
-        if left > 0:
-            self._wait(step, left)
-        return self._marks.write(step._replace(done=True, error=f"no event {word!r} came in time"))
-
-    def _timed(self, step: Step, length: Any) -> tuple[Step, float]:
-        """Return a wait with its end, and the seconds until then."""
-        self._marks.connect()
-        now = clock.read(self._attempt.using)
-        until = step.until or end_of_wait(length, now, f"The time of context.{step.kind}({step.name!r})")
-        return step._replace(until=until), seconds_between(now, until)
-
-    def _wait(self, step: Step, seconds: float) -> NoReturn:
-        if self._marks.known.get(step.name) != step:
-            self._marks.write(step)
-        seconds = min(max(1.0, seconds), LONGEST - 1)
-        self._end(Snooze(seconds), Snoozed(seconds, receives=step.kind == Kind.RECEIVE))
-
-
-def _note(error: BaseException, text: str) -> None:
-    with suppress(AttributeError, TypeError):  # a frozen dataclass may be an exception
-        error.add_note(text)
 
 
 def _may_pass(error: BaseException) -> bool:

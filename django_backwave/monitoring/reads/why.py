@@ -38,7 +38,7 @@ from django_backwave.core.outcome import (
 )
 from django_backwave.core.policy import UNROUTABLE_CAP
 from django_backwave.core.states import FAILURES, GIVEN_UP, PENDING, UNFINISHED, AttemptOutcome, JobState
-from django_backwave.core.steps import Kind, word_of
+from django_backwave.core.steps import Kind, without_suffix
 from django_backwave.features.steps import reads as steps
 from django_backwave.models import Attempt, Job, Key, Lease, Pause, Worker
 from django_backwave.models.fields import by_instant
@@ -349,13 +349,14 @@ class _Inquiry:
             yield due(wording, failures=job.failures, most=most, error=error_of(last))
         elif job.attempt and (wait := steps.waits([job.pk], using=self.using).get(job.pk)):
             if wait.kind == Kind.SLEEP:
-                yield due("sleeping", step=wait.name)
-            elif steps.was_woken(job.pk, word_of(wait.name), using=self.using):
+                yield due("sleeping", step=without_suffix(wait.name))
+            elif steps.was_woken(job.pk, wait.events, using=self.using):
                 yield due("later")  # an operator has put it off since
             else:
                 until = wait.until or job.due_at  # an operator may have made the job due before that
                 left = max(0.0, seconds_between(self.at, until))
-                yield due("receiving", step=wait.name, event=word_of(wait.name), until=until, seconds=left)
+                step, event = without_suffix(wait.name), ", ".join(wait.events)
+                yield due("receiving", step=step, event=event, until=until, seconds=left)
         else:
             yield due("snoozed" if last.outcome == AttemptOutcome.SNOOZED else "later")
 

@@ -112,7 +112,7 @@ def stopped(attempt: AttemptState, error: BaseException | None = None) -> Outcom
         case StopReason.TIMEOUT:
             attempt.error = error
             where = "" if error is None else describe(error).traceback
-            return timed_out(attempt.job.timeout_seconds or 0.0, traceback=where)
+            return timed_out(attempt.deadline.timeout, traceback=where)
         case _:
             # A shutdown or a lost lease. If the lease is really lost, the fence refuses the release.
             return Released()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextvars
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
@@ -39,6 +40,7 @@ class Steps(HandlersSteps, Protocol):
 
     is_loaded: bool
 
+    def expect_rows(self) -> bool: ...  # noqa: D102
     def load(self) -> None: ...  # noqa: D102
     def held_back(self) -> Outcome | None: ...  # noqa: D102
     def call(self, handler: Callable[[], Any]) -> Any: ...  # noqa: D102
@@ -52,6 +54,13 @@ def _nothing(*_: object) -> None:
     pass
 
 
+class Deadline(NamedTuple):
+    """A time-out in seconds, and when it is over."""
+
+    timeout: float = 0.0
+    ends_at: float = math.inf
+
+
 class Host(NamedTuple):
     """What all attempts of one worker share."""
 
@@ -60,7 +69,8 @@ class Host(NamedTuple):
     marks_using: str | None = None  # the worker's own alias for it, if that is another
     around: tuple[hooks.Hook, ...] = ()
     completed: Callable[[AttemptKey], None] = _nothing  # called after ``context.atomic()`` commits
-    recounted: Callable[[AttemptKey, int], None] = _nothing  # called by ``count_from``
+    recounted: Callable[[Claimed], None] = _nothing  # called by ``count_from``
+    retimed: Callable[[Any], None] = _nothing  # called with the attempt by ``time_step``
     on_progress: Callable[[], object] = _nothing
 
 
@@ -80,6 +90,7 @@ class AttemptState:
     interrupt: Callable[[], object] | None = None  # cancels an async handler
     notes: Notes = SILENT  # what the handler has said: tags, progress and the like
     steps: Steps | None = None
+    step_deadline: Deadline | None = None  # of a step with a time-out of its own
     # Its atomic transaction.
     completion: CompletionState | None = None
     recorded: Report | None = None  # the report that the transaction has written
@@ -161,10 +172,23 @@ class AttemptState:
         """Learn that the worker's shutdown has begun. The handler gets time to finish, or to end its step."""
         self.switch.leaving = True
 
-    def count_from(self, failures: int) -> None:
-        """Take this number for the job's failures before this attempt: a new step gives it all its tries."""
-        self.job = self.job._replace(failures=failures)
-        self.host.recounted(self.job.key, failures)
+    def count_from(self, failures: int, max_attempts: int) -> None:
+        """Take these numbers for the job's row: a new step gives it all its tries, or the step's own."""
+        self.job = self.job._replace(failures=failures, max_attempts=max_attempts)
+        self.host.recounted(self.job)
+
+    def time_step(self, seconds: float | None) -> None:
+        """Let the handler run for at most so many seconds from now; None ends that, unless it is too late."""
+        if not self.switch.was_requested(StopReason.TIMEOUT):
+            self.step_deadline = None if seconds is None else Deadline(seconds, clock.monotonic() + seconds)
+            self.host.retimed(self)
+
+    @property
+    def deadline(self) -> Deadline:
+        """The job's time-out or the step's, whichever is over first."""
+        timeout, step = self.job.timeout_seconds, self.step_deadline
+        own = Deadline() if timeout is None else Deadline(timeout, (self.started_at or 0.0) + timeout)
+        return step if step is not None and step.ends_at < own.ends_at else own
 
     def before_mark(self) -> None:
         """Called when a step's function has returned."""

@@ -10,7 +10,7 @@ from pathlib import Path
 from django.db import connection, transaction
 from django.db.backends.signals import connection_created
 
-from django_backwave import StepFailed, StepTimeout, job
+from django_backwave import Step, StepFailed, StepTimeout, job
 from tests.app.models import Entry
 from tests.processes import append, journal, wait_until
 
@@ -92,6 +92,49 @@ def advances_and_hangs(context, folder):
 def advances_and_dies(context):
     context.step("first", int)
     context.step("die", os.kill, os.getpid(), signal.SIGKILL)
+
+
+def _ship_or_refund(context, ship):
+    context.step("charge", int)
+    try:
+        context.step("ship", ship)
+    except StepFailed as failure:
+        context.step("refund", int)
+        return failure.error.partition(":")[0]
+    return context.step(
+        "refund", time.sleep, 4
+    )  # longer than the time-out of "ship", and the wait for a kill
+
+
+SHIPPING = ["charge", Step("ship", timeout=1, max_attempts=2), "refund"]
+
+
+@job(takes_context=True, steps=SHIPPING, process=True)
+def ships_in_process(context, how):
+    ways = {
+        "hangs": threading.Event().wait,
+        "dies": lambda: os.kill(os.getpid(), signal.SIGKILL),
+        "works": int,
+    }
+    return _ship_or_refund(context, ways[how])
+
+
+@job(takes_context=True, steps=SHIPPING)
+def ships_in_thread(context):
+    return _ship_or_refund(context, lambda: wait_until(context.raise_if_stopped))
+
+
+@job(takes_context=True, steps=[Step("ship", max_attempts=1), "charge", "refund"])
+def ships_once(context, folder):
+    return _ship_or_refund(context, lambda: _at(folder, "ship", ["ship"]))
+
+
+@job(takes_context=True, steps=SHIPPING)
+async def ships_in_coroutine(context):
+    try:
+        await context.astep("ship", asyncio.sleep, 1000)
+    except StepFailed as failure:
+        return failure.error.partition(":")[0]
 
 
 @job(takes_context=True, steps=["long"])

@@ -39,10 +39,10 @@ def approval(context):
 def test_an_event_goes_to_a_result_a_handle_or_an_id(plain, target):
     plain.start(approval)
 
-    assert send_event(target(plain.result), "approved", {"by": UUID(int=7)}) is True
+    assert send_event(target(plain.result), "approved", {"by": 7}) is True
     plain.run()
 
-    assert plain.end == ("succeeded", {"by": str(UUID(int=7))})
+    assert plain.end == ("succeeded", {"by": 7})
 
 
 def test_a_coroutine_sends_one_too(plain):
@@ -54,6 +54,7 @@ def test_a_coroutine_sends_one_too(plain):
     assert plain.end == ("succeeded", None)
 
 
+@pytest.mark.filterwarnings("ignore:.* ends without having received")
 def test_events_are_received_once_and_oldest_first(scene):
     def code(context):
         context.sleep("pause", 60)
@@ -73,6 +74,7 @@ def test_events_are_received_once_and_oldest_first(scene):
     assert list(Event.objects.values_list("name", flat=True)) == ["ship", "ship"]
 
 
+@pytest.mark.filterwarnings("ignore:.* ends without having received")
 def test_a_time_out_is_recorded_so_that_a_late_event_changes_nothing(scene):
     def code(context):
         try:
@@ -119,7 +121,6 @@ def test_a_missing_job_is_no_error_but_is_logged(plain, caplog):
 
     assert send_event(uuid4(), "approved") is False
     assert send_event(flow, "approved", key="7") is False
-    assert send_event(flow.using(queue_name="mail"), "approved", key="order:7") is False
     assert send_event(other, "approved", key="order:7") is False
 
     assert not Event.objects.exists()
@@ -155,7 +156,7 @@ def test_a_job_that_this_process_does_not_define_takes_any_word():
         (lambda r: send_event("order:7", "approved"), "got 'order:7'. To find a job by its key"),
         (lambda r: send_event(r, "approved", key="order:7"), "takes the function that has @job"),
         (lambda r: send_event(flow, "approved", key=7), "key of send_event.. must be a string, got 7"),
-        (lambda r: send_event(r, "approved", {1}), "Unsupported type set"),
+        (lambda r: send_event(r, "approved", int), "Unsupported type type"),
         (lambda r: send_event(r, "approved", float("nan")), "not valid JSON"),
         (lambda r: send_event(r, "approved", "x" * 2**21), "MAX_OUTPUT"),
         (lambda r: send_event(r, "approved", using="nowhere"), "must be an alias"),

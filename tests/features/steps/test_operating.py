@@ -229,8 +229,22 @@ def test_the_page_shows_a_timeline_and_its_results_only_to_who_may_see_them(plai
     shown = ["charge:&lt;b&gt;", "done", "&lt;i&gt;secret", "failed", "GiveUp: secret van", "waiting"]
     places = [table.index(text) for text in (*shown, "not received", "secret mail", "x…")]
     assert places == sorted(places)
-    assert ("charge:&lt;b&gt;" in hidden, "secret" in hidden, "Send event" in hidden) == (True, False, False)
+    assert ("charge:…" in hidden, "secret" in hidden or "&lt;b&gt;" in hidden, "Send event" in hidden) == (
+        True,
+        False,
+        False,
+    )
     assert "waits in the step approved" in superuser.get(reverse("admin:django_backwave_job_changelist")).text
+
+
+def test_the_suffix_of_a_wait_is_shown_only_to_who_may_see_payloads(plain, superuser):
+    plain.start(lambda context: context.sleep("pause:ana@example.com", DAY))
+    pages = reverse("admin:django_backwave_job_changelist"), address("change", plain)
+
+    viewer = staff("viewer", "view_job")
+
+    assert all("pause:ana@example.com" in superuser.get(page).text for page in pages)
+    assert all("pause:…" in (text := viewer.get(page).text) and "ana@" not in text for page in pages)
 
 
 def send(browser, scene, **form):
@@ -238,6 +252,7 @@ def send(browser, scene, **form):
     return [str(each) for each in get_messages(response.wsgi_request)][-1]
 
 
+@pytest.mark.filterwarnings("ignore:.* ends without having received")
 def test_an_operator_sends_the_event_once(plain, superuser):
     story(plain)
     assert "Send event" in superuser.get(address("change", plain)).text

@@ -27,6 +27,7 @@ pytestmark = pytest.mark.extra_on("postgres", "mysql")
 HOUR = timedelta(hours=1)
 
 
+@pytest.mark.filterwarnings("ignore:.* back with text in place of")
 def test_a_result_is_read_back_from_json_the_first_time_too(scene):
     seen = []
 
@@ -505,7 +506,7 @@ async def side_by_side(context):
     ("code", "told"),
     [
         (lambda context: context.step("shipp", int), "add 'shipp' to @job(steps=…)"),
-        (twice, "In a loop, number it: 'mail:1'"),
+        (twice, "In a loop, add a primary key: 'mail:7'"),
         (lambda context: context.step("mail:a/b", int), "must have no slash"),
         (lambda context: context.step("mail:" + "x" * 95, int), "must have 1 to 99 characters, got 100"),
         (lambda context: context.step(7, int), "must be a string, got 7"),

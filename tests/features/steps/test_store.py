@@ -5,7 +5,7 @@ from django.db import OperationalError
 
 from django_backwave import send_event
 from django_backwave.core.outcome import Snoozed
-from django_backwave.core.steps import Step
+from django_backwave.core.steps import StepRecord
 from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Event, Job, Mark
@@ -15,7 +15,7 @@ from tests.features.steps.support import DAY, book, booked, plain  # noqa: F401
 
 pytestmark = pytest.mark.django_db
 
-DONE = Step("charge", "step", NOW, done=True, result="1")
+DONE = StepRecord("charge", "step", NOW, done=True, result="1")
 HOLDER = {"worker": WORKER, "using": "default", "now": NOW}
 
 
@@ -67,10 +67,10 @@ def test_a_reset_of_the_failures_takes_the_live_lease():
     Job.objects.update(failures=2)
 
     for key, given in stale(job):
-        steps.start_afresh(key, **given)
+        steps.start_afresh(key, 10, **given)
     assert row(job).failures == 2
 
-    steps.start_afresh(job.key, **HOLDER)
+    steps.start_afresh(job.key, 10, **HOLDER)
     assert row(job).failures == 0
 
 
@@ -118,7 +118,7 @@ def test_an_event_is_deleted_only_with_its_mark(plain, monkeypatch):  # noqa: F8
 def overtaken():
     """Return a running job whose event has come just after it looked for one."""
     job = claimed()
-    steps.put(Step("approved", "receive", NOW, until=after(999)), job.key, **HOLDER)
+    steps.put(StepRecord("approved", "receive", NOW, until=after(999)), job.key, **HOLDER)
     events.send(job.job_id, "approved", "1", using="default", now=NOW)
     return job
 

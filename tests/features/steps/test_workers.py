@@ -151,6 +151,27 @@ def test_an_overdue_handler_and_a_dead_runner_count_from_the_last_mark(tmp_path)
         (tmp_path / "go hang").touch()
 
 
+def test_a_last_try_that_times_out_or_crashes_is_the_failure_of_a_step_with_options():
+    calls = [("ships_in_process", how) for how in ("hangs", "dies", "works")]
+    jobs = [enqueue(*call, max_attempts=1) for call in (*calls, ["ships_in_thread"], ["ships_in_coroutine"])]
+    with worker():
+        assert [output(job) for job in jobs] == ["TimedOut", "ProcessDied", None, "TimedOut", "TimedOut"]
+
+    assert [outcome for _, outcome in outcomes(jobs[0])] == ["timed_out", "timed_out", "succeeded"]
+    assert {read(job).max_attempts for job in jobs} == {1}
+
+
+def test_so_is_one_whose_worker_is_killed(tmp_path):
+    job = enqueue("ships_once", tmp_path, max_attempts=1)
+    with worker() as process:
+        reached(tmp_path, "ship")
+        process.send(signal.SIGKILL)
+    support.end_lease(job)
+
+    with worker():
+        assert (output(job), visits(tmp_path)) == ("AttemptAbandoned", {"ship": 1})
+
+
 def test_a_cancel_reaches_the_coroutine_of_a_step(tmp_path):
     with worker():
         job = enqueue("awaits_long", tmp_path)

@@ -17,7 +17,7 @@ from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.latches import Parent
 from django_backwave.core.outcome import NO_RUNNER_CAUSE, SLOW_RUNNER_CAUSE, Snoozed, Unroutable
 from django_backwave.core.states import JobState
-from django_backwave.core.steps import Step
+from django_backwave.core.steps import StepRecord
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Job, Key
 from django_backwave.monitoring.reads import why as reading
@@ -102,7 +102,7 @@ def discarded():
 
 def asleep():
     job = claimed()
-    steps.put(Step("pause", "sleep", NOW, until=after(600)), job.key, worker=WORKER, using="default")
+    steps.put(StepRecord("pause", "sleep", NOW, until=after(600)), job.key, worker=WORKER, using="default")
     send(report(job, Snoozed(600)))
     return row(job)
 

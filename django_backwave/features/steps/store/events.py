@@ -16,7 +16,7 @@ from django.db import DatabaseError, InterfaceError, transaction
 from django.db.models import Exists, OuterRef
 
 from django_backwave.core.states import READY, RUNNING
-from django_backwave.core.steps import PREFIX, Kind, word_of
+from django_backwave.core.steps import Kind
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Event, Job
 from django_backwave.models.fields import EncodedJSON, as_text
@@ -48,9 +48,23 @@ def _try_to_wake(job_id: UUID, using: str, now: datetime | None) -> None:
         wake([job_id], using=using, now=now)
 
 
-def oldest(job_id: UUID, name: str, *, using: str) -> tuple[int, str] | None:
-    """Return the id of the event that a job receives next by this name, and its value as JSON text."""
-    return of(job_id, using).filter(name=name).values_list("pk", as_text("value")).first()
+def is_late(job_id: UUID, name: str, *, using: str) -> bool:
+    """Whether an unfinished job is past its wait for an event, or has its answer already.
+
+    If it is in that wait, that can't time out until the open transaction ends.
+    """
+    steps.lock_waits(job_id, using=using)
+    found = [steps.record_of(each) for each in steps.of([job_id], using).defer("result").readable()]
+    waits = [each for each in found if each.kind == Kind.RECEIVE and name in each.events]
+    names = next((each.events for each in waits if not each.done), None)
+    if names is None and (waits or any(each.error or each.detail.get("after_error") for each in found)):
+        return True
+    return oldest(job_id, names or [name], using=using) is not None
+
+
+def oldest(job_id: UUID, names: Collection[str], *, using: str) -> tuple[int, str, str] | None:
+    """Return the id, name and JSON text of the event that a job receives next by one of these names."""
+    return of(job_id, using).filter(name__in=names).values_list("pk", "name", as_text("value")).first()
 
 
 def remove(event_id: int, *, using: str) -> None:
@@ -60,9 +74,10 @@ def remove(event_id: int, *, using: str) -> None:
 
 def awaited(job_ids: Collection[UUID], *, using: str) -> set[tuple[UUID, str]]:
     """Return each of these jobs that waits for an event, with the event's name."""
-    waits = steps.of(job_ids, using).filter(kind=Kind.RECEIVE, done_at=None).only("job_id", "name").readable()
     return {
-        (job_id, word_of(name.removeprefix(PREFIX))) for job_id, name in waits.values_list("job_id", "name")
+        (each.job_id, name)
+        for each in steps.waits_of(job_ids, using)
+        for name in steps.record_of(each).events
     }
 
 

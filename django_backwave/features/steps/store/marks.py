@@ -7,7 +7,8 @@ from uuid import UUID
 
 from django.db.models import F, FilteredRelation, Q
 
-from django_backwave.core.steps import PREFIX, Kind, Step
+from django_backwave.core.jsontext import decode_json, encode_json
+from django_backwave.core.steps import NEWER, PREFIX, Kind, StepRecord, kind_of
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job, Mark
 from django_backwave.models.fields import as_text
@@ -15,7 +16,7 @@ from django_backwave.models.readable import Readable
 from django_backwave.store import fence, marks
 from django_backwave.store.database import compiled
 from django_backwave.store.database.compiled import Statement, selecting
-from django_backwave.store.database.locking import by_primary_key
+from django_backwave.store.database.locking import by_primary_key, waiting
 
 
 def of(job_ids: Collection[UUID], using: str) -> Readable[Mark]:
@@ -28,18 +29,27 @@ def in_order(steps: Readable[Mark]) -> Readable[Mark]:
     return steps.order_by("attempt", F("done_at").asc(nulls_last=True), "pk")
 
 
-def load(key: AttemptKey, *, using: str) -> list[Step] | None:
-    """Return a job's steps, by one query; None if this connection doesn't see the attempt.
+def load(key: AttemptKey, *, using: str) -> list[StepRecord] | None:
+    """Return a job's steps in the order in which they began; None if this connection doesn't see the attempt.
 
     Then the attempt is over, or the snapshot is old, as on SQLite while a query's iterator is alive.
     """
     rows = _load([key.job_id], key.attempt, using=using)
-    found = [
-        Step(name.removeprefix(PREFIX), kind, begun_at, done_at is not None, *others)
-        for name, kind, begun_at, done_at, *others in rows
-        if kind is not None
-    ]
+    found = [_record(*columns) for pk, *columns in sorted(rows) if pk is not None]
     return found if rows else None
+
+
+def record_of(mark: Mark) -> StepRecord:
+    """Return the step in a mark, without its result."""
+    return _record(
+        mark.name, mark.kind, mark.begun_at, mark.done_at, None, mark.error, mark.until, mark.detail
+    )
+
+
+def _record(name: str, kind: Any, begun_at: datetime, done_at: Any, *others: Any) -> StepRecord:
+    result, error, until, detail = others
+    known = name.removeprefix(PREFIX), kind_of(kind), begun_at, done_at is not None
+    return StepRecord(*known, result, error, until, decode_json(detail or "{}"))
 
 
 @compiled.once
@@ -47,6 +57,7 @@ def _load(job_ids: Collection[UUID], attempt: int, *, using: str) -> Statement:
     jobs = Job.objects.using(using).filter(pk__in=job_ids, attempt=attempt)
     joined: Any = jobs.annotate(step=FilteredRelation("marks", condition=Q(marks__kind__isnull=False)))
     columns = (
+        "step__id",
         "step__name",
         "step__kind",
         "step__begun_at",
@@ -54,17 +65,24 @@ def _load(job_ids: Collection[UUID], attempt: int, *, using: str) -> Statement:
         as_text("step__result"),
         "step__error",
         "step__until",
+        "step__detail",
     )
     return selecting(joined.values_list(*columns))
 
 
-def put(step: Step, key: AttemptKey, *, worker: str, using: str, now: datetime | None = None) -> bool:
+def put(step: StepRecord, key: AttemptKey, *, worker: str, using: str, now: datetime | None = None) -> bool:
     """Write a step's mark by one statement, and return whether the fence let it through (G19)."""
-    values = step._asdict()
+    values: dict[str, Any] = step._asdict() | {
+        "detail": encode_json(dict(step.detail)) if step.detail else None
+    }
+    if step.detail.get("typed") or "event" in step.detail:
+        values["kind"] += NEWER
     return marks.put(key, PREFIX + values.pop("name"), **values, worker=worker, using=using, now=now)
 
 
-def start_afresh(key: AttemptKey, *, worker: str, using: str, now: datetime | None = None) -> None:
+def start_afresh(
+    key: AttemptKey, max_attempts: int, *, worker: str, using: str, now: datetime | None = None
+) -> None:
     """Give a job that has advanced all its tries again.
 
     This also drops its expiry. The job may have got one before its handler had steps, and must not be
@@ -72,7 +90,22 @@ def start_afresh(key: AttemptKey, *, worker: str, using: str, now: datetime | No
     """
     with by_primary_key(using):
         fence.held([key.job_id], key.attempt, worker, using=using, now=now).update(
-            failures=0, expires_at=None
+            failures=0, max_attempts=max_attempts, expires_at=None
+        )
+
+
+def waits_of(job_ids: Collection[UUID], using: str) -> list[Mark]:
+    """Return the marks of the receives that have not ended."""
+    return list(of(job_ids, using).filter(kind=Kind.RECEIVE, done_at=None).readable())
+
+
+def lock_waits(job_id: UUID, *, using: str) -> None:
+    """Lock a job's open receives, so that one can't time out while a sender's transaction counts on it."""
+    if ids := [mark.pk for mark in waits_of([job_id], using)]:
+        list(
+            waiting(Mark.objects.using(using).filter(pk__in=ids).order_by("pk"), using=using).values_list(
+                "pk"
+            )
         )
 
 

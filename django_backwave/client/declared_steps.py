@@ -1,0 +1,66 @@
+"""``Step``: a word in ``@job(steps=...)`` with options of its own."""
+
+from datetime import timedelta
+from typing import Any, Self
+
+from django_backwave.client.payload import check_step_word, shown
+from django_backwave.core.bounds import LONGEST, MOST_FAILURES, SHORTEST
+from django_backwave.core.policy import duration
+from django_backwave.exceptions import InvalidJob
+
+
+class Step(str):
+    """Declares a step with a time-out or attempts of its own. It equals its word.
+
+    If the last attempt of such a step times out or crashes, the handler gets StepFailed.
+
+    Args:
+        word: The step's name, without a suffix.
+        timeout: Seconds or a timedelta for which its function may run, within the job's own time-out.
+        max_attempts: How many failures make it fail for good. Default: the job's.
+
+    Example:
+        >>> @job(takes_context=True, steps=["charge", Step("ship", timeout=30, max_attempts=3)])
+        ... def fulfil(context, order_id): ...
+        >>> fulfil.steps[1].max_attempts
+        3
+    """
+
+    __slots__ = ("max_attempts", "timeout")
+    max_attempts: int | None
+    timeout: float | None
+
+    def __new__(
+        cls, word: str, *, timeout: float | timedelta | None = None, max_attempts: int | None = None
+    ) -> Self:
+        """Raise InvalidJob for a word or an option that is not allowed."""
+        step = super().__new__(cls, check_step_word(word, "The word of a Step"))
+        step.timeout = None if timeout is None else duration(timeout, least=SHORTEST, below=LONGEST)
+        if timeout is not None and step.timeout is None:
+            raise InvalidJob(
+                f"timeout of the step {word!r} must be from {SHORTEST} to {LONGEST:,} seconds or a "
+                f"timedelta, got {shown(timeout)}."
+            )
+        if max_attempts is not None and not (type(max_attempts) is int and 1 <= max_attempts < MOST_FAILURES):
+            raise InvalidJob(
+                f"max_attempts of the step {word!r} must be a whole number from 1 to {MOST_FAILURES - 1:,}, "
+                f"got {shown(max_attempts)}."
+            )
+        step.max_attempts = max_attempts
+        return step
+
+
+def as_steps(value: Any, what: str) -> tuple[str, ...]:
+    """Return the ``steps`` of ``@job``. Only a word with options stays a Step. Raises InvalidJob."""
+    if not isinstance(value, tuple | list):
+        raise InvalidJob(
+            f'{what} must be a list or tuple of words, got {shown(value)}. For example: ["charge", "ship"].'
+        )
+    words: dict[str, str] = {}
+    for each in value:
+        has_options = isinstance(each, Step) and (each.timeout or each.max_attempts)
+        word = each if has_options else check_step_word(each, f"A word in {what}")
+        if word in words and (has_options or isinstance(words[word], Step)):
+            raise InvalidJob(f"{what} has {str(word)!r} twice, and so two sets of options. Name it once.")
+        words[word] = word
+    return tuple(words.values())

@@ -1,0 +1,41 @@
+"""``result.steps()``: what a job has done so far, for the application's own pages."""
+
+from typing import Any
+from uuid import UUID
+
+from django_backwave.base.instants import for_users
+from django_backwave.core.states import UNFINISHED
+from django_backwave.core.steps import PREFIX, Kind, StepInfo, kind_of
+from django_backwave.features.steps import values
+from django_backwave.features.steps.store import marks as store
+from django_backwave.models import Job
+from django_backwave.models.fields import as_text
+
+
+def steps_of(job_id: UUID, *, using: str) -> list[StepInfo]:
+    """Return a job's steps in the order in which they began."""
+    goes_on = Job.objects.using(using).filter(pk=job_id, state__in=UNFINISHED).exists()
+    marks = store.of([job_id], using).readable().defer("result").annotate(text=as_text("result"))
+    return [
+        StepInfo(
+            name=mark.name.removeprefix(PREFIX),
+            kind=kind_of(mark.kind or ""),
+            state=state_of(mark, failed=mark.error is not None, goes_on=goes_on),
+            begun_at=for_users(mark.begun_at),
+            done_at=mark.done_at and for_users(mark.done_at),
+            until=mark.until and for_users(mark.until),
+            result=values.with_tags(mark.text or "null"),
+            event=store.record_of(mark).event,
+            error=mark.error,
+        )
+        for mark in marks.order_by("pk")
+    ]
+
+
+def state_of(mark: Any, *, failed: bool, goes_on: bool) -> Any:
+    """Return the ``state`` of a step's mark. ``goes_on``: its job is unfinished."""
+    if failed:
+        return "timed_out" if mark.kind == Kind.RECEIVE else "failed"
+    if mark.done_at is not None:
+        return "done"
+    return "waiting" if goes_on and mark.until else "unfinished"

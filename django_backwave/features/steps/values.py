@@ -1,0 +1,154 @@
+"""Stores the results of steps and the values of events, as arguments are stored.
+
+What 0.3 stored as JSON is still stored so, unless the job's ``types`` names its class: released handlers
+count on getting a ``Decimal`` back as text.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from datetime import date, time, timedelta
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any, NamedTuple
+from uuid import UUID
+
+from django.db.models import Model, QuerySet
+from django.utils.functional import LazyObject, Promise
+
+from django_backwave import mistakes
+from django_backwave.client import payload, results
+from django_backwave.client.arguments import rows
+from django_backwave.client.arguments.reading import Reader
+from django_backwave.client.arguments.scalars import scalar_of
+from django_backwave.client.arguments.tags import TYPED, Tagged, escaped, unescaped
+from django_backwave.client.arguments.writing import TooLarge, Writer
+from django_backwave.core.jsontext import decode_json, encode_json
+
+if TYPE_CHECKING:
+    from django_backwave.client.jobs import BackWaveTask
+
+#: The tags that only results have: a dict with other keys than strings, and the result of an enqueue.
+_PAIRS, _JOB = "$pairs", "$job"
+
+#: The classes that JSON has only as text.
+_AS_TEXT = (date, time, timedelta, Decimal, UUID, bytes)
+
+#: How the text of a value with tags begins.
+_MARKER = encode_json([TYPED]).removesuffix("]")
+
+
+class Stored(NamedTuple):
+    """A value as JSON text. ``lost``: the classes of its parts that will come back as text."""
+
+    text: str
+    lost: frozenset[type]
+
+    def warn(self, task: BackWaveTask, what: str) -> None:
+        """Warn if the handler won't get the value as it was."""
+        if names := ", ".join(sorted(kind.__name__ for kind in self.lost)):
+            text = (
+                f"{task.job_name} gets {what} back with text in place of {names}. To keep the type, write "
+                f"@job(types=[{names}]); if text is meant, convert it yourself."
+            )
+            mistakes.warn("lost_type", task.job_name, text, about=(what, names))
+
+
+def encode(task: BackWaveTask, value: Any, most: int) -> Stored:
+    """Return a value as it is stored, in up to ``most`` bytes. Raises TypeError or ValueError."""
+    writer, text = _ValueWriter(task, most), None
+    with suppress(TooLarge, OverflowError):
+        plain = writer.value(value)
+        text = encode_json(plain)
+        if writer.typed or is_typed(text):
+            text = encode_json([TYPED, escaped(plain)])
+    if text is None or len(text.encode()) > most:
+        raise ValueError(
+            f"More than {most:,} bytes of JSON (store the data elsewhere, and hand over its key)"
+        )
+    return Stored(text, frozenset(writer.lost))
+
+
+def is_typed(text: str) -> bool:
+    """Whether a stored value has tags."""
+    return text.startswith(_MARKER)
+
+
+def with_tags(text: str) -> Any:
+    """Return a stored value as JSON with its tags, as a result's ``args`` has them."""
+    stored = decode_json(text)
+    return unescaped(stored[1]) if is_typed(text) and len(stored) == 2 else stored
+
+
+def decode(task: BackWaveTask, text: str) -> Any:
+    """Return a stored value, with its rows as they are now. Raises InvalidArguments."""
+    if not is_typed(text):
+        return decode_json(text)
+    stored, references = with_tags(text), dict[rows.Reference, Model]()
+    value = _ValueReader(task, lambda each: references.setdefault(each, each.unread())).value(stored)
+    if not references:
+        return value
+    return _ValueReader(task, rows.fetch(references, may_be_gone=True).__getitem__).value(stored)
+
+
+class _ValueWriter(Writer):
+    def __init__(self, task: BackWaveTask, most: int) -> None:
+        super().__init__(task, most)
+        self.lost: set[type] = set()
+
+    def _unusual(self, value: Any, depth: int) -> Any:
+        kind = type(value)
+        if isinstance(value, Model | results.JobResult) or kind in (set, frozenset) or self._is_named(kind):
+            return self._exact(value, depth)
+        if issubclass(kind, LazyObject):
+            return self._loose(value._wrapped, depth)  # isinstance has evaluated it
+        if kind is Tagged or isinstance(value, QuerySet):
+            return self._container(dict(value) if kind is Tagged else list(value), depth, self._loose)
+        if isinstance(value, (*_AS_TEXT, Promise)):
+            self.lost |= {kind} if isinstance(value, _AS_TEXT) else set()
+            return self._simple(payload.plain_json(value, convert=True))
+        return super()._unusual(value, depth)
+
+    def _is_named(self, kind: type) -> bool:
+        scalar = scalar_of(kind)  # and not the class itself, which freezegun replaces
+        return kind in self._task.types or (scalar is not None and scalar in map(scalar_of, self._task.types))
+
+    def _exact(self, value: Any, depth: int) -> Any:
+        if type(value) is dict and any(type(key) is not str for key in value):
+            return self._pairs(value, depth, self._exact)
+        return super()._exact(value, depth)
+
+    def _tag(self, value: Any, depth: int) -> tuple[str, Any]:
+        if isinstance(value, results.JobResult):
+            return _JOB, self._exact(results.snapshot(value), depth)
+        return super()._tag(value, depth)
+
+    def _container(self, value: Any, depth: int, write: Callable[[Any, int], Any]) -> Any:
+        kinds = set(map(type, value)) if isinstance(value, Mapping) else ()
+        odd = {kind for kind in kinds if not issubclass(kind, str) or issubclass(kind, self._kept)}
+        if not odd:
+            return super()._container(value, depth, write)
+        as_text = all(issubclass(kind, (int, float, type(None), Promise, *_AS_TEXT)) for kind in odd)
+        if not as_text or dict in self._task.types or all(map(self._is_named, odd)):
+            return self._pairs(value, depth, write)
+        self.lost |= {dict for kind in odd if not issubclass(kind, Promise)}
+        plain = {payload.converted_key(key): each for key, each in value.items()}
+        payload.check_keys_differ(plain, value)
+        return super()._container(plain, depth, write)
+
+    def _pairs(self, value: Mapping[Any, Any], depth: int, write: Callable[[Any, int], Any]) -> Tagged:
+        self.typed = True
+        keys = self._container(list(value), depth + 1, self._key_of_pair)
+        return Tagged({_PAIRS: [keys, self._container(list(value.values()), depth + 1, write)]})
+
+    def _key_of_pair(self, key: Any, depth: int) -> Any:
+        return (self._loose if isinstance(key, str | int | Promise) else self._exact)(key, depth)
+
+
+class _ValueReader(Reader):
+    def _tagged(self, stored: Tagged) -> Any:
+        if _PAIRS in stored:
+            return dict(zip(*self.value(stored[_PAIRS]), strict=True))
+        if _JOB in stored:
+            return results.of_snapshot(self.value(stored[_JOB]))
+        return super()._tagged(stored)

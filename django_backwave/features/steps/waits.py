@@ -1,0 +1,65 @@
+"""The steps that wait: for a time, or for an event."""
+
+from typing import Any, NoReturn
+
+from django_backwave.base.durations import seconds_between
+from django_backwave.client.payload import end_of_wait
+from django_backwave.core.bounds import LONGEST
+from django_backwave.core.outcome import (
+    Snoozed,
+)
+from django_backwave.core.steps import Kind, StepRecord, word_of
+from django_backwave.exceptions import (
+    Snooze,
+)
+from django_backwave.features.steps.course import Course, with_result
+from django_backwave.features.steps.store import events
+from django_backwave.features.steps.store.marks import lock_waits
+from django_backwave.store.database import clock
+
+
+def sleep(course: Course, length: Any, step: StepRecord) -> StepRecord:
+    """Record the end of a sleep, or end the attempt until then."""
+    step, left = _timed(course, step, length)
+    return _wait(course, step, left) if left > 0 else course.marks.write(step._replace(done=True))
+
+
+def receive(course: Course, words: list[str], timeout: Any, step: StepRecord) -> StepRecord:
+    """Record the oldest of these events or the time-out, or else end the attempt until one has come."""
+    step, left = _timed(course, step, timeout)  # first, so that an event that has come in time is seen
+    step = step if step.events == words else step.noting(events=words)
+    job_id, using, taken = course.attempt.job.job_id, course.attempt.using, list[int]()
+    if left > 0 and events.oldest(job_id, words, using=using) is None:
+        _wait(course, step, left)
+
+    def take() -> StepRecord:
+        lock_waits(job_id, using=using)
+        if (event := events.oldest(job_id, words, using=using)) is None:
+            error = f"no event {' or '.join(map(repr, words))} came in time"
+            return step.noting(words=list(course.task.steps))._replace(done=True, error=error)
+        event_id, name, value = event
+        taken.append(event_id)
+        return with_result(step if name == word_of(step.name) else step.noting(event=name), value)
+
+    def remove() -> None:
+        for event_id in taken:
+            events.remove(event_id, using=using)
+
+    # Lock the job before its event, in the same order as ``events.wake``. That then skips the job, and
+    # doesn't wait.
+    return course.marks.write_with(take, then=remove)
+
+
+def _timed(course: Course, step: StepRecord, length: Any) -> tuple[StepRecord, float]:
+    """Return a wait with its end, and the seconds until then."""
+    course.marks.connect()
+    now = clock.read(course.attempt.using)
+    until = step.until or end_of_wait(length, now, f"The time of context.{step.kind}({step.name!r})")
+    return step._replace(until=until), seconds_between(now, until)
+
+
+def _wait(course: Course, step: StepRecord, seconds: float) -> NoReturn:
+    if course.marks.known.get(step.name) != step:
+        course.marks.write(step)
+    seconds = min(max(1.0, seconds), LONGEST - 1)
+    course.end(Snooze(seconds), Snoozed(seconds, receives=step.kind == Kind.RECEIVE))

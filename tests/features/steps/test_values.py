@@ -1,0 +1,268 @@
+"""What steps return and events carry comes back as it was, and a step notices other arguments."""
+
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from functools import partial
+from uuid import UUID
+
+import pytest
+from django.utils import timezone
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from django_backwave import StepFailed, enqueue_many, job, send_event
+from django_backwave.exceptions import LikelyMistake, RowGone
+from django_backwave.features.steps import values
+from django_backwave.models import Job, Mark
+from django_backwave.testing import run_jobs
+from tests.app.models import Account, Entry
+from tests.client.arguments.classes import Address, Box, Status
+from tests.client.arguments.support import task_at
+from tests.features.steps.support import DAY, flow
+
+pytestmark = [pytest.mark.rest, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+
+AT = datetime(2026, 1, 2, 3, 4, 5, 678901, tzinfo=UTC)
+ALL = (Decimal, UUID, date, datetime, timedelta, bytes, dict, tuple, Status, Address, Box)
+
+
+@job(key="child:{number}")
+def child(number, price=None): ...
+
+
+@job(takes_context=True, steps=["book", "pause", "mail"], max_attempts=2)
+def close(context, account: Account, crashes=False):
+    def delete():
+        Account.objects.filter(pk=account.pk).delete()
+        if crashes and context.attempt == 1:
+            raise SystemExit
+
+    context.step("book", delete)
+    context.sleep("pause", 60)
+    try:
+        return context.step("mail", lambda: account.cents)
+    except StepFailed as failure:
+        return [account.pk, failure.caused_by(RowGone)]
+
+
+def seen_in_each_attempt(scene, function, **options):
+    seen = []
+
+    def code(context):
+        seen.append(context.step("charge", function, **options))
+        context.sleep("pause", DAY)
+
+    scene.start(code, until=DAY)
+    assert (scene.end, len(seen) > 1) == (("succeeded", None), True)
+    return seen
+
+
+@pytest.mark.parametrize(
+    ("value", "types"),
+    [
+        (Decimal("9.90"), [Decimal]),
+        ({"cursor": AT}, [datetime]),
+        ({7: 3}, [dict]),
+        ({7: 3}, [int]),
+        ((1, b"\xff"), [tuple, bytes]),
+        ({Status.OPEN: 1}, [Status]),
+        ({(1, 2): {3}}, []),
+        (Box({7: Decimal(1)}), [Box]),
+        (["typed/1", {"$date": "2026-01-01"}], []),
+    ],
+)
+def test_a_result_keeps_its_type(plain, value, types):
+    plain.deploy(types=tuple(types))
+
+    assert {repr(each) for each in seen_in_each_attempt(plain, lambda: value)} == {repr(value)}
+
+
+@pytest.mark.parametrize(
+    ("value", "text", "named"),
+    [([Decimal("9.90"), AT.date()], ["9.90", "2026-01-02"], "Decimal, date"), ({7: 3}, {"7": 3}, "dict")],
+)
+def test_what_came_back_as_text_still_does_and_warns(plain, value, text, named):
+    with pytest.warns(LikelyMistake, match=rf"its step 'charge' .* @job\(types=\[{named}\]\)"):
+        assert seen_in_each_attempt(plain, lambda: value) == [text, text]
+
+    assert Mark.objects.get(name="/charge").kind == "step", "workers of the release before can read it"
+
+
+_LEAVES = st.one_of(
+    st.none(),
+    st.integers(),
+    st.sampled_from(["typed/1", "$row", "$pairs", "text", Status.OPEN, Address("Way")]),
+    st.decimals(allow_nan=False),
+    st.datetimes(),
+    st.uuids(),
+    st.binary(),
+)
+
+
+@settings(derandomize=True, max_examples=200)
+@given(
+    st.recursive(
+        _LEAVES,
+        lambda inner: st.lists(inner) | st.tuples(inner) | st.dictionaries(_LEAVES, inner) | inner.map(Box),
+        max_leaves=8,
+    )
+)
+def test_every_value_of_named_types_comes_back(value):
+    task = task_at("shop.jobs.any", json_only=False, types=ALL)
+
+    stored = values.encode(task, value, 2**20)
+
+    assert (repr(values.decode(task, stored.text)), stored.lost) == (repr(value), frozenset())
+
+
+def test_an_event_keeps_its_type_too(plain):
+    plain.deploy(types=(Decimal,))
+    plain.start(lambda context: repr(context.receive("approved", timeout=DAY)))
+
+    send_event(plain.result, "approved", [Decimal("9.90"), Entry.objects.create(key="ana")])
+    plain.run()
+
+    assert plain.end == ("succeeded", "[Decimal('9.90'), <Entry: ana>]")
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+def test_a_row_is_made_once_and_comes_back(scene, atomic):
+    seen = seen_in_each_attempt(scene, partial(Entry.objects.create, key="invoice"), atomic=atomic)
+
+    assert set(seen) == {Entry.objects.get()}
+    assert Mark.objects.get(name="/charge").kind == "step+", (
+        "the release before would take the tag for a dict"
+    )
+
+
+def test_a_query_set_comes_back_as_a_list(plain):
+    rows = [Entry.objects.create(key=key) for key in "ab"]
+
+    assert seen_in_each_attempt(plain, Entry.objects.order_by("key").all) == [rows, rows]
+
+
+def test_the_result_of_an_enqueue_outlives_its_job(plain):
+    def enqueue():
+        return [child.enqueue(1, Decimal(2)), *enqueue_many(child, [((2,), {})])]
+
+    def code(context):
+        seen.append(context.step("charge", enqueue, atomic=True))
+        context.sleep("pause", DAY)
+
+    seen = []
+    plain.start(code)
+    seen[0][0].refresh()
+    Job.objects.filter(name=child.job_name).delete()
+    plain.run(DAY)
+
+    first, later = seen
+    assert first[0].state.label == "succeeded"
+    assert [(each.id, each.key, each.args, each.task.func) for each in later] == [
+        (first[0].id, "child:1", [1, {"$decimal": "2"}], child.func),
+        (first[1].id, "child:2", [2], child.func),
+    ]
+
+
+def test_one_step_may_take_all_the_room(plain):
+    ids = list(range(10**6, 10**6 + 50_000))
+
+    assert seen_in_each_attempt(plain, lambda: ids) == [ids, ids]
+
+
+@pytest.mark.parametrize(
+    ("value", "told"), [("x" * 2**22, "More than 4,194,304 bytes"), (int, "Unsupported")]
+)
+def test_a_result_that_cannot_be_stored_says_what_a_requeue_does(plain, value, told):
+    [run] = plain.start(lambda context: context.step("charge", lambda: value))
+
+    assert told in str(run.error)
+    assert "a requeue calls its function again" in str(run.error)
+
+
+def test_a_result_whose_class_is_gone_holds_the_job_back(plain):
+    plain.deploy(types=(Address,))
+    plain.start(lambda context: [context.step("charge", Address, "Way"), context.sleep("pause", 60)])
+    plain.deploy(types=())
+
+    assert plain.run(timedelta(seconds=60))[0].outcome == "unroutable"
+    assert "'charge' with a result that this code can't read" in plain.row.cause
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+def test_a_job_goes_on_after_a_step_has_deleted_its_argument(clock, crashes):
+    account = Account.objects.create(cents=1)
+    close.enqueue(account, crashes)
+
+    assert run_jobs(until=DAY, raise_errors=False)[-1].result.output == [account.pk, True]
+
+
+def test_a_row_that_is_gone_before_the_first_step_still_ends_the_job():
+    result = close.enqueue(Account.objects.create(cents=1))
+    Account.objects.all().delete()
+    run_jobs()
+    result.requeue()
+
+    assert isinstance(run_jobs()[0].error, RowGone)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda step, name, mail, member, letter: step(name, mail, member),
+        lambda step, name, mail, member, letter: step(name, mail, member.pk),
+        lambda step, name, mail, member, letter: step(name, lambda: mail(member)),
+        lambda step, name, mail, member, letter: step(name, partial(mail, letter=letter), member=member),
+    ],
+    ids=["row", "primary key", "lambda", "beside a row that stays"],
+)
+def test_a_counter_that_stands_for_another_item_stops_the_job(plain, call):
+    def mail(member, letter=None):
+        plain.calls["mail"] += 1
+        if plain.calls["mail"] == 3:
+            raise OSError
+        Entry.objects.filter(pk=getattr(member, "pk", member)).update(value="mailed")
+
+    def code(context):
+        for n, member in enumerate(Entry.objects.filter(value="").order_by("key")):
+            call(context.step, f"mail:{n}", mail, member, letter)
+
+    letter = Account.objects.create(cents=0)
+    Entry.objects.bulk_create(Entry(key=key) for key in "abcdef")
+    runs = plain.start(code, until=DAY)
+
+    assert plain.end[0] == "dead-lettered"
+    assert "'mail:0' of tests.features.steps.support.flow has finished for another item" in str(
+        runs[-1].error
+    )
+    assert "f'mail:{item.pk}'" in str(runs[-1].error)
+
+
+def test_other_arguments_for_a_single_step_warn_and_the_job_goes_on(plain):
+    amounts = iter([990, 1990])
+
+    with pytest.warns(LikelyMistake, match="its finished step 'charge' with other arguments"):
+        plain.start(
+            lambda context: [context.step("charge", abs, next(amounts)), context.sleep("pause", DAY)],
+            until=DAY,
+        )
+
+    assert plain.end == ("succeeded", [990, None])
+
+
+def test_lambdas_fresh_instances_clocks_and_deploys_are_no_other_arguments(scene):
+    def ignore(*args, **kwargs): ...
+
+    def code(context):
+        entry, token = Entry.objects.get(key="a"), scene.calls.total()
+        scene.calls["runs"] += 1
+        context.step("mail:1", ignore, entry, timezone.now(), lambda: token, object(), ids={1, 2})
+        context.step("mail:2", lambda: ignore(entry, token))
+        context.step("mail:3", ignore, *[7, "added later"][: 1 + bool(token)])
+        context.step("charge", entry.save)
+        context.sleep("pause", DAY)
+
+    Entry.objects.create(key="a")
+    scene.start(code, until=DAY)
+
+    assert scene.end == ("succeeded", None)
+    assert flow.get_result(scene.result.id).steps()[0].name == "mail:1"
