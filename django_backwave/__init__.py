@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from django_backwave.monitoring.why import awhy, why
     from django_backwave.shards import current_shard, on_shard
 
-__version__ = "0.4.0.dev1"
+__version__ = "0.4.0.dev2"
 
 # Earlier pickles name modules by paths that have changed since; those are found in `former/`.
 __path__.append(f"{__path__[0]}/former")
