@@ -9,7 +9,7 @@ from django.urls import reverse
 
 from django_backwave.client.lookup import first_of_ours
 from django_backwave.core.outcome import Cancelled, Released, Unroutable
-from django_backwave.core.steps import Step
+from django_backwave.core.steps import StepRecord
 from django_backwave.features.steps.store import marks
 from django_backwave.models import Job
 from django_backwave.store.expire import expire, expire_dead
@@ -102,7 +102,7 @@ def test_a_claim_from_a_lane_counts_likewise(older_claims, number):
 def test_the_result_and_the_page_begin_with_the_first_start(admin_client):
     hand_back(job := claimed_twice(), Unroutable("unknown"))
     job = again(job)
-    marks.put(Step("pause", "sleep", NOW, until=NOW), job.key, worker=WORKER, **HERE)
+    marks.put(StepRecord("pause", "sleep", NOW, until=NOW), job.key, worker=WORKER, **HERE)
     send(report(job, FAILED))
     send(report(again(job)))
 
