@@ -34,9 +34,10 @@ class StepRecord(NamedTuple):
 
     ``detail`` may have:
 
+    - ``deleted``: the places of the rows among the job's arguments that its steps have deleted so far;
     - ``typed``: its result has tags;
     - ``call``: hashes of the function's arguments;
-    - ``causes``: the classes of its error; ``words``: what ``steps=`` had when it failed;
+    - ``causes``: the classes of its error; ``words``: what ``steps=`` had when it failed, or began to wait;
     - ``after_error``: it has run while the handler handled an error that no retry follows;
     - ``max_attempts``: the job's own number, while the job's row may have that of the step;
     - ``events``: the names that a receive waits for, if there are several; ``event``: the one that came.
@@ -59,6 +60,10 @@ class StepRecord(NamedTuple):
     def events(self) -> list[str]:
         """The names of the events that a receive waits for."""
         return list(self.detail.get("events") or [word_of(self.name)])
+
+    def may_await(self, name: str) -> bool:
+        """Whether a receive is for an event, or a deploy may have made it one for that since."""
+        return name in self.events or name not in self.detail.get("words", ())
 
     @property
     def event(self) -> str | None:

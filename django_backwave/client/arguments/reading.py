@@ -40,7 +40,7 @@ class Arguments:
     def __init__(self, task: BackWaveTask, call: Call) -> None:
         """Raise InvalidArguments if this code can't rebuild the call."""
         self._task, self._call = task, call
-        self.may_be_gone = False  # a step may have deleted a row
+        self.may_be_gone: Callable[[Reference], bool] = lambda _: False  # a step may have deleted a row
         self.references: dict[Reference, None] = {}  # a set with an order
         self.unread = rebuilt(task, call, self._note)
 

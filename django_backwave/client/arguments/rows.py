@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable
 from copy import copy
 from datetime import UTC, datetime
 from typing import Any, NamedTuple, NoReturn, cast
@@ -75,25 +74,45 @@ class Reference(NamedTuple):
         return row
 
 
-def fetch(references: Iterable[Reference], *, may_be_gone: bool = False) -> dict[Reference, Model]:
+def fetch(
+    references: Iterable[Reference], *, may_be_gone: Callable[[Reference], bool] = lambda _: False
+) -> dict[Reference, Model]:
     """Read rows, with one query for each model and database. Raises RowGone or DoesNotExist.
 
     A row that ``may_be_gone`` comes with only its primary key, and RowGone is raised at its other fields.
     """
-    wanted = defaultdict[tuple[type[Model], str], list[Reference]](list)
-    for reference in references:
-        wanted[reference.model, reference.alias].append(reference)
     found: dict[Reference, Model] = {}
-    for (model, alias), group in wanted.items():
-        alias = alias or router.db_for_write(model)
+    for model, alias, group in _grouped(references):
         rows = model._base_manager.using(alias).in_bulk([each.unread().pk for each in group])
         by_key = {_key_of(row): row for row in rows.values()}
-        other = _unless_gone if may_be_gone else _fetch_one
-        found |= {each: by_key[each.pk] if each.pk in by_key else other(each, alias) for each in group}
+        for each in group:
+            try:
+                found[each] = by_key[each.pk] if each.pk in by_key else _fetch_one(each, alias)
+            except (RowGone, ObjectDoesNotExist):
+                if not may_be_gone(each):
+                    raise
+                found[each] = _only_its_key(each, alias)
     return found
 
 
-def _unless_gone(reference: Reference, alias: str) -> Model:
+def missing(references: Iterable[Reference]) -> list[Reference]:
+    """Return those of the rows that are gone. If none is, that is one query for each model and database."""
+    gone = []
+    for model, alias, group in _grouped(references):
+        rows = model._base_manager.using(alias)
+        if rows.filter(pk__in=[each.unread().pk for each in group]).count() < len(group):
+            gone += [each for each in group if not rows.filter(pk=each.unread().pk).exists()]
+    return gone
+
+
+def _grouped(references: Iterable[Reference]) -> list[tuple[type[Model], str, list[Reference]]]:
+    wanted = defaultdict[tuple[type[Model], str], list[Reference]](list)
+    for reference in references:
+        wanted[reference.model, reference.alias].append(reference)
+    return [(model, alias or router.db_for_write(model), group) for (model, alias), group in wanted.items()]
+
+
+def _only_its_key(reference: Reference, alias: str) -> Model:
     def refresh_from_db(*_: Any, **__: Any) -> NoReturn:
         raise RowGone(
             f"{row._meta.label} with the primary key {shown(reference.pk)} was deleted after the job had "
@@ -101,8 +120,6 @@ def _unless_gone(reference: Reference, alias: str) -> Model:
             "you need."
         )
 
-    with suppress(RowGone, ObjectDoesNotExist):
-        return _fetch_one(reference, alias)
     row = reference._replace(alias=alias).unread()
     vars(row)["refresh_from_db"] = refresh_from_db  # which is how Django loads a deferred field
     return row

@@ -62,7 +62,6 @@ class Functions:
         self._unreported: dict[str, BaseException] = {}
         self.options = {str(each): each for each in course.task.steps if isinstance(each, Step)}
         self.failures: dict[str, Failure] = {}
-        self.has_rows = False  # there are model instances among the job's arguments
         self.follows_failure = False  # the handler has met a failure, and no step has run since
 
     def run(self, function: Callable[[], Any], atomic: bool, step: StepRecord) -> StepRecord:
@@ -77,10 +76,8 @@ class Functions:
             elif attempt.job.failures >= most:
                 error = last_failure(attempt)
                 return self._failed_for_good(step, error, Failed(describe(error)))
-        # A requeue must see that this step has begun, or it would take back the failure that led here. And a
-        # job that has begun a step goes on without the rows that this may have deleted.
-        is_first = self.has_rows and not (marks.known or atomic)
-        if (self.follows_failure or is_first) and step.name not in marks.known:
+        # A requeue must see that this step has begun, or it would take back the failure that led here.
+        if self.follows_failure and step.name not in marks.known:
             marks.write(step, advances=False)
         if own is None or own.timeout is None:
             return self._try(function, atomic, step, most)
@@ -102,6 +99,7 @@ class Functions:
             nonlocal called
             called = True
             stored.append(self._stored(step, self._awaited(self._called(function), atomic=atomic)))
+            marks.deleted.look()
             return with_result(step, stored[0].text)
 
         try:
@@ -179,10 +177,12 @@ class Functions:
         outcome = self._judge(error)
         # A step that was told to stop may fail for that reason, as in its ``finally``.
         stop = self._attempt.switch.reason if isinstance(outcome, Failed) else None
-        is_last = job.failures + 1 >= most
+        is_last, has_deleted = job.failures + 1 >= most, False
+        with suppress(DatabaseError, InterfaceError):
+            has_deleted = self._marks.deleted.look()
         if stop is not None or not isinstance(outcome, Failed) or not (outcome.final or is_last):
             # The step's effect may have begun. Mark it, so that code which drops the step holds the job back.
-            if step.name not in self._marks.known and self._marks.commits_at_once:
+            if (has_deleted or step.name not in self._marks.known) and self._marks.commits_at_once:
                 with suppress(DatabaseError, InterfaceError, LeaseGone):
                     self._marks.write(step, advances=False)
             if stop is None:

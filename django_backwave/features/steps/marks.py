@@ -7,6 +7,7 @@ from functools import partial
 from django.db import connections
 
 from django_backwave.core.steps import StepRecord
+from django_backwave.features.steps.deleted import Deleted
 from django_backwave.features.steps.store import marks as store
 from django_backwave.logs import get_logger
 from django_backwave.store.atomic import LeaseGone, bound, stepping
@@ -44,6 +45,7 @@ class StepMarks:
         self.bytes = 0  # the size of all results
         self.max_attempts = attempt.job.max_attempts  # the job's own, while its row may have a step's
         self.has_failure = False
+        self.deleted = Deleted(attempt)
         self._used_at = clock.monotonic()
         self._expires = attempt.job.expires_in is not None
 
@@ -149,6 +151,7 @@ class StepMarks:
         self._attempt.count_from(0, max_attempts)
 
     def _put(self, step: StepRecord, now: datetime | None = None, *, using: str) -> bool:
+        step = step.noting(deleted=sorted(self.deleted.places)) if self.deleted.places else step
         return store.put(step, self._attempt.job.key, worker=self._attempt.host.worker, using=using, now=now)
 
     def _put_afresh(self, step: StepRecord, max_attempts: int, *, using: str) -> bool:
@@ -166,5 +169,6 @@ class StepMarks:
     def _note(self, step: StepRecord) -> None:
         self.known[step.name] = step
         self.max_attempts = step.detail.get("max_attempts", self.max_attempts)
+        self.deleted.places.update(step.detail.get("deleted", ()))
         self.has_failure |= bool(step.error or step.detail.get("after_error"))
         self.bytes += len((step.result or "").encode())

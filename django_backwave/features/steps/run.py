@@ -4,7 +4,7 @@ import asyncio
 import hashlib
 import inspect
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
@@ -13,6 +13,7 @@ from asgiref.sync import sync_to_async
 from django.db import DatabaseError, InterfaceError
 
 from django_backwave import mistakes
+from django_backwave.client.arguments.rows import Reference
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.payload import check_step_name, shown
 from django_backwave.compat import Task
@@ -92,10 +93,10 @@ class Steps(Course):
                 )
         return None
 
-    def expect_rows(self) -> bool:
-        """Note that there are rows among the arguments, and return whether a step may have deleted one."""
-        self._functions.has_rows = True
-        return bool(self.marks.known)
+    def expect_rows(self, references: Collection[Reference]) -> Callable[[Reference], bool]:
+        """Note the rows among the arguments, and return the test of whether one of them may be gone."""
+        self.marks.deleted.watch(references)
+        return self.marks.deleted.allows
 
     def outcome_of(self, error: BaseException) -> Outcome | None:
         """Return the attempt's outcome, if a step has ended it with this error and has decided that."""
@@ -193,7 +194,7 @@ class Steps(Course):
             return whole
         return f"{PREFIX}/{hashlib.sha256(whole.encode('utf-8', 'surrogatepass')).hexdigest()}"
 
-    def step(self, name: str, function: Any, args: Any, kwargs: Any, *, atomic: bool) -> Any:
+    def step(self, name: Any, function: Any, args: Any, kwargs: Any, *, atomic: bool) -> Any:
         """Run a function, and keep its result."""
         if not callable(function) or isinstance(function, Task):
             if inspect.iscoroutine(function):
@@ -202,7 +203,8 @@ class Steps(Course):
                 f"The step {shown(name)} takes a function and its arguments, got {shown(function)}. Write "
                 "context.step(name, send, order_id), and not context.step(name, send(order_id))."
             )
-        call = calls.fingerprint(self.attempt.job.job_id, function, args, kwargs)
+        deep = isinstance(name, str) and calls.is_counted(name, self.marks.known, first=0)
+        call = calls.fingerprint(self.attempt.job.job_id, function, args, kwargs, deep=deep)
         work = partial(self._functions.run, partial(function, *args, **kwargs), atomic)
         return self._reach(Kind.STEP, name, work, call=call)[1]
 
@@ -292,7 +294,8 @@ class Steps(Course):
         if step.done and calls.is_shifted(step, call, self.marks.known):
             raise InvalidStep(
                 f"The step {step.name!r} of {name} has finished for another item than the one that it has "
-                f"now, which would be skipped. {remedy}"
+                f"now, which would be skipped. End the name with the item's primary key, as in "
+                f"f'{word}:id{{item.pk}}'. A requeue then runs each item that the loop still finds."
             )
         if step.done:
             text = (
@@ -339,11 +342,11 @@ class Steps(Course):
         return step
 
     def _after_error(self, step: StepRecord, error: BaseException) -> StepRecord:
-        """Let a step run while an error is handled, but only if no retry follows that error."""
-        job, leaf = self.attempt.job, alone(error)
-        if isinstance(leaf, Snooze) or not (
-            self.task.is_final(error) or job.failures + 1 >= job.max_attempts
-        ):
+        """Let a step run while an error is handled, but only if that error is never retried.
+
+        One that has only used up the attempts may be gone after a requeue, which then has to go on.
+        """
+        if isinstance(alone(error), Snooze) or not self.task.is_final(error):
             note(
                 error,
                 "No step starts while this error is handled. Raise it inside a step, and catch StepFailed.",

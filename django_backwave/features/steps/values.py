@@ -47,8 +47,9 @@ class Stored(NamedTuple):
     def warn(self, task: BackWaveTask, what: str) -> None:
         """Warn if the handler won't get the value as it was."""
         if names := ", ".join(sorted(kind.__name__ for kind in self.lost)):
+            lost = names.replace("dict", "a dict's keys")
             text = (
-                f"{task.job_name} gets {what} back with text in place of {names}. To keep the type, write "
+                f"{task.job_name} gets {what} back with text in place of {lost}. To keep the type, write "
                 f"@job(types=[{names}]); if text is meant, convert it yourself."
             )
             mistakes.warn("lost_type", task.job_name, text, about=(what, names))
@@ -88,7 +89,7 @@ def decode(task: BackWaveTask, text: str) -> Any:
     value = _ValueReader(task, lambda each: references.setdefault(each, each.unread())).value(stored)
     if not references:
         return value
-    return _ValueReader(task, rows.fetch(references, may_be_gone=True).__getitem__).value(stored)
+    return _ValueReader(task, rows.fetch(references, may_be_gone=lambda _: True).__getitem__).value(stored)
 
 
 class _ValueWriter(Writer):

@@ -27,7 +27,7 @@ def sleep(course: Course, length: Any, step: StepRecord) -> StepRecord:
 def receive(course: Course, words: list[str], timeout: Any, step: StepRecord) -> StepRecord:
     """Record the oldest of these events or the time-out, or else end the attempt until one has come."""
     step, left = _timed(course, step, timeout)  # first, so that an event that has come in time is seen
-    step = step if step.events == words else step.noting(events=words)
+    step = step.noting(events=words, words=list(course.task.steps))
     job_id, using, taken = course.attempt.job.job_id, course.attempt.using, list[int]()
     if left > 0 and events.oldest(job_id, words, using=using) is None:
         _wait(course, step, left)
@@ -36,7 +36,7 @@ def receive(course: Course, words: list[str], timeout: Any, step: StepRecord) ->
         lock_waits(job_id, using=using)
         if (event := events.oldest(job_id, words, using=using)) is None:
             error = f"no event {' or '.join(map(repr, words))} came in time"
-            return step.noting(words=list(course.task.steps))._replace(done=True, error=error)
+            return step._replace(done=True, error=error)
         event_id, name, value = event
         taken.append(event_id)
         return with_result(step if name == word_of(step.name) else step.noting(event=name), value)

@@ -40,7 +40,7 @@ class Steps(HandlersSteps, Protocol):
 
     is_loaded: bool
 
-    def expect_rows(self) -> bool: ...  # noqa: D102
+    def expect_rows(self, references: Any) -> Callable[[Any], bool]: ...  # noqa: D102
     def load(self) -> None: ...  # noqa: D102
     def held_back(self) -> Outcome | None: ...  # noqa: D102
     def call(self, handler: Callable[[], Any]) -> Any: ...  # noqa: D102

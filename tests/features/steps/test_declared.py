@@ -241,6 +241,29 @@ class TestSending:
         with pytest.warns(LikelyMistake, match=f"{scene.result.id} .* without having received 'refund'"):
             scene.run(DAY)
 
+    def test_before_the_wait_only_one_answer_is_taken(self, plain):
+        plain.start(lambda context: [context.sleep("pause:1", 60), decision(context)][1])
+
+        assert [send_event(plain.result, name, unless_late=True) for name in ("approved", "refund")] == [
+            True,
+            False,
+        ]
+
+    @pytest.mark.parametrize("is_past", [False, True])
+    def test_an_event_that_a_deploy_has_added_to_a_wait_wakes_it_or_is_late(self, plain, is_past):
+        plain.start(lambda context: [context.receive("approved", timeout=DAY), context.sleep("pause", DAY)])
+        if is_past:
+            send_event(plain.result, "approved")
+            plain.run()
+        plain.deploy(
+            lambda c: c.receive_any("approved", "withdrawn", timeout=DAY), steps=(*WORDS, "withdrawn")
+        )
+
+        sent = [send_event(plain.result, name, unless_late=True) for name in ("withdrawn", "approved")]
+
+        assert sent == [not is_past, False]
+        assert [run.result.output for run in plain.run()] == ([] if is_past else [["withdrawn", None]])
+
     def test_an_event_is_late_once_a_step_before_its_wait_has_failed(self, plain):
         plain.start(ship_or_refund(plain, lambda _: plain.does("ship", GiveUp()), OSError))
 
@@ -310,23 +333,33 @@ def test_a_result_has_the_event_that_a_wait_has_got(plain):
 
 
 class TestBranches:
-    @pytest.mark.parametrize("error", [GiveUp(), OSError()], ids=["GiveUp", "the last try"])
+    @pytest.mark.parametrize("error", [GiveUp(), KeyError()], ids=["GiveUp", "give_up_on"])
     def test_a_step_in_finally_runs_once_no_retry_follows(self, scene, error):
         def code(context):
             try:
-                scene.calls["runs"] += scene.row.failures == 0
                 raise type(error)
             finally:
-                context.step("refund", lambda: scene.does("refund")() or scene.row.failures)
+                context.step("refund", scene.does("refund"))
 
-        runs = scene.start(code, until=DAY)
+        scene.deploy(give_up_on=(KeyError,))
+        scene.start(code, until=DAY)
 
         assert (scene.end, scene.calls["refund"]) == (("dead-lettered", type(error).__name__), 1)
-        assert (
-            runs[-1].result.steps()[0].result
-            == scene.row.failures - 1
-            == (2 if type(error) is OSError else 0)
-        )
+
+    def test_after_the_last_try_it_is_left_to_the_requeue(self, plain):
+        def code(context):
+            try:
+                Entry.objects.get()
+                context.step("ship", plain.does("ship"))
+            finally:
+                context.step("refund", plain.does("release"))
+
+        plain.start(code, until=DAY)
+        book()
+        plain.result.requeue()
+        plain.run()
+
+        assert (plain.end, list(plain.calls)) == (("succeeded", None), ["ship", "release"])
 
     def test_after_such_a_step_a_requeued_job_does_not_go_on(self, plain):
         def code(context):
@@ -385,3 +418,10 @@ class TestBranches:
 
         assert (plain.end[0], booked()) == ("dead-lettered", [])
         assert "a transaction is open on 'other'" in str(run.error)
+
+    @pytest.mark.django_db(databases="__all__")
+    def test_an_atomic_step_that_writes_outside_the_jobs_database_warns(self, plain, settings):
+        settings.BACKWAVE = {"DATABASE": "other"}
+
+        with pytest.warns(LikelyMistake, match="writes to 'default', but its atomic transaction is on"):
+            plain.start(lambda context: context.step("book", book, atomic=True))

@@ -3,6 +3,7 @@
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from functools import partial
+from types import SimpleNamespace
 from uuid import UUID
 
 import pytest
@@ -14,6 +15,7 @@ from django_backwave import StepFailed, enqueue_many, job, send_event
 from django_backwave.exceptions import LikelyMistake, RowGone
 from django_backwave.features.steps import values
 from django_backwave.models import Job, Mark
+from django_backwave.testing import clock as virtual
 from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry
 from tests.client.arguments.classes import Address, Box, Status
@@ -30,12 +32,14 @@ ALL = (Decimal, UUID, date, datetime, timedelta, bytes, dict, tuple, Status, Add
 def child(number, price=None): ...
 
 
-@job(takes_context=True, steps=["book", "pause", "mail"], max_attempts=2)
-def close(context, account: Account, crashes=False):
+@job(takes_context=True, steps=["book", "pause", "mail"], max_attempts=2, timeout=10)
+def close(context, account: Account, error=None):
     def delete():
         Account.objects.filter(pk=account.pk).delete()
-        if crashes and context.attempt == 1:
-            raise SystemExit
+        if error and context.attempt == 1:
+            if error == "raises":
+                raise OSError
+            virtual.current().advance(seconds=100)
 
     context.step("book", delete)
     context.sleep("pause", 60)
@@ -188,12 +192,28 @@ def test_a_result_whose_class_is_gone_holds_the_job_back(plain):
     assert "'charge' with a result that this code can't read" in plain.row.cause
 
 
-@pytest.mark.parametrize("crashes", [False, True])
-def test_a_job_goes_on_after_a_step_has_deleted_its_argument(clock, crashes):
+@pytest.mark.parametrize("error", [None, "raises", "hangs"])
+def test_a_job_goes_on_after_a_step_has_deleted_its_argument(clock, error):
     account = Account.objects.create(cents=1)
-    close.enqueue(account, crashes)
+    close.enqueue(account, error)
 
     assert run_jobs(until=DAY, raise_errors=False)[-1].result.output == [account.pk, True]
+
+
+@job(takes_context=True, steps=["book", "pause", "charge"])
+def renew(context, account: Account):
+    context.step("book", int)
+    context.sleep("pause", 60)
+    context.step("charge", Entry.objects.create, key=account.pk)
+
+
+def test_a_row_that_somebody_else_has_deleted_ends_the_job(clock):
+    renew.enqueue(Account.objects.create(cents=1))
+    run_jobs()
+    Account.objects.all().delete()
+
+    assert isinstance(run_jobs(until=DAY)[0].error, RowGone)
+    assert not Entry.objects.exists()
 
 
 def test_a_row_that_is_gone_before_the_first_step_still_ends_the_job():
@@ -212,8 +232,10 @@ def test_a_row_that_is_gone_before_the_first_step_still_ends_the_job():
         lambda step, name, mail, member, letter: step(name, mail, member.pk),
         lambda step, name, mail, member, letter: step(name, lambda: mail(member)),
         lambda step, name, mail, member, letter: step(name, partial(mail, letter=letter), member=member),
+        lambda step, name, mail, member, letter: (lambda rows: step(name, lambda: mail(rows[0])))([member]),
+        lambda step, name, mail, member, letter: step(name, mail, SimpleNamespace(pk=member.pk)),
     ],
-    ids=["row", "primary key", "lambda", "beside a row that stays"],
+    ids=["row", "primary key", "lambda", "beside a row that stays", "a lambda's list", "an object"],
 )
 def test_a_counter_that_stands_for_another_item_stops_the_job(plain, call):
     def mail(member, letter=None):
@@ -234,7 +256,22 @@ def test_a_counter_that_stands_for_another_item_stops_the_job(plain, call):
     assert "'mail:0' of tests.features.steps.support.flow has finished for another item" in str(
         runs[-1].error
     )
-    assert "f'mail:{item.pk}'" in str(runs[-1].error)
+    assert "f'mail:id{item.pk}'" in str(runs[-1].error)
+
+
+def test_steps_with_primary_keys_only_warn_if_their_values_change(plain):
+    def code(context):
+        for pk, state in states.items():
+            context.step(f"mail:{pk}", str, state)
+        context.sleep("pause", DAY)
+
+    states = {1: "paid", 2: "sent"}
+    plain.start(code)
+    states[1] = "sent"
+
+    with pytest.warns(LikelyMistake, match="with other arguments"):
+        plain.run(DAY)
+    assert plain.end == ("succeeded", None)
 
 
 def test_other_arguments_for_a_single_step_warn_and_the_job_goes_on(plain):

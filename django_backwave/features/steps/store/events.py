@@ -6,6 +6,7 @@ next attempt will find the event. The sender tries this after its commit, and a 
 that waits. Both only save time: the sweep alone is enough.
 """
 
+from collections import defaultdict
 from collections.abc import Collection
 from contextlib import suppress
 from datetime import datetime
@@ -16,13 +17,13 @@ from django.db import DatabaseError, InterfaceError, transaction
 from django.db.models import Exists, OuterRef
 
 from django_backwave.core.states import READY, RUNNING
-from django_backwave.core.steps import Kind
+from django_backwave.core.steps import Kind, StepRecord
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Event, Job
 from django_backwave.models.fields import EncodedJSON, as_text
 from django_backwave.models.readable import Readable
 from django_backwave.store.database import clock, notify
-from django_backwave.store.database.locking import writing
+from django_backwave.store.database.locking import waiting, writing
 from django_backwave.store.database.transactions import dropping_lost
 from django_backwave.store.latches import rows
 from django_backwave.store.latches.sweep import Pager
@@ -51,15 +52,26 @@ def _try_to_wake(job_id: UUID, using: str, now: datetime | None) -> None:
 def is_late(job_id: UUID, name: str, *, using: str) -> bool:
     """Whether an unfinished job is past its wait for an event, or has its answer already.
 
-    If it is in that wait, that can't time out until the open transaction ends.
+    If not, the wait can't time out, and no other answer gets in, until the open transaction ends.
     """
     steps.lock_waits(job_id, using=using)
-    found = [steps.record_of(each) for each in steps.of([job_id], using).defer("result").readable()]
-    waits = [each for each in found if each.kind == Kind.RECEIVE and name in each.events]
-    names = next((each.events for each in waits if not each.done), None)
-    if names is None and (waits or any(each.error or each.detail.get("after_error") for each in found)):
-        return True
-    return oldest(job_id, names or [name], using=using) is not None
+    if not any(not each.done for each in _waits_for(name, _steps_of(job_id, using))):
+        # The job has no wait whose mark could be locked. While its row is, it can't begin one.
+        list(waiting(Job.objects.using(using).filter(pk=job_id), using=using).values_list("pk"))
+    found = _steps_of(job_id, using)
+    waits, sent = _waits_for(name, found), of(job_id, using).values_list("name", flat=True)
+    if (wait := next((each for each in waits if not each.done), None)) is not None:
+        return any(map(wait.may_await, sent))
+    # Before its wait nobody knows which events will compete in it.
+    return bool(waits) or any(each.error or each.detail.get("after_error") for each in found) or sent.exists()
+
+
+def _steps_of(job_id: UUID, using: str) -> list[StepRecord]:
+    return [steps.record_of(each) for each in steps.of([job_id], using).defer("result").readable()]
+
+
+def _waits_for(name: str, found: list[StepRecord]) -> list[StepRecord]:
+    return [each for each in found if each.kind == Kind.RECEIVE and each.may_await(name)]
 
 
 def oldest(job_id: UUID, names: Collection[str], *, using: str) -> tuple[int, str, str] | None:
@@ -92,7 +104,11 @@ def wake(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) 
         if not fresh:
             return False
         Event.objects.using(using).filter(pk__in=fresh).update(fresh=None)
-        woken = {job_id for job_id, _ in awaited(idle, using=using) & set(fresh.values())}
+        waits = [(each.job_id, steps.record_of(each)) for each in steps.waits_of(idle, using)]
+        names = defaultdict[UUID, set[str]](set)
+        for job_id, name in fresh.values():
+            names[job_id].add(name)
+        woken = {job_id for job_id, wait in waits if any(map(wait.may_await, names[job_id]))}
         at = clock.instant(using, now)
         if count := rows.jobs(woken, using).filter(state=READY, due_at__gt=at).update(due_at=at):
             notify.wake({notify.ANYWHERE}, using=using)

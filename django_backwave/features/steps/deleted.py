@@ -1,0 +1,50 @@
+"""Lets a job go on without an argument's row that one of its own steps has deleted.
+
+If somebody else has deleted the row, as during a sleep, the job ends with RowGone as any other would.
+"""
+
+from collections.abc import Collection
+
+from django_backwave.client.arguments import rows
+from django_backwave.client.arguments.rows import Reference
+from django_backwave.core.states import AttemptOutcome
+from django_backwave.exceptions import ProcessDied, Retry
+from django_backwave.worker.running.state import AttemptState
+
+#: With more rows among the arguments, it would cost too much to look for them after each step.
+MOST_ROWS = 100
+
+_UNRECORDED = {f"{kind.__module__}.{kind.__name__}" for kind in (ProcessDied, Retry)}
+
+
+class Deleted:
+    """Knows a row by its place among the job's arguments."""
+
+    def __init__(self, attempt: AttemptState) -> None:
+        self._attempt = attempt
+        self._watched: list[Reference] = []
+        self.places: set[int] = set()  # of the rows that steps have deleted
+
+    def watch(self, references: Collection[Reference]) -> None:
+        """Note the rows among the arguments."""
+        self._watched = list(references) if len(references) <= MOST_ROWS else []
+
+    def look(self) -> bool:
+        """Call this after a step's function. Return whether a row has gone."""
+        left = {each: at for at, each in enumerate(self._watched) if at not in self.places}
+        gone = {left[each] for each in rows.missing(left)}
+        self.places |= gone
+        return bool(gone)
+
+    def allows(self, reference: Reference) -> bool:
+        """Whether a row that is gone was deleted by a step, or may have been by one that was not recorded."""
+        if reference not in self._watched:
+            return False
+        if (place := self._watched.index(reference)) not in self.places and self._has_crashed():
+            self.places.add(place)
+        return place in self.places
+
+    def _has_crashed(self) -> bool:
+        last = next((each for each in reversed(self._attempt.earlier()) if each.shown_number), None)
+        cut_off = (AttemptOutcome.ABANDONED, AttemptOutcome.TIMED_OUT)
+        return last is not None and (last.outcome in cut_off or last.error_class in _UNRECORDED)
