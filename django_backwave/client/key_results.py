@@ -89,7 +89,7 @@ def conflict(
     if landed.admission is Admission.UNLATCHED:
         return DuplicateKey(
             f"{there}. It exists already, and does not wait for the jobs in after. Give those keys too, so "
-            "that a repeat finds the same ones, or choose another key.",
+            "that a repeat finds the same ones; cancel it if they have failed; or choose another key.",
             result,
         )
     if landed.admission is Admission.BUSY:

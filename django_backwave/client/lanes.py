@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -29,7 +29,7 @@ def fields_of(task: BackWaveTask, args: Sequence[Any], kwargs: Mapping[str, Any]
     if task.limit is None and task.turns is None:
         return {}
     lane = _lane(task, args, kwargs)  # also for a child, so that wrong arguments are refused now
-    _warn_if_shared(task, args, kwargs)
+    warn_if_shared(task, args, kwargs, tell=mistakes.warn)
     return {} if task.after else {"lane": lane, "state": READY if task.run_after else WAITING}
 
 
@@ -54,7 +54,9 @@ _owners: dict[tuple[Any, ...], str] = {}
 _MOST_OWNERS = 10_000
 
 
-def _warn_if_shared(task: BackWaveTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+def warn_if_shared(
+    task: BackWaveTask, args: Sequence[Any], kwargs: Mapping[str, Any], *, tell: Callable[..., None]
+) -> None:
     """Warn if rows of different models or databases count as one tenant where their primary keys are equal.
 
     They can't be told apart as in a key: operators have given numbers to the tenants under these names.
@@ -70,13 +72,12 @@ def _warn_if_shared(task: BackWaveTask, args: Sequence[Any], kwargs: Mapping[str
     if len(_owners) >= _MOST_OWNERS:
         _owners.clear()
     if (earlier := _owners.setdefault((_name(first), text.text, *others), owner)) != owner:
-        mistakes.warn(
+        tell(
             "shared_lane",
             task.job_name,
             f"{task.job_name} has {'each' if first.each else 'turns'}={text.text!r} for rows of "
-            f"{earlier.strip(',')} and of {owner.strip(',')}, "
-            "so two with the same primary key count as one tenant. Add an argument that "
-            "names the model or the database, and put it into that format.",
+            f"{earlier.strip(',')} and of {owner.strip(',')}, so two with the same primary key count as one "
+            "tenant. Add an argument that names the model or the database, and put it into that format.",
         )
 
 

@@ -69,9 +69,7 @@ def check_chosen(name: str, using: str) -> None:
     """Refuse or warn if a job goes to the usual database only because the caller is in no shard."""
     if using != conf.usual_database() or conf.named_database() or conf.routed_shard() or placement.implied():
         return
-    # Under ATOMIC_REQUESTS the requests of all tenants have that transaction.
-    if caller_has_transaction(connections[using]) and not connections[using].settings_dict["ATOMIC_REQUESTS"]:
-        return
+    # A transaction there is no choice: a bare atomic() has it, whichever tenant the block is for.
     if conf.value("REQUIRE_SHARD") or _has_tenants(using, tuple(conf.shards()), *map(type, router.routers)):
         _object(
             "no_shard",

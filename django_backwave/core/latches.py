@@ -72,8 +72,8 @@ def in_another_shard(name: str, parent_id: UUID, there: str, here: str) -> str:
     """Return why a child can't be enqueued."""
     return (
         f"{name} goes to {here!r}, and can't come after the job {parent_id} in another shard, {there!r}. "
-        f"Enqueue it there with using(database={there!r}), or let a job there that comes after the parent "
-        f"enqueue it with using(outbox={there!r}, database={here!r})."
+        f"Enqueue it there with using(database={there!r}). Only if its rows are in {here!r}, let a job that "
+        f"comes after the parent enqueue it with using(outbox={there!r}, database={here!r})."
     )
 
 

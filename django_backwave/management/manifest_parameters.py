@@ -14,12 +14,16 @@ _JSON = "JSON"
 #: Precedes a model's label.
 _ROW = "row of "
 
+#: Stands among the kinds if no primary key can stand for a row.
+_DECORATED = "(decorated)"
+
 
 def takes_of(task: BackWaveTask) -> Takes:
     """Return what a job's annotations say that its stored calls have."""
     shapes = {} if task.json_only else annotated.shapes_of(task)
     kinds = {name: {_name(task, each) for each in shapes[name].all_kinds(with_keys=False)} for name in shapes}
-    return {name: sorted(names) for name, names in kinds.items() if names - {_JSON}}
+    more = [] if annotated.reads_rows(task) else [_DECORATED]
+    return {name: [*sorted(names), *more] for name, names in kinds.items() if names - {_JSON}}
 
 
 def _name(task: BackWaveTask, kind: Any) -> str:
@@ -36,6 +40,7 @@ def breaches_of_parameters(before: Takes, after: Takes, names: set[str]) -> Iter
     for name in sorted(names):
         olds, news = before.get(name, [_JSON]), after.get(name, [_JSON])
         reads_row = len(news) == 1 and news[0].startswith(_ROW)  # from a stored primary key
+        olds, news = ([each for each in kinds if each != _DECORATED] for kinds in (olds, news))
         if gone := [each for each in olds if each not in news and not (each == _JSON and reads_row)]:
             yield (
                 f"stored jobs may bring {' or '.join(gone)} for {name!r}, which now takes "

@@ -9,6 +9,7 @@ from django.contrib.auth.models import User
 from django.db import transaction
 
 from django_backwave import GiveUp, Limit, PreparedEnqueue, enqueue_many, job, operations
+from django_backwave.client import lanes
 from django_backwave.core.actions import RequeueResult
 from django_backwave.core.outcome import DONE_CAUSE
 from django_backwave.core.states import JobState
@@ -143,6 +144,17 @@ class TestUnlessFailed:
         operations.requeue_matching(state=JobState.DEAD_LETTERED)
         assert run_jobs() == []
 
+    def test_children_that_are_left_waiting_are_told_of_and_can_go_on(self):
+        dead = again.enqueue(1, fails=True)
+        child = pair.using(after=dead).enqueue("a", "b")
+        run_jobs()
+
+        with pytest.warns(LikelyMistake, match=f"takes the place of {dead.id}.*done=True"):
+            again.enqueue(1)
+        dead.discard(done=True)
+
+        assert child.id in [run.result.id for run in run_jobs()]
+
     def test_the_newest_is_requeued(self):
         again.enqueue(1).cancel()
         newest = again.enqueue(1)
@@ -209,6 +221,26 @@ class TestEqualPrimaryKeys:
             bill.enqueue(payers[1])
         assert bill.enqueue(payers[0]).id == first.id
 
+    def test_a_key_that_the_application_makes_is_warned_of(self, payers):
+        own = bill.using(key="bill 1")
+        own.enqueue(payers[0])
+        own.enqueue(payers[0])
+
+        with pytest.warns(
+            LikelyMistake, match="whose payer only has the same primary key as this app.Account"
+        ):
+            own.enqueue(payers[1])
+
+    def test_a_worker_notices_tenants_that_came_from_two_processes(self, payers, caplog):
+        for payer in payers:
+            lanes._owners.clear()
+            limited.enqueue(payer, "two processes")
+        lanes._owners.clear()
+
+        run_jobs()
+
+        assert sum("kind=shared_lane" in each for each in caplog.messages) == 1
+
     def test_a_long_key_stays_within_the_limit(self):
         person, user = Entry.objects.create(pk=1, key="a"), User.objects.create(pk=1)
 
@@ -249,3 +281,14 @@ def test_values_that_contain_the_separator_are_noticed():
 
     with pytest.warns(LikelyMistake, match="Use a separator that none contains"):
         pair.enqueue("x", "y:z")
+
+
+def test_a_child_that_was_cancelled_with_its_parent_can_be_kept_from_coming_back():
+    dead = sync.enqueue(1, fails=True)
+    child = pair.using(after=dead, if_failed="cancel").enqueue("a", "b")
+    run_jobs()
+
+    child.cancel()
+    dead.requeue()
+
+    assert Job.objects.get(pk=child.id).job_state is JobState.CANCELLED

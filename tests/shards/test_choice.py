@@ -156,18 +156,17 @@ def test_a_job_that_cannot_go_to_its_instances_shard_is_warned_of_or_refused(set
     assert look.using(database="default").enqueue(order, other).database == "default"
 
 
-def test_a_job_without_a_shard_is_warned_of_if_the_usual_database_has_tenants(settings, monkeypatch):
+def test_a_job_without_a_shard_is_warned_of_if_the_usual_database_has_tenants(settings):
     class NoTenants(Router):
         def allow_migrate(self, db, app_label, **hints):
             return db != "default" or app_label != "app"
 
     with pytest.warns(LikelyMistake, match="Nothing has chosen a shard for tests.shards.jobs.tick"):
         assert tick.enqueue(7).database == "default"
-    for block in (on_shard("default"), serving("default"), transaction.atomic()):
+    for block in (on_shard("default"), serving("default")):
         with block:
             tick.enqueue(7)
     look.enqueue(order_in("default"))
-    monkeypatch.setitem(connections["default"].settings_dict, "ATOMIC_REQUESTS", True)
     with pytest.warns(LikelyMistake, match="Nothing has chosen"), transaction.atomic():
         tick.enqueue(7)
 

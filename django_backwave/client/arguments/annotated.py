@@ -7,12 +7,14 @@ to take the instance.
 from __future__ import annotations
 
 import builtins
+import contextlib
 import inspect
 import typing
 from collections import abc, defaultdict
 from contextlib import suppress
 from enum import Enum, ReprEnum
 from functools import lru_cache
+from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
@@ -67,18 +69,21 @@ class Shape:
         inside = (each for place, each in self.inside.items() if with_keys or place != _KEY)
         return self.kinds.union(*(each.all_kinds(with_keys=with_keys) for each in inside))
 
-    def given(self, stored: Any) -> Any:
-        """Return a stored value with the members and the references to rows that it stands for."""
+    def given(self, stored: Any, *, rows: bool = True) -> Any:
+        """Return a stored value with the members, and the references to ``rows``, that it stands for."""
         kind, inside = type(stored), self.inside.get
         if kind is list:
-            return [inside(_ITEM, _ANY).given(each) for each in stored]
+            return [inside(_ITEM, _ANY).given(each, rows=rows) for each in stored]
         if kind is dict:
             keys, values = inside(_KEY, _ANY), inside(_VALUE, _ANY)
-            return {_member(keys.kinds, key): inside(key, values).given(each) for key, each in stored.items()}
+            return {
+                _member(keys.kinds, key): inside(key, values).given(each, rows=rows)
+                for key, each in stored.items()
+            }
         if kind is bool or stored is None:
             return stored
         match list(self.kinds):
-            case [model] if is_concrete_model(model):
+            case [model] if rows and is_concrete_model(model):
                 return _reference(model, stored)
         return _member(self.kinds, stored)
 
@@ -96,6 +101,17 @@ def is_concrete_model(kind: type) -> bool:
     return issubclass(kind, Model) and kind is not Model and not kind._meta.abstract
 
 
+def reads_rows(task: BackWaveTask) -> bool:
+    """Whether a primary key can stand for a row. A decorator may hand arguments in, or read the row."""
+    function = task.func
+    while hasattr(function, "__wrapped__"):
+        # One that is made of a context manager, as ``transaction.atomic`` is, passes everything on.
+        if getattr(function, "__globals__", None) is not vars(contextlib):
+            return False
+        function = function.__wrapped__
+    return True
+
+
 def shapes_of(task: BackWaveTask) -> dict[str, Shape]:
     """Return the shapes of a handler's annotated parameters."""
     hints = hints_of(inspect.unwrap(task.func))
@@ -107,9 +123,19 @@ def as_annotated(task: BackWaveTask, call: Call) -> Call:
     if task.json_only or not (shapes := _converting(task.job_name, task.func)):
         return call
     by_position, rest, by_name, others = shapes
-    args = [(by_position[at] if at < len(by_position) else rest).given(v) for at, v in enumerate(call.args)]
-    kwargs = {name: by_name.get(name, others).given(value) for name, value in call.kwargs.items()}
+    rows, positions = reads_rows(task), chain(by_position, repeat(rest))
+    args = [shape.given(value, rows=rows) for value, shape in zip(call.args, positions, strict=False)]
+    kwargs = {name: by_name.get(name, others).given(value, rows=rows) for name, value in call.kwargs.items()}
     return Call(args, kwargs, typed=True)
+
+
+def renamed(task: BackWaveTask, call: Call) -> Call:
+    """Return a call that doesn't fit, with ``order`` for ``order_id`` if that parameter takes a model now."""
+    shapes = shapes_of(task) if reads_rows(task) and not task.json_only else {}
+    takes_row = (name for name, shape in shapes.items() if any(map(is_concrete_model, shape.kinds)))
+    names = {f"{name}_{end}": name for name in takes_row if name not in call.kwargs for end in ("id", "pk")}
+    new = {old: name for old, name in names.items() if old not in registry.parameters(task)}
+    return call._replace(kwargs={new.get(name, name): value for name, value in call.kwargs.items()})
 
 
 @lru_cache(maxsize=1024)  # by the function too, which a reload replaces
@@ -134,9 +160,9 @@ def _converting(name: str, _: object) -> tuple[list[Shape], Shape, dict[str, Sha
 
 
 def _member(kinds: set[type], stored: Any) -> Any:
-    """Return the one member that has this value, unless the plain value is allowed as well."""
+    """Return the one member that has this value, unless anything is allowed."""
     found = []
-    for kind in () if kinds & {type(stored), object, Any} else filter(is_member_class, kinds):
+    for kind in () if kinds & {object, Any} else filter(is_member_class, kinds):
         with suppress(TypeError, ValueError):
             found.append(kind(stored))
     # An enum's ``_missing_`` may answer with a member of another value.

@@ -7,6 +7,7 @@ from uuid import UUID
 
 from django.db.models import Case, OuterRef, Q, QuerySet, SmallIntegerField, Subquery, When
 
+from django_backwave.core.latches import HOLD, IfFailed
 from django_backwave.core.outcome import DONE_CAUSE
 from django_backwave.core.states import CANCELLED, SUCCEEDED, WAITING
 from django_backwave.models import Job, Latch
@@ -43,6 +44,13 @@ def state_for_children() -> Case:
     """Return, for a query of jobs, the state that counts for children: work done by hand is a success."""
     done = When(state=CANCELLED, cause__startswith=DONE_CAUSE, then=SUCCEEDED)
     return Case(done, default="state", output_field=SmallIntegerField())
+
+
+def with_patient_children(parents: Any) -> Any:
+    """Return those of some jobs for whose success a child waits, even if they have failed."""
+    patient = shut(parents.db).filter(if_failed__in=(IfFailed.WAIT, HOLD))
+    holding = patient.alias(state=column_of("child_id")).filter(state=WAITING)
+    return parents.alias(latch=any_of(holding, "parent_id")).filter(latch__isnull=False)
 
 
 def lock_free(ids: Collection[UUID], using: str) -> dict[UUID, int]:

@@ -17,6 +17,7 @@ from django_backwave import add_ons
 from django_backwave.base.internal_signals import cut_short
 from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.bounds import ACTOR_LENGTH, LAST_ATTEMPT
+from django_backwave.core.outcome import CANCEL_CAUSE
 from django_backwave.core.states import PENDING, REQUEUEABLE, UNFINISHED, JobState
 from django_backwave.models import Action, Job
 from django_backwave.store import celery, keys
@@ -57,6 +58,10 @@ def cancel(
         Job.objects.using(using).filter(pk__in=states, state__in=UNFINISHED).update(
             cancel_requested_at=Coalesce("cancel_requested_at", at), **cancelling(pending, at, using=using)
         )
+        if over := [job_id for job_id, state in states.items() if state == JobState.CANCELLED]:
+            # Such a job would come back with its parent.
+            by_parent = Job.objects.using(using).filter(descendants.CANCELLED_BY_PARENT, pk__in=over)
+            by_parent.update(cause=CANCEL_CAUSE, cancel_requested_at=at)
         failpoint("cancel: rows written")
         results = {job_id: _cancel_result(state) for job_id, state in states.items()}
         done = {job_id: results[job_id].value for job_id in states if states[job_id] in UNFINISHED}

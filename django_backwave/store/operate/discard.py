@@ -13,8 +13,7 @@ from django.db.models import Q
 from django_backwave import mistakes
 from django_backwave.core.actions import DiscardResult
 from django_backwave.core.bounds import ACTOR_LENGTH
-from django_backwave.core.latches import HOLD, IfFailed
-from django_backwave.core.states import GIVEN_UP, WAITING
+from django_backwave.core.states import GIVEN_UP
 from django_backwave.models import Action, Job
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
@@ -65,12 +64,11 @@ def discard(
 
 
 def _warn_of_children(job_ids: list[UUID], using: str) -> None:
-    patient = rows.shut(using).filter(if_failed__in=(IfFailed.WAIT, HOLD))
-    holding = patient.alias(state=rows.column_of("child_id")).filter(state=WAITING)
-    dead = rows.jobs(job_ids, using).filter(state__in=GIVEN_UP).alias(latch=rows.any_of(holding, "parent_id"))
-    for pk, name in dead.filter(latch__isnull=False).values_list("pk", "name")[:1]:
+    dead = rows.jobs(job_ids, using).filter(state__in=GIVEN_UP)
+    for pk, name in rows.with_patient_children(dead).values_list("pk", "name")[:1]:
         text = (
-            f"The discard of the job {pk} of {name} cancels the jobs that wait for it. Give done=True if its "
-            "work was done by hand, so that they run, or done=False if they are to be cancelled."
+            f"The discard of the job {pk} of {name} cancels the jobs that wait for it. If its work was done "
+            "by hand, requeue them and use Run now. Next time give done=True, so that they run, or else "
+            "done=False."
         )
         mistakes.warn("discard_cancels_children", name, text, about=pk)

@@ -7,8 +7,9 @@ from uuid import UUID
 from asgiref.sync import sync_to_async
 from django.apps import apps
 
-from django_backwave.client import registry
-from django_backwave.client.arguments.annotated import as_annotated, shapes_of
+from django_backwave import mistakes
+from django_backwave.client import lanes, registry
+from django_backwave.client.arguments.annotated import as_annotated, reads_rows, renamed, shapes_of
 from django_backwave.client.arguments.reading import Arguments
 from django_backwave.client.arguments.tags import Call, call_in
 from django_backwave.client.jobs import BackWaveTask
@@ -23,6 +24,8 @@ def arguments_of(task: BackWaveTask, payload: str) -> Call | Arguments | str:
     except (ValueError, RecursionError) as error:
         return f"the payload is not of the form this version reads: {error}"
     misfit = registry.binds(task, call.args, call.kwargs)
+    if misfit is not None and (other := renamed(task, call)) != call:
+        call, misfit = other, registry.binds(task, other.args, other.kwargs) and misfit
     if misfit is None:
         try:
             call = as_annotated(task, call)
@@ -34,6 +37,8 @@ def arguments_of(task: BackWaveTask, payload: str) -> Call | Arguments | str:
 
 def _rebuilt(task: BackWaveTask, call: Call) -> Call | Arguments:
     arguments = Arguments(task, call)
+    if arguments.references and (task.limit or task.turns):  # two web processes may each see one kind
+        lanes.warn_if_shared(task, arguments.unread.args, arguments.unread.kwargs, tell=mistakes.log)
     return arguments if arguments.references else arguments.unread
 
 
@@ -53,8 +58,10 @@ def explain(error: BaseException, task: BackWaveTask, payload: str) -> None:
     """Add a note to the error of a handler that has taken a stored primary key for an instance."""
     if type(error) is not AttributeError or task.json_only or not isinstance(error.obj, int | str | UUID):
         return
-    if isinstance(call := arguments_of(task, payload), Call) and (
-        models := [each.__name__ for each in apps.get_models() if hasattr(each, error.name or "")]
+    if (
+        reads_rows(task)
+        and isinstance(call := arguments_of(task, payload), Call)
+        and (models := [each.__name__ for each in apps.get_models() if hasattr(each, error.name or "")])
     ):
         given = dict(zip(registry.parameters(task), call.args, strict=False)) | call.kwargs
         for name in given.keys() - shapes_of(task).keys():

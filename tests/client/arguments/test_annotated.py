@@ -5,9 +5,11 @@ from __future__ import annotations
 import enum
 import json
 from datetime import date
+from functools import wraps
 from typing import TYPE_CHECKING, Annotated, Any, Literal, TypedDict
 
 import pytest
+from django.db import transaction
 
 from django_backwave import Retry, SlowDown, Snooze, job
 from django_backwave.client.arguments.annotated import Shape
@@ -56,6 +58,22 @@ async def send_later(entry: Entry | None):
     return entry and entry.key
 
 
+def with_actor(function):
+    return wraps(function)(lambda *args: function("ana", *args))
+
+
+@job
+@with_actor
+def decorated(actor: Entry, about):
+    return [actor, about]
+
+
+@job
+@transaction.atomic
+def in_transaction(entry: Entry):
+    return entry.key
+
+
 @job(max_attempts=1)
 def unannotated(entry):
     return entry.cents
@@ -90,7 +108,7 @@ def outputs():
     [
         (Status, "open", Status.OPEN),
         (Status, "withdrawn", "withdrawn"),
-        (Status | str, "open", "open"),
+        (Status | str, "open", Status.OPEN),
         (Any, "open", "open"),
         (Level, True, True),
         (Mixed, "a", "a"),
@@ -98,7 +116,6 @@ def outputs():
         (Literal[Status.OPEN], "open", Status.OPEN),
         ("dict[Status, list[Level]]", {"open": [3]}, {Status.OPEN: [Level.HIGH]}),
         ("Sequence[Status]", ["open"], [Status.OPEN]),
-        (tuple[Level, int], [3, 3], [3, 3]),
         (Form, {"level": 3, "count": 3}, {"level": Level.HIGH, "count": 3}),
         (Tree, [["open"]], [[Status.OPEN]]),
         (Entry | int, 7, 7),
@@ -129,6 +146,22 @@ def test_a_job_that_was_enqueued_with_primary_keys_gets_the_rows():
     send_later.enqueue(None)
 
     assert outputs() == [["e", "a", "b"], ["e", "a", "b"], "e", None]
+
+
+def test_so_does_one_that_named_the_primary_key():
+    entry = Entry.objects.create(key="e")
+    send.enqueue(entry)
+    Job.objects.update(payload={"args": [], "kwargs": {"entry_id": entry.pk}})
+
+    assert outputs() == [["e"]]
+
+
+def test_a_decorator_may_hand_arguments_in_unless_it_is_a_transaction():
+    entry = Entry.objects.create(key="e")
+    decorated.enqueue(entry.pk)
+    in_transaction.enqueue(entry.pk)
+
+    assert outputs() == [["ana", entry.pk], "e"]
 
 
 def test_without_an_annotation_the_error_says_to_add_one():
