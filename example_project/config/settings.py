@@ -85,3 +85,6 @@ if RABBITMQ["HOST"]:
 
 # Where the stand-in for a payment gateway writes down each call; see shop/gateway.py.
 GATEWAY_FILE = Path(os.environ.get("SHOP_GATEWAY_FILE") or FOLDER / "gateway.jsonl")
+
+# The same for the carrier; see shop/carrier.py.
+CARRIER_FILE = FOLDER / "carrier.jsonl"

@@ -7,26 +7,35 @@ no rollback in the shop's database takes a line back.
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from django.conf import settings
 
+from shop import journal
+
 #: The longest time, in seconds, for which ``hold`` keeps an answer back.
 LONGEST_HOLD = 120.0
+
+#: The most cents that a card pays.
+CARD_LIMIT = 300_000
+
+
+class CardDeclined(Exception):
+    """Nothing was charged, and another try would be declined too."""
 
 
 def charge(*, key: str, order: int, amount: int, attempt: int) -> str:
     """Charge an amount, once for each key, and return the number of the receipt."""
-    with _exclusive(settings.GATEWAY_FILE) as file:
-        earlier = next((call for call in _read(file) if call["key"] == key), None)
-        receipt = earlier["receipt"] if earlier else f"R-{len(_read(file)) + 1:04d}"
+    if amount > CARD_LIMIT:
+        raise CardDeclined(f"the card for order {order} pays {CARD_LIMIT // 100:,} € at most")
+    with journal.exclusive(settings.GATEWAY_FILE) as file:
+        before = journal.read(file)
+        earlier = next((call for call in before if call["key"] == key), None)
+        receipt = earlier["receipt"] if earlier else f"R-{len(before) + 1:04d}"
         call = {
             "key": key,
             "order": order,
@@ -36,8 +45,7 @@ def charge(*, key: str, order: int, amount: int, attempt: int) -> str:
             "attempt": attempt,
             "pid": os.getpid(),
         }
-        os.write(file, (json.dumps(call) + "\n").encode())
-        os.fsync(file)
+        journal.append(file, call)
     if earlier is None:
         _wait_while_held(order)
     return str(receipt)
@@ -50,10 +58,7 @@ def refund(*, key: str, order: int, amount: int, attempt: int) -> str:
 
 def calls() -> list[dict[str, Any]]:
     """Return every call so far, in order; ``charged`` is false for a repeated key."""
-    if not settings.GATEWAY_FILE.exists():
-        return []
-    with _exclusive(settings.GATEWAY_FILE) as file:
-        return _read(file)
+    return journal.calls(settings.GATEWAY_FILE)
 
 
 def hold(*orders: int) -> None:
@@ -81,19 +86,3 @@ def _held() -> list[int]:
 
 def _held_file() -> Path:
     return Path(f"{settings.GATEWAY_FILE}.held")
-
-
-@contextmanager
-def _exclusive(path: Path) -> Iterator[int]:
-    """Open the file for appending, and keep every other process out of it."""
-    file = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        yield file
-    finally:
-        os.close(file)  # which gives up the lock as well
-
-
-def _read(file: int) -> list[dict[str, Any]]:
-    lines = os.pread(file, os.fstat(file).st_size, 0).decode().splitlines()
-    return [json.loads(line) for line in lines]

@@ -6,13 +6,13 @@ import os
 import re
 import signal
 import time
-from collections.abc import Callable
 from datetime import date, timedelta
+from typing import Any
 
 from django.db.models import Count, F, Sum
 
-from django_backwave import Backoff, GiveUp, JobContext, Limit, StepFailed, job, schedule
-from shop import gateway, middle
+from django_backwave import Backoff, GiveUp, JobContext, Limit, Step, StepFailed, job, schedule
+from shop import carrier, gateway, middle
 from shop.models import Entry, Order, Stock
 
 #: The queue that the worker of `manage.py shop` leaves alone, to show a job that nobody takes.
@@ -24,6 +24,7 @@ UNSERVED = "abroad"
     limit=Limit("gateway", at_once=5),  # over all workers (G15)
     max_attempts=5,
     backoff=Backoff(base=2, cap=300),
+    give_up_on=gateway.CardDeclined,
     takes_context=True,
 )
 def send_receipt(context: JobContext, order_id: int, declined: bool = False) -> dict[str, str]:
@@ -106,31 +107,57 @@ def write_invoice(context: JobContext, order: Order, due: date, hangs: bool = Fa
     return f"Please pay {order.price} by {due:%d %B %Y}."
 
 
-#: How long a large order waits for its approval: short, so that a visitor can see it refunded.
-TO_APPROVE = timedelta(minutes=1)
+#: How long a large order waits for an answer: short, so that a visitor can see it refunded.
+TO_ANSWER = timedelta(minutes=1)
+
+SHIP = Step("ship", timeout=3, max_attempts=3)
 
 
-@job(queue_name="orders", takes_context=True, steps=["charge", "book", "approved", "unbook", "refund"])
+@job(
+    queue_name="orders",
+    key="order:{order}",
+    process=True,  # so that a call to the carrier that hangs can be killed
+    backoff=Backoff(base=1, cap=60),
+    give_up_on=gateway.CardDeclined,
+    takes_context=True,
+    steps=["charge", "book", "approved", "withdrawn", SHIP, "recall", "unbook", "refund"],
+)
 def fulfil_large_order(context: JobContext, order: Order) -> str:
-    """Charge and book an order, and undo both unless somebody approves it in time (G19).
+    """Charge and book an order. Ship it if somebody approves it in time, or else undo both (G19).
 
-    The handler starts from its top after the wait, so whatever changes something is in a step.
+    The handler starts from its top after the wait, and ``order`` is read again. So whatever changes
+    something is in a step, and what is undone is what a step has returned.
     """
+    key = context.idempotency_key  # a plain step may run twice; each has a key of its own
 
-    def pay(call: Callable[..., str]) -> str:
-        # A plain step may run twice. Each has a key of its own, so the refund is no repeat of the charge.
-        key = context.idempotency_key()
-        return call(key=key, order=order.pk, amount=order.amount, attempt=context.attempt)
+    def refund(cents: int) -> str:
+        return gateway.refund(key=key(), order=order.pk, amount=cents, attempt=context.attempt)
 
-    receipt = context.step("charge", pay, gateway.charge)
     try:
-        context.step("book", _book, order, order.quantity, atomic=True)
-        context.receive("approved", timeout=TO_APPROVE)
+        paid = context.step("charge", lambda: _charge(order, key(), context.attempt))
     except StepFailed as failure:
-        if failure.step != "book":  # an atomic step that has failed leaves nothing to undo
-            context.step("unbook", _book, order, -order.quantity, atomic=True)
-        return f"Refunded, with receipt {context.step('refund', pay, gateway.refund)}."
-    return f"Approved, with receipt {receipt}."
+        if failure.caused_by(gateway.CardDeclined):
+            return "The card was declined."
+        raise  # the money may be gone, so an operator has to requeue it
+
+    booked = 0  # an atomic step that has failed leaves nothing to undo
+    try:
+        booked = context.step("book", lambda: _book(order, order.quantity), atomic=True)
+        answer, _ = context.receive_any("approved", "withdrawn", timeout=TO_ANSWER)
+        if answer == "approved":
+            parcel = context.step("ship", lambda: carrier.ship(key=key(), order=order.pk, item=order.item))
+            return f"Shipped as parcel {parcel}, with receipt {paid['receipt']}."
+    except StepFailed as failure:
+        if failure.step == "ship":  # a carrier that has not answered may have taken the parcel
+            context.step("recall", carrier.recall, order.pk)
+    if booked:
+        context.step("unbook", _book, order, -booked, atomic=True)
+    return f"Refunded, with receipt {context.step('refund', refund, paid['cents'])}."
+
+
+def _charge(order: Order, key: str, attempt: int) -> dict[str, Any]:
+    receipt = gateway.charge(key=key, order=order.pk, amount=order.amount, attempt=attempt)
+    return {"receipt": receipt, "cents": order.amount}
 
 
 def _book(order: Order, pieces: int) -> int:

@@ -10,7 +10,7 @@ from typing import Any
 from uuid import UUID
 
 from django_backwave import JobState
-from django_backwave.models import Job, Mark
+from django_backwave.models import Job
 from shop.models import Order
 
 TONES = {
@@ -92,23 +92,19 @@ class JobLine:
 
 @dataclass(frozen=True, slots=True)
 class StepLine:
-    """A step in one line."""
+    """One of ``result.steps()`` in one line."""
 
-    mark: Mark
-    job: Job
+    step: Any
     now: datetime
 
     @property
     def name(self) -> str:
-        return str(self.mark.name).removeprefix("/")
+        """A wait has the name of its first event, also when another has come."""
+        return str(self.step.event or self.step.name)
 
     @property
     def state(self) -> str:
-        if self.mark.error is not None:
-            return "timed out" if self.mark.until else "failed"
-        if self.mark.done_at:
-            return "done"
-        return "waiting" if self.mark.until and not self.job.job_state.is_terminal else "unfinished"
+        return str(self.step.state).replace("_", " ")
 
     @property
     def tone(self) -> str:
@@ -118,8 +114,10 @@ class StepLine:
     def fact(self) -> str:
         """Say how long it still waits, or what came of it."""
         if self.state == "waiting":
-            return f"{_duration((self.mark.until - self.now).total_seconds())} left"
-        return json.dumps(self.mark.result, ensure_ascii=False) if self.state == "done" else ""
+            return f"{_duration((self.step.until - self.now).total_seconds())} left"
+        if self.step.result is None:
+            return str(self.step.error or "")
+        return json.dumps(self.step.result, ensure_ascii=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,8 +139,8 @@ class OrderCard:
         return any(line.unfinished for line in self.lines)
 
     @property
-    def can_be_approved(self) -> bool:
-        return not self.order.approval_sent_at and any(step.state == "waiting" for step in self.steps)
+    def can_be_answered(self) -> bool:
+        return any(step.state == "waiting" for step in self.steps)
 
     @property
     def can_be_packed(self) -> bool:

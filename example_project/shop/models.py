@@ -30,8 +30,6 @@ class Order(models.Model):
     parcel_job = models.UUIDField(null=True, editable=False)
     process_job = models.UUIDField(null=True, editable=False)  # only of a large order
 
-    approval_sent_at = models.DateTimeField(null=True, editable=False)
-
     class Meta:
         ordering = ("pk",)
 

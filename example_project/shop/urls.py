@@ -20,7 +20,8 @@ urlpatterns = [
     path("orders/newest/", views.newest_orders, name="newest_orders"),
     path("orders/<int:order_id>/", views.track, name="track"),
     path("orders/<int:order_id>/transfer/", views.transfer, name="transfer"),
-    path("orders/<int:order_id>/approve/", views.approve, name="approve"),
+    path("orders/<int:order_id>/approve/", views.answer, {"event": "approved"}, name="approve"),
+    path("orders/<int:order_id>/withdraw/", views.answer, {"event": "withdrawn"}, name="withdraw"),
     path("orders/<int:order_id>/pack/", views.pack, name="pack"),
     path("orders/<int:order_id>/cancel-packing/", views.cancel_packing, name="cancel_packing"),
     # The admin's pages name no icon, so that browsers ask here.

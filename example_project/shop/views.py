@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any
 
 from django import forms
@@ -19,7 +19,7 @@ from django.views.decorators.http import require_POST, require_safe
 
 from django_backwave import send_event
 from django_backwave.amqp import publish
-from django_backwave.models import Job, Mark
+from django_backwave.models import Job
 from shop import gateway
 from shop.jobs import UNSERVED, fulfil_large_order, pack_parcel, send_receipt, tell_customer, write_invoice
 from shop.lines import JobLine, OrderCard, StepLine
@@ -118,24 +118,18 @@ def place_large_order(request: HttpRequest) -> HttpResponse:
         order.save()
         order.process_job = fulfil_large_order.enqueue(order).id
         order.save(update_fields=["process_job"])
-    messages.success(request, f"Order {order.pk} was placed. Approve it, or watch it being refunded.")
+    messages.success(request, f"Order {order.pk} was placed. Approve or withdraw it within a minute.")
     return _to(order)
 
 
 @require_POST
-def approve(request: HttpRequest, order_id: int) -> HttpResponse:
-    """Note the approval on the order and send it to the process: both, or neither."""
-    with transaction.atomic():
-        order = get_object_or_404(Order.objects.select_for_update(), pk=order_id, process_job__isnull=False)
-        if order.approval_sent_at:  # a double click would be two events
-            messages.info(request, f"The approval of order {order.pk} has been sent already.")
-        elif send_event(order.process_job, "approved", "a visitor"):
-            order.approval_sent_at = timezone.now()
-            order.save(update_fields=["approval_sent_at"])
-            messages.success(request, f"The approval of order {order.pk} was sent.")
-        else:
-            transaction.set_rollback(True)  # else the event would be kept, and approve a requeued job
-            messages.warning(request, f"Too late: the process of order {order.pk} has ended.")
+def answer(request: HttpRequest, order_id: int, event: str) -> HttpResponse:
+    """Tell the process that an order is approved or withdrawn. Only the first answer counts."""
+    order = get_object_or_404(Order, pk=order_id, process_job__isnull=False)
+    if send_event(fulfil_large_order, event, "a visitor", for_call={"order": order}, unless_late=True):
+        messages.success(request, f"Order {order.pk} is {event}.")
+    else:
+        messages.warning(request, f"Too late: order {order.pk} is not waiting for an answer.")
     return _to(order)
 
 
@@ -252,12 +246,10 @@ def _page(
 
 
 def _newest() -> dict[str, Any]:
-    """Read the newest orders and their jobs, in two queries however many there are, and one for steps."""
+    """Read the newest orders and their jobs, in two queries, and the steps of the large ones."""
     newest = list(Order.objects.order_by("-pk")[:NEWEST])
     ids = [job for order in newest for job in (order.receipt_job, order.parcel_job, order.process_job) if job]
     jobs = Job.objects.in_bulk(ids)
-    processes = [order.process_job for order in newest if order.process_job]
-    marks = list(Mark.objects.filter(job__in=processes).order_by("pk"))
     now = timezone.now()
     cards = [
         OrderCard(
@@ -265,16 +257,22 @@ def _newest() -> dict[str, Any]:
             receipt=JobLine.of(order.receipt_job, jobs, now),
             parcel=JobLine.of(order.parcel_job, jobs, now),
             process=JobLine.of(order.process_job, jobs, now),
-            steps=[
-                StepLine(mark, jobs[mark.job_id], now)
-                for mark in marks
-                if mark.job_id == order.process_job and mark.job_id in jobs
-            ],
+            steps=_steps(order, now),
         )
         for order in newest
     ]
     unfinished = any(card.unfinished for card in cards)
     return {"cards": cards, "most": NEWEST, "unfinished": unfinished, "has_broker": _has_broker()}
+
+
+def _steps(order: Order, now: datetime) -> list[StepLine]:
+    if order.process_job is None:
+        return []
+    try:
+        result = fulfil_large_order.get_result(str(order.process_job))
+    except TaskResultDoesNotExist:  # pruned
+        return []
+    return [StepLine(step, now) for step in result.steps()]
 
 
 def _what_is_left(order: Order, error: OutOfStock) -> dict[str, Any]:

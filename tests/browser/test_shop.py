@@ -193,14 +193,36 @@ def test_a_large_order_is_watched_and_approved(browser: Browser, shop: RunningSh
     browser.wait_for_text(f"{process} .steps", "waiting")
     with browser.at_width(NARROWEST):
         assert browser.overflow() <= 0
+    browser.shoot("12c-large-order-waiting")
 
     browser.click(f"{process} [id^=approve-]")
 
     browser.wait_for_text(f"{process} .state", "succeeded")
-    assert [step.text for step in browser.all(f"{process} .steps .badge")] == ["done"] * 3
-    assert "Approved, with receipt R-" in browser.text(f"{process} .detail")
+    assert [step.text for step in browser.all(f"{process} .steps .badge")] == ["done"] * 4
+    assert "Shipped as parcel P-" in browser.text(f"{process} .detail")
     assert not browser.all(f"{process} button")
     browser.shoot("12c-large-order-approved")
+
+
+@pytest.mark.parametrize(
+    ("item", "button", "names"),
+    [("lamp", "withdraw", ["withdrawn"]), ("chair", "approve", ["approved", "ship", "recall"])],
+)
+def test_a_large_order_is_refunded_if_it_is_withdrawn_or_the_carrier_hangs(
+    browser: Browser, shop: RunningShop, item: str, button: str, names: list[str]
+) -> None:
+    browser.open(shop.url)
+    browser.one("#id_item").send_keys(item)
+    browser.click("#large")
+    process = f"{newest_order(browser)} .process"
+    browser.wait_for_text(f"{process} .steps", "waiting")
+
+    browser.click(f"{process} [id^={button}-]")
+
+    browser.wait_for_text(f"{process} .state", "succeeded")
+    shown = [step.text for step in browser.all(f"{process} .steps code")]
+    assert shown == ["charge", "book", *names, "unbook", "refund"]
+    browser.shoot(f"12d-large-order-refunded-{item}")
 
 
 def test_several_jobs_are_cancelled_by_the_action_in_the_admins_list(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from functools import partial
 from typing import Any
 from unittest import mock
 
@@ -10,11 +11,11 @@ import pytest
 from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
-from shop import gateway, jobs, views
+from shop import carrier, gateway, jobs, views
 from shop.jobs import pack_parcel, send_receipt
 from shop.models import Entry, Order, Stock
 
-from django_backwave import JobState, operations
+from django_backwave import JobState, Retry, operations
 from django_backwave.models import Event, Job
 from django_backwave.testing import run_jobs
 
@@ -75,7 +76,8 @@ def test_an_order_that_is_packed_too(client: Client) -> None:
 
 
 @pytest.mark.parametrize(
-    ("operate", "end"), [(operations.requeue, JobState.SUCCEEDED), (operations.discard, JobState.CANCELLED)]
+    ("operate", "end"),
+    [(operations.requeue, JobState.SUCCEEDED), (partial(operations.discard, done=False), JobState.CANCELLED)],
 )
 def test_a_declined_card_holds_the_parcel_until_an_operator_decides(client, operate, end) -> None:
     client.post(reverse("shop:decline"))
@@ -104,8 +106,9 @@ def test_an_invoice_gets_its_order_and_its_date(client: Client) -> None:
 
 @pytest.fixture
 def large(client: Client, settings: Any, tmp_path: Any) -> Order:
-    """Return a large order that was just placed, with a stock and a gateway of its own."""
+    """Return a large order that was just placed, with a stock, a gateway and a carrier of its own."""
     settings.GATEWAY_FILE = tmp_path / "gateway.jsonl"
+    settings.CARRIER_FILE = tmp_path / "carrier.jsonl"
     Stock.objects.create(item="lamp", pieces=10)
     client.post(reverse("shop:place_large_order"), FORM)
     return Order.objects.get()
@@ -122,48 +125,123 @@ def steps(client: Client) -> list[tuple[str, str]]:
     return [(step.name, step.state) for step in card.steps]
 
 
+def click(client: Client, order: Order, button: str) -> bool:
+    """Approve or withdraw an order, and return whether the visitor is told that it counts."""
+    client.post(reverse(f"shop:{button}", args=[order.pk]))
+    return not told(client)[-1].startswith("Too late")
+
+
+def parcels() -> list[str]:
+    """Return what the carrier has done."""
+    return [what for call in carrier.calls() for what in ("shipped", "recalled") if call.get(what)]
+
+
+def end(until: timedelta = timedelta(hours=1)) -> Any:
+    """Run the process, from its top after each step, and return its output."""
+    run_jobs(until=until, replay=True, raise_errors=False)
+    return Job.objects.get().output
+
+
+SHIPPED, UNDONE = ([7800], [2], 8), ([7800, -7800], [2, -2], 10)
+
+
 @pytest.mark.parametrize("replay", [False, True])
-def test_a_large_order_waits_for_its_approval(client: Client, large: Order, replay: bool) -> None:
+def test_a_large_order_is_shipped_after_its_approval(client: Client, large: Order, replay: bool) -> None:
     run_jobs(replay=replay)
     assert steps(client) == [("charge", "done"), ("book", "done"), ("approved", "waiting")]
     assert f'id="approve-{large.pk}"' in newest(client)
 
-    for _ in range(2):
-        client.post(reverse("shop:approve", args=[large.pk]))
-    assert Event.objects.count() == 1
-    assert f'id="approve-{large.pk}"' not in newest(client)
+    assert [click(client, large, each) for each in ("approve", "approve", "withdraw")] == [True, False, False]
     run_jobs(replay=replay)
 
-    assert Job.objects.get().output == "Approved, with receipt R-0001."
-    assert books() == ([7800], [2], 8)
+    assert Job.objects.get().output == "Shipped as parcel P-0001, with receipt R-0001."
+    assert (books(), parcels()) == (SHIPPED, ["shipped"])
+    assert f'id="approve-{large.pk}"' not in newest(client)
     assert client.get(reverse("shop:track", args=[large.pk])).status_code == 200
 
 
-@pytest.mark.parametrize("replay", [False, True])
-def test_a_large_order_that_nobody_approves_is_undone(client: Client, large: Order, replay: bool) -> None:
-    run_jobs(until=2 * jobs.TO_APPROVE, replay=replay)
+def test_a_withdrawn_order_gets_back_what_it_gave_although_it_has_changed(client, large) -> None:
+    run_jobs(replay=True)
+    Order.objects.update(quantity=5, amount=19500)
+
+    assert [click(client, large, each) for each in ("withdraw", "approve")] == [True, False]
+    assert (end(), books(), parcels()) == ("Refunded, with receipt R-0002.", UNDONE, [])
+    assert steps(client)[2:] == [("withdrawn", "done"), ("unbook", "done"), ("refund", "done")]
+
+
+def test_a_large_order_that_nobody_answers_is_undone(client: Client, large: Order) -> None:
+    end()
 
     assert steps(client)[2:] == [("approved", "timed out"), ("unbook", "done"), ("refund", "done")]
-    assert books() == ([7800, -7800], [2, -2], 10)
+    assert (books(), parcels()) == (UNDONE, [])
+    assert (click(client, large, "approve"), Event.objects.count()) == (False, 0)
 
-    client.post(reverse("shop:approve", args=[large.pk]))
-    assert told(client)[-1].startswith("Too late")
-    assert (Event.objects.count(), Order.objects.get().approval_sent_at) == (0, None)
+
+def test_an_approval_is_refused_while_the_refund_waits_for_its_retry(client: Client, large: Order) -> None:
+    with mock.patch.object(gateway, "refund", side_effect=Retry(600)):
+        end(2 * jobs.TO_ANSWER)
+
+    assert steps(client)[-1] == ("refund", "unfinished")
+    assert not click(client, large, "approve")
+    assert (end(), books(), parcels()) == ("Refunded, with receipt R-0002.", UNDONE, [])
+
+
+def test_an_early_approval_finds_its_order_in_another_queue(client: Client, large: Order) -> None:
+    Job.objects.all().delete()
+    jobs.fulfil_large_order.using(queue_name="vip").enqueue(large)
+
+    assert click(client, large, "approve")
+    assert end().startswith("Shipped")
+    assert steps(client) == [], "the order names a job that is gone"
+
+
+def test_a_declined_card_ends_a_large_order(client: Client, large: Order) -> None:
+    Order.objects.update(amount=gateway.CARD_LIMIT + 1)
+
+    assert (end(), books()) == ("The card was declined.", ([], [], 10))
+    assert not click(client, large, "approve")
+
+
+def test_a_charge_whose_answers_are_lost_waits_for_a_requeue(client: Client, large: Order) -> None:
+    def lose(charge: Any = gateway.charge, **call: Any) -> None:
+        charge(**call)
+        raise ConnectionResetError
+
+    with mock.patch.object(gateway, "charge", lose):
+        end(timedelta(days=1))
+    assert Job.objects.get().job_state is JobState.DEAD_LETTERED
+
+    operations.requeue([large.process_job])
+
+    assert click(client, large, "approve")
+    assert end().startswith("Shipped")
+    assert books() == SHIPPED
+
+
+def test_a_parcel_is_recalled_if_the_carrier_hangs(client: Client, large: Order) -> None:
+    Order.objects.update(item=carrier.BULKY)
+    Stock.objects.update(item=carrier.BULKY)
+    click(client, large, "approve")
+
+    with mock.patch.object(carrier, "time") as hang:  # `run_jobs` would not kill it
+        hang.sleep.side_effect = TimeoutError
+        end()
+
+    assert steps(client)[3:] == [
+        ("ship", "failed"),
+        *((each, "done") for each in ("recall", "unbook", "refund")),
+    ]
+    assert (books(), parcels(), hang.sleep.call_count) == (UNDONE, ["shipped", "recalled"], 3)
+    with pytest.raises(carrier.Recalled):
+        carrier.ship(key="late", order=large.pk, item="lamp")
 
 
 def test_a_large_order_that_cannot_be_booked_is_only_refunded(client: Client, large: Order) -> None:
     with mock.patch.object(Entry.objects, "create", side_effect=jobs.GiveUp("the ledger is closed")):
-        run_jobs(raise_errors=False)
+        end()
 
     assert steps(client) == [("charge", "done"), ("book", "failed"), ("refund", "done")]
     assert books() == ([7800, -7800], [], 10)
-
-
-def test_an_approval_is_not_sent_if_its_view_fails(client: Client, large: Order) -> None:
-    with mock.patch.object(Order, "save", side_effect=OSError), pytest.raises(OSError):  # noqa: PT011
-        client.post(reverse("shop:approve", args=[large.pk]))
-
-    assert not Event.objects.exists()
 
 
 def test_a_rush_is_more_than_the_limit_and_the_gateway_holds_all_of_it(client: Client) -> None:

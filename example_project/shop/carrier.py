@@ -1,0 +1,42 @@
+"""A stand-in for a carrier. It ships once for each idempotency key, and writes down each call."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from django.conf import settings
+
+from shop import journal
+
+#: The carrier takes an order for this item, and then doesn't answer for so many seconds.
+BULKY, HANG = "chair", 60.0
+
+
+class Recalled(Exception):
+    """The order has been recalled."""
+
+
+def ship(*, key: str, order: int, item: str) -> str:
+    """Ship an order, once for each key, and return the number of the parcel."""
+    with journal.exclusive(settings.CARRIER_FILE) as file:
+        before = journal.read(file)
+        if {"order": order, "recalled": True} in before:
+            raise Recalled(f"order {order} has been recalled")
+        earlier = next((call["parcel"] for call in before if call.get("key") == key), None)
+        parcel = earlier or f"P-{len(before) + 1:04d}"
+        journal.append(file, {"order": order, "key": key, "parcel": parcel, "shipped": earlier is None})
+    if item == BULKY:
+        time.sleep(HANG)
+    return str(parcel)
+
+
+def recall(order: int) -> None:
+    """Stop an order's parcel if there is one, and refuse any call for it that is still on its way."""
+    with journal.exclusive(settings.CARRIER_FILE) as file:
+        journal.append(file, {"order": order, "recalled": True})
+
+
+def calls() -> list[dict[str, Any]]:
+    """Return every call so far, in order; ``shipped`` is false for a repeated key."""
+    return journal.calls(settings.CARRIER_FILE)
