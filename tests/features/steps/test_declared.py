@@ -2,6 +2,8 @@
 
 import pickle
 import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
@@ -241,14 +243,6 @@ class TestSending:
         with pytest.warns(LikelyMistake, match=f"{scene.result.id} .* without having received 'refund'"):
             scene.run(DAY)
 
-    def test_before_the_wait_only_one_answer_is_taken(self, plain):
-        plain.start(lambda context: [context.sleep("pause:1", 60), decision(context)][1])
-
-        assert [send_event(plain.result, name, unless_late=True) for name in ("approved", "refund")] == [
-            True,
-            False,
-        ]
-
     @pytest.mark.parametrize("is_past", [False, True])
     def test_an_event_that_a_deploy_has_added_to_a_wait_wakes_it_or_is_late(self, plain, is_past):
         plain.start(lambda context: [context.receive("approved", timeout=DAY), context.sleep("pause", DAY)])
@@ -268,6 +262,55 @@ class TestSending:
         plain.start(ship_or_refund(plain, lambda _: plain.does("ship", GiveUp()), OSError))
 
         assert not send_event(plain.result, "approved", unless_late=True)
+
+    def test_before_the_wait_only_the_first_of_two_answers_is_accepted(self, plain):
+        plain.deploy(decision)
+        plain.result = flow.enqueue()
+
+        told = [send_event(plain.result, name, 7, unless_late=True) for name in ("approved", "refund")]
+        plain.run()
+
+        assert (told, plain.end) == ([True, False], ("succeeded", ["approved", 7]))
+        assert not Mark.objects.filter(kind=None).exists()
+
+    def test_the_answer_to_an_open_wait_is_no_rival_of_that_to_a_later_one(self, plain):
+        plain.start(lambda context: [context.receive(name, timeout=DAY) for name in ("approved", "mail")])
+
+        assert all(send_event(plain.result, name, unless_late=True) for name in ("approved", "mail"))
+
+    @pytest.mark.only_on("postgres", "mysql")
+    @pytest.mark.django_db(transaction=True)
+    @pytest.mark.parametrize("wait_opens", [False, True])
+    def test_senders_wait_for_one_that_has_not_committed_its_early_answer(self, plain, wait_opens):
+        def send(name):
+            with closing(connection):
+                return send_event(plain.result, name, 8, unless_late=True)
+
+        def first():
+            with closing(connection), transaction.atomic():
+                answers.append(send_event(plain.result, "approved", 7, unless_late=True))
+                wait_until(may_commit.is_set)
+
+        def are_waiting():
+            with connection.cursor() as cursor:
+                cursor.execute(WAITING[connection.vendor])
+                return cursor.fetchone()[0] == len(others)
+
+        answers, may_commit = [], threading.Event()
+        plain.deploy(decision)
+        plain.result = flow.enqueue()
+        with ThreadPoolExecutor() as pool:
+            pool.submit(first)
+            wait_until(lambda: answers)
+            if wait_opens:
+                plain.run()
+            others = [pool.submit(send, name) for name in ("approved", "refund")]
+            wait_until(lambda: are_waiting() or any(each.done() for each in others))
+            may_commit.set()
+        plain.run()
+
+        assert answers + [each.result() for each in others] == [True, False, False]
+        assert plain.end == ("succeeded", ["approved", 7])
 
     @pytest.mark.only_on("postgres", "mysql")
     @pytest.mark.django_db(transaction=True)
@@ -299,7 +342,7 @@ class TestSending:
 WAITING = {
     "postgresql": "SELECT count(*) FROM pg_locks WHERE NOT granted",
     "mysql": "SELECT count(*) FROM information_schema.processlist "
-    "WHERE info LIKE 'SELECT%backwave_mark%FOR UPDATE' AND id <> connection_id()",
+    "WHERE info REGEXP 'backwave_mark.*(FOR|KEY) UPDATE' AND id <> connection_id()",
 }
 
 

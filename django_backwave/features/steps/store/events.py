@@ -17,13 +17,13 @@ from django.db import DatabaseError, InterfaceError, transaction
 from django.db.models import Exists, OuterRef
 
 from django_backwave.core.states import READY, RUNNING
-from django_backwave.core.steps import Kind, StepRecord
+from django_backwave.core.steps import Kind
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Event, Job
 from django_backwave.models.fields import EncodedJSON, as_text
 from django_backwave.models.readable import Readable
 from django_backwave.store.database import clock, notify
-from django_backwave.store.database.locking import waiting, writing
+from django_backwave.store.database.locking import writing
 from django_backwave.store.database.transactions import dropping_lost
 from django_backwave.store.latches import rows
 from django_backwave.store.latches.sweep import Pager
@@ -52,26 +52,19 @@ def _try_to_wake(job_id: UUID, using: str, now: datetime | None) -> None:
 def is_late(job_id: UUID, name: str, *, using: str) -> bool:
     """Whether an unfinished job is past its wait for an event, or has its answer already.
 
-    If not, the wait can't time out, and no other answer gets in, until the open transaction ends.
+    If it is in that wait, that can't time out until the open transaction ends.
     """
+    steps.lock_senders(job_id, using=using)
     steps.lock_waits(job_id, using=using)
-    if not any(not each.done for each in _waits_for(name, _steps_of(job_id, using))):
-        # The job has no wait whose mark could be locked. While its row is, it can't begin one.
-        list(waiting(Job.objects.using(using).filter(pk=job_id), using=using).values_list("pk"))
-    found = _steps_of(job_id, using)
-    waits, sent = _waits_for(name, found), of(job_id, using).values_list("name", flat=True)
-    if (wait := next((each for each in waits if not each.done), None)) is not None:
-        return any(map(wait.may_await, sent))
-    # Before its wait nobody knows which events will compete in it.
-    return bool(waits) or any(each.error or each.detail.get("after_error") for each in found) or sent.exists()
-
-
-def _steps_of(job_id: UUID, using: str) -> list[StepRecord]:
-    return [steps.record_of(each) for each in steps.of([job_id], using).defer("result").readable()]
-
-
-def _waits_for(name: str, found: list[StepRecord]) -> list[StepRecord]:
-    return [each for each in found if each.kind == Kind.RECEIVE and each.may_await(name)]
+    # The events first: one that is received meanwhile is then seen in its step.
+    sent = set(of(job_id, using).values_list("name", flat=True))
+    found = [steps.record_of(each) for each in steps.of([job_id], using).defer("result").readable()]
+    receives = [each for each in found if each.kind == Kind.RECEIVE]
+    if waits := [each for each in receives if each.may_await(name)]:
+        return all(each.done or any(map(each.may_await, sent)) for each in waits)
+    # Nobody knows yet which events its wait will take, so any other early one may be its answer.
+    early = sent.difference(*(each.events for each in receives))
+    return bool(early) or any(each.error or each.detail.get("after_error") for each in found)
 
 
 def oldest(job_id: UUID, names: Collection[str], *, using: str) -> tuple[int, str, str] | None:

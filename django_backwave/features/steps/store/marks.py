@@ -5,6 +5,7 @@ from datetime import datetime
 from typing import Any
 from uuid import UUID
 
+from django.db import connections
 from django.db.models import F, FilteredRelation, Q
 
 from django_backwave.core.jsontext import decode_json, encode_json
@@ -14,9 +15,9 @@ from django_backwave.models import Job, Mark
 from django_backwave.models.fields import as_text
 from django_backwave.models.readable import Readable
 from django_backwave.store import fence, marks
-from django_backwave.store.database import compiled
+from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, selecting
-from django_backwave.store.database.locking import by_primary_key, waiting
+from django_backwave.store.database.locking import NOBODY, by_primary_key, waiting
 
 
 def of(job_ids: Collection[UUID], using: str) -> Readable[Mark]:
@@ -97,6 +98,26 @@ def start_afresh(
 def waits_of(job_ids: Collection[UUID], using: str) -> list[Mark]:
     """Return the marks of the receives that have not ended."""
     return list(of(job_ids, using).filter(kind=Kind.RECEIVE, done_at=None).readable())
+
+
+def lock_senders(job_id: UUID, *, using: str) -> None:
+    """Wait for the open transactions that have called this for a job, and let later ones wait for this one.
+
+    Before its wait a job has no row to lock but its own, which its worker needs. So this inserts a mark and
+    deletes it again: the unique index keeps out the same mark until the transaction ends. The mark is no
+    job's, so that MySQL locks no gap into which a worker inserts.
+    """
+    turn = Mark(job_id=NOBODY, name=str(job_id), attempt=0, begun_at=clock.instant(using, None))
+    has_target = connections[using].features.supports_update_conflicts_with_target
+    rows = Mark.objects.using(using)
+    # After a plain insert, two that wait would deadlock on MySQL.
+    rows.bulk_create(
+        [turn],
+        update_conflicts=True,
+        update_fields=["attempt"],
+        unique_fields=["job", "name"] if has_target else None,
+    )
+    rows.filter(pk=turn.pk or rows.get(job_id=NOBODY, name=turn.name).pk).delete()
 
 
 def lock_waits(job_id: UUID, *, using: str) -> None:
