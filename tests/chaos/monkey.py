@@ -20,6 +20,7 @@ from django_backwave import operations
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from tests.chaos.fleet import LEASE, Fleet, Worker, kill
+from tests.processes import PATIENCE
 from tests.worker.proxy import Proxy
 
 #: Seconds between two faults, on average and at most.
@@ -59,13 +60,13 @@ ON_SQLITE = {"lock the database": 4}
 class Monkey:
     """Works on a fleet. ``done`` are the kinds of faults, ``kills`` when a process was killed."""
 
-    def __init__(self, fleet: Fleet, seed: int) -> None:
+    def __init__(self, fleet: Fleet, seed: int, weights: dict[str, int] | None = None) -> None:
         self.done: list[str] = []
         self.kills: dict[int, float] = {}
         self._fleet = fleet
         self._stage = fleet.stage
         self._draw = random.Random(f"monkey-{seed}")
-        self._weights = ANYWHERE | (ON_POSTGRES if self._stage.server else ON_SQLITE)
+        self._weights = weights or ANYWHERE | (ON_POSTGRES if self._stage.server else ON_SQLITE)
         self._to_undo: list[tuple[float, Callable[[], object]]] = []
 
     def run(self, seconds: float) -> None:
@@ -80,6 +81,25 @@ class Monkey:
             self._wait(gap)
             self._do(kind, own)
         self._wait(max(0.0, end - time.monotonic()))
+        self._undo()
+
+    def run_until(self, is_over: Callable[[], bool], *, attempts: int) -> None:
+        """Do harm each time that so many attempts have gone well, so that a slow machine gets work done."""
+        for kind in self._kinds():
+            own = random.Random(self._draw.getrandbits(64))
+            goal, end = self._attempts() + attempts, time.monotonic() + PATIENCE
+            self._wait(own.uniform(0.0, GAP))
+            while self._attempts() < goal and not is_over() and time.monotonic() < end:
+                self._wait(0.1)
+            if is_over() or time.monotonic() >= end:
+                break
+            self._do(kind, own)
+        self._undo()
+
+    def _attempts(self) -> int:
+        return sum(len(self._fleet.said(f"outcome={good}")) for good in ("succeeded", "snoozed"))
+
+    def _undo(self) -> None:
         for _, undo in self._to_undo:
             undo()
         self._to_undo.clear()

@@ -18,7 +18,10 @@ CROWDED = CONFIGURATION + "max_connections = 100\n"
 class Stage:
     """Where the tables are, and how the processes reach them; ``server`` is None on SQLite."""
 
-    def __init__(self, folder: Path, server: PostgresServer | None, proxies: list[Proxy]) -> None:
+    def __init__(
+        self, folder: Path, server: PostgresServer | None, proxies: list[Proxy], settings: str
+    ) -> None:
+        self.settings = settings
         self.folder = folder
         self.server = server
         self.proxies = proxies
@@ -31,7 +34,7 @@ class Stage:
     def environment(self, seat: int) -> dict[str, str]:
         """Return what a process needs to know beside `child_environment`; each seat has its own proxy."""
         environment = {
-            "DJANGO_SETTINGS_MODULE": "tests.chaos.settings",
+            "DJANGO_SETTINGS_MODULE": self.settings,
             "BACKWAVE_CHAOS_FOLDER": str(self.folder),
             "PYTHONPATH": str(Path(__file__).resolve().parent.parent.parent),
         }
@@ -52,17 +55,18 @@ class Stage:
 
 
 @contextmanager
-def stage(database: str, folder: Path, seats: int) -> Iterator[Stage]:
+def stage(database: str, folder: Path, seats: int, settings: str = "tests.chaos.settings") -> Iterator[Stage]:
     """Provide a database with our tables, for this process, too, and proxies in front of a server."""
     with ExitStack() as stack:
         server = stack.enter_context(PostgresServer(CROWDED)) if database == "postgres" else None
         proxies = [stack.enter_context(Proxy(server.port)) for _ in range(seats)] if server else []
         os.environ |= {
-            "DJANGO_SETTINGS_MODULE": "tests.chaos.settings",
+            "DJANGO_SETTINGS_MODULE": settings,
+            "BACKWAVE_CHAOS_FOLDER": str(folder),
             "BACKWAVE_TEST_DATABASE": database,
             "BACKWAVE_TEST_OTHER_NAME": str(folder / "other.sqlite3"),
         }
-        made = Stage(folder, server, proxies)
+        made = Stage(folder, server, proxies, settings)
         # A test that starts us may have named its own.
         for name in (
             "BACKWAVE_TEST_DATABASE_URL",
