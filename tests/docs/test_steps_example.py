@@ -29,7 +29,7 @@ def shop(empty_registries, clock, rf):
     names = {"__name__": "shop.jobs", "HttpResponse": HttpResponse, "get_object_or_404": get_object_or_404}
     names |= {"Order": Account, "CardDeclined": CardDeclined, "book": Mock(return_value=None)}
     names["gateway"] = Mock(charge=Mock(return_value="ch_1"), refund=Mock(return_value="re_1"))
-    names["carrier"] = Mock(ship=Mock(return_value="parcel 1"))
+    names["carrier"] = Mock(ship=Mock(return_value="parcel 1"), recall=Mock(return_value=None))
     exec(ORDER + NEWSLETTER + ITS_TEST, names)  # noqa: S102
     order, request = Account.objects.create(cents=990), rf.post("/")
     request.user = User.objects.create(username="ana")
@@ -79,6 +79,7 @@ def test_a_carrier_that_hangs_leads_to_the_refund(shop, clock):
     shop.click()
 
     assert (end(), counts(shop)) == ("refunded", [3, 0, 1])
+    shop.carrier.recall.assert_called_once_with(shop.order)
 
 
 def test_an_approval_while_the_refund_waits_for_its_retry_is_refused(shop):

@@ -86,7 +86,8 @@ manual: dict[str, Any] = {
         charge=_charge, refund=lambda charge, key: troubled(gateway.refund, key=key, attempt=0, **charge)
     ),
     "carrier": SimpleNamespace(
-        ship=lambda order, key: troubled(carrier.ship, key=key, order=order.pk, item=order.item)
+        ship=lambda order, key: troubled(carrier.ship, key=key, order=order.pk, item=order.item),
+        recall=lambda order: troubled(carrier.recall, order.pk),
     ),
 }
 exec(next(blocks(DOCS / "steps.md")).code, manual)  # noqa: S102

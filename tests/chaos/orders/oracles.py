@@ -36,8 +36,7 @@ class Story:
 def ending(story: Story) -> str | None:
     """Name the way in which an order has ended, if that is a right one.
 
-    A ship that has failed for good may have had its effect. The shop must then have recalled the parcel. The
-    manual's example has no such step, so there this is an ending of its own, but only after that failure.
+    A ship that has failed for good may have had its effect. The parcel must then have been recalled.
     """
     charged, refunded = [story.amount], [story.amount, -story.amount]
     moved, ledger, out = list(story.moved), list(story.ledger), 0 if story.is_recalled else story.parcels
@@ -45,11 +44,9 @@ def ending(story: Story) -> str | None:
         return None if moved or ledger or story.parcels else "declined"
     if (moved, ledger, out) == (charged, [1], 1):
         return "shipped"
-    if moved != refunded or ledger not in ([], [1, -1]):
+    if moved != refunded or ledger not in ([], [1, -1]) or out:
         return None
-    if not out:
-        return "refunded, parcel recalled" if story.parcels else "refunded"
-    return "refunded, parcel in doubt" if story.ship_failed and story.process == "manual" else None
+    return "refunded, parcel recalled" if story.parcels else "refunded"
 
 
 def complaints(story: Story) -> list[str]:

@@ -53,7 +53,6 @@ YES, NO = Answer("approved", True, True), Answer("withdrawn", True, True)
 REFUNDED = Story(order=1, process="shop", amount=5, moved=[5, -5], ledger=[1, -1])
 SHIPPED = replace(REFUNDED, moved=[5], ledger=[1], parcels=1, taken="approved", answers=[YES])
 RECALLED = replace(SHIPPED, moved=[5, -5], ledger=[1, -1], ship_failed=True, is_recalled=True)
-IN_DOUBT = replace(RECALLED, process="manual", ledger=[], is_recalled=False)
 
 
 @pytest.mark.parametrize(
@@ -71,7 +70,6 @@ IN_DOUBT = replace(RECALLED, process="manual", ledger=[], is_recalled=False)
         (REFUNDED, {"moved": [5, -4]}, NEITHER),
         (REFUNDED, {"ledger": [1]}, NEITHER),
         (RECALLED, {"is_recalled": False}, NEITHER),
-        (IN_DOUBT, {"ship_failed": False}, NEITHER),
         (SHIPPED, {"taken": "withdrawn"}, "was shipped without an approval"),
         (RECALLED, {"ship_failed": False}, "was approved in vain"),
         (REFUNDED, {"answers": [YES]}, NOT_TAKEN),
