@@ -54,12 +54,19 @@ else:
             task_backends,
         )
     except ImportError as error:
+        from traceback import walk_stack
+
         from django.core.exceptions import ImproperlyConfigured
 
-        raise ImproperlyConfigured(
-            f"Django {django.get_version()} has no tasks of its own, and their backport cannot be imported "
-            f"({error}). Install it: pip install 'django-backwave[django52]'. Django 6.0 needs no backport."
+        # manage.py prints only the text of a SystemExit. Gunicorn would start its workers again without end.
+        by_command = any(
+            at.f_globals.get("__name__") == "django.core.management" for at, _ in walk_stack(None)
+        )
+        raise (SystemExit if by_command else ImproperlyConfigured)(
+            f"On Django {django.get_version()}, install django-backwave with its extra [django52], or run "
+            f"pip install 'django-tasks>=0.12' ({error})."
         ) from error
+    import django_tasks.checks  # noqa: F401 - all that an entry in INSTALLED_APPS would add
     from django_tasks.backends.base import BaseTaskBackend
     from django_tasks.backends.immediate import ImmediateBackend
     from django_tasks.base import DEFAULT_TASK_PRIORITY, Task, TaskError

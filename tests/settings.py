@@ -1,7 +1,5 @@
 """Settings of the test project; `tests/databases.py` says on which database it works, and why."""
 
-import django
-
 from tests.databases import default_database, other_database
 
 SECRET_KEY = "only for tests"
@@ -17,8 +15,6 @@ INSTALLED_APPS = [
     "django_backwave",
     "tests.app",
 ]
-if django.VERSION < (6, 0):
-    INSTALLED_APPS += ["django_tasks"]  # the backport of Django's tasks
 MIDDLEWARE = [
     "django.contrib.sessions.middleware.SessionMiddleware",
     "django.contrib.auth.middleware.AuthenticationMiddleware",

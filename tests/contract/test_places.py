@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from asgiref.sync import async_to_sync
+from django.core import checks
 from django.db import connection, transaction
 from django.http import HttpResponse
 from django.test import Client
@@ -47,21 +48,35 @@ def test_it_is_constructed_before_the_apps_are_ready():
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 
-def test_without_the_backport_an_old_django_is_told_what_is_missing():
-    code = """if True:
+def said_without_the_backport(start):
+    code = f"""if True:
         import sys
         import django
+        from django.conf import settings
+        from django.core.management import execute_from_command_line
+        settings.configure(INSTALLED_APPS=["django_backwave"])
         django.VERSION, sys.modules["django_tasks"] = (5, 2, 0, "final", 0), None
-        import django_backwave
-        django_backwave.job
+        {start}
     """
     failed = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+    assert failed.returncode == 1
+    return failed.stderr.splitlines()
 
-    last = failed.stderr.splitlines()[-1]
-    assert last.startswith(
-        "django.core.exceptions.ImproperlyConfigured: Django 5.2 has no tasks of its own, and"
-    )
-    assert "Install it: pip install 'django-backwave[django52]'." in last
+
+def test_without_the_backport_a_command_says_one_sentence_and_a_server_gets_an_exception():
+    [said] = said_without_the_backport("execute_from_command_line(['manage.py', 'migrate'])")
+    assert said.startswith("On Django 5.2, install django-backwave with its extra [django52]")
+
+    assert said_without_the_backport("django.setup()")[-1].endswith(f".ImproperlyConfigured: {said}")
+
+
+def test_the_backend_is_checked_without_an_app_for_tasks(settings, monkeypatch):
+    settings.TASKS = {"default": {"BACKEND": OURS}}
+    found = checks.Warning("from the backend")
+    monkeypatch.setattr(type(task_backends["default"]), "check", lambda *_, **__: [found])
+
+    assert "django_tasks" not in settings.INSTALLED_APPS
+    assert checks.run_checks(databases=[]).count(found) == 1
 
 
 def test_every_flag_is_true(ours):

@@ -8,7 +8,7 @@ import pytest
 from django.db import connections
 from django.test import Client
 
-from django_backwave.compat import task_backends
+from django_backwave.compat import TASKS_PACKAGE, task_backends
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, run_jobs
 from tests.testing import handlers
 from tests.testing.handlers import note, seen
@@ -60,7 +60,7 @@ def test_with_atomic_requests_in_the_tests_transaction(
 def test_several_aliases(settings: Any) -> None:
     ours = "django_backwave.BackWaveBackend"
     settings.TASKS = {
-        "default": {"BACKEND": "django.tasks.backends.dummy.DummyBackend"},
+        "default": {"BACKEND": f"{TASKS_PACKAGE}.backends.dummy.DummyBackend"},
         "mail": {"BACKEND": ours, "QUEUES": ["mail"]},
         "feeds": {"BACKEND": ours, "QUEUES": ["feeds"]},
     }
@@ -83,7 +83,7 @@ def test_several_aliases(settings: Any) -> None:
 def test_what_a_handler_sends_to_a_dummy_backend_is_seen(settings: Any) -> None:
     settings.TASKS = {
         "default": {"BACKEND": "django_backwave.BackWaveBackend"},
-        "other": {"BACKEND": "django.tasks.backends.dummy.DummyBackend"},
+        "other": {"BACKEND": f"{TASKS_PACKAGE}.backends.dummy.DummyBackend"},
     }
     to_the_dummy.enqueue()
 
