@@ -60,6 +60,7 @@ def test_the_manifest_has_a_tasks_own_signature_key_and_queue(define):
         "queue": "news",
         "schema": "backwave.celery/1",
         "signature": "(order_id, copies=...)",
+        "takes": {},
     }
     assert [jobs["flaky"][each] for each in ("key", "queue", "signature")] == [
         None,
