@@ -31,9 +31,16 @@ def own_baggage() -> dict[str, str]:
     return {"baggage": f"sentry-org_id={organisation}"} if organisation else {}
 
 
+def quiet_headers() -> dict[str, str]:
+    """Return the headers of a trace that Sentry doesn't sample, or none if it isn't loaded."""
+    with suppress(Exception):  # or is too old
+        return {"sentry-trace": f"{QUIET_TRACE}-{QUIET_TRACE[:16]}-0", **own_baggage()}
+    return {}
+
+
 def _hush(stack: ExitStack) -> None:
     if otel := sys.modules.get("opentelemetry.context"):
         otel.attach(otel.set_value(otel._SUPPRESS_INSTRUMENTATION_KEY, True))
     if sentry := sys.modules.get("sentry_sdk"):
         stack.enter_context(sentry.isolation_scope())
-        sentry.continue_trace({"sentry-trace": f"{QUIET_TRACE}-{QUIET_TRACE[:16]}-0", **own_baggage()})
+        sentry.continue_trace(quiet_headers())

@@ -64,7 +64,7 @@ def store_failure(request: Any, error: BaseException) -> None:
 def time_out(request: Any, error: TimeLimitExceeded) -> None:
     """Tell a request of its hard time limit. Celery's pool calls two methods, and both store the failure."""
     [seconds], info, is_sent = error.args, info_of(error), False
-    request.time_start = project.app().now().timestamp() - seconds  # for hooks that log a duration
+    request.time_start = request.app.now().timestamp() - seconds  # for hooks that log a duration
     if type(request).on_timeout is Request.on_timeout:
         with despite_hooks(request):
             request.on_timeout(False, seconds)

@@ -1,13 +1,14 @@
-"""All use of Celery's private names."""
+"""All use of Celery's private names. ``self_test.py`` tries them at a worker's start."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from inspect import signature
 from typing import Any
 from weakref import ReferenceType
 
 from celery import _state, signals
 from celery.app import trace
-from celery.fixups.django import DjangoFixup
+from celery.fixups.django import DjangoFixup, DjangoWorkerFixup
 from celery.utils.dispatch import Signal
 
 
@@ -86,3 +87,30 @@ def receivers_of(signal: Any) -> list[Any]:
     """Return the receivers of one of Celery's signals, whatever their senders."""
     found = (each() if isinstance(each, ReferenceType) else each for _, each in signal.receivers)
     return [each for each in found if each is not None]
+
+
+@contextmanager
+def without_receivers() -> Iterator[None]:
+    """Keep Celery's signals from all their receivers, in every thread."""
+    kept = {each: each.receivers for each in vars(signals).values() if isinstance(each, Signal)}
+    try:
+        for signal in kept:
+            signal.receivers = []
+        yield
+    finally:
+        for signal, receivers in kept.items():
+            receivers += signal.receivers  # another thread may have connected one
+            signal.receivers = receivers  # the same list, because tracers keep it
+
+
+def try_set_up(app: Any) -> None:
+    """Raise if a name for a worker's set-up has changed. What would change the process is not called."""
+    signature(trace.setup_worker_optimizations).bind(app, "hostname")
+    signature(_state._set_task_join_will_block).bind(True)
+    signature(DjangoWorkerFixup.validate_models).bind(DjangoFixup.worker_fixup)
+    signal = Signal(name="self_test")
+    signal.connect(receiver := lambda **_: None)
+    if not receivers_of(signal) == signal._live_receivers(app) == [receiver]:
+        raise LookupError("a signal does not list its receivers")
+    with same_current_app():
+        all_apps()

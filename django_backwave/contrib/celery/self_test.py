@@ -1,0 +1,150 @@
+"""Runs a made-up task in memory, through the private parts of Celery that ``running.py`` and ``ends.py`` use.
+
+A Celery that has changed one of them could dead-letter tasks that have succeeded, so no worker may start.
+The task has an app and a result backend of its own, and none of the project's receivers hears of it.
+"""
+
+import logging
+import os
+import threading
+from collections.abc import Callable
+from functools import cache
+from typing import Any
+from uuid import uuid4
+
+import celery
+from celery import states
+from celery.backends.base import DisabledBackend
+from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
+from celery.worker.request import Request
+from django.core.management.base import CommandError
+from kombu import serialization
+
+from django_backwave.contrib.celery import ends, private
+from django_backwave.contrib.celery.messages import Message
+from django_backwave.worker import clock
+from django_backwave.worker.untraced import quiet_headers
+
+#: The versions that our tests pass with, as pip takes them.
+TESTED = "celery>=5.3.6,<5.8"
+
+_running = threading.Lock()
+
+
+class _Backend(DisabledBackend):  # type: ignore[misc]
+    """Remembers the last state that it was given."""
+
+    state: str | None = None
+
+    def store_result(self, task_id: str, result: Any, state: str, *_: Any, **__: Any) -> None:
+        self.state = state
+
+
+class _Trial:
+    """One delivery of the task. Each of its public methods uses one part of Celery."""
+
+    def __init__(self, app: Any) -> None:
+        class SelfTest(celery.Task):  # type: ignore[misc]
+            name, acks_late = "backwave.self_test", True
+            error: Exception | None = None
+
+            def before_start(self, *_: Any) -> None:
+                if self.error:  # not in the body, where Sentry would report it
+                    raise self.error
+
+            def run(self, x: int, y: int) -> tuple[Any, ...]:
+                return self.request.id, x, y
+
+        SelfTest.bind(app)
+        self._task, self._requeued = SelfTest(), False
+        self._task.backend = self._backend = _Backend(app)
+        headers, properties, body, _ = app.amqp.as_task_v2(str(uuid4()), SelfTest.name, [1], {"y": 2})
+        kind, encoding, text = serialization.dumps(body, "json")
+        message = Message("celery", text, kind, encoding, headers | {"headers": quiet_headers()}, properties)
+        self._request = message.request(self._task, on_reject=self._reject)
+
+    def _reject(self, _: object, __: object, requeue: bool) -> None:
+        self._requeued = requeue
+
+    def _traced(self, error: Exception | None = None) -> tuple[Any, ...]:
+        request, self._task.error = self._request, error
+        request.on_accepted(os.getpid(), clock.monotonic())
+        tracer = private.tracer_of(self._task, hostname=request.hostname, is_kept=False)
+        result, info, seconds, text = tracer(request.id, request.args, request.kwargs, request.request_dict)
+        Request.on_success(request, (1, result, seconds) if info else (0, text, seconds))
+        return (info.state, info.retval) if info else (result, text)
+
+    def succeed(self) -> None:
+        result = self._request.id, 1, 2
+        _expect((self._traced(), self._backend.state), ((result, repr(result)), states.SUCCESS))
+
+    def fail(self) -> None:
+        error = LookupError()
+        _expect((self._traced(error), self._backend.state), ((states.FAILURE, error), states.FAILURE))
+
+    def reject(self) -> None:
+        error = Reject(requeue=True)
+        _expect((self._traced(error), self._requeued), ((states.REJECTED, error), True))
+
+    def time_out(self) -> None:
+        _, soft = self._request.time_limits
+        self._request.on_timeout(True, soft)
+        ends.time_out(self._request, TimeLimitExceeded(1))
+        _expect(self._backend.state, states.FAILURE)
+
+    def lose(self) -> None:
+        self._request.on_failure(ends.info_of(WorkerLostError()))
+        _expect(self._backend.state, states.FAILURE)
+
+    def revoke(self) -> None:
+        _expect(private.context_of(self._request).id, self._request.id)
+        private.announce_revoked(self._request, "revoked")
+        _expect(self._backend.state, states.REVOKED)
+
+
+_PARTS: dict[str, Callable[[_Trial], None]] = {
+    "tracer, for a task that succeeds": _Trial.succeed,
+    "tracer, for a task that fails": _Trial.fail,
+    "tracer, for a task that is rejected": _Trial.reject,
+    "Request.on_timeout": _Trial.time_out,
+    "Request.on_failure": _Trial.lose,
+    "Request, for a task that is revoked": _Trial.revoke,
+}
+
+
+def _expect(found: object, expected: object) -> None:
+    if found != expected:
+        raise ValueError(f"expected {expected!r}, got {found!r}")
+
+
+def run() -> None:
+    """Raise CommandError unless Celery works as we rely on."""
+    with _running:  # a second worker in this process must not mute the signals of the first one's tasks
+        _run_once()
+
+
+@cache
+def _run_once() -> None:
+    part, level = "signals", logging.root.manager.disable
+    logging.disable()
+    try:
+        with private.without_receivers():
+            part = "set-up of a worker"
+            # Nothing of the project's: not its settings, its loader or Django's fixup.
+            app = celery.Celery(
+                "default", loader="app", config_source={"timezone": "UTC"}, fixups=[], set_as_current=False
+            )
+            private.try_set_up(app)
+            for name, use in _PARTS.items():
+                part = "Request"
+                trial = _Trial(app)
+                part = name
+                use(trial)
+    except Exception as error:
+        raise CommandError(
+            f"Celery {celery.__version__} failed the worker's self-test in its {part} ({error!r}), so tasks "
+            f"could end wrongly. Upgrade django-backwave, or run pip install '{TESTED}'. If you have such a "
+            "version, look for code that patches Celery."
+        ) from error
+    finally:
+        logging.disable(level)
