@@ -1,6 +1,7 @@
 """The tests on every Django and every Python that we support: `make test-matrix`, or `nox`.
 
 A session is one pair of them, on SQLite and on PostgreSQL: `nox -s "tests-3.12(django='5.2')"`.
+Older versions of Celery have a session each: `nox -s celery`.
 More arguments are for pytest: `nox -- tests/contract -x`.
 """
 
@@ -11,10 +12,13 @@ import os
 import nox
 
 nox.options.default_venv_backend = "uv|virtualenv"
-nox.options.sessions = ["tests"]
+nox.options.sessions = ["tests", "celery"]
 
 PYTHONS = ["3.12", "3.13", "3.14", "3.15"]
 DJANGOS = ["5.2", "6.0", "6.1"]
+
+#: The oldest that we support, and the last of each later series. The newest is in every other session.
+CELERIES = ["5.3.6", "5.4.0", "5.5.3", "5.6.3"]
 
 #: What a version of Django or Python could break: whatever touches their interfaces. Not among it are the
 #: slow tests, and those of docs and tools, which `.ci/run` runs.
@@ -33,6 +37,8 @@ PARTS = [
     "operations",
     "shards",
     "store",
+    "test_mistakes.py",
+    "testing",
     "views",
     "worker",
 ]
@@ -71,7 +77,7 @@ THIRD_PARTIES = [
 @nox.parametrize("django", DJANGOS)
 def tests(session: nox.Session, django: str) -> None:
     """Run what is quick on SQLite and PostgreSQL, on one Django. The oldest comes with the oldest Celery."""
-    wanted = [".[test,django52]", "celery==5.6.0"] if django == "5.2" else [".[test]"]
+    wanted = [".[test,django52]", f"celery=={CELERIES[0]}"] if django == "5.2" else [".[test]"]
     session.install(*wanted, f"Django~={django}.0")
     for database, parts in (("sqlite", PARTS), ("postgres", ON_POSTGRES)):
         chosen = session.posargs or [*QUICK, *(f"tests/{part}" for part in parts)]
@@ -79,11 +85,30 @@ def tests(session: nox.Session, django: str) -> None:
 
 
 @nox.session
+@nox.parametrize("version", CELERIES)
+def celery(session: nox.Session, version: str) -> None:
+    """Run the tests of Celery's tasks on SQLite, also with real workers, on one Celery and on Django 5.2."""
+    session.install(".[test,django52]", f"celery=={version}", "Django~=5.2.0")
+    chosen = session.posargs or [
+        "-n",
+        "auto",
+        "--dist",
+        "loadfile",
+        "-m",
+        "not extra",
+        "tests/contrib/celery",
+    ]
+    session.run("pytest", "-q", *chosen, env={"BACKWAVE_TEST_DATABASE": "sqlite"})
+
+
+@nox.session
 def prerelease(session: nox.Session) -> None:
-    """Run the contract and API tests on Django's newest pre-release, or on what DJANGO names for pip."""
+    """Run the contract, API and Celery tests on the newest pre-releases, or on DJANGO and CELERY for pip."""
     session.install(".[test]")
-    session.install("--pre", "--upgrade", os.environ.get("DJANGO", "Django"))
+    wanted = os.environ.get("DJANGO", "Django"), os.environ.get("CELERY", "celery")
+    session.install("--pre", "--upgrade", *wanted, "kombu", "billiard")
     session.run("python", "-m", "django", "--version")
+    session.run("python", "-m", "celery", "--version")
     chosen = session.posargs or [
         "-n",
         "auto",
@@ -92,6 +117,7 @@ def prerelease(session: nox.Session) -> None:
         "tests/contract",
         "tests/checks",
         "tests/client",
+        "tests/contrib/celery",
         "tests/operations",
         "tests/testing",
     ]

@@ -33,3 +33,12 @@ jobs:
       - uses: actions/checkout@v5
       - run: apt-get update && apt-get install -y --no-install-recommends chromium chromium-driver pgbouncer prometheus rabbitmq-server
       - run: make ${{ matrix.targets }} DATABASES=${{ matrix.database }}
+
+  celery:
+    name: older versions of Celery
+    runs-on: ubuntu-latest
+    container: python:3.13-bookworm
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+      - run: make test-matrix NOX="-s celery"
