@@ -10,7 +10,6 @@ import threading
 from collections.abc import Callable
 from functools import cache
 from typing import Any
-from uuid import uuid4
 
 import celery
 from celery import states
@@ -58,7 +57,7 @@ class _Trial:
         SelfTest.bind(app)
         self._task, self._requeued = SelfTest(), False
         self._task.backend = self._backend = _Backend(app)
-        headers, properties, body, _ = app.amqp.as_task_v2(str(uuid4()), SelfTest.name, [1], {"y": 2})
+        headers, properties, body, _ = app.amqp.as_task_v2("self-test", SelfTest.name, [1], {"y": 2})
         kind, encoding, text = serialization.dumps(body, "json")
         message = Message("celery", text, kind, encoding, headers | {"headers": quiet_headers()}, properties)
         self._request = message.request(self._task, on_reject=self._reject)
