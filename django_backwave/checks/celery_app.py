@@ -175,7 +175,7 @@ def _differences(app: Any) -> Iterator[tuple[str, Iterable[str], str, str]]:
     yield (
         "django_backwave.W033",
         [] if project.uses_threads() else _receivers("celeryd_init", "worker_init", "celeryd_after_setup"),
-        "These run in the worker and again in each runner that starts, also while other tasks run",
+        "These run in the worker, and again in the runners' template, or in each runner that is no fork",
         "Move what must happen only once, such as a purge or opening a port, to worker_ready. "
         "Then silence this.",
     )

@@ -207,6 +207,7 @@ RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
         lambda value: value is None or (isinstance(value, str) and bool(value)),
         'what follows "celery -A", such as "proj", or None',
     ),
+    "RUNNER_START": (lambda value: value in (None, "fork", "fresh"), '"fork", "fresh", or None'),
     "CELERY_BEAT": _FLAG,
     "CELERY_LOW_FIRST": _FLAG,
     "METRICS_TOKEN": (

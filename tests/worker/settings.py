@@ -3,6 +3,7 @@
 BACKWAVE_TEST_MODULES   further modules with handlers
 BACKWAVE_TEST_GRACE     seconds until what cannot be routed is quarantined
 BACKWAVE_TEST_AROUND    what surrounds each handler, as dotted paths
+BACKWAVE_TEST_RUNNER_START   `fork` or `fresh`
 BACKWAVE_TEST_DEBUG     `yes` for a project in development
 BACKWAVE_TEST_USE_TZ    `no` for a project without time zones, five hours from UTC
 BACKWAVE_TEST_DIRECT    `yes` for an alias "direct" that leads to the jobs' database as well
@@ -22,6 +23,7 @@ from tests.settings import *  # noqa: F403
 BACKWAVE = {
     "MODULES": ["tests.worker.handlers", *os.environ.get("BACKWAVE_TEST_MODULES", "").split()],
     "AROUND": os.environ.get("BACKWAVE_TEST_AROUND", "").split(),
+    "RUNNER_START": os.environ.get("BACKWAVE_TEST_RUNNER_START"),
     "UNROUTABLE_GRACE": float(os.environ.get("BACKWAVE_TEST_GRACE", "3600")),
 }
 

@@ -5,6 +5,7 @@ import logging
 import math
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 from celery import signals
@@ -35,7 +36,7 @@ _IDLE = {
     **dict.fromkeys(
         ["-O --optimization", "--prefetch-multiplier", "--heartbeat-interval", "-S --statedb"], True
     ),
-    **dict.fromkeys(["-s --schedule --schedule-filename", "--pool-start-method"], True),
+    **dict.fromkeys(["-s --schedule --schedule-filename"], True),
     **dict.fromkeys(["--without-gossip", "--without-mingle", "--without-heartbeat"], False),
     **dict.fromkeys(["--disable-prefetch", "-E --task-events --events"], False),
 }
@@ -80,6 +81,7 @@ def add_arguments(parser: CommandParser, *, slots: Any) -> None:
         help="As -c MAX.",
     )
     add("-P", "--pool", dest="worker_pool", choices=("prefork", "processes", "solo", *project.THREAD_POOLS))
+    add("--pool-start-method", dest="worker_pool_start_method", choices=("fork", "spawn"))
     for flag, setting, unit in (
         ("--time-limit", "task_time_limit", "S"),
         ("--soft-time-limit", "task_soft_time_limit", "S"),
@@ -201,6 +203,23 @@ def lifetime(ours: Lifetime, *, autoscale: bool) -> Lifetime:
         float(project.setting(f"worker_max_{each}_per_child") or math.inf) for each in ("tasks", "memory")
     )
     return Lifetime(jobs, min(ours.size, size * 1024), ours.idle if autoscale else math.inf)
+
+
+def forks() -> bool:
+    """Whether Celery's own pool would fork. Older versions have no setting for that."""
+    method = project.flags.get("worker_pool_start_method") or project.app().conf.get(
+        "worker_pool_start_method"
+    )
+    return str(method) != "spawn"
+
+
+def before_forks() -> None:
+    """In the template, do what each runner would otherwise do for its first task."""
+    from django_backwave.contrib.celery import running
+
+    running.prepare_process(project.app())
+    with suppress(Exception):  # each task will say what is wrong with it
+        _ = project.app().backend  # Celery reads the entry points of all packages for it
 
 
 def _runner_started(**_: Any) -> None:

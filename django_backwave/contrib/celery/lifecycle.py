@@ -42,7 +42,7 @@ class StandIn:
 
 
 def set_up(options: dict[str, Any], *, owns_process: bool) -> None:
-    """Do what Celery's worker does before it forks. A runner inherits nothing, so it does this too.
+    """Do what Celery's worker does before it forks. A template or a fresh runner does this too.
 
     Call it after discovery, which connects the receivers. If they choose queues, ``options`` is changed.
     """

@@ -71,7 +71,8 @@ def _reporting() -> Iterator[None]:
 
 
 @cache
-def _prepare_process(app: Any) -> None:
+def prepare_process(app: Any) -> None:
+    """Do once what Celery's worker does before its first task."""
     trace.setup_worker_optimizations(app, project.hostname())
 
 
@@ -120,7 +121,7 @@ class _Attempt:
 
     def run(self) -> str | None:
         with _preparing:
-            _prepare_process(self._app)
+            prepare_process(self._app)
             _watch(self._task)
         self._app.set_current()
         # A requeue before the first attempt matters only for the expiry and for a chord.

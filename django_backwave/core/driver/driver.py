@@ -80,7 +80,7 @@ LINGER = 0.02
 BEAT_EVERY = 5.0
 
 #: Seconds to wait at shutdown: for handlers that were asked to stop, and then for their reports' settle.
-STOP_GRACE, FLUSH_GRACE = 3.0, 5.0
+STOP_GRACE, FLUSH_GRACE = 4.0, 5.0
 
 #: The first and the longest wait, in seconds, after a database error.
 TROUBLE_FIRST, TROUBLE_CAP = 0.25, 5.0

@@ -6,5 +6,7 @@ and connections of its own, so ``atomic`` and ``once`` meet the same fence as in
 - In the worker, ``add_on.py`` has such a job run by ``watching.py``, which takes a ``runner.py`` from
   ``pool.py``. ``batches.py`` adds quick jobs to follow, and ``programs.py`` kills what a runner has started.
 - In the runner, ``serving.py`` runs each attempt by ``inside.py``, with ``guard.py`` and ``signal_state.py``.
+- On Linux, ``template.py`` has runners forked by a process that runs ``forking.py``. They are not the
+  worker's children, so the two watch each other by ``life.py``.
 - The two sides talk by ``messages.py``, ``shared.py`` and ``permits.py``.
 """

@@ -25,7 +25,7 @@ def run(slots: Slots, first: WatchingExecution, runner: Runner, most: float) -> 
     """Run an attempt and at most so many followers. Return one report, and give the others to ``slots``."""
     followers: list[WatchingExecution] = []
     if first.can_batch:
-        followers = slots.reserve(runner.permits, most=most, fits=partial(_may_follow, first))
+        followers = slots.reserve(runner.permits, most=most, fits=partial(_may_follow, first, runner))
     death = first.send(runner, followers)
     if followers:
         runner.permits.wait(0.0 if death else WITHIN)
@@ -41,10 +41,11 @@ def run(slots: Slots, first: WatchingExecution, runner: Runner, most: float) -> 
     return report
 
 
-def _may_follow(first: Execution, other: Execution) -> bool:
+def _may_follow(first: Execution, runner: Runner, other: Execution) -> bool:
     return (
         isinstance(other, WatchingExecution)
         and other.can_batch
+        and (other.forks or not runner.is_fork)
         and other.switch.reason is None
         and other.switch.lease_ends >= first.switch.lease_ends  # the runner knows only the first lease
         and len(other.job.payload) <= FOLLOWER_LENGTH

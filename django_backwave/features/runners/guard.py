@@ -6,6 +6,7 @@ import threading
 import time
 
 from django_backwave.client.context import StopSwitch
+from django_backwave.features.runners.life import Life
 from django_backwave.features.runners.runner import KILL_AFTER
 from django_backwave.worker import clock
 
@@ -19,9 +20,9 @@ MARGIN = 1.0
 class Guard:
     """Keeps a frozen worker's handler from running on after its lease, beside the job's next attempt."""
 
-    def __init__(self, worker: int) -> None:
-        """``worker``: the id of the worker's process."""
-        self._worker = worker
+    def __init__(self, worker: int, *, is_fork: bool) -> None:
+        """``worker``: the id of the worker's process, which is not the parent of a forked runner."""
+        self._worker, self._life = worker, Life(worker) if is_fork else None
         self.switch: StopSwitch | None = None  # the switch of the attempt that runs
 
     def start(self) -> None:
@@ -33,7 +34,7 @@ class Guard:
     def _run(self) -> None:
         stopped: StopSwitch | None = None
         since = 0.0
-        while os.getppid() == self._worker:
+        while os.getppid() == self._worker if self._life is None else not self._life.is_over:
             switch, now = self.switch, clock.monotonic()
             if switch is None or switch.reason is None:
                 stopped = None

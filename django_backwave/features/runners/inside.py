@@ -47,6 +47,7 @@ class InsideExecution(Execution):
         self._page = page
         self._stop_timers = stop_timers
         self._pid = os.getpid()
+        self._in_handler = False
 
     def track_error(self, report: Report) -> bool:
         """Give error trackers the real exception of a job's last attempt, and return whether that was done.
@@ -65,9 +66,14 @@ class InsideExecution(Execution):
     def ends_its_batch(self) -> bool:
         """Whether the worker has to see to something before the next job starts.
 
-        That is the progress, which the next job would overwrite, or a stopped handler's programs.
+        That is the progress, which the next job would overwrite, or a stopped or failed handler's programs.
         """
-        return self.notes.news is not None or self.switch.reason is not None
+        return self.notes.news is not None or self.switch.reason is not None or self.error is not None
+
+    @property
+    def may_be_interrupted(self) -> bool:
+        """Whether the handler's code runs, and no commit of its success is under way."""
+        return self._in_handler and (self.recorded is None or self.landed)
 
     def close(self) -> None:
         """Let go of the page, and of all that refers back to this attempt.
@@ -110,8 +116,10 @@ class InsideExecution(Execution):
     def _then_stop_timers(self, function: Callable[[], Any]) -> Any:
         """Call the handler, and stop the timers that it has left: they could interrupt the commit."""
         try:
+            self._in_handler = True
             return function()
         finally:
+            self._in_handler = False
             forks.exit_if_forked(self._pid)
             self._stop_timers()
             self._end_if_doomed()

@@ -131,7 +131,7 @@ class Channel:
     """One end of the socket pair."""
 
     def __init__(self, end: socket.socket) -> None:
-        self._end = end
+        self.end = end
         self._readable = select.poll()  # select() fails for a descriptor above 1,023
         self._readable.register(end, select.POLLIN)
         self._received = bytearray()
@@ -144,11 +144,11 @@ class Channel:
         data = _LENGTH.pack(len(data)) + data
         with self._sending:
             try:  # os.write is quicker: a socket with a time-out would first poll for room
-                sent = os.write(self._end.fileno(), data)
+                sent = os.write(self.end.fileno(), data)
             except BlockingIOError:
                 sent = 0
             if sent < len(data):
-                self._end.sendall(memoryview(data)[sent:])
+                self.end.sendall(memoryview(data)[sent:])
 
     def receive(self, timeout: float | None) -> Message | None:
         """Return the next message; None if the socket is closed, or silent for ``timeout`` seconds."""
@@ -156,7 +156,7 @@ class Channel:
             if self.closed or not self._readable.poll(None if timeout is None else timeout * 1000):
                 break
             try:
-                data = os.read(self._end.fileno(), _CHUNK)
+                data = os.read(self.end.fileno(), _CHUNK)
             except ConnectionError:  # the other side has died, with a message unread
                 data = b""
             self._received += data
@@ -165,11 +165,11 @@ class Channel:
 
     def finish(self) -> None:
         """Make the other side see the socket as closed, even if a fork has a copy of this end."""
-        self._end.shutdown(socket.SHUT_WR)
+        self.end.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
         """Close this end."""
-        self._end.close()
+        self.end.close()
 
     def _take(self) -> Message | None:
         """Remove the first message from what was received, if all of it is there."""

@@ -1,7 +1,6 @@
 """A worker's runners: started on demand, kept between jobs, and ended when idle or too large."""
 
 import math
-import os
 import threading
 import time
 from collections.abc import Callable
@@ -10,9 +9,12 @@ from functools import partial
 from typing import NamedTuple
 from uuid import UUID
 
+from django_backwave import conf
+from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.outcome import NO_RUNNER_CAUSE
 from django_backwave.core.policy import Backoff
-from django_backwave.features.runners.runner import START_WITHIN, Launch, Runner
+from django_backwave.features.runners.runner import LOAD_WITHIN, START_WITHIN, Launch, Runner
+from django_backwave.features.runners.template import ForkedRunner, NotLoaded, Template, can_fork
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
 from django_backwave.worker.database import outages
@@ -30,6 +32,8 @@ RESTART = Backoff(base=1.0, cap=30.0, jitter=0.0)
 
 #: The most jobs that ``OutOfPace`` remembers. It never learns of those that go on to run on another worker.
 MOST_OUT_OF_PACE = 1_000
+
+_SEE_OUTPUT = "The worker's standard error has its output"
 
 
 class NoRunner(Exception):
@@ -80,8 +84,16 @@ class RunnerPool:
     Safe from any thread.
     """
 
-    def __init__(self, launch: Launch | None, lifetime: Lifetime) -> None:
-        """``launch`` is None under ``call_command``, where no runner can be started."""
+    def __init__(self, launch: Launch | None, lifetime: Lifetime, *, celery_forks: bool = False) -> None:
+        """``launch`` is None under ``call_command``, where no runner can be started.
+
+        ``celery_forks``: whether Celery's own pool would fork.
+        """
+        start = conf.value("RUNNER_START")
+        self._forks_all, self._forks_celery = start == "fork", celery_forks and start != "fresh"
+        self._template = Template(launch) if launch is not None and can_fork() else None
+        self._forked_at = clock.monotonic()
+        self._trial_forks = False  # a trial starts the kind of runner that has failed
         self._launch = launch
         self._lifetime = lifetime
         self._lock = threading.Lock()
@@ -99,12 +111,19 @@ class RunnerPool:
         """Whether a job would get no runner now: starts fail, and none is idle."""
         return self._failures > 0 and not self._idle
 
-    def take(self, *, limit: int | None, wanted: Callable[[], bool]) -> Runner | None:
+    def forks(self, task: BackWaveTask) -> bool:
+        """Whether a task may run in a forked runner. A fresh one always does."""
+        return self._template is not None and (self._forks_all or (self._forks_celery and task.is_celery))
+
+    def take(self, *, limit: int | None, wanted: Callable[[], bool], fork: bool = False) -> Runner | None:
         """Return a runner that is ready, or None if it is no longer ``wanted`` or the pool ``has_none``.
 
-        ``limit``: the bytes of the job's ``max_memory``. Raises NoRunner.
+        ``limit``: the bytes of the job's ``max_memory``. ``fork``: whether it ``forks``. Raises NoRunner.
         """
-        while (runner := self._last_used()) is not None:
+        while (runner := self._last_used(fork)) is not None:
+            if runner.is_fork and not fork:
+                self.dismiss(runner)  # one makes room for the fresh one
+                break
             if not runner.has_ended and not _has_grown(runner, limit):
                 return runner
             self.dismiss(runner)
@@ -114,7 +133,7 @@ class RunnerPool:
                 "process=True needs a worker with a command line of its own, and this one runs under "
                 "call_command. Start manage.py backwave_worker; in tests, use run_jobs()"
             )
-        return None if self._failures else self._start(self._launch, wanted)
+        return None if self._failures else self._start(self._launch, wanted, fork=fork, within=START_WITHIN)
 
     def give_back(self, runner: Runner) -> None:
         """Keep a runner for the next job, unless its lifetime is over. It lasts for one job at least."""
@@ -161,6 +180,7 @@ class RunnerPool:
         for runner in over:
             runner.kill()  # also what its handlers have left running
             runner.close()
+        self._end_template(if_unused=True)
         if trial_is_due and not all_idle:
             self._begin_trial()
 
@@ -170,12 +190,27 @@ class RunnerPool:
         if self._trial is not None:
             self._trial.join()
         self.tidy(all_idle=True)
+        self._end_template(if_unused=False)
         while self._ending:
             time.sleep(0.01)
             self.tidy(all_idle=True)
 
-    def _last_used(self) -> Runner | None:
+    def _end_template(self, *, if_unused: bool) -> None:
+        is_wanted = self._failures or clock.monotonic() - self._forked_at < max(
+            self._lifetime.idle, START_WITHIN
+        )
+        if self._template is None or (if_unused and is_wanted):
+            return
+        if process := self._template.give_up(if_unused=if_unused):
+            self.dismiss(process)  # it ends after its last runner
+
+    def _last_used(self, fork: bool) -> Runner | None:
+        """Take an idle runner, of the kind that is asked for if there is one."""
         with self._lock:
+            for runner in reversed(self._idle):
+                if runner.is_fork == fork:
+                    del self._idle[runner]
+                    return runner
             return self._idle.popitem()[0] if self._idle else None
 
     def _begin_trial(self) -> None:
@@ -185,32 +220,45 @@ class RunnerPool:
         try:
             trial.start()
         except RuntimeError as error:  # a system that has no process to spare has no thread either
-            self._failed(str(error))
+            self._failed(str(error), fork=self._trial_forks)
         else:
             self._trial = trial
 
     def _try_start(self, launch: Launch) -> None:
         with suppress(NoRunner):
-            if (runner := self._start(launch, lambda: not self._closing)) is not None:
+            runner = self._start(
+                launch, lambda: not self._closing, fork=self._trial_forks, within=LOAD_WITHIN
+            )
+            if runner is not None:
                 self.give_back(runner)
 
-    def _start(self, launch: Launch, wanted: Callable[[], bool]) -> Runner | None:
+    def _start(
+        self, launch: Launch, wanted: Callable[[], bool], *, fork: bool, within: float
+    ) -> Runner | None:
         began = clock.monotonic()
         try:
-            runner = Runner(launch)
+            if fork and self._template is not None:
+                self._forked_at = began
+                if not self._template.await_ready(wanted, within=within):
+                    return None
+                runner: Runner = ForkedRunner(launch, self._template)
+            else:
+                runner = Runner(launch)
+        except NotLoaded as error:
+            raise self._failed(f"its template {error}. {_SEE_OUTPUT}", fork=fork) from error
         except OSError as error:
-            raise self._failed(str(error)) from error
+            raise self._failed(str(error), fork=fork) from error
         try:
-            if _becomes_ready(runner, wanted):
+            if _becomes_ready(runner, wanted, within):
                 self._started(runner, seconds=clock.monotonic() - began)
                 return runner
-            how = _why_not_ready(runner) if wanted() else ""
+            how = _why_not_ready(runner, within) if wanted() else ""
         except Exception as error:
             how = f"sent something unreadable ({type(error).__name__})"
         runner.kill()
         runner.close()
         if how and wanted():
-            raise self._failed(f"it {how}. The worker's standard error has its output")
+            raise self._failed(f"it {how}. {_SEE_OUTPUT}", fork=fork)
         return None
 
     def _started(self, runner: Runner, *, seconds: float) -> None:
@@ -220,11 +268,11 @@ class RunnerPool:
         line = "action=runner_started pid=%s seconds=%.3f megabytes=%s"
         logger.info(line, runner.pid, seconds, runner.fresh_size // MEGABYTE)
 
-    def _failed(self, why: str) -> NoRunner:
+    def _failed(self, why: str, *, fork: bool) -> NoRunner:
         """Record a failed start. Each costs a start of Django, so the next one has to wait."""
         now = clock.monotonic()
         with self._lock:
-            self._failed_at = now
+            self._failed_at, self._trial_forks = now, fork
             if now >= self._start_at:  # starts that fail side by side count once
                 self._failures += 1
                 self._start_at = now + RESTART.delay(self._failures, jitter=0.0)
@@ -234,22 +282,19 @@ class RunnerPool:
         return NoRunner(why)
 
 
-def _becomes_ready(runner: Runner, wanted: Callable[[], bool]) -> bool:
-    end = clock.monotonic() + START_WITHIN
+def _becomes_ready(runner: Runner, wanted: Callable[[], bool], within: float) -> bool:
+    end = clock.monotonic() + within
     while runner.receive() is None:  # its first message is ``Ready``
         if runner.is_gone or not wanted() or clock.monotonic() >= end:
             return False
     return True
 
 
-def _why_not_ready(runner: Runner) -> str:
+def _why_not_ready(runner: Runner, within: float) -> str:
     if runner.is_gone:
         return runner.how_it_ended(within=EXIT_GRACE)
-    runner.ask_for_stack()
-    if stack := runner.stack():
-        with suppress(OSError):
-            os.write(2, stack.encode())  # to standard error, where the runner's other output is
-    return f"was not ready after {START_WITHIN:g} s"
+    runner.show_stack()
+    return f"was not ready after {within:g} s"
 
 
 def _has_grown(runner: Runner, limit: int | None) -> bool:

@@ -1,4 +1,4 @@
-"""Kill the programs that a runner has started.
+"""Finds, measures and kills the programs that a runner has started.
 
 All are stopped first. A program that saw its pipe close would take half of its input for the whole. The
 kernel wakes a stopped process group when its parent dies, with a SIGHUP that it may ignore. So a group is
@@ -7,8 +7,11 @@ killed before its parent.
 
 import os
 import signal
+import time
 from contextlib import suppress
 from pathlib import Path
+
+from django_backwave.worker.processes import memory
 
 
 def kill(runner: int) -> None:
@@ -26,6 +29,31 @@ def freeze(runner: int) -> bool:
     They will if all of them are in the runner's process group.
     """
     return all(group == runner for group in _groups_before_their_parents(_freeze(runner)))
+
+
+def any_younger(runner: int, *, than: float) -> bool:
+    """Whether one of a runner's programs has been running for less than so many seconds."""
+    for pid in _session(runner) - {runner}:
+        with suppress(OSError):
+            fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+            born = (int(fields[19]) + 1) / os.sysconf("SC_CLK_TCK")
+            if fields[0] != b"Z" and time.clock_gettime(time.CLOCK_BOOTTIME) - born <= than:
+                return True
+    return False
+
+
+class Meter:
+    """Counts a program from its second look on: until its exec, it shows all of the runner's memory."""
+
+    def __init__(self) -> None:
+        self._seen: set[int] = set()
+
+    def read(self, runner: int, *, room: int) -> int:
+        """Return the programs' bytes. Only above ``room`` is that exact, and without their shared pages."""
+        found = _with_descendants(_session(runner)) - {runner}
+        known, self._seen = found & self._seen, found
+        size = sum(map(memory.resident_of, known))
+        return size if size <= room else sum(map(memory.private_of, known))
 
 
 def signal_group(group: int, number: signal.Signals) -> None:
@@ -68,6 +96,17 @@ def _send(number: signal.Signals, pids: set[int]) -> None:
     for pid in pids:
         with suppress(ProcessLookupError, PermissionError):
             os.kill(pid, number)
+
+
+def _with_descendants(pids: set[int]) -> set[int]:
+    """Add the programs that have left the session, as a browser does under Playwright."""
+    found, left = set(pids), list(pids)
+    while left:
+        with suppress(OSError):
+            for children in Path(f"/proc/{left.pop()}/task").glob("*/children"):
+                new = set(map(int, children.read_text().split())) - found
+                found, left = found | new, [*left, *new]
+    return found
 
 
 def _session(leader: int) -> set[int]:

@@ -1,6 +1,7 @@
 """The worker's handle of a runner: starts the process, and ends it with all that it has started.
 
-A runner is a fresh interpreter with the worker's command line; ``processes/child.py`` says why it is no fork.
+A runner is a fresh interpreter with the worker's command line; ``processes/child.py`` says why it is no fork
+of the worker. ``template.py`` has the other kind, a fork of such an interpreter.
 It leads a session of its own, so that its children can be killed with it, and Ctrl-C reaches only the worker.
 """
 
@@ -12,7 +13,7 @@ import sys
 import tempfile
 import time
 from contextlib import ExitStack, suppress
-from typing import IO, NamedTuple, Self
+from typing import IO, Any, NamedTuple, Self
 
 from django_backwave import __version__
 from django_backwave.features.runners import programs, shared
@@ -26,8 +27,8 @@ from django_backwave.worker.processes.child import own_command_line
 #: The environment variable that makes a process a runner. It holds the ``Inheritance``.
 VARIABLE = "BACKWAVE_RUNNER"
 
-#: Seconds from a request to stop until the kill. It must be less than STOP_GRACE and TIMEOUT_GRACE, after
-#: which the driver gives the handler up.
+#: Seconds from a request to stop until the kill. With the waits of ``unwind`` and ``ask_for_stack``, it must
+#: be less than STOP_GRACE and TIMEOUT_GRACE, after which the driver gives the handler up.
 KILL_AFTER = 2.0
 
 #: Seconds between two looks at a runner that has a job.
@@ -35,6 +36,9 @@ LOOK_EVERY = 0.1
 
 #: Seconds in which a runner must be ready, and in which it must then call its first handler.
 START_WITHIN = 120.0
+
+#: The same for a template or a trial, for which no job waits that long.
+LOAD_WITHIN = 600.0
 
 #: Seconds in which a runner must call each later handler. A thread that an earlier handler has left behind
 #: may block it.
@@ -47,6 +51,13 @@ SEND_WITHIN = 10.0
 #: real-time signal, which programs hardly use, where the system has one.
 STACK_SIGNAL: int = signal.SIGRTMIN + 9 if sys.platform == "linux" else signal.SIGUSR2
 
+#: At this signal it raises ``Stopped`` in its handler, which then has so many seconds. Only on Linux.
+UNWIND_SIGNAL: int | None = signal.SIGRTMIN + 10 if sys.platform == "linux" else None
+UNWIND_WITHIN = 0.5
+
+#: Stands for the exit code of a runner whose template could not tell it.
+UNKNOWN_CODE = 256
+
 #: The seconds that a runner has to write its stack, and the most bytes that are read of it.
 STACK_WITHIN, STACK_LENGTH = 0.25, 15_000
 
@@ -57,6 +68,7 @@ class Launch(NamedTuple):
     command: list[str]
     environment: dict[str, str]
     directory: str | None
+    is_template: bool = False
 
     @classmethod
     def of_this_process(cls) -> Self:
@@ -78,6 +90,7 @@ class Inheritance(NamedTuple):
     stack: int
     tether: int
     permits: int
+    is_template: int = 0
 
     @classmethod
     def take(cls) -> Self | None:
@@ -111,6 +124,8 @@ class Inheritance(NamedTuple):
 class Runner:
     """One process. Only one thread at a time may use it, and ``close`` must come last."""
 
+    is_fork = False
+
     def __init__(self, launch: Launch) -> None:
         """Start the process. Raises OSError."""
         with ExitStack() as theirs, ExitStack() as ours:
@@ -129,21 +144,25 @@ class Runner:
             self.permits = Permits(near)
             ours.callback(self.permits.close)
             files = far.fileno(), page.fileno(), self._stack.fileno(), tether, self.permits.descriptor
-            given = Inheritance(__version__, os.getpid(), *files)
-            self._process = subprocess.Popen(  # noqa: S603 - our own command line
-                launch.command,
-                env={**launch.environment, VARIABLE: " ".join(map(str, given))},
-                cwd=launch.directory,
-                stdin=subprocess.DEVNULL,
-                pass_fds=given.descriptors,
-                start_new_session=True,
-            )
-            self.pid = self._process.pid
+            self._process = self._spawn(launch, files, ours)
+            self.pid: int = self._process.pid
             _kill_when_cut(tether, group=self.pid)
             self._files = ours.pop_all()
         self.fresh_size = 0  # its ``size`` before the first job
         self.jobs = 0  # how many jobs it was sent
         self._disconnected_after: int | None = None  # ``jobs`` when it last closed its connections
+
+    def _spawn(self, launch: Launch, files: tuple[int, ...], ours: ExitStack) -> Any:
+        """Start the process, and return its ``Popen``. ``ours`` takes what is to be closed with it."""
+        given = Inheritance._make((__version__, os.getpid(), *files, int(launch.is_template)))
+        return subprocess.Popen(  # noqa: S603 - our own command line
+            launch.command,
+            env={**launch.environment, VARIABLE: " ".join(map(str, given))},
+            cwd=launch.directory,
+            stdin=subprocess.DEVNULL,
+            pass_fds=given.descriptors,
+            start_new_session=True,
+        )
 
     @property
     def size(self) -> int:
@@ -185,6 +204,8 @@ class Runner:
             code = self._process.wait(within)
         except subprocess.TimeoutExpired:
             return "closed its socket to the worker, and was killed"
+        if code == UNKNOWN_CODE:
+            return "ended, and its template could not tell how"
         if code >= 0:
             return f"exited with code {code}"
         names = {each.value: each.name for each in signal.Signals}  # not all numbers have one
@@ -213,6 +234,28 @@ class Runner:
             if before < (size := self._stack_size()) == last:
                 break
             last = size
+
+    def unwind(self) -> bool:
+        """Before a kill, let the handler's ``finally`` blocks run. Return whether the runner has ended."""
+        if UNWIND_SIGNAL is None:
+            return False
+        self.page.doom()
+        self._process.send_signal(signal.SIGSTOP)
+        programs.kill(self.pid)  # first, because one that saw its pipe close would take half for all
+        self._process.send_signal(UNWIND_SIGNAL)
+        self._process.send_signal(signal.SIGCONT)
+        end = clock.monotonic() + UNWIND_WITHIN
+        while clock.monotonic() < end and not self.has_ended:
+            time.sleep(0.02)
+            self._process.send_signal(UNWIND_SIGNAL)  # after a stop, any thread may have taken the first
+        return self.has_ended
+
+    def show_stack(self) -> None:
+        """Before a kill, write where it hangs to standard error, where its other output is."""
+        self.ask_for_stack()
+        if stack := self.stack():
+            with suppress(OSError):
+                os.write(2, stack.encode())
 
     def stack(self) -> str:
         """Return the stack that it wrote when asked, or when it crashed."""

@@ -1,23 +1,28 @@
 """A runner's own loop: runs the attempts that its worker sends, one at a time, in the main thread."""
 
+import faulthandler
 import io
 import os
+import signal
 import socket
 import sys
 from contextlib import suppress
 from pathlib import Path
+from typing import NoReturn
 
 from django.db import connections
 from django.db.backends.signals import connection_created
 
 from django_backwave.client import hooks
 from django_backwave.client.backend import BackWaveBackend
-from django_backwave.features.runners import messages, permits
+from django_backwave.core.protocol import StopReason
+from django_backwave.exceptions import Stopped
+from django_backwave.features.runners import forking, messages, permits
 from django_backwave.features.runners.guard import Guard
 from django_backwave.features.runners.inside import InsideExecution
-from django_backwave.features.runners.runner import Inheritance
+from django_backwave.features.runners.runner import STACK_SIGNAL, UNWIND_SIGNAL, Inheritance
 from django_backwave.features.runners.shared import SharedPage
-from django_backwave.features.runners.signal_state import SignalState
+from django_backwave.features.runners.signal_state import SignalState, die_with_stack
 from django_backwave.signals import runner_started, runner_stopping
 from django_backwave.store.database.timeouts import end_statements_with_client
 from django_backwave.worker import clock
@@ -26,6 +31,7 @@ from django_backwave.worker.database.connections import doubt_older, doubted_at,
 from django_backwave.worker.database.hygiene import close_all
 from django_backwave.worker.loggers import Loggers
 from django_backwave.worker.processes import memory, signals
+from django_backwave.worker.processes.ending import end_process
 from django_backwave.worker.running import stray_loops
 from django_backwave.worker.running.clean_up import CleanUp
 from django_backwave.worker.running.state import Host
@@ -34,10 +40,15 @@ from django_backwave.worker.running.threads import base_context
 
 def reach_worker(inheritance: Inheritance) -> messages.Channel:
     """Return the channel to the worker. Call this first: importing the project may need a connection."""
+    shortage.install()
+    return _connect(inheritance)
+
+
+def _connect(inheritance: Inheritance) -> messages.Channel:
+    die_with_stack(inheritance.stack)  # before the imports, which may hang
     end = socket.socket(fileno=inheritance.channel)
     end.setblocking(True)  # whatever socket.setdefaulttimeout() says
     channel = messages.Channel(end)
-    shortage.install()
     shortage.report_to(channel.send)
     own_first.current = _WorkersConfirmations(channel, SharedPage(inheritance.page))
     return channel
@@ -54,12 +65,20 @@ class _WorkersConfirmations(own_first.Confirmations):
         return self._page.confirmed_at
 
 
-def serve(inheritance: Inheritance, channel: messages.Channel, loggers: Loggers) -> None:
-    """Run attempts until the worker closes the socket. Raises what a ``runner_started`` receiver raises."""
+def serve(inheritance: Inheritance, channel: messages.Channel, loggers: Loggers) -> NoReturn:
+    """Be a runner or a template, and then exit. Raises what a ``runner_started`` receiver raises."""
+    if inheritance.is_template:
+        forking.serve(inheritance, channel, lambda own: _run(own, _connect(own), loggers, is_fork=True))
+        end_process(0)
+    _run(inheritance, channel, loggers, is_fork=False)
+
+
+def _run(inheritance: Inheritance, channel: messages.Channel, loggers: Loggers, *, is_fork: bool) -> NoReturn:
+    """Run attempts until the worker closes the socket."""
     # A service manager may signal all processes, but only the worker decides when a runner stops. The signals
     # are caught and not ignored, because a handler's programs would inherit SIG_IGN.
     with signals.caught(lambda *_: None):
-        guard = Guard(inheritance.worker)
+        guard = Guard(inheritance.worker, is_fork=is_fork)
         guard.start()
         around = hooks.around()  # loaded here, so a wrong path stops the runner and fails no job
         _prepare()
@@ -70,6 +89,7 @@ def serve(inheritance: Inheritance, channel: messages.Channel, loggers: Loggers)
         runner_stopping.send_robust(BackWaveBackend)
         connections.close_all()
         channel.close()
+        end_process(0)
 
 
 def _prepare() -> None:
@@ -98,6 +118,11 @@ class _Loop:
         self._guard = guard
         self._loggers = loggers
         self._page = SharedPage(inheritance.page)
+        self._stack = inheritance.stack
+        self._execution: InsideExecution | None = None
+        self._unwinds = False
+        if UNWIND_SIGNAL is not None:
+            signal.signal(UNWIND_SIGNAL, self._unwind)
         self._signals = SignalState(inheritance.stack)
         self._permits = inheritance.permits
         self._clean_up = CleanUp(self._restore_process)
@@ -125,7 +150,7 @@ class _Loop:
         for number, (job, claimed_at) in enumerate(order.jobs):
             if 0 < number == last:  # the worker can read the other reports while this job runs
                 permits.take_no_more(self._permits)
-            execution = InsideExecution(
+            execution = self._execution = InsideExecution(
                 job,
                 claimed_at,
                 host,
@@ -141,9 +166,21 @@ class _Loop:
             if number < last and not goes_on:
                 permits.take_no_more(self._permits)
             execution.close()
+            self._execution = None
             self._channel.send(end)
             if not goes_on:
                 return
+
+    def _unwind(self, *_: object) -> None:
+        """Raise Stopped in the handler. The runner is doomed, so it kills itself when that has left it."""
+        if self._unwinds:
+            return
+        execution, self._unwinds = self._execution, True
+        if execution is None or not execution.may_be_interrupted:
+            signal.raise_signal(STACK_SIGNAL)
+            return
+        faulthandler.dump_traceback(self._stack, all_threads=False)
+        raise Stopped(execution.switch.reason or StopReason.TIMEOUT)
 
     def _restore_process(self) -> None:
         self._signals.restore()

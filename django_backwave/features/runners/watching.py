@@ -6,6 +6,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from django_backwave import mistakes
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.notes import Progress
 from django_backwave.core.outcome import (
@@ -84,6 +85,8 @@ class WatchingExecution(Execution):
         self._waited = 0.0  # seconds, once that wait is over
         self._sent_at: float | None = None
         self._turn = ExitStack()
+        self._meter = None if task.count_programs is False else programs.Meter()
+        self.forks = pool.forks(task)
 
     @property
     def new_cause(self) -> str | None:
@@ -143,7 +146,7 @@ class WatchingExecution(Execution):
     def _take_runner(self) -> Runner | None:
         since = self._waits_since = clock.monotonic()
         try:
-            return self._pool.take(limit=self._limit, wanted=self._is_wanted)
+            return self._pool.take(limit=self._limit, wanted=self._is_wanted, fork=self.forks)
         finally:
             self._waited, self._waits_since = clock.monotonic() - since, None
 
@@ -247,11 +250,17 @@ class WatchingExecution(Execution):
         assert self._end is not None  # noqa: S101 - ``_watch`` returns None only then
         self._read_progress(runner)
         # A handler that stops on request leaves its programs running, and they would overlap the retry.
-        stopped = self.switch.reason is not None
+        stopped = self.switch.reason is not None or self._has_left_programs(runner)
         if stopped:
             programs.kill(runner.pid)
         (self._pool.dismiss if stopped or self._end.spoiled else self._pool.give_back)(runner)
         return self.report_of_end()
+
+    def _has_left_programs(self, runner: Runner) -> bool:
+        """Whether a failed try has. Its runner goes with them, because it may keep one for later jobs."""
+        if self._task.is_celery or self._end is None or not isinstance(self._end.outcome, Failed):
+            return False
+        return programs.any_younger(runner.pid, than=clock.monotonic() - (self._sent_at or 0.0))
 
     def _watch(self, runner: Runner) -> Death | None:
         """Follow the attempt. Return None at its end, or else why the runner has to go."""
@@ -267,7 +276,8 @@ class WatchingExecution(Execution):
             if message is None and runner.is_gone:
                 return Death(runner.how_it_ended(), reason)
             if (how := self._why_kill(runner, reason)) is not None:
-                runner.ask_for_stack()
+                if reason is None or self._task.is_celery or not runner.unwind():
+                    runner.ask_for_stack()
                 return Death(f"{how}, and was killed", reason)
 
     def _handle(self, message: messages.Message) -> None:
@@ -326,9 +336,25 @@ class WatchingExecution(Execution):
         if self.started_at is None:
             patience = START_WITHIN if runner.jobs == 1 else BEGIN_WITHIN
             return "hung" if now - (self._sent_at or now) >= patience else None
-        if self._limit is not None and (size := runner.size) > self._limit:
+        if self._limit is not None and (size := self._size(runner, self._limit)) > self._limit:
             return f"had {math.ceil(size / MEGABYTE)} MB, more than max_memory={self._task.max_memory}"
         return None
+
+    def _size(self, runner: Runner, limit: int) -> int:
+        """Return the bytes that count against ``max_memory``, and warn if those of programs would matter."""
+        own = runner.size
+        whole = own + (0 if self._meter is None else self._meter.read(runner.pid, room=limit - own))
+        if self._task.count_programs:
+            return whole
+        if own <= limit < whole:
+            self._meter, name = None, self.job.name
+            text = (
+                f"{name} has {math.ceil(whole / MEGABYTE)} MB with the programs that it has started, but "
+                f"max_memory={self._task.max_memory} counts only its runner. Write count_programs=True to "
+                "count them too, or count_programs=False if that is meant."
+            )
+            mistakes.log("uncounted_programs", name, text)
+        return own
 
     def _after_death(self, runner: Runner, death: Death) -> Report:
         runner.kill()

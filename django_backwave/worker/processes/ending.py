@@ -1,4 +1,7 @@
-"""Ends a worker's, a runner's or a consumer's process, even while a handler still runs."""
+"""Ends a worker's, a runner's or a consumer's process, even while a handler still runs.
+
+``atexit`` has no public way to run or to drop its functions. No other module uses its private ones.
+"""
 
 import atexit
 import os
@@ -10,6 +13,11 @@ from django_backwave.worker.processes import signals
 
 #: Seconds that the functions registered with ``atexit`` have at the end.
 EXIT_GRACE = 5.0
+
+
+def forget_exit_functions() -> None:
+    """In a fork, drop the parent's ``atexit`` functions. ``multiprocessing`` does that from Python 3.13."""
+    atexit._clear()
 
 
 def end_process(code: int) -> NoReturn:

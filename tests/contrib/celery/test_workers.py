@@ -127,7 +127,11 @@ def test_children_have_their_signals_and_beat_runs(tasks):
         process.send(signal.SIGTERM)
         process.wait()
 
-    for pid, expected in ((process.pid, (*set_up, *once)), (pids[0], set_up), (pids[-1], set_up)):
+    told = [(pids[0], set_up), (pids[-1], set_up)]
+    if sys.platform == "linux":
+        [line] = process.said("action=template_started")
+        told = [(line.partition("pid=")[2].split()[0], set_up), (pids[0], ()), (pids[-1], ())]
+    for pid, expected in ((process.pid, (*set_up, *once)), *told):
         lines = process.said("signal ", f" {pid} celery@{os.uname().nodename} ", " 0.")
         assert [line.split()[1] for line in lines if "heartbeat" not in line] == list(expected)
     assert process.said("signal worker_shutting_down", "SIGTERM")

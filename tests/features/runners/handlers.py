@@ -15,8 +15,10 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from django.conf import settings
@@ -26,7 +28,7 @@ from django.dispatch import receiver
 from django_backwave import GiveUp, Limit, Retry, SlowDown, Snooze, job
 from django_backwave.compat import task_finished
 from django_backwave.core.driver import holding
-from django_backwave.features.runners import guard, pool, watching
+from django_backwave.features.runners import guard, pool, runner, template, watching
 from django_backwave.signals import job_retrying, job_stale, runner_started, runner_stopping
 from django_backwave.worker import heartbeat
 from tests.app.models import Entry
@@ -40,6 +42,8 @@ watching.KILL_AFTER = float(os.environ.get("BACKWAVE_TEST_KILL_AFTER", "0.3"))
 guard.MARGIN = float(os.environ.get("BACKWAVE_TEST_MARGIN", "60"))
 pool.IDLE_FOR = float(os.environ.get("BACKWAVE_TEST_IDLE_FOR", "300"))
 pool.START_WITHIN = float(os.environ.get("BACKWAVE_TEST_START_WITHIN", "120"))
+template.FORK_WITHIN = float(os.environ.get("BACKWAVE_TEST_FORK_WITHIN", "60"))
+runner.UNWIND_WITHIN = float(os.environ.get("BACKWAVE_TEST_UNWIND_WITHIN", "0.5"))
 heartbeat.ANNOUNCE_EVERY = float(os.environ.get("BACKWAVE_TEST_ANNOUNCE_EVERY", "10"))
 heartbeat.LONG_RUN = float(os.environ.get("BACKWAVE_TEST_LONG_RUN", "10800"))
 heartbeat.LATE = float(os.environ.get("BACKWAVE_TEST_LATE", "60"))
@@ -151,6 +155,45 @@ def stuck(context, name, how):
 @job(process=True, max_memory=200)
 def greedy(name):
     _misbehave(name, "eat")
+
+
+@job(process=True, takes_context=True, steps=["convert"])
+def converts(context, how):
+    def convert():
+        with (
+            tempfile.TemporaryDirectory(dir=FOLDER, prefix="document"),
+            suppress(*[BaseException] * (how == "catches")),
+        ):
+            Entry.objects.create(key=how)
+            _start_programs(how)
+            subprocess.run(["sleep", "600"], check=False) if how == "program" else wait_in_recv()
+
+    context.step("convert", convert, atomic=how == "atomic")
+
+
+@job(process=True)
+def gives_up_on_a_wrapper():
+    _start_programs("left", own_group=True)
+    raise subprocess.TimeoutExpired("wrapper", 1)
+
+
+def _start_greedy_program():
+    code = "import sys; held = b'x' * 300 * 2**20; sys.stdin.read()"
+    program = subprocess.Popen(
+        [sys.executable, "-IS", "-c", code], stdin=subprocess.PIPE, start_new_session=True
+    )
+    _until_go()
+    program.communicate()
+
+
+@job(process=True, max_memory=200, count_programs=True)
+def browses_counted():
+    _start_greedy_program()
+
+
+@job(process=True, max_memory=200)
+def browses():
+    _start_greedy_program()
 
 
 @job(process=True, max_memory=5)

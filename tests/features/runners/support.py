@@ -14,9 +14,13 @@ from tests.worker import support
 APART = "tests.features.runners.handlers"
 
 
+#: How the runners of the present test start; `conftest.py` sets it.
+START = {}
+
+
 def environment(folder: Path, **more: str) -> dict[str, str]:
     """Return the variables of such a worker."""
-    return {"BACKWAVE_TEST_MODULES": APART, "BACKWAVE_TEST_FOLDER_OF": str(folder), **more}
+    return {"BACKWAVE_TEST_MODULES": APART, "BACKWAVE_TEST_FOLDER_OF": str(folder), **START, **more}
 
 
 def worker(folder: Path, *arguments: str, **more: str):

@@ -26,6 +26,7 @@ pytestmark = [
     pytest.mark.django_db(transaction=True),
     pytest.mark.process,
     pytest.mark.slow,
+    pytest.mark.usefixtures("start"),
     pytest.mark.extra_on("postgres", "mysql"),
 ]
 

@@ -37,6 +37,7 @@ pytestmark = [
     pytest.mark.django_db(transaction=True),
     pytest.mark.process,
     pytest.mark.slow,
+    pytest.mark.usefixtures("start"),
     pytest.mark.extra_on("postgres", "mysql"),
 ]
 
@@ -488,3 +489,43 @@ class TestAtLength:
             assert process.wait() == 0
         assert (read(last).job_state, read(last).failures) == (JobState.READY, 0)
         wait_until_gone(started)
+
+
+@on_linux
+@once
+def test_a_time_out_lets_the_handler_clean_up_and_records_nothing_of_it(tmp_path):
+    with worker(tmp_path, "--concurrency", "1", BACKWAVE_TEST_UNWIND_WITHIN="60"):
+        for how in ("waits", "program", "catches", "atomic"):
+            job = enqueue("converts", how, timeout_seconds=1)
+            ended = attempt(job)
+
+            assert (ended.outcome, "in convert" in ended.traceback) == ("timed_out", True)
+            assert list(tmp_path.glob("document*")) == []
+            assert not any(map(alive, pids(tmp_path / how)))
+            assert not job.marks.filter(done_at__isnull=False).exists()
+
+    assert entries() == ["catches", "program", "waits"]
+
+
+@on_linux
+@once
+def test_a_failed_try_takes_its_programs_with_it_and_a_plain_failure_keeps_its_runner(tmp_path):
+    with worker(tmp_path, "--concurrency", "1"):
+        runner = output(enqueue("where"))["pid"]
+        attempt(enqueue("raises", "own"))
+        assert output(enqueue("where"))["pid"] == runner
+
+        assert attempt(enqueue("gives_up_on_a_wrapper")).error_class == "subprocess.TimeoutExpired"
+        assert not any(map(alive, pids(tmp_path / "left")[1:]))
+
+
+@on_linux
+@once
+def test_programs_count_against_max_memory_only_by_choice(tmp_path):
+    with worker(tmp_path) as process:
+        counted, uncounted = enqueue("browses_counted"), enqueue("browses")
+
+        assert "more than max_memory=200" in attempt(counted).message
+        process.wait_for("kind=uncounted_programs", f"name={APART}.browses:", "count_programs=True")
+        (tmp_path / "go").touch()
+        wait_for_state(uncounted, JobState.SUCCEEDED)

@@ -1,0 +1,118 @@
+"""Runners that are forks of a template: what they share, and what happens if the template fails."""
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+from django_backwave.core.states import JobState
+from tests.features.runners.support import attempt, enqueue, output, pids, wait_until_gone, worker
+from tests.processes import journal
+from tests.worker.support import read, wait_for_state
+
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.process,
+    pytest.mark.only_on("sqlite"),
+    pytest.mark.skipif(sys.platform != "linux", reason="only Linux has it"),
+]
+
+
+def forking(folder, *arguments, **more):
+    return worker(folder, *arguments, BACKWAVE_TEST_RUNNER_START="fork", **more)
+
+
+def templates(process):
+    return [int(line.partition("pid=")[2].split()[0]) for line in process.said("action=template_started")]
+
+
+IMPORTS = """
+import random, tempfile
+from multiprocessing import util
+
+SHARED = tempfile.TemporaryDirectory(dir=FOLDER)
+atexit.register(lambda: append(FOLDER / "exits", str(os.getpid())))
+util.Finalize(None, lambda: append(FOLDER / "exits", f"finalizer {os.getpid()}"), exitpriority=0)
+util.register_after_fork(SHARED, lambda _: append(FOLDER / "hooks", str(os.getpid())))
+threading.Thread(target=threading.Event().wait, name="telemetry", daemon=True).start()
+
+
+@job(process=True)
+def looks():
+    multiprocessing.set_start_method("spawn")
+    own = {"pid": os.getpid(), "random": random.random(), "files": len(os.listdir("/proc/self/fd"))}
+    return {**own, "parent": os.getppid(), "folder": SHARED.name}
+"""
+
+
+def test_a_fork_leaves_what_the_imports_have_made_to_the_template(tmp_path):
+    """Each Python differs in what `multiprocessing` does for that, so the matrix runs this test."""
+    (tmp_path / "deploy").write_text(IMPORTS)
+    with forking(tmp_path, BACKWAVE_TEST_IDLE_FOR="0") as process:
+        seen = []
+        for _ in range(3):
+            seen.append(output(enqueue("looks")))
+            wait_until_gone([seen[-1]["pid"]])
+        [template], runners = templates(process), [str(each["pid"]) for each in seen]
+
+        assert {each["parent"] for each in seen} == {template}
+        assert [len({each[name] for each in seen}) for name in ("folder", "files", "random")] == [1, 1, 3]
+        assert Path(seen[0]["folder"]).is_dir()
+        assert journal(tmp_path / "exits") == []
+        assert journal(tmp_path / "hooks") == journal(tmp_path / "atexit") == runners
+        assert process.said("action=threads_before_fork threads=telemetry")
+        process.send(signal.SIGTERM)
+        assert process.wait() == 0
+
+    assert {str(template), f"finalizer {template}"} <= set(journal(tmp_path / "exits"))
+    assert not Path(seen[0]["folder"]).exists()
+
+
+def test_a_runner_outlives_its_template_which_is_replaced(tmp_path):
+    with forking(tmp_path) as process:
+        running, dying = enqueue("neighbour", "running"), enqueue("neighbour", "dying")
+        runner, _ = pids(tmp_path / "dying"), pids(tmp_path / "running")
+        os.kill(*templates(process), signal.SIGKILL)
+        wait_until_gone(templates(process))
+        os.kill(*runner, signal.SIGKILL)
+
+        assert attempt(dying).message == "its runner ended, and its template could not tell how"
+        assert output(enqueue("where"))["main"]
+        (tmp_path / "go").touch()
+        wait_for_state(running, JobState.SUCCEEDED)
+        assert (len(templates(process)), len(process.said("action=template_ended"))) == (2, 1)
+
+
+def test_a_template_that_hangs_is_replaced_and_the_job_loses_nothing(tmp_path):
+    with forking(tmp_path, BACKWAVE_TEST_FORK_WITHIN="2") as process:
+        running = enqueue("neighbour", "running")
+        pids(tmp_path / "running")
+        os.kill(*templates(process), signal.SIGSTOP)
+
+        job = enqueue("where")
+
+        assert (output(job)["main"], read(job).failures) == (True, 0)
+        assert process.said("action=runner_not_started", "its template did not fork within 2 s")
+        (tmp_path / "go").touch()
+        wait_for_state(running, JobState.SUCCEEDED)
+
+
+@pytest.mark.parametrize("start", ["fork", "fresh"])
+def test_a_slow_start_is_waited_for_after_its_job_was_handed_back(tmp_path, start):
+    with worker(tmp_path, BACKWAVE_TEST_RUNNER_START=start, BACKWAVE_TEST_START_WITHIN="0.01") as process:
+        job = enqueue("where")
+
+        assert (output(job)["main"], read(job).failures) == (True, 0)
+        [failed] = process.said("action=runner_not_started")
+        assert "was not ready after 0.01 s" in failed
+
+
+def test_a_killed_worker_takes_template_and_runners_with_it(tmp_path):
+    with forking(tmp_path) as process:
+        enqueue("stuck", "stuck", "keep_the_lock")
+        started = [*pids(tmp_path / "stuck"), *templates(process)]
+        os.kill(process.pid, signal.SIGKILL)
+
+        wait_until_gone(started)
