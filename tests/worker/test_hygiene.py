@@ -22,7 +22,7 @@ from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.outcome import BUSY_CAUSE, NO_CONNECTION_CAUSE, Failed, Released, Succeeded
 from django_backwave.store.database import open_transactions
 from django_backwave.worker.database import connections as module
-from django_backwave.worker.database import hygiene, outages
+from django_backwave.worker.database import hygiene, outages, use
 from django_backwave.worker.database.sessions import own_connection
 from django_backwave.worker.running.coroutines import _Threads
 from django_backwave.worker.running.execution import Execution
@@ -328,7 +328,7 @@ def test_a_connection_that_refuses_to_write_fails_one_job_only(thread):
     }
 
     def switched_over():
-        with connection.cursor() as cursor:
+        with use.ours(), connection.cursor() as cursor:  # the server does this, and no handler
             cursor.execute(demote[connection.vendor])
 
     def write():

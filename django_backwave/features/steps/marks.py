@@ -19,6 +19,7 @@ from django_backwave.store.database.open_transactions import (
 )
 from django_backwave.store.database.transactions import when_committed
 from django_backwave.worker import clock
+from django_backwave.worker.database import use
 from django_backwave.worker.database.connections import (
     drop_connection,
     drop_if_dead,
@@ -49,6 +50,7 @@ class StepMarks:
         self._used_at = clock.monotonic()
         self._expires = attempt.job.expires_in is not None
 
+    @use.ours()
     def load(self) -> bool:
         """Read the steps of earlier attempts, and return whether that was possible."""
         found = store.load(self._attempt.job.key, using=self._attempt.using)
@@ -59,6 +61,7 @@ class StepMarks:
         return found is not None
 
     @property
+    @use.ours()
     def commits_at_once(self) -> bool:
         """Whether a mark that is written now would commit by itself."""
         using = self._attempt.using

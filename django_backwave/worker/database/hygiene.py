@@ -15,7 +15,7 @@ from django_backwave.logs import get_logger
 from django_backwave.store.database.open_transactions import has_raw_transaction, is_lost
 from django_backwave.worker import clock
 from django_backwave.worker.database import connections as known
-from django_backwave.worker.database import patience, pools, shortage
+from django_backwave.worker.database import patience, pools, shortage, use
 from django_backwave.worker.database.replacing import replace
 
 logger = get_logger("worker")
@@ -52,6 +52,7 @@ class Hygiene:
             time.sleep(PAUSE)
             return False
         self._refused = None
+        use.begin()
         return True
 
     def after(self, *, failed_on: str | None = None, lend: bool = True) -> None:
@@ -61,11 +62,11 @@ class Hygiene:
         ``lend``: whether to end with ``lend``.
         """
         self._used_at = clock.monotonic()
-        open_ones = known.in_use()
+        spent, open_ones = use.end(), known.in_use()
         for connection in open_ones:
             # A server that a switch-over has made read-only still answers, and would fail job after job.
             is_suspect = failed_on is not None and connection.errors_occurred
-            if not _passes(_is_clean, connection):
+            if not _passes(_is_clean, connection) or connection in spent:
                 known.drop_connection(connection.alias)
             elif is_suspect or known.is_old(connection) or _has_reached_max_age(connection):
                 replace(connection.alias)

@@ -18,7 +18,7 @@ from django_backwave.core.work import Claimed
 from django_backwave.exceptions import NotOnce, Stopped
 from django_backwave.store import marks
 from django_backwave.store.database.open_transactions import autocommits
-from django_backwave.worker.database import shortage
+from django_backwave.worker.database import shortage, use
 from django_backwave.worker.database.connections import drop_if_dead
 from django_backwave.worker.database.sessions import LONGEST_STATEMENT, second_connection
 
@@ -34,6 +34,7 @@ class MarkWriter(NamedTuple):
     own_using: str
     lease: float | None
 
+    @use.ours()
     def write[T](self, write: Callable[..., T], *, may_connect: bool = True) -> T:
         """Call a function of the store. ``may_connect``: whether to open this thread's connection for it."""
         connection = connections[self.using]
@@ -75,6 +76,7 @@ class OnceBlock:
         self._refuse = refuse
         self._once: Once | None = None
 
+    @use.ours()
     def __enter__(self) -> Once:
         """Mark the effect as begun."""
         _refuse_event_loop(self._name)
@@ -85,6 +87,7 @@ class OnceBlock:
         self._once = Once(first=marked.first, done=marked.done, result=marked.result)
         return self._once
 
+    @use.ours()
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
