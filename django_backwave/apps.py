@@ -1,5 +1,6 @@
 """The app's entry in INSTALLED_APPS."""
 
+import sys
 from importlib import import_module
 from typing import Any
 
@@ -39,7 +40,8 @@ def _tell_celery(*, job_ids: Any, using: str, killed: bool, **_: Any) -> None:
 
 
 def _before_migrate(*, using: str, verbosity: int, plan: Any = (), stdout: Any = None, **_: Any) -> None:
-    from django_backwave.store.migrate.plan import adapt
+    from django_backwave import conf
+    from django_backwave.store.migrate.plan import adapt, apply_first
 
     def report(line: str) -> None:
         if verbosity and stdout:
@@ -48,3 +50,6 @@ def _before_migrate(*, using: str, verbosity: int, plan: Any = (), stdout: Any =
             stdout.flush()
 
     adapt(plan, using=using, report=report)
+    # Under Celery a data migration's delay() needs no table. This signal isn't told of --fake.
+    if conf.has_celery() and not any(each.startswith("--fake") for each in sys.argv):
+        apply_first(plan, using=using)

@@ -9,6 +9,8 @@ from functools import partial
 from django.db import connections
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations import Migration
+from django.db.migrations.executor import MigrationExecutor
+from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
 
 from django_backwave import conf
@@ -31,6 +33,33 @@ def adapt(plan: Iterable[tuple[Migration, bool]], *, using: str, report: Callabl
         # Each statement commits by itself, so that no table stays locked while the next one is awaited.
         migration.atomic = False  # type: ignore[misc]
         migration.apply = partial(_apply, migration, sender)  # type: ignore[method-assign]
+
+
+def apply_first(plan: Iterable[tuple[Migration, bool]], *, using: str) -> None:
+    """Apply this app's migrations now, if a data migration of the project, which may enqueue, is before one.
+
+    Django goes by the apps' names. ``run_before`` would make the history of each older database inconsistent.
+    """
+    forwards = [one for one, backwards in plan if not backwards]
+    ours = [one for one in forwards if one.app_label == "django_backwave"]
+    if not ours or not any(map(_may_enqueue, forwards[: forwards.index(ours[-1])])):
+        return
+    executor = MigrationExecutor(connections[using])
+    state = executor.loader.project_state(list(ours[0].dependencies))  # ours depend on no other app's
+    for migration in ours:
+        state = executor.apply_migration(state, migration)
+        migration.apply = partial(_pass_over, migration)  # type: ignore[method-assign]
+
+
+def _may_enqueue(migration: Migration) -> bool:
+    is_of_project = not type(migration).__module__.startswith(("django.", "django_backwave."))
+    return is_of_project and any(not each.reduces_to_sql for each in migration.operations)
+
+
+def _pass_over(migration: Migration, state: ProjectState, editor: BaseDatabaseSchemaEditor) -> ProjectState:
+    """Stand in for a migration that is applied already. Django records it once more."""
+    MigrationRecorder(editor.connection).record_unapplied(migration.app_label, migration.name)
+    return migration.mutate_state(state, preserve=False)
 
 
 def _apply(
