@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from importlib import import_module
 from types import ModuleType
 from typing import Any
@@ -103,11 +104,7 @@ def _differences(app: Any) -> Iterator[tuple[str, Iterable[str], str, str]]:
     )
     yield (
         "django_backwave.W023",
-        [
-            each
-            for each in map(str, app.conf.accept_content)
-            if "pickle" in each or "x-python-serialize" in each
-        ],
+        {"pickle", "application/x-python-serialize"} & set(map(str, app.conf.accept_content)),
         "Whoever can write to the jobs' table can run code in your workers, because accept_content has",
         "Use JSON if you can. Otherwise guard that table as you guarded the broker, and silence this.",
     )
@@ -145,10 +142,10 @@ def _differences(app: Any) -> Iterator[tuple[str, Iterable[str], str, str]]:
         "A worker without -Q serves every queue, and so also these, which celery worker left alone",
         "Give each worker -Q or -X. Then silence this.",
     )
-    pool = app.conf.worker_pool
+    pool = project.setting("worker_pool")  # a worker has read its flags before it runs the checks
     yield (
         "django_backwave.W029",
-        _of_the_pool(str(pool), tasks(lambda task: task.time_limit or app.conf.task_time_limit)),
+        _of_the_pool(str(pool), tasks(lambda task: task.time_limit or project.setting("task_time_limit"))),
         f"The worker_pool {pool!r} differs",
         "With prefork, Celery's default, tasks run in processes that can be killed.",
     )
@@ -162,7 +159,8 @@ def _differences(app: Any) -> Iterator[tuple[str, Iterable[str], str, str]]:
         "django_backwave.W031",
         tasks(lambda task: definitions.of(task.name).detached) if database.vendor == "sqlite" else [],
         "On SQLite a detached task joins the caller's transaction all the same",
-        "Use PostgreSQL, MariaDB or MySQL in production, and silence this in development.",
+        "Use PostgreSQL, MariaDB or MySQL in production, and silence this in development. Send a task of "
+        "celery-once or celery-singleton by delay_on_commit(), or a rollback leaves its lock.",
     )
     yield (
         "django_backwave.W032",
@@ -203,7 +201,13 @@ def _differences(app: Any) -> Iterator[tuple[str, Iterable[str], str, str]]:
 
 def _other_settings(other: Any, app: Any) -> list[str]:
     names = (name for name in DEFAULTS if not name.startswith(("beat_", "broker_", "imports", "include")))
-    return sorted(name for name in names if other.conf.get(name) != app.conf.get(name))
+    found = {name for name in names if other.conf.get(name) != app.conf.get(name)}
+    if "result_backend" in found:
+        # The environment, an alias or a subclass may lead to the same one.
+        with suppress(Exception):
+            ours, theirs = ((type(each.backend), each.backend.as_uri(True)) for each in (app, other))
+            found -= {"result_backend"} if ours == theirs else set()
+    return sorted(found)
 
 
 def _place_of(app: Any) -> str:
@@ -229,7 +233,8 @@ def _extensions(app: Any, tasks: Callable[[Callable[[Any], object]], list[str]])
     beat = ("beat_init", "beat_embedded_init") if conf.value("CELERY_BEAT") else ()
     yield from _receivers(*_UNSENT, *beat)
     for kind in ("worker", "consumer"):
-        yield from (f"{_name(step)} (a boot step)" for step in app.steps[kind])
+        steps = (each for each in app.steps[kind] if kind != "worker" or not project.only_connects(each))
+        yield from (f"{_name(step)} (a boot step)" for step in steps)
     yield from (f"the Strategy of {name}" for name in tasks(lambda task: task.Strategy != app.Task.Strategy))
 
 
@@ -246,10 +251,8 @@ def _of_the_pool(pool: str, limited: list[str]) -> Iterator[str]:
         yield "tasks run in at most 50 threads, and nothing is monkey-patched"
     elif pool not in ("prefork", "processes", "solo", "threads"):
         yield "it is not used, and tasks run in processes"
-    if pool in project.THREAD_POOLS:
+    if pool == "gevent":
         yield from (f"{name} fails at its time_limit, but its thread goes on" for name in limited)
-    elif pool == "solo":
-        yield from (f"the time_limit of {name} now applies" for name in limited)
 
 
 def _idle_settings(app: Any) -> Iterator[str]:

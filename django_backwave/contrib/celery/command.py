@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from celery import signals
+from celery.utils import sysinfo
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, CommandParser
 
@@ -61,6 +62,11 @@ def _positive(text: str) -> float:
     raise argparse.ArgumentTypeError(f"must be a number above 0, got {text!r}.")
 
 
+def or_auto(slots: Any) -> Any:
+    """Return a parser of a number of slots that also takes Celery's "auto"."""
+    return lambda text: "auto" if text.strip().lower() == "auto" else slots(text)
+
+
 def add_arguments(parser: CommandParser, *, slots: Any) -> None:
     """Add the flags of ``celery worker``. ``slots`` parses a number of slots."""
     add = parser.add_argument_group("Celery's flags").add_argument
@@ -73,7 +79,7 @@ def add_arguments(parser: CommandParser, *, slots: Any) -> None:
         metavar="NAMES",
         help="As --exclude-queue.",
     )
-    add("-c", dest="concurrency", type=slots, metavar="N", help="As --concurrency.")
+    add("-c", dest="concurrency", type=or_auto(slots), metavar="N", help="As --concurrency.")
     add(
         "--autoscale",
         type=lambda text: slots(text.partition(",")[0].strip()),
@@ -163,7 +169,7 @@ def configure(options: dict[str, Any], *, slots: Any) -> None:
     project.flags = given | {"hostname": options["hostname"], "modules": modules}
     definitions.forget()
     try:
-        options["concurrency"] = options["autoscale"] or options["concurrency"] or _concurrency()
+        options["concurrency"] = options["autoscale"] or _concurrency(options["concurrency"])
     except ImproperlyConfigured as error:
         raise CommandError(str(error)) from error
     if project.setting("worker_pool") == "solo":
@@ -176,12 +182,15 @@ def configure(options: dict[str, Any], *, slots: Any) -> None:
     runner_stopping.connect(_runner_stopping)
 
 
-def _concurrency() -> int:
-    given = str(project.setting("worker_concurrency") or "auto")
+def _concurrency(flag: object) -> int:
+    given = str(flag or project.setting("worker_concurrency") or 0).strip().lower()
+    if given == "auto" and hasattr(sysinfo, "cpu_budget"):  # new in Celery 5.7
+        is_prefork = not (project.uses_threads() or project.setting("worker_pool") == "solo")
+        return int(sysinfo.cpu_budget(use_cgroup_quota=is_prefork).count)
     if given in ("auto", "0"):
         return os.cpu_count() or 1
     if not given.isdecimal():
-        raise CommandError(f"worker_concurrency must be a whole number, got {given!r}.")
+        raise CommandError(f'worker_concurrency must be a whole number or "auto", got {given!r}.')
     return int(given)
 
 

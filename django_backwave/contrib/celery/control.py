@@ -6,11 +6,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import batched
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 from uuid import UUID
 
 from celery import states
 from celery.utils.functional import maybe_list
+from celery.worker.control import registered
 from django.db import DatabaseError, InterfaceError, connections
 from django.db.models import QuerySet
 from kombu.utils import json
@@ -38,6 +40,11 @@ logger = get_logger("celery")
 
 #: The jobs that one transaction of a purge cancels, and the tasks of a revoke.
 BATCH = 500
+
+_RUSAGE = (
+    *("utime", "stime", "maxrss", "ixrss", "idrss", "isrss", "minflt", "majflt", "nswap", "inblock"),
+    *("oublock", "msgsnd", "msgrcv", "nsignals", "nvcsw", "nivcsw"),
+)
 
 
 class NotSupported(Exception):
@@ -174,27 +181,36 @@ class _Asked(NamedTuple):
     worker: Worker
     workers: list[Worker]
     jobs: QuerySet[Job]
-    safe: bool
+    arguments: dict[str, Any]
 
 
-def _described(jobs: QuerySet[Job], safe: bool) -> Iterator[tuple[Job, dict[str, Any]]]:
+def _described(jobs: QuerySet[Job], asked: _Asked) -> Iterator[tuple[Job, dict[str, Any]]]:
+    safe = bool(asked.arguments.get("safe"))
     for job in jobs.filter(name__in=list(project.app().tasks)).iterator():
-        yield job, Message.of_row(job).request().info(safe=safe) | {"hostname": job.worker}
+        yield job, Message.of_row(job).request().info(safe=safe) | {"hostname": asked.worker.name}
 
 
 def _claimed(asked: _Asked) -> list[tuple[str, dict[str, Any]]]:
     """Return the tasks that a worker holds, each with Celery's word for whether it has started."""
     jobs = asked.jobs.filter(state=JobState.RUNNING.value, worker=asked.worker.name)
-    started = store.started(list(jobs.values_list("pk", flat=True)), using=jobs.db)
+    ids = list(jobs.values_list("pk", flat=True))
+    started, first_at = store.started(ids, using=jobs.db), store.first_started_at(ids, using=jobs.db)
+
+    def active(job: Job) -> dict[str, Any]:
+        # The row gets a start only with the next heartbeat.
+        since = job.started_at or max(filter(None, (first_at[job.pk], job.due_at)))
+        is_late = project.app().tasks[job.name].acks_late
+        return {"time_start": since.timestamp(), "acknowledged": not is_late, "worker_pid": asked.worker.pid}
+
     return [
-        ("active" if started.get(job.pk) == job.attempt else "reserved", info)
-        for job, info in _described(jobs, asked.safe)
+        ("active", info | active(job)) if started.get(job.pk) == job.attempt else ("reserved", info)
+        for job, info in _described(jobs, asked)
     ]
 
 
 def _scheduled(asked: _Asked) -> list[dict[str, Any]]:
     """No worker holds a task that is due later, so the first one that serves its queue answers for it."""
-    worker, workers, jobs, safe = asked
+    worker, workers, jobs, *_ = asked
     jobs = jobs.filter(state=JobState.READY.value, due_at__gt=clock.statement(jobs.db))
     queues = jobs.order_by().values_list("queue", flat=True).distinct()
     own = [
@@ -202,7 +218,7 @@ def _scheduled(asked: _Asked) -> list[dict[str, Any]]:
     ]
     return [
         {"eta": job.due_at.isoformat(), "priority": job.priority, "request": info}
-        for job, info in _described(jobs.filter(queue__in=own), safe)
+        for job, info in _described(jobs.filter(queue__in=own), asked)
     ]
 
 
@@ -211,24 +227,40 @@ def _query_task(asked: _Asked) -> dict[str, Any]:
     return {info["id"]: [state, info] for state, info in found}
 
 
-def _queues(asked: _Asked) -> list[dict[str, str]]:
-    worker = asked.worker
-    return [{"name": name} for name in worker.queues or project.app().amqp.queues if worker.serves(name)]
+def _queues(asked: _Asked) -> list[dict[str, Any]]:
+    worker, known = asked.worker, project.app().amqp.queues
+    names = filter(worker.serves, worker.queues or known)
+    return [(known.get(name) or known.new_missing(name)).as_dict(recurse=True) for name in names]
+
+
+def _registered(asked: _Asked) -> list[str]:
+    """Celery adds options such as ``[rate_limit=1/m]`` to a name. This process may not have each task."""
+    lines = registered(SimpleNamespace(app=project.app()), **asked.arguments)
+    known = {line.partition(" [")[0]: line for line in lines}
+    names = {name for name in asked.worker.names if not name.startswith("celery.")}
+    return [known.get(name, name) for name in sorted(names | {n for n in known if n.startswith("celery.")})]
 
 
 def _stats(asked: _Asked) -> dict[str, Any]:
     """Monitoring pages index these without a test, so what the tables don't know is empty, not missing."""
     worker = asked.worker
-    unknown = dict.fromkeys(("max-tasks-per-child", "writes"), "N/A")
+    writes = {"total": 0, "inqueues": {"total": 0, "active": 0}}
+    unknown = {
+        **dict.fromkeys(("implementation", "max-tasks-per-child"), "N/A"),
+        "put-guarded-by-semaphore": False,
+        "writes": writes | dict.fromkeys(("avg", "all", "raw", "strategy"), ""),
+    }
+    broker = project.app().connection_for_read("backwave://").info()
+    del broker["password"]
     return {
         "pid": worker.pid,
         "uptime": round((worker.seen_at - worker.started_at).total_seconds()),
         "pool": {"max-concurrency": worker.concurrency, "processes": [], "timeouts": [0, 0], **unknown},
-        "broker": {"transport": "backwave", "hostname": "", "port": None, "userid": "", "virtual_host": ""},
+        "broker": broker | {"hostname": "", "userid": "", "virtual_host": ""},
         "prefetch_count": 0,
         "clock": "0",
         "total": {},
-        "rusage": {},
+        "rusage": dict.fromkeys(_RUSAGE, 0),
     }
 
 
@@ -237,7 +269,7 @@ _REPLIES: dict[str, Callable[[_Asked], Any]] = {
     "active_queues": _queues,
     "ping": lambda _: {"ok": "pong"},
     "query_task": _query_task,
-    "registered": lambda asked: [name for name in asked.worker.names if not name.startswith("celery.")],
+    "registered": _registered,
     "reserved": lambda asked: [info for state, info in _claimed(asked) if state == "reserved"],
     "revoke": lambda _: {"ok": "revoked"},
     "scheduled": _scheduled,
@@ -259,7 +291,7 @@ def answer(command: dict[str, Any]) -> list[dict[str, Any]]:
         revoke(**arguments)
     if not command.get("reply_to"):
         return []
-    if method in ("active", "query_task", "reserved", "scheduled"):
+    if method in ("active", "query_task", "registered", "reserved", "scheduled"):
         discovery.discover_if_possible()
     return [reply for its in _everywhere(partial(_replies, command)) for reply in its]
 
@@ -273,6 +305,5 @@ def _replies(command: dict[str, Any]) -> list[dict[str, Any]]:
         hosts = {each.host: each for each in workers}
         found = {name: named.get(name) or hosts.get(name.rpartition("@")[2]) for name in destination}
         named = {name: worker for name, worker in found.items() if worker is not None}
-    safe = bool(arguments.get("safe"))
     jobs = _of_tasks(maybe_list(arguments["ids"])) if method == "query_task" else _jobs()
-    return [{name: _REPLIES[method](_Asked(worker, workers, jobs, safe))} for name, worker in named.items()]
+    return [{name: _REPLIES[method](_Asked(each, workers, jobs, arguments))} for name, each in named.items()]

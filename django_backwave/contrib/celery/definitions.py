@@ -29,6 +29,10 @@ BACKOFF = Backoff(base=1.0, cap=30.0, jitter=0.0)
 LANE = "{lane}"
 
 
+#: The packages whose tasks take a lock in Redis before they are sent, which no rollback would release.
+LOCKING = frozenset({"celery_once", "celery_singleton"})
+
+
 class CeleryJob(BackWaveTask):
     """A job whose handler hands a message to Celery."""
 
@@ -43,6 +47,11 @@ class CeleryJob(BackWaveTask):
     def has_hard_timeout(self) -> bool:
         """Celery's worker has a time limit for all tasks, and a task can't see a request to stop."""
         return True
+
+    @property
+    def ignores_timeout(self) -> bool:
+        """The sender writes a task's time limit into the row, whatever the worker's pool."""
+        return not project.has_time_limits()
 
     @property
     def needs_connection(self) -> bool:
@@ -69,7 +78,8 @@ def of(name: str) -> Definition:
 @cache
 def of_task(task: Any) -> Definition:
     """Return the definition of one of the app's tasks. Raises InvalidJob."""
-    options = _options(task)
+    locks = any(each.__module__.partition(".")[0] in LOCKING for each in task.__class__.__mro__)
+    options: dict[str, Any] = {"detached": locks, **_options(task)}
     atomic, detached = (_flag(options.pop(each, False), each, task) for each in ("atomic", "detached"))
     if (paced := _rate_limit(task)) is not None:
         given = options.get("limit") or ()

@@ -1,6 +1,6 @@
 """Holds back the retries, replacements and next steps that a running task sends.
 
-They are written together with the task's end, and so only once.
+They are written together with the task's end, and so only once. ``running.py`` has one exception.
 """
 
 from typing import Any

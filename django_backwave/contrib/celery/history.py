@@ -9,6 +9,7 @@ from django_backwave.core.work import AttemptKey
 from django_backwave.exceptions import Retry
 from django_backwave.store import celery as store
 from django_backwave.store.reads.monitor import attempts_before
+from django_backwave.worker.database import use
 
 
 class TaskRetry(Retry):
@@ -38,6 +39,7 @@ class Past(NamedTuple):
     abandoned: AttemptKey | None = None
 
 
+@use.ours()
 def read(context: JobContext) -> Past:
     """Return the past of an attempt."""
     marks = store.marks_of(context.job_id, using=context.database)

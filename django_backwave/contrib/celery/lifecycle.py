@@ -12,6 +12,9 @@ from django.db import close_old_connections
 from django_backwave.base import internal_signals
 from django_backwave.contrib.celery import private, project, sending
 
+#: The boot steps that have run. Their receivers are connected for as long as they live.
+_steps: list[Any] = []
+
 
 class StandIn:
     """What receivers read of Celery's worker, of its consumer and of its heart."""
@@ -59,6 +62,7 @@ def set_up(options: dict[str, Any], *, owns_process: bool) -> None:
 
     signals.celeryd_init.send(name, instance=worker, conf=app.conf, options=options | {"queues": served})
     private.send_worker_init(worker)
+    _steps[:] = [step(worker) for step in app.steps["worker"] if project.only_connects(step)]
     logfile = options["logfile"] and node_format(options["logfile"], name)
     is_standard = owns_process and not app.log.setup(options["loglevel"], logfile, hostname=name)
     signals.celeryd_after_setup.send(name, instance=worker, conf=app.conf)

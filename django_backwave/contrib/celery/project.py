@@ -119,6 +119,16 @@ def uses_threads() -> bool:
     return setting("worker_pool") in THREAD_POOLS
 
 
+def has_time_limits() -> bool:
+    """Whether Celery's pool would enforce them."""
+    return setting("worker_pool") not in ("threads", "eventlet", "solo")
+
+
+def only_connects(step: Any) -> bool:
+    """Whether a boot step is known to do nothing but connect receivers, and so needs no Celery worker."""
+    return getattr(step, "__module__", "").startswith("django_structlog.")
+
+
 def hostname() -> str:
     """Return what tasks see as ``request.hostname``."""
     return _formatted(flags.get("hostname") or "celery@%h")

@@ -17,6 +17,7 @@ from celery import signals, states
 from celery.app import trace
 from celery.exceptions import Ignore, TimeLimitExceeded, WorkerLostError
 from celery.worker.request import Request
+from django.db import connections
 
 from django_backwave.base.internal_signals import reporting_attempt
 from django_backwave.client.context import Completion, JobContext
@@ -30,9 +31,10 @@ from django_backwave.core.outcome import EXPIRED_CAUSE
 from django_backwave.exceptions import GiveUp, Retry, Snooze
 from django_backwave.logs import get_logger
 from django_backwave.store import celery as store
-from django_backwave.store.atomic import DatabaseBusy, cause_of
+from django_backwave.store.atomic import DatabaseBusy, cause_of, handlers_transaction
 from django_backwave.store.database.errors import in_doubt, is_of_database, one_line
 from django_backwave.worker import clock
+from django_backwave.worker.database import use
 from django_backwave.worker.database.connections import drop_broken
 from django_backwave.worker.database.replacing import after_error
 from django_backwave.worker.running.errors import storable
@@ -74,6 +76,11 @@ def _reporting() -> Iterator[None]:
 def prepare_process(app: Any) -> None:
     """Do once what Celery's worker does before its first task."""
     trace.setup_worker_optimizations(app, project.hostname())
+
+
+@cache
+def _most_reuses(app: Any) -> int | None:
+    return int(app.conf.get("CELERY_DB_REUSE_MAX") or 0) or None
 
 
 def _watch(task: Any) -> None:
@@ -200,6 +207,7 @@ class _Attempt:
             raise Snooze(1)  # the settle finds the cancel request, or the lost lease
         request.on_accepted(os.getpid(), clock.monotonic())
         soft = request.time_limits[1] or self._definition.soft_limit
+        soft = soft if soft and project.has_time_limits() else None
         tracer = private.tracer_of(task, hostname=request.hostname, is_kept=project.is_worker)
         try:
             with soft_limit(soft, partial(request.on_timeout, True, soft)):
@@ -228,6 +236,7 @@ class _Attempt:
     def call(self, body: Callable[[], Any]) -> Any:
         """Run the task's body. An atomic task's transaction stays open if that returns."""
         self.entered = True
+        body = partial(use.limited, body, most=_most_reuses(self._app))  # as Celery's Django fixup has it
         try:
             value = self._atomically(body) if self._definition.atomic else body()
         except Ignore:
@@ -235,8 +244,26 @@ class _Attempt:
             raise
         finally:
             drop_broken()  # the tracer's results and errbacks may need the database
+        if self._held.continues_the_task:
+            self._send_retry()
         self._held.body_has_returned = True
         return value
+
+    def _send_retry(self) -> None:
+        """Write what ``retry(throw=False)`` has sent. Once the tracer has stored SUCCESS, it must exist."""
+        using = self._context.database
+        # A task that runs again after a loss would send it twice, so there it commits with the success.
+        if self._task.acks_late or connections[using].in_atomic_block:
+            if store.is_unwanted(self._context._claimed.key, using=using):
+                raise _Through(EndAsCancelled("revoked"))
+            return
+        with suppress(DatabaseBusy):  # then ``_complete`` tries again
+            with handlers_transaction(using):
+                if self._held.stop_if_cancelled():
+                    raise _Through(EndAsCancelled("revoked"))
+                for outgoing in self._held.jobs:
+                    outgoing.write(joins=True)
+            self._held.jobs = []
 
     def _atomically(self, body: Callable[[], Any]) -> Any:
         with ExitStack() as block:

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from celery import signals
+from django.db import connections
 
 from django_backwave import conf
 from django_backwave.base.ids import new_id
@@ -33,12 +34,16 @@ from django_backwave.core.work import NewJob
 from django_backwave.exceptions import ForeignTransaction, InvalidJob
 from django_backwave.logs import get_logger, warn_once
 from django_backwave.store import enqueue
+from django_backwave.worker.database import use
 from django_backwave.worker.running.errors import storable
 
 logger = get_logger("celery")
 
 #: The most bytes of a job's payload. MariaDB takes statements of 16 MB, with escapes.
 MOST_BYTES = 8 * 2**20
+
+#: Seconds after which Celery on Redis delivers a dead worker's task again, by default.
+VISIBILITY = 3600.0
 
 
 class Outgoing(NamedTuple):
@@ -48,6 +53,7 @@ class Outgoing(NamedTuple):
     job: NewJob
     definition: definitions.Definition
 
+    @use.ours()
     def write(self, *, joins: bool = False) -> None:
         """Write the job. ``joins``: in the open transaction, even for a detached task."""
         using, detached = _database(), self.definition.detached and not joins
@@ -149,7 +155,7 @@ def _job_of(message: Message, definition: definitions.Definition) -> NewJob:
         run_after=run_after,
         max_attempts=job.max_attempts,
         backoff=definitions.BACKOFF,
-        lease_seconds=None,
+        lease_seconds=_lease(),
         headers=hooks.headers_for(job),
         tags=((celery.TAG, tag_of(message.id)),),
         timeout_seconds=definitions.timeout_of((headers.get("timelimit") or [None])[0]),
@@ -157,6 +163,14 @@ def _job_of(message: Message, definition: definitions.Definition) -> NewJob:
         schema=celery.SCHEMA,
         **lane,
     )
+
+
+def _lease() -> float | None:
+    """On SQLite a task's transaction blocks all heartbeats, so leases last as Redis keeps a delivery."""
+    if connections[conf.jobs_database()].vendor != "sqlite":
+        return None
+    given = (project.setting("broker_transport_options") or {}).get("visibility_timeout") or VISIBILITY
+    return max(conf.seconds("LEASE"), min(float(given), VISIBILITY))
 
 
 def _stored(message: Message) -> str:

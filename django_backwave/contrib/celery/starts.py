@@ -9,6 +9,7 @@ from django_backwave.client.context import JobContext
 from django_backwave.contrib.celery import connection
 from django_backwave.core.work import AttemptKey
 from django_backwave.store import celery as store
+from django_backwave.worker.database import use
 
 
 class _Thread(threading.local):
@@ -18,6 +19,7 @@ class _Thread(threading.local):
 _thread = _Thread()
 
 
+@use.ours()
 def mark(context: JobContext) -> bool:
     """Return whether the task may start: not if its lease is lost, or its cancel was requested."""
     key, using = context._claimed.key, context.database

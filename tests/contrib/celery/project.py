@@ -7,6 +7,7 @@ import re
 import signal
 import sys
 import time
+from contextlib import nullcontext
 from pathlib import Path
 
 from celery import Celery, Task, signals
@@ -18,7 +19,7 @@ from django.db import connection, transaction
 from kombu import Exchange, Queue
 
 from django_backwave import Limit, Snooze
-from tests.processes import append, journal
+from tests.processes import append, journal, wait_until
 
 FOLDER = Path(os.environ["BACKWAVE_TEST_CELERY_FOLDER"])
 JOURNAL = FOLDER / "journal"
@@ -30,6 +31,7 @@ app.conf.task_queues = [
     Queue("news", Exchange("feeds", type="topic"), "news.#"),
     Queue("archive", Exchange("feeds", type="topic"), "#"),
 ]
+app.conf.CELERY_DB_REUSE_MAX = os.environ.get("BACKWAVE_TEST_REUSE_MAX")
 app.conf.beat_schedule = {
     "often": {"task": "note", "schedule": 1, "args": ["beat"]},
     "nightly": {"task": "note", "schedule": crontab(0, 3, "mon-fri"), "options": {"queue": "news"}},
@@ -267,6 +269,26 @@ def sleeps(name):
 def asks(sql):
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT {sql}")
+
+
+@app.task(name="queries")
+def queries(sql):
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+        return cursor.fetchone()[0]
+
+
+@app.task(name="lingers", bind=True)
+def lingers(self, *, locks=False, sends=False, then=None):
+    """Wait for a file with the task's id, if `locks` in a transaction that has written."""
+    with transaction.atomic() if locks else nullcontext():
+        if locks:
+            books.run("locked")
+        if sends:
+            add.delay(1, 2)
+        note(self.request.id)
+        wait_until((FOLDER / self.request.id).exists)
+    return then and queries(then)
 
 
 @app.task(name="matches")

@@ -9,7 +9,7 @@ from unittest import mock
 from weakref import WeakSet
 
 import pytest
-from celery import Celery, _state, bootsteps, signals
+from celery import VERSION, Celery, _state, bootsteps, signals
 from celery.bin.worker import worker
 from celery.schedules import crontab, schedule
 from celery.worker.control import Panel, control_command
@@ -25,6 +25,7 @@ from django_backwave.client import discovery, limits, registry
 from django_backwave.features.schedules import declared as declarations
 from django_backwave.management.arguments import looked_up
 from django_backwave.operations.names import known_queues
+from tests.report import NEEDS_NEW_CELERY
 
 pytestmark = [pytest.mark.rest, pytest.mark.not_on("postgres", "mysql")]
 
@@ -202,6 +203,68 @@ def test_a_boot_step_is_named(app):
     app.steps["worker"].add(Probe)
 
     assert "Probe (a boot step)" in found()["W024"]
+
+
+def test_the_boot_step_of_django_structlog_runs(app):
+    from django_backwave.contrib.celery.lifecycle import set_up
+
+    class Init(bootsteps.Step):
+        __module__ = "django_structlog.celery.steps"
+
+        def __init__(self, parent, **_):
+            signals.task_prerun.connect(self.bind)  # by a weak reference
+
+        def bind(self, **_):
+            return "bound"
+
+    app.steps["worker"].add(Init)
+    assert found() == {}
+    with (
+        mock.patch.object(signals.task_prerun, "receivers", []),
+        mock.patch.object(internal_signals.worker_event, "receivers", []),
+    ):
+        set_up({"concurrency": 1, "logfile": None, "queues": None, "excluded": None}, owns_process=False)
+
+        assert [answer for _, answer in signals.task_prerun.send(None)] == ["bound"]
+
+
+def test_a_signed_pickle_is_not_named(app):
+    app.conf.accept_content = ["signed_pickle", "application/x-signed-pickle"]
+
+    assert found() == {}
+
+
+def test_another_name_for_the_same_backend_is_no_difference(app):
+    app.conf.result_backend = "cache+memory://"
+
+    with Celery(broker="backwave://", backend="celery.backends.cache:CacheBackend+memory://"):
+        assert found() == {}
+
+
+@pytest.mark.parametrize(("pool", "named"), [("gevent", True), ("threads", False), ("solo", False)])
+def test_a_worker_s_checks_see_its_flags(app, pool, named):
+    app.task(name="shop.send", shared=False)(send)
+
+    with configured("-P", pool, "--time-limit", "5"):
+        assert ("shop.send fails at its time_limit" in found().get("W029", "")) is named
+
+
+@pytest.mark.skipif(VERSION < (5, 7), reason=NEEDS_NEW_CELERY)
+@pytest.mark.parametrize(
+    ("given", "flags", "slots"),
+    [
+        ("auto", [], 3),
+        (7, ["-c", "auto"], 3),
+        (7, ["--concurrency", "AUTO"], 3),
+        ("auto", ["-P", "threads"], 64),
+    ],
+)
+def test_auto_concurrency_follows_the_container_s_quota(app, given, flags, slots):
+    app.conf.worker_concurrency = given
+    limits = {"available_cpu_count": lambda: 64, "cgroup_cpu_quota": lambda: 2.5}
+
+    with mock.patch.multiple("celery.utils.sysinfo", **limits), configured(*flags) as options:
+        assert options["concurrency"] == slots
 
 
 def test_a_remote_command_is_named_with_the_fate_of_its_caller(app):

@@ -130,7 +130,7 @@ def stopped_in_run(number, sent, stop):
         ("flaky", [20], {}, 8, "REVOKED"),
         ("flaky", [20], {"queue": "mail"}, 1, "REVOKED"),
         ("replaced", [], {}, 1, "REVOKED"),
-        ("moves", [{"countdown": 1}], {}, 1, "SUCCESS"),
+        ("moves", [{"countdown": 1}], {}, 1, "REVOKED"),
         ("retries_and_fails", [], {}, 1, "FAILURE"),
     ],
 )

@@ -31,8 +31,8 @@ from tests.report import NEEDS_NEW_CELERY
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
-def run():
-    return [each.outcome for each in run_jobs(until=timedelta(minutes=5), raise_errors=False)]
+def run(minutes=5):
+    return [each.outcome for each in run_jobs(until=timedelta(minutes=minutes), raise_errors=False)]
 
 
 def test_arguments_arrive(tasks):
@@ -104,6 +104,17 @@ def test_each_retry_that_differs_is_a_job_of_its_own(tasks):
 
     assert run() == ["succeeded"] * 3
     assert journal(tasks.JOURNAL) == ["0  celery", "1  mail", "1  celery"]
+
+
+def test_a_retry_that_is_not_thrown_exists_before_the_success_is_stored(tasks):
+    counts = []
+    tasks.moves.delay({"countdown": 1})
+
+    with mock.patch.object(signals.task_success, "receivers", []):
+        signals.task_success.connect(lambda **_: counts.append(Job.objects.count()), weak=False)
+        run()
+
+    assert counts == [2, 2]
 
 
 def test_a_retry_is_no_duplicate_of_its_own_task(tasks):
@@ -292,7 +303,7 @@ def test_a_task_that_the_sweep_ends_has_a_result(tasks, cancels, state):
     if cancels:
         sent.revoke(terminate=True)
 
-    assert (run(), sent.state) == ([], state)
+    assert (run(minutes=65), sent.state) == ([], state)
 
 
 def test_a_body_that_is_not_accepted_is_never_decoded(tasks):
@@ -446,7 +457,7 @@ def test_the_next_start_tells_of_a_success_that_a_dead_worker_has_not_written(ta
         switch = StopSwitch(lease_ends=1.0, clock=float)
         Execution(job, Host("w", "default"), switch, 0.0).run()
 
-    run()  # once their leases have run out
+    run(minutes=65)  # once their leases have run out
 
     states = [Job.objects.get(pk=job.job_id).job_state for job in jobs]
     assert states == [JobState.SUCCEEDED] * 2 + [JobState.DEAD_LETTERED] * 2
@@ -458,7 +469,7 @@ def test_a_requeue_undoes_the_revoke_of_a_task_that_had_started(tasks):
     [job] = claim(ClaimRequest("celery", 1, 1, 60.0), worker="w", using="default").jobs
     store.start(job.key, worker="w", using="default")
     sent.revoke()
-    assert run() == ["cancelled"]  # once its lease has run out
+    assert run(minutes=65) == ["cancelled"]  # once its lease has run out
 
     operations.requeue([job.job_id])
     run()

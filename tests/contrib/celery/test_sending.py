@@ -22,7 +22,7 @@ from django_backwave.exceptions import InvalidJob
 from django_backwave.logs import warn_once
 from django_backwave.models import Job, Mark, Worker
 from django_backwave.monitoring.why import celery_jobs
-from django_backwave.store import enqueue
+from django_backwave.store import celery, enqueue
 from django_backwave.store.claim import claim
 from django_backwave.store.claim_types import ClaimRequest
 from tests.store.cursors import execute, traced
@@ -341,6 +341,42 @@ def test_a_claimed_task_is_reserved_until_it_starts(tasks):
         [info] = inspect.reserved()["w"]
         assert inspect.query_task(sent.id, waiting.id) == {"w": {sent.id: ["reserved", info]}}
         assert inspect.active() == {"w": []}
+
+
+def test_inspect_answers_with_celery_s_fields(tasks):
+    tasks.add.delay(1, 2)
+    [job] = claim(ClaimRequest("celery", 1, 1, 60.0), worker="w", using="default").jobs
+    before = datetime.now(UTC)
+    celery.start(job.key, worker="w", using="default")
+    worker = Worker(name="w", pid=7, names=["limited", "add"], queues=["news", "other"])
+    worker.seen_at = worker.started_at = before
+    inspect = tasks.app.control.inspect(limit=1)
+
+    with mock.patch("django_backwave.contrib.celery.control.live_workers", return_value=[worker]):
+        [info], names, queues, stats = (
+            getattr(inspect, each)()["w"] for each in ("active", "registered", "active_queues", "stats")
+        )
+
+    assert before.timestamp() - 1 < info["time_start"] < datetime.now(UTC).timestamp() + 1
+    assert (info["acknowledged"], info["worker_pid"]) == (True, 7)
+    assert names == ["add", "limited [rate_limit=1/m]"]
+    assert (queues[0]["exchange"]["name"], queues[0]["routing_key"]) == ("feeds", "news.#")
+    assert (stats["rusage"]["maxrss"], stats["pool"]["writes"]["total"]) == (0, 0)
+    assert ("ssl" in stats["broker"], "password" in stats["broker"]) == (True, False)
+
+
+@servers
+@pytest.mark.parametrize("module", ["celery_once.tasks", "celery_singleton.singleton"])
+def test_a_task_that_has_taken_a_lock_outlives_a_rollback(tasks, module):
+    def body(): ...
+
+    locking = type("Locking", (tasks.app.Task,), {"__module__": module})
+    with mock.patch.dict(tasks.app.tasks), transaction.atomic():
+        for name, options in {"locks": {}, "joins": {"backwave": {"detached": False}}}.items():
+            tasks.app.task(body, name=name, base=locking, shared=False, **options).delay()
+        transaction.set_rollback(True)
+
+    assert Job.objects.get().name == "locks"
 
 
 def test_the_admin_finds_a_task_by_its_id_and_shows_its_arguments(tasks, admin_client):

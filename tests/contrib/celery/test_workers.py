@@ -72,7 +72,8 @@ def test_limits_losses_and_revokes(tasks):
         [scheduled], reserved, queues, names, stats = (
             getattr(inspect, each)().popitem()[1] for each in asked
         )
-        assert (scheduled["request"]["id"], reserved, queues) == (later.id, [], [{"name": "celery"}])
+        assert (scheduled["request"]["id"], reserved) == (later.id, [])
+        assert [each["name"] for each in queues] == ["celery"]
         assert ("add" in names, stats["pool"]["max-concurrency"], stats["pid"]) == (True, 2, process.pid)
         assert (stats["broker"]["transport"], stats["pool"]["processes"]) == ("backwave", [])
         assert 0 < wait_until(lambda: inspect.stats().popitem()[1]["uptime"]) < 600
