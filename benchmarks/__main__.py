@@ -22,6 +22,7 @@ from benchmarks.measures import (
     enqueue,
     flat,
     floors,
+    forks,
     memory,
     pickup,
     recovery,
@@ -78,6 +79,11 @@ def of_runners(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -
 def of_celery(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
     """Measure django_backwave, and Celery's worker on the brokers that were chosen."""
     return celery.measure(site, chosen, tasks=given.tasks, rounds=given.rounds)
+
+
+def of_forks(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+    """Measure django_backwave, and Celery's worker on the brokers that were chosen."""
+    return forks.measure(site, chosen, tasks=given.fork_tasks, rounds=given.rounds)
 
 
 def of_steps(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
@@ -153,6 +159,7 @@ MEASURES: Mapping[str, Measure] = {
     "features": of_features,
     "runners": of_runners,
     "celery": of_celery,
+    "forks": of_forks,
     "steps": of_steps,
     "arrival": of_arrival,
     "mariadb": of_mariadb,
@@ -169,6 +176,7 @@ FIELDS: Mapping[str, Sequence[Contestant]] = {
     "pickup": ALL,
     "request": (BACKWAVE, request.RIVAL),
     "celery": (BACKWAVE, *celery.RIVALS),
+    "forks": (BACKWAVE, *celery.RIVALS),
     "arrival": arrival.CONTESTANTS,
 }
 

@@ -16,6 +16,7 @@ from benchmarks.measures import (
     enqueue,
     flat,
     floors,
+    forks,
     pickup,
     recovery,
     runners,
@@ -190,6 +191,15 @@ def of_celery(results: Results) -> Iterator[Target]:
         yield Target.at_least(f"Celery's tasks, drain: beside {rival.name}", 1.0, share, times)
 
 
+def of_forks(results: Results) -> Iterator[Target]:
+    """A task with a process of its own, and the memory of four slots, beside Celery's own worker."""
+    for rival in celery.RIVALS:
+        share = forks.time_beside(results, rival.name)
+        yield Target.at_most(f"forks, a task with a new process: beside {rival.name}", 1.0, share, times)
+        share = forks.memory_beside(results, rival.name)
+        yield Target.at_most(f"forks, memory of four slots: beside {rival.name}", 1.0, share, times)
+
+
 def of_steps(results: Results) -> Iterator[Target]:
     """A step beside django-absurd's, the read of a waking, and the sleepers."""
     yield of_statements(f"steps, {steps.PLAIN}", 1, results, steps.PLAIN)
@@ -316,6 +326,7 @@ FIGURES = {
     "features": of_features,
     "runners": of_runners,
     "celery": of_celery,
+    "forks": of_forks,
     "steps": of_steps,
     "arrival": of_arrival,
     "mariadb": of_mariadb,

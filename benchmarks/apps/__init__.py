@@ -32,3 +32,8 @@ def namespace() -> str:
 def concurrency() -> int:
     """Return how many jobs a worker process runs at the same time."""
     return int(os.environ.get("BENCH_CONCURRENCY", "10"))
+
+
+def tasks_per_child() -> int | None:
+    """Return after how many tasks a process of Celery's tasks is replaced; None for never."""
+    return int(os.environ.get("BENCH_TASKS_PER_CHILD", "0")) or None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from celery import Celery
 from redis import Redis
 
-from benchmarks.apps import broker_url, namespace
+from benchmarks.apps import broker_url, namespace, tasks_per_child
 from benchmarks.stamps import record
 
 QUEUE = namespace()
@@ -14,6 +14,7 @@ app = Celery("benchmarks", broker=broker_url())
 app.conf.update(
     task_default_queue=QUEUE,
     task_ignore_result=True,
+    worker_max_tasks_per_child=tasks_per_child(),
     worker_hijack_root_logger=False,
     broker_connection_retry_on_startup=True,
 )

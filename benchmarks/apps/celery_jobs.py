@@ -10,14 +10,16 @@ from celery import Celery
 from celery.app.trace import build_tracer
 from django.db import connection
 
-from benchmarks.apps import concurrency
+from benchmarks.apps import concurrency, tasks_per_child
 from benchmarks.apps.django_tasks import connect, prepare, together
 from benchmarks.stamps import JOBS, record
 
 __all__ = ["connect", "enqueue", "prepare", "together"]
 
 app = Celery("jobs", broker="backwave://", set_as_current=False)
-app.conf.update(task_ignore_result=True, worker_hijack_root_logger=False)
+app.conf.update(
+    task_ignore_result=True, worker_hijack_root_logger=False, worker_max_tasks_per_child=tasks_per_child()
+)
 
 
 @app.task(name="noop", shared=False)

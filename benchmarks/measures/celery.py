@@ -27,16 +27,14 @@ OURS, BARE = "backwave://", "bare processes"
 #: What makes a project's Celery tasks our jobs.
 ENVIRONMENT = {"BENCH_CELERY_APP": "benchmarks.apps.celery_jobs"}
 
-_WORKER = replace(
-    BACKWAVE, app="celery_jobs", forks=True, environment={**BACKWAVE.environment, **ENVIRONMENT}
-)
-_BARE = replace(_WORKER, worker=("-m", "benchmarks.apps.celery_jobs"), unfinished=None)
+WORKER = replace(BACKWAVE, app="celery_jobs", forks=True, environment={**BACKWAVE.environment, **ENVIRONMENT})
+_BARE = replace(WORKER, worker=("-m", "benchmarks.apps.celery_jobs"), unfinished=None)
 
 
 def measure(site: Site, chosen: Sequence[Contestant], *, tasks: int, rounds: int) -> list[dict[str, Any]]:
     """Drain so many tasks in each way, so many rounds; on the brokers that are among the chosen."""
     site = replace(site, concurrency=min(os.cpu_count() or 1, 4))
-    ways = {OURS: _WORKER, **{one.name: one for one in chosen if one in RIVALS}, BARE: _BARE}
+    ways = {OURS: WORKER, **{one.name: one for one in chosen if one in RIVALS}, BARE: _BARE}
     results = []
     for turn in range(rounds):
         for name, contestant in ways.items():
