@@ -69,6 +69,7 @@ def cancel(
         ended = [job_id for job_id, state in states.items() if state in PENDING]
         if tell_celery:
             cut_short.send(None, job_ids=ended, using=using, killed=False)
+    add_ons.call("cancelled", done, using=using)
     return results
 
 
