@@ -191,6 +191,10 @@ WORDINGS = {
         _("Its key's newest job is %(job)s (%(state)s). Running this one again repeats the old arguments."),
         _("If they are stale, discard this job instead. That cancels the jobs that wait for it."),
     ),
+    "key-newer/superseded": Wording(
+        _("The job %(job)s (%(state)s) of its key has taken its place, so it can't be requeued."),
+        _("Once that job has succeeded, discard this one as done, so that the jobs after it run."),
+    ),
     # Running.
     "lease-lapsed": Wording(
         _("The lease of its worker %(worker)s ran out %(time)s ago, so the next sweep ends this attempt.")
@@ -248,6 +252,11 @@ WORDINGS = {
     "after-dead/far": Wording(
         _("The jobs before it are held up by %(name)s, which is %(state)s."),
         _("Requeue the job %(job)s, and the others follow by themselves."),
+        act=True,
+    ),
+    "after-dead/superseded": Wording(
+        _("It is held up by %(name)s, which is %(state)s. A newer job of its key has taken its place."),
+        _("Once the newer job has succeeded, discard the job %(job)s as done, and this one follows."),
         act=True,
     ),
     "after-dead/discarded": Wording(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from django.db import connection
 from django.db.models import Model
 
 from django_backwave import mistakes
@@ -13,6 +14,7 @@ from django_backwave.client.arguments.reading import rebuilt
 from django_backwave.client.arguments.rows import owner_of
 from django_backwave.client.arguments.tags import ROW, Call, call_in
 from django_backwave.client.jobs import BackWaveTask, adopt
+from django_backwave.core.jsontext import decode_json
 from django_backwave.core.keys import Admission, Window
 from django_backwave.core.outcome import DONE_CAUSE
 from django_backwave.core.states import GIVEN_UP, JobState
@@ -44,7 +46,7 @@ def warn(task: AnyTask, job: NewJob, landed: Landed, found: JobResult) -> None:
     elif landed.is_stopping:
         text = f"{nothing}, which is being cancelled. Enqueue it again when that job has stopped."
         mistakes.warn("failed_key", job.name, text, about=found.id)
-    elif other := _other_work(adopt(task), job, found):
+    elif other := _other_tenant(job, found) or _other_work(adopt(task), job, found):
         mistakes.warn("shared_key", job.name, f"{nothing}, {other}", about=found.id)
 
 
@@ -71,6 +73,19 @@ def _remedy(task: AnyTask, window: Window | float, found: JobResult) -> str:
             "which has new idempotency keys."
         )
     return f"To do the work, {again}."
+
+
+def _other_tenant(job: NewJob, found: JobResult) -> str:
+    """With django-tenants, return why the key's job is another tenant's, going by the schema's header."""
+    if job.headers and (schema := getattr(connection, "schema_name", None)):
+        rows = Job.objects.using(found.handle._using()).filter(pk=found.id)
+        theirs = rows.values_list("headers", flat=True).first() or {}
+        if any(own == schema != theirs.get(name, own) for name, own in decode_json(job.headers).items()):
+            return (
+                f"which is for another tenant than {schema!r}. Put the schema's name into the key, or "
+                "enqueue work that tenants share in the public schema."
+            )
+    return ""
 
 
 def _other_work(task: BackWaveTask, job: NewJob, found: JobResult) -> str:

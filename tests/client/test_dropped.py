@@ -6,9 +6,9 @@ from uuid import UUID
 
 import pytest
 from django.contrib.auth.models import User
-from django.db import transaction
+from django.db import connections, transaction
 
-from django_backwave import GiveUp, Limit, PreparedEnqueue, enqueue_many, job, operations
+from django_backwave import GiveUp, Limit, PreparedEnqueue, enqueue_many, job, operations, why
 from django_backwave.client import lanes
 from django_backwave.core.actions import RequeueResult
 from django_backwave.core.outcome import DONE_CAUSE
@@ -151,6 +151,9 @@ class TestUnlessFailed:
 
         with pytest.warns(LikelyMistake, match=f"takes the place of {dead.id}.*done=True"):
             again.enqueue(1)
+        assert f"discard the job {dead.id} as done" in why(child).reasons[0].remedy
+        run_jobs()
+        assert "discard this one as done" in why(dead).reasons[-1].remedy
         dead.discard(done=True)
 
         assert child.id in [run.result.id for run in run_jobs()]
@@ -292,3 +295,18 @@ def test_a_child_that_was_cancelled_with_its_parent_can_be_kept_from_coming_back
     dead.requeue()
 
     assert Job.objects.get(pk=child.id).job_state is JobState.CANCELLED
+
+
+def schema_header(task):
+    return {"schema": connections["default"].schema_name}
+
+
+def test_a_key_that_two_tenants_share_is_warned_of(settings, monkeypatch):
+    """django-tenants keeps the schema on the connection."""
+    settings.BACKWAVE = {"ON_ENQUEUE": [f"{__name__}.schema_header"]}
+    monkeypatch.setattr(connections["default"], "schema_name", "acme", raising=False)
+    assert sync.enqueue(1).id == sync.enqueue(1).id
+
+    connections["default"].schema_name = "globex"
+    with pytest.warns(LikelyMistake, match="another tenant than 'globex'"):
+        sync.enqueue(1)

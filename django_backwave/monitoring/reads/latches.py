@@ -25,6 +25,7 @@ from django_backwave.models.job import STATE_LABELS
 from django_backwave.monitoring.reads import discarded
 from django_backwave.reasons import Reason
 from django_backwave.store.latches import rows
+from django_backwave.store.operate import outdated
 from django_backwave.store.reads import relatives
 
 #: Seconds after a parent's end by which a sweep should have opened its child's latch.
@@ -110,11 +111,14 @@ def why_waiting(job: Job, at: datetime, *, using: str) -> list[Reason]:
 
 
 def _after(wording: str, count: int, parent: dict[str, Any], using: str) -> Reason:
-    """Word a wait for a parent, and never advise to requeue one that was discarded."""
+    """Word a wait for a parent, and never advise to requeue one that was discarded or superseded."""
     if parent.get("state") == JobState.CANCELLED.label and discarded.among(
         [UUID(parent["job"])], using=using
     ):
         wording = f"{wording}/discarded"
+    elif parent.get("state") in (JobState.DEAD_LETTERED.label, JobState.QUARANTINED.label):
+        newest = outdated.among([UUID(parent["job"])], using=using)
+        wording = "after-dead/superseded" if outdated.superseded(newest, using=using) else wording
     return reason(wording, count=count, **parent)
 
 

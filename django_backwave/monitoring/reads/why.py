@@ -238,7 +238,8 @@ class _Inquiry:
         other = generations.states_of([key.job_id], using=self.using).get(key.job_id)
         state = other.state if other else key.settled_as
         label = JobState(state).label if state is not None and state in STATE_LABELS else None
-        said = reason("key-newer", job=str(key.job_id), state=label, pruned=other is None)
+        wording = "key-newer/superseded" if key.supersedes else "key-newer"
+        said = reason(wording, job=str(key.job_id), state=label, pruned=other is None)
         # Only a given-up job can be discarded.
         return said if self.job.state in GIVEN_UP else replace(said, remedy="")
 

@@ -2,6 +2,10 @@
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, ExitStack
+from typing import Any
+
+from asgiref.sync import sync_to_async
+from django.db import connections
 
 from django_backwave.client import hooks
 from django_backwave.client.context import JobContext
@@ -39,8 +43,21 @@ async def asurrounded[T](
                         await stack.enter_async_context(manager)
                     else:
                         stack.enter_context(manager)
+            # django-tenants keeps the schema on the connection, and queries use that of the slot's thread.
+            for connection in connections.all(initialized_only=True):
+                if hasattr(connection, "set_tenant") and hasattr(connection, "tenant"):
+                    former = await _swap_tenant(connection.alias, connection.tenant)
+                    stack.push_async_callback(_swap_tenant, connection.alias, former)
             return await function()
         except BaseException as error:
             raised = error
             raise
     raise raised or AssertionError("nothing was raised, and nothing returned")
+
+
+@sync_to_async
+def _swap_tenant(alias: str, tenant: object) -> object:
+    connection: Any = connections[alias]
+    former = connection.tenant
+    connection.set_tenant(tenant)
+    return former
