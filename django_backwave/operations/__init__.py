@@ -455,9 +455,10 @@ def cancel_matching(
     """
     from django_backwave.store.operate import matching
 
-    where = conditions.matching(queue, name, state, enqueued_before, tag, lane)
+    where = conditions.matching(queue, name, state, enqueued_before, tag, lane, or_laneless=True)
     using = placement.for_operation(using, "cancel_matching()")
-    step = partial(matching.cancel_step, where, actor=actor, using=using)
+    only: matching.Sieve = partial(conditions.of_own_lane, lane, using=using) if lane else list
+    step = partial(matching.cancel_step, where, only=only, actor=actor, using=using)
     for each in conditions.states(state) & TERMINAL:
         _warn_of_state(each, "a job that has ended can't be cancelled; discard_matching() closes dead ones")
     return _explained(_all(step, before, slices), using, queue, name, tag, lane)

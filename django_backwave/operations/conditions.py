@@ -2,14 +2,16 @@
 
 from collections.abc import Collection
 from datetime import datetime
+from uuid import UUID
 
 from django.db.models import Q
 
-from django_backwave.client import discovery
+from django_backwave.client import discovery, lanes, registry
 from django_backwave.client.notes import Tag, words
 from django_backwave.client.payload import check_name, check_queue, checked_instant, checked_word, shown
 from django_backwave.core.bounds import LANE_LENGTH
 from django_backwave.core.states import JobState
+from django_backwave.core.user_input import text_in
 
 
 def states(given: JobState | Collection[JobState] | None) -> frozenset[JobState]:
@@ -32,6 +34,7 @@ def matching(
     tag: Tag | None,
     lane: str | None,
     error: str | None = None,
+    or_laneless: bool = False,
 ) -> Q:
     """Return the condition that a job matches all that is given. Raises TypeError or ValueError."""
     # Not at the top: ``operations`` may be imported before the models are ready.
@@ -49,7 +52,20 @@ def matching(
         given["pk__in"] = ids_with(*words([tag])[0])
     where = Q(**given) if error is None else Q(**given) & failed_with(error)
     if lane is not None:
-        where &= of_lane(checked_word(lane, "The lane", LANE_LENGTH, 'For example: "mail/acme".'))
+        inside = of_lane(checked_word(lane, "The lane", LANE_LENGTH, 'For example: "mail/acme".'))
+        discovery.discover_if_possible()
+        limited = filter(lanes.routes(registry.tasks()).__contains__, registry.names())
+        where &= inside | Q(lane=None, name__in=list(limited)) if or_laneless else inside
     if not where:
         raise ValueError("Give at least one condition: queue, name, state, enqueued_before, tag or lane.")
     return where
+
+
+def of_own_lane(lane: str, ids: list[UUID], *, using: str) -> list[UUID]:
+    """Leave out the jobs without a lane, such as children, unless this code will give them that one."""
+    from django_backwave.models import Job
+
+    routes, laneless = lanes.routes(registry.tasks()), Job.objects.using(using).filter(pk__in=ids, lane=None)
+    rows = laneless.values_list("pk", "name", Job.as_stored("payload"))
+    own = {pk: routes.own_lane(name, payload, None) for pk, name, payload in rows.iterator()}
+    return [pk for pk in ids if pk not in own or text_in(lane) in (own[pk], own[pk].partition("/")[0])]

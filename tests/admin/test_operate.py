@@ -6,6 +6,7 @@ import re
 from datetime import UTC, datetime
 from html import unescape
 from importlib import import_module
+from types import SimpleNamespace
 
 import pytest
 from django.contrib.admin import site
@@ -523,3 +524,13 @@ def test_slices_are_transactions_of_their_own_also_with_atomic_requests(monkeypa
         settings["ATOMIC_REQUESTS"] = False
 
     assert Job.objects.filter(state=JobState.CANCELLED).count() == Action.objects.count() == 2
+
+
+@pytest.mark.parametrize("version", [(10, 11, 4), (10, 11, 5), (11, 0, 2), (11, 0, 3)])
+def test_cancel_all_warns_on_a_mariadb_that_shuffles_ids(superuser, monkeypatch, version):
+    server = SimpleNamespace(mysql_is_mariadb=True, mysql_version=version)
+    monkeypatch.setattr("django_backwave.admin.matching.connections", {"default": server})
+
+    page = superuser.get(url("job", "matching_cancel"), {"queue": "default"})
+
+    assert ("will miss some jobs" in page.text) is (version in [(10, 11, 4), (11, 0, 2)])

@@ -40,6 +40,8 @@ MOST_COUNTED, MOST_WINDOWS = 10_000, 25
 #: How many of the jobs a count names.
 EXAMPLES = 10
 
+type Sieve = Callable[[list[UUID]], list[UUID]]
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Step:
@@ -59,9 +61,12 @@ class Count:
     keyed: tuple[UUID, ...] = field(default=(), compare=False)  # those with a key, if that was asked for
 
 
-def cancel_step(matching: Q, *, before: UUID | None = None, actor: str = "", using: str) -> Step:
-    """Cancel a slice of the jobs that match and have not finished, beginning below an id."""
-    return _step(actions.cancel, matching & CANCELLABLE, before, actor=actor, using=using)
+def cancel_step(
+    matching: Q, *, before: UUID | None = None, only: Sieve = list, actor: str = "", using: str
+) -> Step:
+    """Cancel a slice of the unfinished jobs below an id that match, and that ``only`` lets through."""
+    where = matching & CANCELLABLE
+    return _step(lambda ids, **how: actions.cancel(only(ids), **how), where, before, actor=actor, using=using)
 
 
 def requeue_step(

@@ -11,7 +11,7 @@ from django_backwave.models import Action
 from tests.admin.conftest import staff, told, url
 from tests.monitoring.support import text_of
 from tests.store.latches.support import end
-from tests.store.limits.handlers import both, export
+from tests.store.limits.handlers import both, export, free, push
 from tests.store.limits.support import many, start, tenants
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
@@ -152,3 +152,16 @@ def test_the_admin_counts_jobs_under_each_limit_of_a_list(ana):
     operations.reset_limit("in all")
     assert waiter.id in page
     assert re.search(r"in all 2 of 5 \S \S 3 ", text_of(ana.get(url("limit", "changelist")).text))
+
+
+@pytest.mark.parametrize(("lane", "cancelled"), [("crm/a", [0]), ("crm", [0, 1]), ("cr", [])])
+def test_a_cancel_by_lane_takes_the_children_that_will_enter_it(lane, cancelled):
+    parent = free.enqueue()
+    calls = (push, "a"), (push, "b"), (export, "a"), (free, "a")
+    children = [task.using(after=parent).enqueue(tenant) for task, tenant in calls]
+
+    operations.cancel_matching(lane=lane)
+
+    for each in children:
+        each.refresh()
+    assert [place for place, each in enumerate(children) if each.is_finished] == cancelled
