@@ -25,7 +25,7 @@ from django_backwave.core.states import JobState
 from django_backwave.exceptions import ForeignTransaction, InvalidJob, JobPruned, WaitTimeout
 from django_backwave.management.database import usable_database
 from django_backwave.models import Job
-from django_backwave.testing import run_jobs
+from django_backwave.testing import assert_enqueued, assert_not_enqueued, enqueued_jobs, run_jobs
 from tests.amqp.support import Crash, echo, end_leases, run, wait_until_done, worker
 from tests.factories import second_connection
 
@@ -64,6 +64,21 @@ def test_the_result_follows_its_job():
     run_jobs()
 
     assert result.wait(0) == 7
+
+
+def test_the_assertions_see_a_job_once_before_and_after_its_delivery():
+    result = via.enqueue(7)
+    for _ in range(2):
+        assert [each.id for each in enqueued_jobs()] == [assert_enqueued(echo, 7).id] == [result.id]
+        assert_not_enqueued(echo, 8)
+        with pytest.raises(AssertionError, match="none should"):
+            assert_not_enqueued(echo)
+        deliver()
+
+
+@pytest.mark.django_db(databases=["other"])
+def test_the_assertions_need_no_database_but_the_jobs():
+    assert_not_enqueued(echo)
 
 
 @pytest.mark.parametrize("count", [1, 2])
