@@ -12,6 +12,7 @@ from django_backwave import JobState, on_shard, operations, schedules
 from django_backwave.amqp import publish
 from django_backwave.base.internal_signals import cut_short
 from django_backwave.core.states import REQUEUEABLE
+from django_backwave.exceptions import LikelyMistake
 from django_backwave.features.schedules import declared
 from django_backwave.models import Job, Outgoing, Schedule, Worker
 from django_backwave.store.heartbeat import announce_consumer
@@ -42,7 +43,8 @@ def test_nothing_of_production_runs_or_can_be_requeued_by_a_filter(settings, mon
         Job.objects.using("eu").filter(pk=where.enqueue().id).update(state=JobState.DEAD_LETTERED)
         schedules.put("digest", where, timedelta(seconds=1))
         publish("orders", "paid", {}, sequence="order-7")
-    where.using(outbox="other", database="us").enqueue()  # no setting names this outbox
+    with pytest.warns(LikelyMistake, match="OTHER_DATABASES"):  # no setting names this outbox
+        where.using(outbox="other", database="us").enqueue()
     told = []
     cut_short.connect(tell := lambda job_ids, **_: told.extend(job_ids))
     request.addfinalizer(lambda: cut_short.disconnect(tell))

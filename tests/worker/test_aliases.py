@@ -134,6 +134,7 @@ def test_a_router_that_is_told_of_the_shard_keeps_everything_there():
 
 
 @pytest.mark.django_db
+@pytest.mark.filterwarnings("ignore:shop.job writes to 'default', but its atomic")
 @pytest.mark.parametrize("start", ["", "\n ", "/* why */ ", "-- why\n", "WITH one AS (SELECT 1) "])
 def test_a_write_is_told_from_a_read_however_it_begins(start):
     with writing_only_to("other", "shop.job"):

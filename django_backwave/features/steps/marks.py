@@ -172,6 +172,6 @@ class StepMarks:
     def _note(self, step: StepRecord) -> None:
         self.known[step.name] = step
         self.max_attempts = step.detail.get("max_attempts", self.max_attempts)
-        self.deleted.places.update(step.detail.get("deleted", ()))
+        self.deleted.places |= set(step.detail.get("deleted", ()))
         self.has_failure |= bool(step.error or step.detail.get("after_error"))
         self.bytes += len((step.result or "").encode())

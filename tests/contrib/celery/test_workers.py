@@ -140,6 +140,13 @@ def test_children_have_their_signals_and_beat_runs(tasks):
     assert f"process_shutdown {pids[0]}" in (tasks.FOLDER / "printed").read_text()
 
 
+def test_spawn_means_a_fresh_runner(tasks):
+    with worker("-c", "1", "--pool-start-method", "spawn") as process:
+        assert result(tasks.pid.delay()) != process.pid
+        assert process.said("action=runner_started")
+        assert not process.said("action=template_started")
+
+
 @pytest.mark.extra
 def test_a_killed_worker_loses_nothing_silently(tasks):
     with worker("-c", "1") as process:
