@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import hashlib
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from asgiref.sync import sync_to_async
 
-from django_backwave import conf
+from django_backwave import conf, mistakes
 from django_backwave.base.ids import made_at
 from django_backwave.base.instants import for_users
 from django_backwave.client.lookup import by_alias
@@ -42,7 +42,8 @@ class PreparedEnqueue:
 
     It can be pickled, and is text by ``dumps()``; that is not signed, so keep it where only your own code
     writes. ``until``: the deadline, in UTC. ``plain``: it stands for an enqueue that was not prepared, whose
-    outcome is unknown. ``database``: where that enqueue wrote, if not in the jobs' database.
+    outcome is unknown. ``database``: where that enqueue wrote, if not in the jobs' database. ``of_block``:
+    the COMMIT of its ``atomic()`` block was lost.
     """
 
     job: NewJob
@@ -50,6 +51,7 @@ class PreparedEnqueue:
     until: datetime
     plain: bool = False
     database: str | None = None
+    of_block: bool = field(default=False, compare=False)
 
     def __repr__(self) -> str:
         return f"<PreparedEnqueue {self.id} {self.job_name}>"
@@ -80,6 +82,12 @@ class PreparedEnqueue:
         OperationExpired after the deadline if nothing is recorded, and whenever it was resolved as not
         applied; OperationMismatch if its id was used for other work; and whatever an enqueue raises.
         """
+        if self.of_block:
+            text = (
+                f"{self.job_name} is enqueued again without its atomic() block, whose commit was lost, so it "
+                "may run for rows that were never saved. Call resolve(), and repeat the block if need be."
+            )
+            mistakes.warn("lost_block", self.job_name, text, about=self.id)
         return by_alias(self.backend).enqueue_prepared(self)
 
     async def aenqueue(self) -> JobResult:
@@ -103,6 +111,7 @@ class PreparedEnqueue:
         """Return it as JSON text."""
         rest = {"backend": self.backend, "deadline": self.until.isoformat(), "plain": self.plain}
         rest |= {"database": self.database} if self.database else {}
+        rest |= {"of_block": True} if self.of_block else {}
         if self.job.intent and self.job.intent.owner:  # beside the job, so that older releases can load it
             rest["owner"] = self.job.intent.owner
         return encode_json(
@@ -122,6 +131,7 @@ class PreparedEnqueue:
                 until=datetime.fromisoformat(document["deadline"]),
                 plain=bool(document["plain"]),
                 database=document.get("database"),
+                of_block=bool(document.get("of_block")),
             )
             whole = (version, digest) == (VERSION, prepared.digest)
         except (AttributeError, LookupError, TypeError, RecursionError, ValueError) as error:

@@ -17,7 +17,12 @@ from tests.app.models import Entry
 from tests.processes import wait_until
 from tests.worker.proxy import Proxy
 
-pytestmark = [pytest.mark.only_on("postgres"), pytest.mark.django_db(transaction=True), pytest.mark.rest]
+pytestmark = [
+    pytest.mark.only_on("postgres"),
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.rest,
+    pytest.mark.filterwarnings("ignore:.* is enqueued again without its atomic"),
+]
 
 CUT = "cut"
 INSERT = b'INSERT INTO "django_backwave_job"'

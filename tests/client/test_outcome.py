@@ -27,7 +27,13 @@ from django.test.utils import CaptureQueriesContext
 import django_backwave
 from django_backwave import Disposition, EnqueueOutcomeUnknown, Resolution, enqueue_many
 from django_backwave.compat import InvalidTask, task_enqueued
-from django_backwave.exceptions import DuplicateKey, ForeignTransaction, InvalidArguments, OperationExpired
+from django_backwave.exceptions import (
+    DuplicateKey,
+    ForeignTransaction,
+    InvalidArguments,
+    LikelyMistake,
+    OperationExpired,
+)
 from django_backwave.models import Job
 from django_backwave.store import enqueue as door
 from django_backwave.store.database.errors import in_doubt
@@ -450,7 +456,10 @@ def test_a_lost_commit_of_a_block(landed):
         results = [handlers.send_receipt.enqueue(7), handlers.send_receipt.prepare(8).enqueue()]
 
     assert [each.id for each in caught.value.prepared] == [result.id for result in results]
-    assert [each.enqueue().created for each in caught.value.prepared] == [True, True]
+    assert "enqueue()" not in str(caught.value)
+    for each in caught.value.prepared:
+        with pytest.warns(LikelyMistake, match="rows that were never saved"):
+            assert type(each).loads(each.dumps()).enqueue().created
     assert (Job.objects.count(), Entry.objects.count()) == (2, landed)
 
 

@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from dataclasses import replace
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any
@@ -114,7 +115,8 @@ def _repeating(insert: Write, using: str) -> JobResult | None:
             return _at_home(insert, using)
         except (EnqueueOutcomeUnknown, Error) as error:
             if isinstance(error, EnqueueOutcomeUnknown):
-                insert = error.prepared[0].enqueue  # one job, whether or not it was written
+                # One job, whether or not it was written. A block of ours has nothing else in it.
+                insert = replace(error.prepared[0], of_block=False).enqueue
             elif not is_outage(error):
                 raise
             connections[using].close()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from traceback import walk_stack
 from types import TracebackType
@@ -270,7 +271,7 @@ class knowing(transaction.Atomic):  # noqa: N801 - it is used as Django's functi
                 _confirm(block.notes)
                 vars(failure).pop("disposition", None)  # the error is from after the commit
             elif keeps and block.notes and getattr(failure, "disposition", None) is Disposition.UNKNOWN:
-                prepared = [one for each in block.notes for one in each.enqueued()]
+                prepared = [replace(one, of_block=True) for each in block.notes for one in each.enqueued()]
                 raise outcome_unknown(prepared, connection.alias) from failure
             raise
         if keeps:
@@ -285,10 +286,15 @@ def _confirm(notes: list[Note]) -> None:
 def outcome_unknown(prepared: list[PreparedEnqueue], using: str) -> EnqueueOutcomeUnknown:
     """Return the error that has what may have been enqueued, or not."""
     jobs = "1 job was" if len(prepared) == 1 else f"{len(prepared):,} jobs were"
+    more = (
+        " whether the block was committed."
+        if any(each.of_block for each in prepared)
+        else ", or enqueue() to make sure that the job exists once."
+    )
     return EnqueueOutcomeUnknown(
         f"The connection to {using!r} was lost while {jobs} being enqueued, so the enqueue may or may not "
         "have happened. Don't enqueue again. For each item in this error's `prepared`, call resolve() to "
-        "find out, or enqueue() to make sure that the job exists once.",
+        f"find out{more}",
         prepared,
     )
 

@@ -38,6 +38,18 @@ def test_a_module_declares_and_may_be_reloaded(module):
     assert [each.isoformat() for each in loaded.made.upcoming(1)] == ["2026-03-02T03:00:00+01:00"]
 
 
+def test_a_crontab_without_a_zone_is_warned_of_if_celery_has_another(module, settings, caplog):
+    settings.CELERY_TIMEZONE = settings.TIME_ZONE
+    module("same", "schedule(tick, '0 3 * * *', name='same')")
+    settings.CELERY_TIMEZONE = "Asia/Tokyo"
+    module("named", "schedule(tick, '0 3 * * *', name='named', tz='UTC')")
+    module("copied", "schedule(tick, '0 3 * * *', name='copied')")
+
+    [line] = caplog.messages
+    assert "'copied' counts in TIME_ZONE" in line
+    assert "Asia/Tokyo" in line
+
+
 def test_a_name_is_declared_once(module):
     with pytest.raises(InvalidSchedule, match=r"twice, in one\. Give"):
         module("one", "schedule(tick, '@daily')", "schedule(tick, '@hourly')")

@@ -8,6 +8,7 @@ from zoneinfo import ZoneInfo
 
 from django.conf import settings
 
+from django_backwave import mistakes
 from django_backwave.core.bounds import LONGEST, RULE_LENGTH
 from django_backwave.core.user_input import cleaned
 from django_backwave.exceptions import InvalidSchedule
@@ -42,6 +43,8 @@ class Doubt(NamedTuple):
 def rule_of(when: object, tz: object = None, *, name: str | None = None) -> Rule:
     """Return the rule that a user gave. The schedule's ``name`` decides ``H``. Raises InvalidSchedule."""
     if isinstance(when, str):
+        if tz is None:
+            _warn_of_celerys_zone(name or "")
         return _cron(when, zone_of(settings.TIME_ZONE if tz is None else tz), name)
     if not isinstance(when, timedelta):
         raise InvalidSchedule(
@@ -51,6 +54,17 @@ def rule_of(when: object, tz: object = None, *, name: str | None = None) -> Rule
     if tz is not None:
         raise InvalidSchedule("A timedelta counts in UTC, so it takes no tz. Leave it out, or use a crontab.")
     return _every(when.total_seconds())
+
+
+def _warn_of_celerys_zone(name: str) -> None:
+    """A crontab that was copied from ``beat_schedule`` would fire at another hour."""
+    theirs = getattr(settings, "CELERY_TIMEZONE", None)
+    if theirs and str(theirs) != settings.TIME_ZONE:
+        text = (
+            f"The schedule {name!r} counts in TIME_ZONE, {settings.TIME_ZONE}, and not in CELERY_TIMEZONE, "
+            f"{theirs}. Say with tz= which one you mean."
+        )
+        mistakes.log("two_time_zones", name, text)
 
 
 def typed_rule(when: str, tz: object, *, name: str) -> Rule:
