@@ -24,13 +24,13 @@ servers = pytest.mark.only_on("postgres", "mysql")
 postgres, mysql = (partial(pytest.param, marks=pytest.mark.only_on(each)) for each in ("postgres", "mysql"))
 
 
-def sessions(thread, sql):
+def sessions(thread, sql, params=None):
     """Return how many sessions three jobs have that each send a statement."""
     seen = []
 
     def handler():
-        with transaction.atomic():
-            ask("default", sql)
+        with transaction.atomic(), connection.cursor() as cursor:
+            cursor.execute(sql, params)
         seen.append(connection.connection)
 
     for _ in range(3):
@@ -48,6 +48,11 @@ def sessions(thread, sql):
         postgres("SELECT pg_try_advisory_lock(7)", 3),
         postgres("SELECT set_config('app.tenant', 'a', false)", 3),
         postgres("SELECT set_config('app.tenant', 'a', true), pg_advisory_xact_lock(7)", 1),
+        postgres("SELECT set_config('app.tenant', lower('A'), false)", 3),
+        postgres("SELECT set_config('app.tenant', lower('A'), TRUE)", 1),
+        postgres("-- why\n/* a\ntag */ SET app.tenant = 'a'", 3),
+        postgres(f"SELECT '{'x' * 500}', PG_TRY_ADVISORY_LOCK(7)", 3),
+        ("-- why\nUPDATE django_backwave_job\nSET failures = 0", 1),
         postgres("SET  LOCAL statement_timeout = 9000; SET CONSTRAINTS ALL IMMEDIATE", 1),
         mysql("SET time_zone = '+09:00'", 3),
         mysql("SELECT GET_LOCK('a', 0)", 3),
@@ -55,6 +60,12 @@ def sessions(thread, sql):
 )
 def test_a_session_that_was_changed_serves_no_other_job(thread, sql, expected):
     assert sessions(thread, sql) == expected
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize(("is_local", "expected"), [(False, 3), (True, 1)])
+def test_a_parameter_may_say_whether_a_setting_is_local(thread, is_local, expected):
+    assert sessions(thread, "SELECT set_config(%s, %s, %s)", ["app.tenant", "a", is_local]) == expected
 
 
 @pytest.mark.only_on("postgres")

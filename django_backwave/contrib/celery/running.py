@@ -243,6 +243,7 @@ class _Attempt:
             self._held.body_has_returned = True
             raise
         finally:
+            self._context._switch.end_if_doomed()  # before the tracer can store a result
             drop_broken()  # the tracer's results and errbacks may need the database
         if self._held.continues_the_task:
             self._send_retry()

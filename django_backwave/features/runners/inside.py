@@ -1,7 +1,6 @@
 """An attempt inside a runner: an ordinary ``Execution`` that keeps the worker informed."""
 
 import os
-import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -97,7 +96,7 @@ class InsideExecution(Execution):
     def before_mark(self) -> None:
         """Record no step of a handler that is about to be killed."""
         forks.exit_if_forked(self._pid)
-        self._end_if_doomed()
+        self.switch.end_if_doomed()
 
     def _completed(self) -> None:
         self._send(messages.Completed())
@@ -122,21 +121,12 @@ class InsideExecution(Execution):
             self._in_handler = False
             forks.exit_if_forked(self._pid)
             self._stop_timers()
-            self._end_if_doomed()
-
-    def _end_if_doomed(self) -> None:
-        """Die now if the worker has decided to kill this runner.
-
-        The handler may have caught the signal for its stack, and taken an interrupted call for a finished
-        one.
-        """
-        if self._page.is_doomed:
-            os.kill(self._pid, signal.SIGKILL)
+            self.switch.end_if_doomed()
 
     @contextmanager
     def _completing(self, outcome: Callable[[], Succeeded], *, waits: Callable[[], None]) -> Iterator[None]:
         def announced() -> Succeeded:
-            self._end_if_doomed()
+            self.switch.end_if_doomed()
             success = outcome()
             self._send(messages.Committing(success))
             return success

@@ -7,6 +7,8 @@ A message for the start would wake the worker once more for each job.
 
 import json
 import mmap
+import os
+import signal
 import struct
 import zlib
 from itertools import compress
@@ -126,6 +128,15 @@ class MirroredSwitch(StopSwitch):
     def complete(self) -> None:
         """Note that the job's success is committed. From now on a lost lease doesn't count."""
         self._completed = True
+
+    def end_if_doomed(self) -> None:
+        """Die now if the worker has decided to kill this runner.
+
+        The handler may have caught the signal for its stack, and taken an interrupted call for a finished
+        one.
+        """
+        if (page := self._page) is not None and page.is_doomed:
+            os.kill(os.getpid(), signal.SIGKILL)
 
     @property
     def safe(self) -> bool:

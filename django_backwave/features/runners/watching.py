@@ -276,7 +276,7 @@ class WatchingExecution(Execution):
             if message is None and runner.is_gone:
                 return Death(runner.how_it_ended(), reason)
             if (how := self._why_kill(runner, reason)) is not None:
-                if reason is None or self._task.is_celery or not runner.unwind():
+                if reason is None or not runner.unwind():
                     runner.ask_for_stack()
                 return Death(f"{how}, and was killed", reason)
 

@@ -24,18 +24,20 @@ from django_backwave.worker.database.connections import drop_if_dead, in_use
 #: Seconds into an attempt after which a first use is late: the server may have closed the idle connection.
 LATE = 1.0
 
-#: Statements whose effect outlasts their transaction. ``SQL('`` begins one that psycopg has composed, and the
-#: store itself sets MySQL's wait for locks and puts it back.
+#: Statements whose effect outlasts their transaction, after any comments. ``SQL('`` begins one that psycopg
+#: has composed, and the store itself sets MySQL's wait for locks and puts it back.
 _CHANGES = re.compile(
-    r"""(?:^|;|SQL\(['"])\s*
+    r"""(?:^|;|SQL\(['"]) (?: \s | --[^\n]* | /\*.{0,2000}?\*/ )*+
         (?: SET\s+(?!\s|LOCAL\b|TRANSACTION\b|CONSTRAINTS\b|innodb_lock_wait)(?P<path>search_path)?
-          | CREATE\s+(?:LOCAL\s+)?TEMP | LISTEN\b | LOCK\s+TABLES\b | USE\b )
-      | \b(?: pg_(?:try_)?advisory_lock | GET_LOCK\s*\( | set_config\s*\([^()]*\bfalse\s*\) )""",
-    re.IGNORECASE | re.VERBOSE,
+          | CREATE\s+(?:LOCAL\s+)?TEMP | LISTEN\b | LOCK\s+TABLES\b | USE\b )""",
+    re.IGNORECASE | re.VERBOSE | re.DOTALL,
 )
 
-#: So many characters of a statement are searched. Those above are short, and the ORM's may be very long.
-_SEARCHED = 200
+#: Functions that take a lock for the whole session.
+_LOCKS = ("pg_advisory_lock", "pg_try_advisory_lock", "get_lock(")
+
+#: A call of ``set_config`` that may end with its transaction. The group is a placeholder for that choice.
+_SETS_LOCALLY = re.compile(r"set_config\s*\((?:[^()]|\([^()]*\))*,\s*(?:true|(%s|%\(\w+\)s))\s*\)")
 
 
 class _Thread(threading.local):
@@ -133,8 +135,25 @@ def _ensure(connection: Any) -> None:
 
 
 def _execute(run: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
-    if _thread.runs and not _thread.is_ours and (found := _CHANGES.search(str(sql), 0, _SEARCHED)):
-        connection = context["connection"]
-        if not (found["path"] and hasattr(connection, "set_schema")):  # django-tenants sets it for each query
-            _thread.spent.add(connection)
+    if _thread.runs and not _thread.is_ours and _changes_session(str(sql), params, context["connection"]):
+        _thread.spent.add(context["connection"])
     return run(sql, params, many, context)
+
+
+def _changes_session(sql: str, params: Any, connection: Any) -> bool:
+    """A wrong yes only costs a new connection. The ORM's statements may be very long, so search cheaply."""
+    text = sql.lower()
+    if any(name in text for name in _LOCKS) or ("set_config" in text and not _sets_locally(text, params)):
+        return True
+    is_several = ";" in text or text.startswith(("sql(", "composed("))
+    found = _CHANGES.search(sql) if is_several else _CHANGES.match(sql)
+    # django-tenants sets the path for each query.
+    return found is not None and not (found["path"] and hasattr(connection, "set_schema"))
+
+
+def _sets_locally(text: str, params: Any) -> bool:
+    placeholders = _SETS_LOCALLY.findall(text)
+    given = list(params.values()) if isinstance(params, dict) else params
+    values = given if isinstance(given, list | tuple) else ()  # an iterator must stay unread
+    are_true = sum(each is True for each in values) >= sum(map(bool, placeholders))
+    return len(placeholders) == text.count("set_config") and are_true

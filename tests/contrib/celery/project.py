@@ -265,6 +265,15 @@ def sleeps(name):
         return "interrupted"
 
 
+@app.task(name="cleans_up")
+def cleans_up():
+    try:
+        time.sleep(300)
+    except BaseException:
+        note("cleaned up")
+    return "taken for done"
+
+
 @app.task(name="asks")
 def asks(sql):
     with connection.cursor() as cursor:

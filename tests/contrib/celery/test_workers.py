@@ -140,6 +140,15 @@ def test_children_have_their_signals_and_beat_runs(tasks):
     assert f"process_shutdown {pids[0]}" in (tasks.FOLDER / "printed").read_text()
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux interrupts the task")
+def test_a_task_at_its_time_limit_cleans_up_and_cannot_succeed(tasks):
+    with worker("-c", "1"):
+        assert isinstance(result(tasks.cleans_up.apply_async(time_limit=1)), TimeLimitExceeded)
+        wait_until(lambda: Job.objects.get().state == JobState.DEAD_LETTERED)
+
+    assert journal(tasks.JOURNAL).count("cleaned up") == 1
+
+
 def test_spawn_means_a_fresh_runner(tasks):
     with worker("-c", "1", "--pool-start-method", "spawn") as process:
         assert result(tasks.pid.delay()) != process.pid
