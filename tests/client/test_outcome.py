@@ -38,7 +38,6 @@ from django_backwave.models import Job
 from django_backwave.store import enqueue as door
 from django_backwave.store.database.errors import in_doubt
 from django_backwave.store.database.transactions import is_durable
-from django_backwave.worker.running.writes import _guard_other_connection
 from tests.api import handlers
 from tests.app.models import Entry
 from tests.databases import parse_url
@@ -302,12 +301,14 @@ def test_inside_djangos_block_it_is_a_savepoint():
 
 
 def test_one_block_leaves_nothing_to_the_next():
+    connection.ensure_connection()
+    wrappers = list(connection.execute_wrappers)  # handlers that earlier tests have run leave idle ones
     with django_backwave.atomic():
         handlers.send_receipt.enqueue(7)
     with transaction.atomic():
         result = handlers.send_receipt.enqueue(7)
         assert confirmed(result) == "in_transaction"
-    assert {*connection.execute_wrappers} <= {_guard_other_connection}  # which stays, and is idle
+    assert connection.execute_wrappers == wrappers
 
 
 @django_backwave.atomic

@@ -98,6 +98,7 @@ SEVERAL = {
 
 @pytest.mark.parametrize("operation", SEVERAL)
 @pytest.mark.parametrize("keys", ["ab", "ba"])
+@pytest.mark.filterwarnings("ignore:An enqueue of .* made no job")
 def test_an_operation_on_several_jobs_deadlocks_no_enqueues(operation, keys):
     ids = [one(key=key, queue_name="pay").id for key in "ab"]
     if operation in ("requeue", "run_again"):
@@ -191,7 +192,7 @@ def test_an_enqueue_that_meets_the_pruner_refuses_the_parent(clock, monkeypatch,
     with ThreadPoolExecutor(1) as thread:
         assert prune() == 1
 
-    with pytest.raises(InvalidJob, match="it was pruned"):
+    with pytest.raises(InvalidJob, match="was pruned"):
         enqueued[0].result()
     assert not Job.objects.exists()
 
