@@ -49,7 +49,7 @@ def save(client, address, form, **options):
 
 
 def test_the_next_times_come_before_saving(superuser):
-    assert "_save" not in text(superuser.get(at("add")))
+    assert 'name="_save"' not in text(superuser.get(at("add")))
 
     page = text(superuser.post(at("add"), FORM))
 
