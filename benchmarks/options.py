@@ -42,7 +42,7 @@ SIZES = {
     "links": (300, 30, "jobs of the chain, for --features"),
     "runner-jobs": (5_000, 500, "jobs in runners, for --runners"),
     "tasks": (5_000, 500, "Celery's tasks of a drain, for --celery"),
-    "fork-tasks": (60, 12, "Celery's tasks that each get a new process, for --forks; at most 400"),
+    "fork-tasks": (40, 12, "Celery's tasks that each get a new process, for --forks; at most 400"),
     "step-jobs": (5, 2, "jobs of 100 steps each, for --steps"),
     "wakings": (50, 10, "jobs that are woken, for --steps"),
     "sleepers": (10_000, 200, "jobs that sleep, for --steps"),
