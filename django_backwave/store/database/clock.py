@@ -120,7 +120,7 @@ def read(using: str, now: datetime | None = None) -> datetime:
         return _virtual_now(using)
     connection = connections[using]
     if now is not None or connection.vendor == "sqlite":
-        return now or _local()
+        return _local() if now is None else to_utc(now)
     if connection.vendor == "postgresql":
         sql = "SELECT extract(epoch FROM clock_timestamp())"
     else:
