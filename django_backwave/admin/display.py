@@ -130,6 +130,14 @@ def instant(value: datetime | None) -> SafeString | str:
     )
 
 
+def time_of_day(value: datetime) -> SafeString:
+    """Return an instant to the millisecond and without its date, in the current time zone."""
+    shown = _local(value).time().isoformat("milliseconds")
+    return format_html(
+        '<time datetime="{}">{}</time>', to_utc(value).isoformat(timespec="milliseconds"), shown
+    )
+
+
 def _local(value: datetime) -> datetime:
     """Return an instant in the current time zone; in its own, where the calendar ends there."""
     try:

@@ -192,6 +192,7 @@ RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "ALLOW_SEPARATE_TRANSACTION": _FLAG,
     "MAX_PAYLOAD": _SIZE,
     "MAX_OUTPUT": _SIZE,
+    "LOGS": (lambda value: value in (None, "all", "failed", "off"), '"all", "failed", "off", or None'),
     "LEASE": (lambda value: _is_duration(value, 1), "at least one second, or a timedelta"),
     "POLL": _DURATION,
     "NOTIFY": (

@@ -1,6 +1,5 @@
 """What the commands share that run until they are stopped."""
 
-import logging
 from pathlib import Path
 
 from django.core.management.base import CommandError
@@ -18,18 +17,6 @@ def try_heartbeat_file(path: Path | None) -> None:
             path.touch()
     except OSError as error:
         raise CommandError(f"The heartbeat file {path} cannot be touched: {error.strerror}.") from error
-
-
-def log_to_console(verbosity: int) -> None:
-    """Show our log lines on stderr, unless the project has set up a place for them."""
-    logger = logging.getLogger("django_backwave")
-    levels = {0: logging.ERROR, 1: logging.INFO}
-    if logger.level == logging.NOTSET:
-        logger.setLevel(levels.get(verbosity, logging.DEBUG))
-    if not logger.hasHandlers():
-        handler = logging.StreamHandler()
-        handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
-        logger.addHandler(handler)
 
 
 def enough_memory(megabytes: int | None) -> int | None:

@@ -9,6 +9,7 @@ from django_backwave.models.key import Key
 from django_backwave.models.latch import Latch
 from django_backwave.models.lease import Lease
 from django_backwave.models.limit import Limit
+from django_backwave.models.log import Log
 from django_backwave.models.mark import Mark
 from django_backwave.models.operation import Operation
 from django_backwave.models.outgoing import Outgoing
@@ -31,6 +32,7 @@ __all__ = [
     "Latch",
     "Lease",
     "Limit",
+    "Log",
     "Mark",
     "Operation",
     "Outgoing",

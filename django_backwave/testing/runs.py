@@ -2,7 +2,7 @@
 
 from asyncio import CancelledError
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from django_backwave.amqp.incoming import Message
 from django_backwave.client.results import JobResult
@@ -25,7 +25,7 @@ class Run:
     ``result`` is the job as it stood afterwards. ``outcome`` is what the store has written of the attempt:
     "succeeded", "failed", "snoozed", "cancelled", "released", "timed_out" or "unroutable"; "stale" if the
     fence has refused it. ``attempt`` is its number, ``error`` what the handler raised. ``messages``
-    are those that it has sent.
+    are those that it has sent, and ``log`` is what it has logged, whatever ``BACKWAVE["LOGS"]`` says.
     """
 
     result: JobResult
@@ -33,6 +33,7 @@ class Run:
     attempt: int
     error: BaseException | None = None
     messages: tuple[Message, ...] = ()
+    log: str = field(default="", repr=False)
 
     @property
     def name(self) -> str:

@@ -71,7 +71,7 @@ SECURE_CSP = {
 LOGGING = {
     "version": 1,
     "disable_existing_loggers": False,
-    "loggers": {"django.server": {"level": "WARNING"}},
+    "loggers": {"django.server": {"level": "WARNING"}, "shop": {"level": "INFO"}},
 }
 
 # With SHOP_RABBITMQ_HOST the shop tells a warehouse of its orders, and takes transfers; see shop/messages.py.

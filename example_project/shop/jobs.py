@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import signal
@@ -14,6 +15,8 @@ from django.db.models import Count, F, Sum
 from django_backwave import Backoff, GiveUp, JobContext, Limit, Step, StepFailed, job, schedule
 from shop import carrier, gateway, middle
 from shop.models import Entry, Order, Stock
+
+logger = logging.getLogger(__name__)
 
 #: The queue that the worker of `manage.py shop` leaves alone, to show a job that nobody takes.
 UNSERVED = "abroad"
@@ -39,7 +42,9 @@ def send_receipt(context: JobContext, order_id: int, declined: bool = False) -> 
     order = Order.objects.filter(pk=order_id).first()
     if order is None:
         raise GiveUp(f"order {order_id} has been deleted")
+    logger.info("Charging %s for order %s", order.price, order_id)
     if declined and context.attempt == 1:
+        logger.warning("The gateway has answered: insufficient funds")
         raise GiveUp(f"the card for order {order_id} was declined")
     receipt = gateway.charge(
         key=context.idempotency_key("charge"),
@@ -76,6 +81,8 @@ def pack_parcel(context: JobContext, order_id: int, steps: int = STEPS) -> dict[
     for step in range(steps):
         context.raise_if_stopped()
         context.progress(step, steps, "packing")
+        if step % 10 == 0:
+            logger.info("Packed %s of %s items", step, steps)
         time.sleep(0.1)
     return {"order": order_id, "steps": steps}
 

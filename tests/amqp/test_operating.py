@@ -87,7 +87,9 @@ def test_handlers_and_jobs_that_do_not_fit_the_setting(settings, payments, monke
     [([], r"\['RABBITMQ'\] is not set"), (["--queue", "payments, Refunds"], "'Refunds' has no @on_message")],
 )
 def test_a_consumer_says_what_it_lacks(payments, monkeypatch, arguments, words):
-    monkeypatch.setattr("django_backwave.management.commands.backwave_consume.log_to_console", id)
+    monkeypatch.setattr(
+        "django_backwave.management.commands.backwave_consume.log_to_console", lambda *_, **__: None
+    )
     with pytest.raises(CommandError, match=words):
         call_command("backwave_consume", *arguments)
 

@@ -225,6 +225,27 @@ def test_a_large_order_is_refunded_if_it_is_withdrawn_or_the_carrier_hangs(
     browser.shoot(f"12d-large-order-refunded-{item}")
 
 
+def test_a_jobs_page_follows_its_log_and_then_its_end(browser: Browser, shop: RunningShop) -> None:
+    order = place(browser, shop, PACK)
+    details = str(browser.one(f"{parcel(order)} .more a").get_attribute("href"))
+    wait_for_state(browser, parcel(order), "running")
+    browser.open(details)
+    log_in(browser, shop)
+    mark(browser)
+
+    def lines() -> int:
+        return int(browser.script("return document.querySelectorAll('.bw-log time').length"))
+
+    at_first = lines()
+    browser.wait(lambda: lines() > at_first + 2, "more lines")
+    assert is_marked(browser)
+    browser.shoot("18-admin-job-log")
+    with browser.another_tab():
+        browser.open(details)
+        browser.click(".bw-danger")
+    browser.wait_for_text(".bw-identity", "cancelled")
+
+
 def test_several_jobs_are_cancelled_by_the_action_in_the_admins_list(
     browser: Browser, shop: RunningShop
 ) -> None:

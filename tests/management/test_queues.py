@@ -32,7 +32,9 @@ def printed(*arguments):
 @pytest.mark.parametrize("typed", ["", "x" * 101])
 @pytest.mark.parametrize("line", ["worker --queue", "worker --exclude-queue", "prune --queue"])
 def test_an_empty_queue_is_refused(line, typed, monkeypatch):
-    monkeypatch.setattr("django_backwave.management.commands.backwave_worker.log_to_console", id)
+    monkeypatch.setattr(
+        "django_backwave.management.commands.backwave_worker.log_to_console", lambda *_, **__: None
+    )
     with pytest.raises(CommandError, match="needs queue names of 1 to 100 characters"):
         call_command(*f"backwave_{line}".split(), typed)
 

@@ -1,5 +1,6 @@
 """Jobs for the tests of shards, and their router. Workers load it too."""
 
+import logging
 import os
 import threading
 from datetime import timedelta
@@ -32,6 +33,7 @@ def where():
 
 @job(process=True)
 def where_apart():
+    logging.getLogger(__name__).warning("apart")
     return current_shard()
 
 

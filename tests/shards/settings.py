@@ -13,5 +13,6 @@ SILENCED_SYSTEM_CHECKS = ["django_backwave.W037"]  # each enqueue names its shar
 DATABASE_ROUTERS = ["tests.shards.jobs.Router"]
 BACKWAVE = {
     "SHARDS": list(_SHARDS),
+    "LOGS": "all",
     "MODULES": ["tests.shards.jobs", *os.environ.get("BACKWAVE_TEST_MODULES", "").split()],
 }

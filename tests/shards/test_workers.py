@@ -59,6 +59,7 @@ def test_a_drain_follows_jobs_from_shard_to_shard_and_into_runners(shards):
 
     assert drain.code == 0, drain
     assert [each.wait(0) for each in results] == [None, "us", "eu"]
+    assert results[2].log().endswith(": apart\n")
     assert [entries(alias) for alias in ALIASES] == [["hop:0"], ["hop:1"], ["hop:2"], []]
 
 

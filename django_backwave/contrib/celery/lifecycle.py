@@ -44,10 +44,11 @@ class StandIn:
             close_old_connections()  # nothing else replaces a broken connection of the main thread
 
 
-def set_up(options: dict[str, Any], *, owns_process: bool) -> None:
+def set_up(options: dict[str, Any], *, owns_process: bool) -> list[logging.Handler]:
     """Do what Celery's worker does before it forks. A template or a fresh runner does this too.
 
     Call it after discovery, which connects the receivers. If they choose queues, ``options`` is changed.
+    Returns the handler by which Celery logs to the console, unless the project has set up logging itself.
     """
     worker = StandIn(options["concurrency"])
     app, name, queues = worker.app, worker.hostname, worker.app.amqp.queues
@@ -81,3 +82,5 @@ def set_up(options: dict[str, Any], *, owns_process: bool) -> None:
             options["queues"] = after
         else:
             options["excluded"] = sorted({*excluded, *before} - {*after})
+    has_console = is_standard and not logfile and app.conf.worker_hijack_root_logger
+    return logging.root.handlers[:1] if has_console else []

@@ -3,7 +3,7 @@
 import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -13,9 +13,9 @@ from django_backwave.base.internal_signals import given_up
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.notes import Notes
 from django_backwave.core.outcome import Failed, Outcome, Succeeded, TimedOut, Unroutable, decide
-from django_backwave.core.protocol import Report, StopReason
+from django_backwave.core.protocol import Report, StopReason, Verdict
 from django_backwave.core.states import GIVEN_UP
-from django_backwave.core.work import Claimed
+from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.features.runners import messages
 from django_backwave.features.runners.shared import MirroredSwitch, SharedPage
 from django_backwave.store.database.transactions import when_committed
@@ -24,6 +24,24 @@ from django_backwave.worker.running import forks
 from django_backwave.worker.running.execution import BoundCall, Execution
 from django_backwave.worker.running.frames import forget_variables
 from django_backwave.worker.running.state import SILENT, Host
+
+
+class LogToWorker:
+    """Sends each line at once, so that a kill loses none."""
+
+    def __init__(self, key: AttemptKey, channel: messages.Channel) -> None:
+        self._key, self._channel = key, channel
+        self._sender: int | None = os.getpid()
+
+    def add(self, text: str) -> None:
+        """Send it in pieces that no signal handler can cut. A fork sends nothing."""
+        with suppress(ConnectionError):  # the worker is gone, and the runner is about to notice
+            for start in range(0, len(text), messages.AT_ONCE) if os.getpid() == self._sender else ():
+                self._channel.send(messages.Logged(self._key, text[start : start + messages.AT_ONCE]))
+
+    def end(self, *, succeeded: bool) -> None:
+        """Send nothing more, because nobody reads the socket between two jobs."""
+        self._sender = None
 
 
 class InsideExecution(Execution):
@@ -80,6 +98,7 @@ class InsideExecution(Execution):
         In a cycle, the payload would stay in memory for hundreds of jobs, until garbage is collected.
         """
         self.switch.detach()
+        self.end_log(Verdict.APPLIED)
         self.began = self.error = None
         self.notes = SILENT
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django_backwave.core.outcome import NOTHING, Outcome, Succeeded
-from django_backwave.core.work import Claimed
+from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.worker.database.sessions import Route
 from django_backwave.worker.database.shortage import Refusal
 
@@ -33,6 +33,7 @@ class Run(NamedTuple):
     using: str
     marks_using: str
     doubted_at: float  # older connections may lead to a server that has been replaced
+    keeps_logs: bool
     route: Route  # of ``marks_using``
 
 
@@ -88,6 +89,13 @@ class Retimed:
     seconds: float | None
 
 
+class Logged(NamedTuple):
+    """A piece of an attempt's log. A thread that the handler has left behind may send one after its end."""
+
+    key: AttemptKey
+    text: str
+
+
 class Ended(NamedTuple):
     """The attempt is over. The defaults are those of a handler that has returned None."""
 
@@ -114,6 +122,7 @@ type Message = (
     | Completed
     | Recounted
     | Retimed
+    | Logged
     | Ended
 )
 
@@ -135,7 +144,7 @@ class Channel:
         self._readable = select.poll()  # select() fails for a descriptor above 1,023
         self._readable.register(end, select.POLLIN)
         self._received = bytearray()
-        self._sending = threading.Lock()
+        self._sending = threading.RLock()  # a signal handler may log
         self.closed = False  # the other side will send nothing more
 
     def send(self, message: Message) -> None:

@@ -19,7 +19,7 @@ from django_backwave.core.protocol import StopReason
 from django_backwave.exceptions import Stopped
 from django_backwave.features.runners import forking, messages, permits
 from django_backwave.features.runners.guard import Guard
-from django_backwave.features.runners.inside import InsideExecution
+from django_backwave.features.runners.inside import InsideExecution, LogToWorker
 from django_backwave.features.runners.runner import STACK_SIGNAL, UNWIND_SIGNAL, Inheritance
 from django_backwave.features.runners.shared import SharedPage
 from django_backwave.features.runners.signal_state import SignalState, die_with_stack
@@ -158,6 +158,8 @@ class _Loop:
                 page=self._page,
                 stop_timers=self._signals.stop_timers,
             )
+            if order.keeps_logs:
+                execution.log = LogToWorker(job.key, self._channel)
             end = self._attempt(execution)
             # Take the next permit before the report. After it, the worker may give out those of its next
             # batch.

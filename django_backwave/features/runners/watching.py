@@ -201,6 +201,7 @@ class WatchingExecution(Execution):
                     using=self.using,
                     marks_using=marks_using,
                     doubted_at=connections.doubted_at(),
+                    keeps_logs=self.log is not None,
                     route=sessions.route_of(marks_using),
                 )
             )
@@ -280,7 +281,7 @@ class WatchingExecution(Execution):
                     runner.ask_for_stack()
                 return Death(f"{how}, and was killed", reason)
 
-    def _handle(self, message: messages.Message) -> None:
+    def _handle(self, message: messages.Message) -> None:  # noqa: C901 - a flat table of the messages
         match message:
             case messages.Committing(success):
                 self.recorded = self._report(success)
@@ -295,6 +296,8 @@ class WatchingExecution(Execution):
                 self.count_from(failures, max_attempts)
             case messages.Retimed(seconds):
                 self.time_step(seconds)
+            case messages.Logged(key, text) if self.log is not None and key == self.job.key:
+                self.log.add(text)
             case messages.Ended():
                 self._end = message
                 self._note_start(message.started_at)

@@ -16,12 +16,12 @@ from django_backwave.client.discovery import discover
 from django_backwave.client.payload import shown
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.management.arguments import seconds, whole
+from django_backwave.management.console import log_to_console
 from django_backwave.management.database import usable_database
 from django_backwave.management.reloader import RELOAD_PATIENCE, START_AGAIN, reloading
 from django_backwave.management.serving import (
     MOST_MEGABYTES,
     enough_memory,
-    log_to_console,
     try_heartbeat_file,
 )
 from django_backwave.management.sharding import ShardSafeCommand
@@ -100,7 +100,7 @@ class Command(ShardSafeCommand):
 
     def handle(self, **options: Any) -> None:
         """Run a consumer, or one after another while code changes."""
-        log_to_console(options["verbosity"])
+        log_to_console(options["verbosity"], self.style)
         if options["reload"]:
             options["shutdown_timeout"] = min(options["shutdown_timeout"], RELOAD_PATIENCE)
             reloading(partial(self._run, **options), self._stop)

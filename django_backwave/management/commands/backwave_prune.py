@@ -7,6 +7,7 @@ from django.core.management.base import CommandParser
 
 from django_backwave import conf
 from django_backwave.amqp.store import inbox
+from django_backwave.features.logs import store as logs
 from django_backwave.features.steps.store import events
 from django_backwave.management import arguments
 from django_backwave.management.database import usable_database
@@ -78,6 +79,7 @@ class Command(ShardedCommand):
         if not queues:
             _in_slices(inbox.prune, keep=conf.seconds_or_none("KEEP_RECEIVED"), using=using)
             events.prune(using=using)
+            logs.prune(using=using)
         self._tell("Deleted", total, "Forgot", keys)
         return 0, {}
 

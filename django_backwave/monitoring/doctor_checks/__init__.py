@@ -1,7 +1,7 @@
 """The doctor's own checks: reads that tell whether a database keeps what the package promises.
 
 ``examine`` has their order and their bounds. They are in ``rows`` (single jobs and their history),
-``limits``, ``steps``, ``future``, ``workers``, ``server``, ``writers`` and ``schema``.
+``limits``, ``steps``, ``orphans``, ``future``, ``workers``, ``server``, ``writers`` and ``schema``.
 ``monitoring/doctor.py`` adds what is stuck.
 """
 

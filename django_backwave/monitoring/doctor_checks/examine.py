@@ -10,7 +10,7 @@ from django.db import DatabaseError, connections
 
 from django_backwave.core.states import TERMINAL
 from django_backwave.models.readable import is_unreadable
-from django_backwave.monitoring.doctor_checks import future, rows, schema, server, steps, workers, writers
+from django_backwave.monitoring.doctor_checks import future, orphans, rows, schema, server, workers, writers
 from django_backwave.monitoring.doctor_checks.limits import check_lanes
 from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity, Unavailable
 from django_backwave.store.database.errors import lacks_privilege
@@ -57,7 +57,7 @@ def groups(
     yield Group(rows.ROW_CHECKS, lambda: rows.check_rows(sample()))
     yield Group(rows.HISTORY_CHECKS, lambda: rows.check_history(sample(), using=using))
     yield from judged
-    yield Group(("orphaned-events",), partial(steps.check_events, limits, using=using))
+    yield Group(("orphaned-events", "orphaned-logs"), partial(orphans.check_orphans, limits, using=using))
     yield Group(("full-lanes",), partial(check_lanes, limits, using=using, now=now))
     yield Group(
         ("unknown-names",), lambda: workers.check_names(running() + ready(), known, using=using, now=now)

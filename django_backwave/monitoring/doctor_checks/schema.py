@@ -17,6 +17,7 @@ from django_backwave.models import (
     Key,
     Latch,
     Limit,
+    Log,
     Mark,
     Operation,
     Outgoing,
@@ -50,6 +51,7 @@ MODELS: tuple[type[Model], ...] = (
     Outgoing,
     Consumer,
     Event,
+    Log,
 )
 
 # Finds indexes from a failed CREATE INDEX CONCURRENTLY, and constraints that were never validated.

@@ -1,4 +1,4 @@
-"""Checks for steps that the code no longer declares, and for events without a job."""
+"""The check for steps that the code no longer declares."""
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
@@ -8,7 +8,6 @@ from uuid import UUID
 from django_backwave.base.wordings import listed
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.steps import PREFIX, word_of
-from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Job
 from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity, counted
@@ -43,14 +42,3 @@ def check_words(declared: Mapping[str, Collection[str]], limits: Limits, *, usin
     elif is_cut and any(declared.values()):
         text = f"Only {most:,} unfinished jobs of a state were looked at."
         yield Result(check="undeclared-steps", severity=Severity.NOTE, text=text, remedy="Raise --rows.")
-
-
-def check_events(limits: Limits, *, using: str) -> Iterator[Result]:
-    """Report the events whose jobs are gone."""
-    if count := events.without_job(using).filter(fresh=None)[: limits.rows + 1].count():
-        yield Result(
-            check="orphaned-events",
-            severity=Severity.WARNING,
-            text=f"{counted(count, 'event', most=limits.rows)} without a job.",
-            remedy="An older release has pruned the jobs. Run manage.py backwave_prune to delete the events.",
-        )

@@ -70,12 +70,12 @@ def _tags(job_ids: Collection[UUID], *, using: str) -> Statement:
     return loading(Tag.objects.using(using).filter(job_id__in=job_ids).readable())
 
 
-def history(job_id: UUID, *, secrets: bool, using: str) -> list[Attempt]:
+def history(job_id: UUID, *, secrets: bool, most: int = KEPT_ATTEMPTS, using: str) -> list[Attempt]:
     """Return a job's attempts, newest first. Messages and tracebacks need ``secrets``."""
     attempts = Attempt.objects.using(using).filter(job_id=job_id).order_by("-number")
     if not secrets:
         attempts = attempts.defer("message", "traceback")
-    return list(attempts.readable()[:KEPT_ATTEMPTS])
+    return list(attempts.readable()[:most])
 
 
 def attempts_before(job_id: UUID, number: int, *, using: str) -> list[Attempt]:

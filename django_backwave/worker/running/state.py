@@ -18,10 +18,8 @@ from django_backwave.client import hooks, registry
 from django_backwave.client.context import Steps as HandlersSteps
 from django_backwave.client.context import StopSwitch
 from django_backwave.client.notes import Notes, Progress
-from django_backwave.core.outcome import (
-    Outcome,
-)
-from django_backwave.core.protocol import Report, StopReason
+from django_backwave.core.outcome import Outcome, Succeeded
+from django_backwave.core.protocol import Report, StopReason, Verdict
 from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.exceptions import Stopped
 from django_backwave.models import Attempt
@@ -48,6 +46,18 @@ class Steps(HandlersSteps, Protocol):
     def outcome_of(self, error: BaseException) -> Outcome | None: ...  # noqa: D102
     def refuse_completion(self) -> None: ...  # noqa: D102
     def recording(self) -> AbstractContextManager[None]: ...  # noqa: D102
+
+
+class Log(Protocol):
+    """Takes the lines that one attempt logs. The add-on's class describes the methods."""
+
+    def add(self, text: str) -> None: ...  # noqa: D102
+    def end(self, *, succeeded: bool) -> None: ...  # noqa: D102
+
+
+#: The job whose handler runs in this context, and its attempt's log. Not the attempt itself: that keeps a
+#: copy of the context, and the cycle would keep its arguments in memory.
+running = contextvars.ContextVar[tuple[Claimed | None, Log | None]]("backwave_attempt", default=(None, None))
 
 
 def _nothing(*_: object) -> None:
@@ -83,6 +93,7 @@ class AttemptState:
     switch: StopSwitch
     claimed_at: float
     began: Callable[[Any], object] | None = None  # called with the attempt at ``started_at``
+    log: Log | None = None
     # While it runs.
     taken_at: float | None = None  # when it got its slot
     started_at: float | None = None  # when the handler was called
@@ -189,6 +200,13 @@ class AttemptState:
         timeout, step = self.job.timeout_seconds, self.step_deadline
         own = Deadline() if timeout is None else Deadline(timeout, (self.started_at or 0.0) + timeout)
         return step if step is not None and step.ends_at < own.ends_at else own
+
+    def end_log(self, verdict: Verdict) -> None:
+        """Tell the log, if there is one, how the attempt was settled."""
+        if self.log is not None:
+            report = self.overdue or self.report
+            is_success = report is not None and isinstance(report.outcome, Succeeded)
+            self.log.end(succeeded=verdict is Verdict.LANDED or (verdict is Verdict.APPLIED and is_success))
 
     def before_mark(self) -> None:
         """Called when a step's function has returned."""

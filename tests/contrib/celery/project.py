@@ -13,6 +13,7 @@ from pathlib import Path
 from celery import Celery, Task, signals
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded
 from celery.schedules import crontab
+from celery.utils.log import get_task_logger
 from celery.worker.request import Request
 from django.apps import apps
 from django.db import connection, transaction
@@ -352,3 +353,9 @@ def _started(**_):
 @signals.worker_process_shutdown.connect
 def _ended(pid, **_):
     print(f"process_shutdown {pid}", file=sys.stderr)  # noqa: T201
+
+
+@app.task(name="logs")
+def logs():
+    get_task_logger(__name__).info("quiet words")
+    get_task_logger(__name__).warning("loud words")

@@ -13,7 +13,7 @@ from django.contrib.auth.models import Group
 
 from django_backwave import JobState
 from django_backwave.core.states import UNFINISHED
-from django_backwave.models import Job
+from django_backwave.models import Job, Log
 from tests import processes
 from tests.databases import child_environment
 from tests.processes import journal, wait_until
@@ -243,3 +243,15 @@ def test_more_runners_than_connections_run_each_task_once(tasks):
 
     assert sorted(map(int, filter(str.isdigit, journal(tasks.JOURNAL)))) == list(range(30))
     assert set(Job.objects.values_list("state", "failures")) == {(JobState.SUCCEEDED, 0)}
+
+
+@pytest.mark.parametrize(("level", "kept"), [("warning", ["loud"]), ("info", ["quiet", "loud"])])
+def test_a_tasks_log_follows_celerys_level_and_each_end_is_printed_once(tasks, level, kept):
+    Job.objects.exists()
+    sent, _ = tasks.logs.delay(), tasks.add.delay(1, 2)
+    arguments = "backwave_worker", "--drain", "--loglevel", level
+    lines = processes.on_a_terminal(*arguments, **SETTINGS, BACKWAVE_TEST_DEBUG="yes")
+    assert [line.split()[-2] for line in Log.objects.get().text.splitlines()] == kept
+    assert sum(f"logs[{sent.id}]: loud words" in line for line in lines) == 1  # Celery's own format
+    assert sum("succeeded after" in line for line in lines) == 2
+    assert not any("action=" in line or "Task id=" in line for line in lines)

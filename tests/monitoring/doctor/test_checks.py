@@ -160,6 +160,7 @@ def test_every_check_answers_in_a_fixed_order():
         "schedules",
         "undeclared-steps",
         "orphaned-events",
+        "orphaned-logs",
         "full-lanes",
         "unknown-names",
         "silent-workers",

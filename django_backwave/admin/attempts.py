@@ -1,0 +1,140 @@
+"""A job's attempts on its page, each with its error and its log."""
+
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Any
+
+from django.utils.html import escape, format_html
+from django.utils.safestring import SafeString, mark_safe
+from django.utils.translation import gettext as _
+
+from django_backwave import conf
+from django_backwave.admin import display
+from django_backwave.admin.base import VIEW_PAYLOAD
+from django_backwave.base.durations import duration, seconds_between
+from django_backwave.base.instants import for_users
+from django_backwave.core.bounds import KEPT_ATTEMPTS
+from django_backwave.core.states import FAILURES, AttemptOutcome, JobState
+from django_backwave.features.logs import reads, text
+from django_backwave.models import Attempt, Job
+from django_backwave.store.reads import monitor
+
+#: Seconds between two requests of an open page: while its job runs or is about to, and while it waits.
+OFTEN, SELDOM = 2, 10
+
+_TONES = {"WARNING": "warn", "ERROR": "bad", "CRITICAL": "bad"}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AttemptPart:
+    """One attempt as the page shows it. ``no_log`` says why it has none."""
+
+    number: int
+    badge: SafeString
+    facts: list[tuple[str, Any]]
+    error_class: str = ""
+    message: Any = ""
+    traceback: Any = ""
+    log: Any = ""
+    no_log: Any = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Attempts:
+    """The page asks for ``latest`` again in ``every`` seconds, and loads anew if ``stage`` has changed."""
+
+    latest: AttemptPart | None
+    earlier: list[AttemptPart]
+    stage: str
+    every: int | None
+
+
+def of(job: Job, *, now: datetime, secrets: bool, using: str, most: int = KEPT_ATTEMPTS) -> Attempts:
+    """Read the newest attempts. Without ``secrets``, no messages, tracebacks and logs are read."""
+    history = {each.number: each for each in monitor.history(job.pk, secrets=secrets, most=most, using=using)}
+    parts = {number: _ended(each, now, secrets=secrets) for number, each in history.items()}
+    if display.state_of(job) is JobState.RUNNING:
+        parts.setdefault(job.attempt, _running(job, now))
+    logs = (
+        {each.attempt: each.text for each in reads.newest(job.pk, most=most, using=using)} if secrets else {}
+    )
+    shown = [
+        replace(parts[number], log=log_block(logs[number])) if number in logs else parts[number]
+        for number in sorted(parts, reverse=True)
+    ]
+    if shown and not shown[0].log:
+        ended = history.get(max(parts))
+        shown[0] = replace(shown[0], no_log=_why_no_log(ended, secrets=secrets))
+    stage = f"{job.state} {job.attempt}"
+    return Attempts(latest=next(iter(shown), None), earlier=shown[1:], stage=stage, every=_every(job, now))
+
+
+def log_block(log: str) -> SafeString:
+    """Return a log in a box, with its times in the current time zone."""
+
+    def start(found: Any) -> str:
+        at = display.time_of_day(for_users(datetime.fromisoformat(found[1])))
+        return f'{at} <span class="bw-level bw-{_TONES.get(found[2], "plain")}">{found[2]}</span>'
+
+    marked = mark_safe(text.START.sub(start, escape(log)))  # noqa: S308 - it was escaped first
+    return format_html('<pre class="bw-pre bw-log" tabindex="0">{}</pre>', marked)
+
+
+def _why_no_log(ended: Attempt | None, *, secrets: bool) -> Any:
+    kept = conf.kept_logs()
+    has_succeeded = ended is not None and ended.outcome == AttemptOutcome.SUCCEEDED
+    if (ended is not None and not ended.started_at) or (has_succeeded and kept == "off"):
+        return ""
+    if kept == "off":
+        return _('Logs are not stored. Set BACKWAVE["LOGS"] to "failed" to see here what a job has logged.')
+    if not secrets:
+        return format_html("{}: {}", _("Log"), display.hidden(VIEW_PAYLOAD))
+    if has_succeeded and kept == "failed":
+        return _('The log of a success is not kept, because BACKWAVE["LOGS"] is "failed".')
+    if ended is None:
+        return _("No log lines yet.")
+    return _("No log lines. Those below the level of your loggers are not stored, and nor is print().")
+
+
+def _every(job: Job, now: datetime) -> int | None:
+    if conf.kept_logs() == "off":
+        return None
+    if job.finished_at is not None:  # the last lines are written just after the outcome
+        return OFTEN if 0 <= seconds_between(job.finished_at, now) < 2 * OFTEN else None
+    is_near = display.state_of(job) is JobState.RUNNING or abs(seconds_between(now, job.due_at)) < SELDOM
+    return OFTEN if is_near else SELDOM
+
+
+def _running(job: Job, now: datetime) -> AttemptPart:
+    facts = [(_("Started"), display.instant_and_relative(job.started_at, now))] if job.started_at else []
+    return AttemptPart(number=job.start_number, badge=display.state_badge(job), facts=facts)
+
+
+def _ended(attempt: Attempt, now: datetime, *, secrets: bool) -> AttemptPart:
+    outcome = attempt.outcome
+    tone = "good" if outcome == AttemptOutcome.SUCCEEDED else "bad" if outcome in FAILURES else "quiet"
+    facts: list[tuple[str, Any]] = [
+        (_("Started"), display.instant(attempt.started_at)),
+        (_("Ended"), display.instant_and_relative(attempt.finished_at, now)),
+    ]
+    if attempt.started_at:
+        ran = seconds_between(attempt.started_at, attempt.finished_at)
+        facts.append((_("Ran for"), duration(ran)))
+    facts.append((_("Worker"), attempt.worker))
+    told = bool(attempt.error_class) or outcome == AttemptOutcome.UNROUTABLE
+    return AttemptPart(
+        number=attempt.shown_number,
+        badge=display.badge(attempt.get_outcome_display(), tone),
+        facts=facts,
+        error_class=attempt.error_class,
+        message=secret(lambda: attempt.message, secrets=secrets) if told else "",
+        traceback=display.block(attempt.traceback) if secrets and attempt.traceback else "",
+    )
+
+
+def secret(read: Any, *, secrets: bool) -> Any:
+    """Return a text in a box. It is read only for those who may see it."""
+    if not secrets:
+        return display.hidden(VIEW_PAYLOAD)
+    found = read()
+    return display.block(found) if found else ""

@@ -1,0 +1,123 @@
+"""Makes a worker keep its attempts' logs, and write them in a thread of its own.
+
+No lease and no settle waits for that write.
+"""
+
+import logging
+import math
+import threading
+from functools import partial
+from itertools import batched
+
+from django.db import connections
+
+from django_backwave import conf
+from django_backwave.features.logs import store
+from django_backwave.features.logs.attempt_log import SOON, AttemptLog
+from django_backwave.store.database.errors import is_full, one_line
+from django_backwave.store.latches.sweep import Pager
+from django_backwave.worker import clock
+from django_backwave.worker.add_on import AddOn
+from django_backwave.worker.attempts import Attempts
+from django_backwave.worker.database import patience, shortage
+from django_backwave.worker.database.connections import drop_connection
+from django_backwave.worker.database.sessions import own_connection
+from django_backwave.worker.runtime import Runtime
+from django_backwave.worker.watched import Watched
+
+#: Seconds between two looks for logs that are due, and the most that the last write may delay the exit.
+EVERY, AT_THE_END = 0.2, 3.0
+
+#: The most characters that are kept in memory while writes fail. The oldest logs go first.
+MOST_KEPT = 20_000_000
+
+
+class Writer(Watched):
+    """Has a connection only while jobs log."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        super().__init__("log-writer")
+        self._runtime = runtime
+        self._due: dict[AttemptLog, float] = {}  # the logs that have changed, each with when to write it
+        self._served_at = clock.monotonic()  # when it last wrote
+        self._is_failing = False
+        self.has_ended = threading.Event()
+
+    def changed(self, log: AttemptLog, within: float) -> None:
+        """Note that a log is to be written within so many seconds. Safe from any thread."""
+        if (at := clock.monotonic() + within) < self._due.get(log, math.inf):
+            self._due[log] = at
+
+    def run(self) -> None:
+        """Write the logs that are due, and all others when the worker exits."""
+        using, rest = self._runtime.using, EVERY
+        own_connection(using, lease=self._runtime.options.lease)
+        self.connection = connections[using]
+        while not self._runtime.exited.wait(rest):
+            self.round_at = clock.monotonic()
+            self.write(until=self.round_at)
+            rest = SOON if self._is_failing else EVERY
+            is_idle = clock.monotonic() - self._served_at > SOON + 2 * EVERY
+            if self.connection.connection is not None and (is_idle or shortage.takes_request_for_room()):
+                drop_connection(using)
+        self._served_at = -math.inf  # the slots need no connections any more
+        self.write(until=math.inf)
+        drop_connection(using)
+        self.has_ended.set()
+
+    def write(self, *, until: float) -> None:
+        """Write the logs that are due by an instant, on this thread's connection. Raises nothing."""
+        due = [log for log, at in self._due.copy().items() if at <= until]
+        for logs in batched(due, store.BATCH):
+            for log in logs:
+                del self._due[log]  # before it is read, so that a later line is noted again
+            try:
+                self._write(logs)
+            except Exception as error:
+                self._failed(logs, error)
+                return
+
+    def _write(self, logs: tuple[AttemptLog, ...]) -> None:
+        rows = [log.row() for log in logs if not log.is_dropped]
+        dropped = [log.row_id for log in logs if log.is_dropped and log.row_id]
+        if rows or dropped:
+            with patience.of(patience.modest(self._served_at)), self._runtime.write_lock.held():
+                store.write(rows, using=self._runtime.using)
+                store.remove(dropped, using=self._runtime.using)
+            self.round_at = self._served_at = clock.monotonic()
+            self._is_failing = False
+
+    def _failed(self, logs: tuple[AttemptLog, ...], error: Exception) -> None:
+        drop_connection(self._runtime.using)
+        self._due.update(dict.fromkeys(logs, 0.0))
+        room, lost = MOST_KEPT, 0
+        for log in reversed(self._due.copy()):
+            room -= len(log.text()) + 500  # about the bytes of an empty one
+            if room < 0 or (log.is_dropped and not log.row_id):
+                del self._due[log]
+                lost += not log.is_dropped
+        if lost or not self._is_failing:
+            level = logging.INFO if is_full(error) and not lost else logging.WARNING
+            line = "action=logs_failed lost=%s error=%s: %s"
+            self._runtime.reporter.log(level, line, lost, type(error).__name__, one_line(error))
+        self._is_failing = True
+
+
+class Logs(AddOn):
+    """Does nothing if ``LOGS`` is off."""
+
+    def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
+        super().__init__(runtime, attempts)
+        self._writer, self._pager = Writer(runtime), Pager(store.SLICE)
+        if (kept := conf.kept_logs()) != "off":
+            self.threads = [self._writer]
+            attempts.new_log = partial(AttemptLog, changed=self._writer.changed, keeps_all=kept == "all")
+
+    def stop(self) -> None:
+        """Wait for the last write."""
+        if self.threads:
+            self._writer.has_ended.wait(AT_THE_END)
+
+    def prune(self) -> bool:
+        """Look at one slice of logs for those whose jobs an older release has pruned."""
+        return bool(self.threads and store.prune_slice(self._pager, using=self.runtime.using))

@@ -1,0 +1,82 @@
+"""The lines of one attempt, in the worker's memory: its first and its last."""
+
+import os
+import threading
+from collections.abc import Callable
+from uuid import UUID
+
+from django_backwave.base.ids import new_id
+from django_backwave.core.work import Claimed
+from django_backwave.models import Log
+from django_backwave.worker.running.errors import storable
+
+#: The most characters that are kept from the beginning and from the end.
+HEAD, TAIL = 8_000, 24_000
+
+#: Seconds until a running attempt's new lines are written. A full log waits longer, because it costs more.
+SOON, WHEN_FULL = 2.0, 5.0
+
+#: One for all logs, because most never get a line. A finalizer may log while its thread holds it.
+_lock = threading.RLock()
+
+
+class AttemptLog:
+    """Safe from any thread. It doesn't refer to its attempt, whose context refers to it."""
+
+    row_id: UUID | None = None  # once it has been written, or may have been
+    is_dropped = False
+    size = 0  # characters after the head
+    _head = ""
+    _left_out = 0
+
+    def __init__(
+        self, job: Claimed, changed: Callable[["AttemptLog", float], None], *, keeps_all: bool
+    ) -> None:
+        """``changed`` gets the log, and the seconds within which it should be written."""
+        self._numbers = job.job_id, job.attempt, job.start_number
+        self._changed, self._keeps_all = changed, keeps_all
+        self._rest: list[str] = []
+        self._process = os.getpid()
+
+    def add(self, text: str) -> None:
+        """Append text, and make room for it in the middle."""
+        if self.is_dropped or os.getpid() != self._process:  # in a fork, the lock may be held for ever
+            return
+        with _lock:
+            self._rest.append(text)
+            self.size += len(text)
+            if self.size > HEAD + 2 * TAIL:
+                self._shorten()
+        self._changed(self, WHEN_FULL if self._left_out else SOON)
+
+    def end(self, *, succeeded: bool) -> None:
+        """Have the log written at once, or deleted. A handler that is overdue may still add to it."""
+        self.is_dropped = succeeded and not self._keeps_all
+        if self.size:
+            self._changed(self, 0.0)
+
+    def text(self) -> str:
+        """Return all that is kept, as every database takes it."""
+        with _lock:
+            if self.size > (TAIL if self._left_out else HEAD + TAIL):
+                self._shorten()
+            gap = f"[… {self._left_out:,} lines left out …]\n" if self._left_out else ""
+            return storable("".join([self._head, gap, *self._rest]))
+
+    def row(self) -> Log:
+        """Return the row to write."""
+        self.row_id = self.row_id or new_id()
+        job_id, attempt, start_number = self._numbers
+        return Log(
+            id=self.row_id, job_id=job_id, attempt=attempt, start_number=start_number, text=self.text()
+        )
+
+    def _shorten(self) -> None:
+        rest, self._rest = self._rest, []
+        text = "".join(rest)
+        head_ends = 0 if self._left_out else text.rfind("\n", 0, HEAD) + 1
+        tail_begins = text.find("\n", len(text) - TAIL - 1) + 1
+        self._head += text[:head_ends]
+        self._left_out += text.count("\n", head_ends, tail_begins)
+        self._rest.insert(0, text[tail_begins:])
+        self.size = len(text) - tail_begins

@@ -1,0 +1,84 @@
+"""Gives each record of a handler its job's id and name, and hands its text to the attempt's log.
+
+``Logger.callHandlers`` is wrapped, as error trackers do, because logging has no hook that serves. A handler
+on the root logger would miss loggers that don't propagate, and would turn off ``basicConfig()``. A record
+factory would run before the filters that remove secrets, and make ``extra={"job_id": ...}`` raise KeyError.
+"""
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
+
+from django.conf import settings
+
+from django_backwave.base.internal_signals import reporting_attempt
+from django_backwave.client import registry
+from django_backwave.features.logs import text
+from django_backwave.worker.running.state import running
+
+#: These tell of each attempt's start and end, which the job's page shows anyway.
+_LEFT_OUT = ("django_backwave.worker", "django.tasks", "django_tasks", "celery.app.trace", "celery.worker")
+
+#: The level with which a test turns on INFO. Nobody else uses it, so it marks what only the log may get.
+_ONLY_FOR_THE_LOG = logging.INFO - 1
+
+#: Each is called before a handler's record goes to the project's handlers.
+before_handlers: list[Callable[[], None]] = []
+
+
+def in_worker() -> None:
+    """Capture from now on. Call it after Celery has set up logging, or this would override ``--loglevel``."""
+    _wrap()
+    for logger in [] if logging.root.handlers else _without_set_up():
+        logger.setLevel(logging.INFO)
+
+
+@contextmanager
+def in_test() -> Iterator[None]:
+    """Capture what a worker would. The test's own log handlers get no more records than before."""
+    _wrap()
+    loggers = _without_set_up()
+    for logger in loggers:
+        logger.setLevel(_ONLY_FOR_THE_LOG)
+    try:
+        yield
+    finally:
+        for logger in loggers:
+            if logger.level == _ONLY_FOR_THE_LOG:
+                logger.setLevel(logging.NOTSET)
+
+
+def _without_set_up() -> list[logging.Logger]:
+    """Return the loggers of the packages that define jobs, if the project has chosen no level for them.
+
+    Those of libraries stay quiet, because at INFO they log addresses with tokens.
+    """
+    if settings.LOGGING or logging.root.level != logging.WARNING:
+        return []
+    packages = {task.module_path.partition(".")[0] for task in registry.tasks()} - {"django_backwave"}
+    return [logger for logger in map(logging.getLogger, packages) if logger.level == logging.NOTSET]
+
+
+@cache
+def _wrap() -> None:
+    usual = logging.Logger.callHandlers
+
+    def call_handlers(self: logging.Logger, record: logging.LogRecord) -> None:
+        job, log = running.get()
+        if job is not None:
+            # In ``__dict__``, where formatters look. The handler's own ``extra`` wins.
+            vars(record).setdefault("job_id", str(job.job_id))
+            vars(record).setdefault("job_name", job.name)
+            for function in before_handlers:
+                function()
+        if record.levelno >= logging.WARNING or self.getEffectiveLevel() != _ONLY_FOR_THE_LOG:
+            usual(self, record)  # first, because the handlers' filters may remove secrets from the record
+        if log is not None and record.levelno >= logging.INFO and not _is_about_attempt(record):
+            log.add(text.of(record))
+
+    logging.Logger.callHandlers = call_handlers  # type: ignore[method-assign]
+
+
+def _is_about_attempt(record: logging.LogRecord) -> bool:
+    return reporting_attempt.get() or record.name.startswith(_LEFT_OUT)

@@ -1,0 +1,41 @@
+"""Reads a job's logs, for its page and for ``result.log()``."""
+
+import time
+from uuid import UUID
+
+from django_backwave import conf, mistakes
+from django_backwave.core.bounds import KEPT_ATTEMPTS
+from django_backwave.models import Attempt, Log, Worker
+from django_backwave.store.database import clock
+
+#: Seconds within which a healthy worker writes the log of an attempt that has ended.
+WRITTEN_WITHIN = 1.0
+
+
+def newest(job_id: UUID, *, most: int = KEPT_ATTEMPTS, using: str) -> list[Log]:
+    """Return a job's logs, the newest first."""
+    return list(Log.objects.using(using).filter(job_id=job_id).order_by("-attempt").readable()[:most])
+
+
+def text_of(job_id: UUID, name: str, attempt: int | None, *, using: str) -> str:
+    """Return the log of one attempt, or of all in their order."""
+    is_off = conf.kept_logs() == "off"
+    if not is_off:
+        _wait_for_last_lines(job_id, using)
+    logs = newest(job_id, using=using)
+    if is_off and not logs:
+        text = f'The log of {name} is empty, because BACKWAVE["LOGS"] is "off". Set it to "failed" or "all".'
+        mistakes.warn("logs_off", name, text)
+    return "".join(log.text for log in reversed(logs) if attempt in (None, log.start_number))
+
+
+def _wait_for_last_lines(job_id: UUID, using: str) -> None:
+    """A log is written after the outcome, so whoever reacts to that outcome would miss its end."""
+    now = clock.read(using)
+    just_ended = Attempt.objects.using(using).filter(
+        job_id=job_id,
+        finished_at__range=(clock.after(now, -WRITTEN_WITHIN), now),
+        worker__in=Worker.objects.values("name"),  # the test helpers have no row, and write at once
+    )
+    if just_ended.exists():
+        time.sleep(WRITTEN_WITHIN)

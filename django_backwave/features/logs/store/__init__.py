@@ -1,0 +1,70 @@
+"""Writes and prunes logs.
+
+This needs no fence: only one worker ever has an attempt's number, and a stale attempt's lines matter too.
+"""
+
+from collections.abc import Collection, Sequence
+from itertools import batched
+from typing import Any
+from uuid import UUID
+
+from django.db import DatabaseError
+from django.db.models import Exists, OuterRef
+
+from django_backwave.core.bounds import KEPT_ATTEMPTS
+from django_backwave.models import Job, Log
+from django_backwave.store.database.errors import refuses_data
+from django_backwave.store.database.upsert import upsert
+from django_backwave.store.latches.sweep import Pager
+
+#: Rows in one statement. So many full logs fit into a packet of MariaDB.
+BATCH = 50
+
+#: The logs that one prune looks at.
+SLICE = 500
+
+
+def write(rows: Sequence[Log], *, using: str) -> None:
+    """Insert or replace up to ``BATCH`` logs, and delete their jobs' oldest. It can be repeated."""
+    try:
+        upsert(Log, rows, ["text"], using=using)
+    except (DatabaseError, UnicodeError) as error:
+        if isinstance(error, DatabaseError) and not refuses_data(error):
+            raise
+        for row in rows:  # the database's encoding lacks a character, which would hold up all logs
+            row.text = row.text.encode("ascii", "backslashreplace").decode()
+        upsert(Log, rows, ["text"], using=using)
+    for row in rows:
+        if row.attempt > KEPT_ATTEMPTS:
+            logs = Log.objects.using(using).filter(job_id=row.job_id).order_by("-attempt")
+            remove(list(logs.values_list("pk", flat=True)[KEPT_ATTEMPTS:]), using=using)
+
+
+def remove(ids: Collection[UUID], *, using: str) -> None:
+    """Delete logs by their ids."""
+    for some in batched(ids, SLICE):
+        Log.objects.using(using).filter(pk__in=some).delete()
+
+
+def _with_job(using: str) -> Any:
+    return Log.objects.using(using).annotate(has_job=Exists(Job.objects.filter(pk=OuterRef("job_id"))))
+
+
+def among_oldest_without_job(most: int, *, using: str) -> int:
+    """Return of how many of the oldest logs a release without logs has pruned the job."""
+    return list(_with_job(using).order_by("pk").values_list("has_job", flat=True)[:most]).count(False)
+
+
+def prune_slice(pager: Pager, *, using: str) -> int:
+    """Delete the logs without a job from the next slice of all logs, and return how many."""
+    found = pager.next(_with_job(using).only("pk").readable(), "has_job")
+    remove(orphans := [pk for pk, has_job in found.items() if not has_job], using=using)
+    return len(orphans)
+
+
+def prune(*, using: str) -> None:
+    """Delete all logs without a job."""
+    pager = Pager(SLICE)
+    prune_slice(pager, using=using)
+    while pager.last_id is not None:
+        prune_slice(pager, using=using)

@@ -1,0 +1,132 @@
+"""Where the lines of a worker go, and how they look, as far as the project's ``LOGGING`` doesn't say."""
+
+import logging
+import re
+import sys
+from collections.abc import Callable, Collection
+
+from django.conf import settings
+from django.core.management.color import Style
+from django.utils.log import RequireDebugTrue
+
+from django_backwave.base.durations import duration
+from django_backwave.compat import tasks_logger
+from django_backwave.core.user_input import SHORT_ID
+from django_backwave.features.logs import capture
+from django_backwave.logs import quoted
+
+_OURS = logging.getLogger("django_backwave")
+
+_LINE = re.compile(r'action=(\w+)((?: \w+=(?:"(?:[^"\\]|\\.)*"|\S*?(?=:? |$)))*)(.*)', re.DOTALL)
+_FIELD = re.compile(r' (\w+)=("(?:[^"\\]|\\.)*"|\S*)')
+
+
+class Plain(logging.Formatter):
+    """Lines for programs to read. Those of a handler name its job."""
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - logging's name
+        """Return the line without its traceback."""
+        if _is_ours(record):
+            return f"{self.formatTime(record)} {record.levelname} {record.message}"
+        if not _is_of_job(record):
+            return record.message
+        job, name, logger = (quoted(vars(record)[each]) for each in ("job_id", "job_name", "name"))
+        fields = f"job={job} name={name} logger={logger}"
+        return f"{self.formatTime(record)} {record.levelname} {fields}: {record.message}"
+
+
+class Readable(logging.Formatter):
+    """Lines for a developer's terminal."""
+
+    def __init__(self, style: Style) -> None:
+        super().__init__()
+        self._colours = style
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - logging's name
+        """Return the line without its traceback."""
+        fields = {"job": vars(record).get("job_id"), "name": vars(record).get("job_name")}
+        colour: Callable[[str], str] = str
+        text = f"{record.levelname} {record.message}"
+        if _is_ours(record) and (line := _LINE.fullmatch(record.message)):
+            fields = dict(_FIELD.findall(line[2]))
+            colour = self._colours.SUCCESS if fields.get("outcome") == "succeeded" else str
+            text = _in_words(line[1], fields) + line[3]
+        if record.levelno >= logging.WARNING:
+            colour = self._colours.ERROR if record.levelno >= logging.ERROR else self._colours.WARNING
+        job = f"{fields['name']} …{str(fields['job'])[-SHORT_ID:]} " if _names_job(fields) else ""
+        return f"[{self.formatTime(record, '%H:%M:%S')}] {job}{colour(text)}"
+
+
+def _names_job(fields: dict[str, object]) -> bool:
+    return bool(fields.get("job") and fields.get("name"))
+
+
+def _in_words(action: str, fields: dict[str, object]) -> str:
+    left_out = {"worker", *(("job", "name") if _names_job(fields) else ())}
+    text = action.replace("_", " ")
+    if action == "attempt_ended":
+        text = f"{str(fields['outcome']).replace('_', ' ')} after {duration(float(str(fields['seconds'])))}"
+        left_out |= {"outcome", "seconds", "queue", *(["attempt"] if fields["attempt"] == "1" else [])}
+    shown = (f"{key} {str(value).strip('"')}" for key, value in fields.items() if key not in left_out)
+    return ", ".join([text, *shown])
+
+
+def log_to_console(verbosity: int, style: Style, *, celerys: Collection[logging.Handler] = ()) -> None:
+    """Show our lines and those of handlers on stderr, unless the project has set up a place for them.
+
+    ``celerys``: the handlers that Celery has just put on the root logger.
+    """
+    is_read = settings.DEBUG and sys.stderr is not None and sys.stderr.isatty()
+    formatter = Readable(style) if is_read else Plain()
+    if _OURS.level == logging.NOTSET:
+        _OURS.setLevel({0: logging.ERROR, 1: logging.INFO}.get(verbosity, logging.DEBUG))
+    if settings.DEBUG:
+        _leave_out_djangos_lines(celerys)
+    if not _OURS.hasHandlers() or (is_read and celerys and not _OURS.handlers):
+        _OURS.addHandler(handler := logging.StreamHandler())
+        handler.setFormatter(formatter)
+        for each in celerys:
+            each.addFilter(_is_not_ours)
+    if (last := logging.lastResort) is not None and last.formatter is None:
+        last.setFormatter(formatter)
+        last.setLevel(logging.INFO)
+        last.addFilter(lambda record: record.levelno >= logging.WARNING or _is_of_job(record))
+    capture.before_handlers[:] = [] if logging.root.handlers else [lambda: _adopt_basic_config(formatter)]
+
+
+def _leave_out_djangos_lines(celerys: Collection[logging.Handler]) -> None:
+    """In development Django prints each start and end of a task, and our own line says the same."""
+    named = (settings.LOGGING or {}).get("loggers", {})
+    if tasks_logger.name not in named:
+        default = [] if "django" in named else logging.getLogger("django").handlers
+        consoles = [
+            each for each in default if any(isinstance(one, RequireDebugTrue) for one in each.filters)
+        ]
+        for handler in (*consoles, *celerys):
+            handler.addFilter(lambda record: record.name != tasks_logger.name)
+
+
+def _adopt_basic_config(formatter: logging.Formatter) -> None:
+    """``logging.warning()`` gives a bare root logger a handler, whose lines would not name their jobs."""
+    for handler in logging.root.handlers[:1]:
+        is_console = getattr(handler, "stream", None) is sys.stderr and handler.formatter is not formatter
+        if is_console and handler.format(record := logging.makeLogRecord({})) == _basic(record):
+            handler.setFormatter(formatter)
+            handler.addFilter(_is_not_ours)
+
+
+def _basic(record: logging.LogRecord) -> str:
+    return logging.Formatter(logging.BASIC_FORMAT).format(record)
+
+
+def _is_ours(record: logging.LogRecord) -> bool:
+    return record.name.startswith("django_backwave.")
+
+
+def _is_not_ours(record: logging.LogRecord) -> bool:
+    """Keep our lines from a second handler on the same console."""
+    return not _is_ours(record)
+
+
+def _is_of_job(record: logging.LogRecord) -> bool:
+    return "job_id" in vars(record) and "job_name" in vars(record)

@@ -1,0 +1,1 @@
+"""What handlers log; `tests/admin/test_logs.py` has the job's page."""

@@ -1,0 +1,136 @@
+"""Handlers that log."""
+
+import asyncio
+import logging
+import os
+import signal
+import threading
+import time
+from pathlib import Path
+
+from asgiref.sync import sync_to_async
+
+from django_backwave import job
+from tests.app.models import Entry
+from tests.processes import append
+
+logger = logging.getLogger(__name__)
+library = logging.getLogger("some_library")
+
+
+def _wait_for(file):
+    while not Path(file).exists():
+        time.sleep(0.02)
+
+
+@job
+def says(text, fails=False):
+    logger.debug("debug %s", text)
+    logger.info("info %s", text)
+    library.info("token of %s", text)
+    library.warning("library %s", text)
+    if fails:
+        raise ValueError("failed on purpose")
+
+
+@job
+def silent():
+    pass
+
+
+@job
+def uses_the_root_logger(text):
+    logging.warning("root %s", text)
+
+
+@job
+async def says_on_the_loop(text):
+    logger.info("loop %s", text)
+    await asyncio.sleep(0.05)
+    await sync_to_async(logger.info)("thread %s", text)
+
+
+@job(atomic=True)
+def rolls_back():
+    Entry.objects.create()
+    logger.info("before the rollback")
+    raise ValueError("failed on purpose")
+
+
+@job(takes_context=True, steps=["first", "second"])
+def with_steps(context):
+    context.step("first", logger.info, "step one")
+    if context.attempt == 1:
+        raise ValueError("failed on purpose")
+    context.step("second", logger.info, "step two")
+
+
+@job
+def waits(file):
+    logger.info("before the wait")
+    _wait_for(file)
+    logger.info("after the wait")
+
+
+@job(process=True)
+def says_apart(text):
+    logger.info("apart %s", text)
+
+
+@job(process=True)
+def dies_apart():
+    logger.info("%s last words", "ä" * 3_000)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+@job(process=True)
+def hangs_apart():
+    logger.info("before the hang")
+    threading.Event().wait()
+
+
+@job(process=True)
+def floods_apart(lines):
+    for number in range(lines):
+        logger.info("line %s", number)
+
+
+def start_trackers(file):
+    """Let Sentry and OpenTelemetry write what they get into a journal."""
+    import sentry_sdk
+    from opentelemetry import _logs
+    from opentelemetry.instrumentation.logging import LoggingInstrumentor
+    from opentelemetry.sdk._logs import LoggerProvider
+    from opentelemetry.sdk._logs.export import ConsoleLogRecordExporter, SimpleLogRecordProcessor
+    from sentry_sdk.integrations.logging import LoggingIntegration
+
+    def to_sentry(event, _):
+        append(file, f"sentry {event['logentry']['formatted']} {event['extra'].get('job_id')}")
+
+    def to_otel(data):
+        append(file, f"otel {data.log_record.body} {data.log_record.attributes.get('job_id')}")
+        return ""
+
+    class Nowhere(sentry_sdk.Transport):
+        def capture_envelope(self, envelope):
+            pass
+
+    integrations = [LoggingIntegration(event_level=logging.ERROR)]
+    sentry_sdk.init(
+        "http://key@localhost/1", transport=Nowhere, before_send=to_sentry, integrations=integrations
+    )
+    provider = LoggerProvider()
+    provider.add_log_record_processor(SimpleLogRecordProcessor(ConsoleLogRecordExporter(formatter=to_otel)))
+    _logs.set_logger_provider(provider)
+    LoggingInstrumentor().instrument()
+
+
+@job
+def tracked(file):
+    if os.environ["BACKWAVE_TEST_TRACKERS"] == "last":
+        start_trackers(file)
+    logger.error("for all three")
+
+
+if os.environ.get("BACKWAVE_TEST_TRACKERS") == "first":
+    start_trackers(os.environ["BACKWAVE_TEST_JOURNAL"])

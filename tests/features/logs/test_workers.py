@@ -1,0 +1,200 @@
+"""Real workers name the job in each line, and store the logs."""
+
+import json
+import re
+import signal
+
+import pytest
+from django.db import connection
+
+from django_backwave import Backoff, JobState
+from django_backwave.models import Job, Log
+from tests import processes
+from tests.features.logs import handlers
+from tests.processes import journal, wait_until
+from tests.worker.support import end_lease, wait_for_renewal, wait_for_state
+
+pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
+
+SETTINGS = {"DJANGO_SETTINGS_MODULE": "tests.features.logs.settings"}
+once = pytest.mark.only_on("sqlite")
+
+
+@pytest.fixture(autouse=True)
+def _logs_are_on(settings):
+    settings.BACKWAVE = {**getattr(settings, "BACKWAVE", {}), "LOGS": "all"}
+
+
+def worker(logs="all", **environment):
+    return processes.worker("--poll", "0.05", BACKWAVE_TEST_LOGS=logs, **SETTINGS, **environment)
+
+
+def drain(**environment):
+    process = processes.run_command("backwave_worker", "--drain", **SETTINGS, **environment)
+    assert process.code == 0, process
+    return process
+
+
+def said(result, attempt=None):
+    return [line.partition(": ")[2] for line in result.log(attempt).splitlines()]
+
+
+def row(result):
+    return Job.objects.get(pk=result.id)
+
+
+@pytest.mark.sample
+def test_each_kind_of_handler_gets_its_own_lines_and_no_others():
+    threads = {text: handlers.says.enqueue(text) for text in ("a", "b", "😀 <b>")}
+    loops = {text: handlers.says_on_the_loop.enqueue(text) for text in "cd"}
+    apart = {text: handlers.says_apart.enqueue(text) for text in "efghij"}
+    atomic = handlers.rolls_back.using(max_attempts=1).enqueue()
+    handlers.silent.enqueue()
+    drain(BACKWAVE_TEST_LOGS="all")
+    for text, result in threads.items():
+        assert said(result) == [f"{each} {text}" for each in ("info", "library")]
+    for text, result in loops.items():
+        assert said(result) == [f"loop {text}", f"thread {text}"]
+    for text, result in apart.items():
+        assert said(result) == [f"apart {text}"]
+    assert said(atomic) == ["before the rollback"]
+    assert Log.objects.count() == Job.objects.count() - 1
+
+
+@once
+def test_without_any_set_up_each_line_names_its_job_and_nothing_is_stored():
+    jobs = [handlers.says.enqueue("a"), handlers.says_apart.enqueue("b")]
+    jobs += [handlers.uses_the_root_logger.enqueue("c"), handlers.uses_the_root_logger.enqueue("d")]
+    process = drain()
+    lines = {
+        "info a": jobs[0],
+        "library a": jobs[0],
+        "apart b": jobs[1],
+        "root c": jobs[2],
+        "root d": jobs[3],
+    }
+    for text, result in lines.items():
+        [line] = process.said(f": {text}")
+        start = r"[\d-]{10} [\d:,]{12} (INFO|WARNING)"
+        assert re.fullmatch(
+            rf"{start} job={result.id} name={result.task.job_name} logger=\S+: {text}\n", line
+        )
+    assert not process.said("debug a")
+    assert not process.said("token of")
+    assert len(process.said("action=attempt_ended")) == len(jobs)
+    assert not Log.objects.exists()
+
+
+@once
+def test_the_projects_own_format_and_levels_stay():
+    result = handlers.says.enqueue("a")
+    own = {"format": "own %(job_id)s %(message)s", "defaults": {"job_id": "-"}}
+    logging = {
+        "version": 1,
+        "disable_existing_loggers": False,
+        "formatters": {"own": own},
+        "handlers": {"own": {"class": "logging.StreamHandler", "formatter": "own"}},
+        "root": {"handlers": ["own"]},
+    }
+    process = drain(BACKWAVE_TEST_LOGS="all", BACKWAVE_TEST_LOGGING=json.dumps(logging))
+    assert process.said(" a\n") == [f"own {result.id} library a\n"]
+    assert process.said("own - action=worker_started")
+    assert said(result) == ["library a"]
+
+
+@pytest.mark.extra_on("postgres", "mysql")
+def test_failed_shows_a_running_attempt_and_keeps_only_those_that_did_not_succeed(tmp_path):
+    with worker("failed"):
+        waiting, quick = handlers.waits.enqueue(str(tmp_path / "go")), handlers.says.enqueue("a")
+        steps = handlers.with_steps.using(backoff=Backoff(base=0.01)).enqueue()
+        steps.wait(processes.PATIENCE)
+        quick.wait(processes.PATIENCE)
+        assert (said(steps, 1), said(steps, 2), said(quick)) == (["step one"], [], [])
+        wait_until(lambda: said(waiting) == ["before the wait"])
+        (tmp_path / "go").touch()
+        wait_for_state(row(waiting), JobState.SUCCEEDED)
+        wait_until(lambda: said(waiting) == [])
+
+
+@pytest.mark.extra_on("postgres", "mysql")
+def test_a_runner_that_is_killed_loses_no_line():
+    dead = handlers.dies_apart.using(max_attempts=1).enqueue()
+    hung = handlers.hangs_apart.using(max_attempts=1, timeout=1).enqueue()
+    flood = handlers.floods_apart.enqueue(20_000)
+    drain(BACKWAVE_TEST_LOGS="all")
+    assert said(dead) == ["ä" * 3_000 + " last words"]
+    assert said(hung) == ["before the hang"]
+    lines = flood.log().splitlines()
+    [left_out] = re.findall(r"\[… ([\d,]+) lines left out …\]", flood.log())
+    assert len(lines) - 1 + int(left_out.replace(",", "")) == 20_000
+    assert (lines[0].split(": ")[1], lines[-1].split(": ")[1]) == ("line 0", "line 19999")
+
+
+@once
+def test_the_lines_of_a_killed_worker_stay_beside_those_of_the_next_attempt(tmp_path):
+    result = handlers.waits.enqueue(str(tmp_path / "go"))
+    with worker() as process:
+        wait_until(result.log)
+        process.send(signal.SIGKILL)
+        process.wait()
+    end_lease(row(result))
+    (tmp_path / "go").touch()
+    with worker():
+        result.wait(processes.PATIENCE)
+        wait_until(lambda: said(result, 2) == ["before the wait", "after the wait"])
+    assert said(result, 1) == ["before the wait"]
+
+
+@pytest.mark.only_on("postgres")
+def test_a_locked_table_of_logs_delays_no_heartbeat_and_no_outcome_and_loses_nothing(tmp_path):
+    result = handlers.waits.enqueue(str(tmp_path / "go"))
+    other = connection.copy()
+    try:
+        other.set_autocommit(False)
+        other.cursor().execute(f"LOCK TABLE {Log._meta.db_table} IN EXCLUSIVE MODE")
+        with worker() as process:
+            process.wait_for("action=logs_failed lost=0")
+            wait_for_renewal(row(result))
+            (tmp_path / "go").touch()
+            assert wait_for_state(row(result), JobState.SUCCEEDED).attempt == 1
+            other.rollback()
+            wait_until(lambda: said(result) == ["before the wait", "after the wait"])
+    finally:
+        other.close()
+
+
+@once
+@pytest.mark.parametrize("order", ["first", "last"])
+def test_sentry_and_opentelemetry_get_the_record_too(order, tmp_path):
+    file = str(tmp_path / "journal")
+    result = handlers.tracked.enqueue(file)
+    drain(BACKWAVE_TEST_LOGS="all", BACKWAVE_TEST_TRACKERS=order, BACKWAVE_TEST_JOURNAL=file)
+    got = [line for line in journal(file) if "for all three" in line]
+    assert sorted(got) == [f"{who} for all three {result.id}" for who in ("otel", "sentry")]
+    assert said(result) == ["for all three"]
+
+
+@once
+def test_in_development_a_job_is_one_readable_line():
+    good, bad = handlers.silent.enqueue(), handlers.says.using(max_attempts=1).enqueue("a", fails=True)
+    lines = processes.on_a_terminal("backwave_worker", "--drain", **SETTINGS, BACKWAVE_TEST_DEBUG="yes")
+    [line] = [line for line in lines if good.id[-8:] in line]
+    assert re.fullmatch(rf"\[[\d:]{{8}}\] {good.task.job_name} …\w+ \x1b\[32;1msucceeded after .*", line)
+    ends = [re.sub(r"\x1b\[[\d;]*m|^.*…\w+ |after [^,]*", "", line) for line in lines if bad.id[-8:] in line]
+    assert ends == ["INFO info a", "WARNING library a", "failed , failures 1/1, next dead-lettered"]
+    assert sum("Traceback" in line for line in lines) == 1
+    assert not any("action=" in line or "Task id=" in line for line in lines)
+    assert said(bad) == ["info a", "library a"]
+
+
+@once
+def test_the_fields_stay_in_a_pipe_and_in_production():
+    handlers.silent.enqueue()
+    process = drain(BACKWAVE_TEST_DEBUG="yes")
+    assert process.said("action=attempt_ended")
+    assert not process.said("Task id=")
+    handlers.silent.enqueue()
+    assert any(
+        "INFO action=attempt_ended" in line
+        for line in processes.on_a_terminal("backwave_worker", "--drain", **SETTINGS)
+    )
