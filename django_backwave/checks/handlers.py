@@ -48,10 +48,12 @@ def check_handlers(**_: Any) -> list[CheckMessage]:
     if getattr(settings, "ROOT_URLCONF", None):
         with suppress(Exception):  # Django's own check reports it
             get_resolver().url_patterns  # noqa: B018 - reading it imports it
+    texts = dict(sources.app_sources())
+    with_tasks = sources.decorated(texts, TASKS_PACKAGE, "task")
     return [
         *_out_of_reach(found),
-        *_never_imported(),
-        *_run_at_once(),
+        *_never_imported(sources.decorated(texts, "django_backwave", "job"), with_tasks),
+        *_run_at_once(with_tasks),
         *_accepted_twice(),
         *_doubtful_limits(),
         *doubtful_times(),
@@ -119,12 +121,12 @@ def _out_of_reach(found: list[str]) -> Iterator[CheckMessage]:
             )
 
 
-def _never_imported() -> Iterator[CheckMessage]:
-    modules = sources.decorated("django_backwave", "job")
+def _never_imported(with_jobs: list[str], with_tasks: list[str]) -> Iterator[CheckMessage]:
+    modules = set(with_jobs)
     with suppress(InvalidTaskBackend):  # Django says so itself
         if "default" in task_backends.settings and is_ours(task_backends["default"]):
-            modules += sources.decorated(TASKS_PACKAGE, "task")
-    for module in sorted(set(modules) - sys.modules.keys()):
+            modules |= set(with_tasks)
+    for module in sorted(modules - sys.modules.keys()):
         yield Warning(
             f"No worker finds the job in {module!r}: discovery does not import that module.",
             hint=how_to_reach(module),
@@ -132,12 +134,12 @@ def _never_imported() -> Iterator[CheckMessage]:
         )
 
 
-def _run_at_once() -> Iterator[CheckMessage]:
+def _run_at_once(with_tasks: list[str]) -> Iterator[CheckMessage]:
     if conf.has_tasks():
         return
     plain = {task.func.__module__ for task in registry.tasks() if task.backend != OURS and not task.is_celery}
     plain = {module for module in plain if not sources.is_test(module)}
-    if modules := sorted(plain.union(sources.decorated(TASKS_PACKAGE, "task"))):
+    if modules := sorted(plain.union(with_tasks)):
         yield Warning(
             f"TASKS is not set, so each @task runs inside its caller, and no worker gets it. There are some "
             f"in {', '.join(map(repr, modules[:3]))}.",

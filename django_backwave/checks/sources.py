@@ -1,7 +1,7 @@
 """Reads the project's own source files, to see what no worker or test has imported."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -39,12 +39,12 @@ def app_sources() -> Iterator[tuple[str, str]]:
                         yield module, path.read_text(errors="replace")
 
 
-def decorated(package: str, decorator: str) -> list[str]:
-    """Return the apps' modules that use a package's decorator, with its default backend."""
+def decorated(texts: Mapping[str, str], package: str, decorator: str) -> list[str]:
+    """Return those of the ``app_sources`` that use a package's decorator, with its default backend."""
     imports = re.compile(rf"^from {package}[\w.]* import (\([^)]*|.*)\b{decorator}\b(?! as)", re.MULTILINE)
     uses = re.compile(rf"^@{decorator}\b(?!.*backend=)", re.MULTILINE)
     return [
         module
-        for module, text in app_sources()
+        for module, text in texts.items()
         if f"@{decorator}" in text and imports.search(text) and uses.search(text)
     ]
