@@ -9,10 +9,10 @@ from django.db import connection
 from django.db.models import Model
 
 from django_backwave import mistakes
-from django_backwave.client import keys, registry
+from django_backwave.client import keys, registry, shard_choice
 from django_backwave.client.arguments.reading import rebuilt
 from django_backwave.client.arguments.rows import owner_of
-from django_backwave.client.arguments.tags import ROW, Call, call_in
+from django_backwave.client.arguments.tags import Call, call_in
 from django_backwave.client.jobs import BackWaveTask, adopt
 from django_backwave.core.jsontext import decode_json
 from django_backwave.core.keys import Admission, Window
@@ -113,7 +113,7 @@ def _other_work(task: BackWaveTask, job: NewJob, found: JobResult) -> str:
 
 def _other_row(task: BackWaveTask, job: NewJob, found: JobResult) -> str:
     """Return the same for a key that the application has made: it may have only an instance's primary key."""
-    if ROW in job.payload:
+    if shard_choice.has_rows(job):
         with suppress(InvalidJob, TypeError, ValueError):
             calls = call_in(job.payload), Call(found.args, found.kwargs, True)
             ours, theirs = (registry.bound(task, *rebuilt(task, call)[:2]) for call in calls)

@@ -298,6 +298,11 @@ def timed_out(seconds: float, *, still_running: bool = False, traceback: str = "
     )
 
 
+def path_of_class(kind: type) -> str:
+    """Return how an attempt names the class of its error."""
+    return f"{kind.__module__}.{kind.__qualname__}"
+
+
 def short_class(path: str) -> str:
     """Return a class's name without its module, but with outer classes: ``Order.DoesNotExist``."""
     *outer, name = path.split(".")

@@ -2,6 +2,7 @@
 
 from django_backwave.base.internal_signals import GivenUp, given_up, reporting_attempt
 from django_backwave.client.notes import Notes
+from django_backwave.core.outcome import path_of_class
 from django_backwave.core.states import FAILURES
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import AttemptAbandoned, BackWaveError, GiveUp, ProcessDied, TimedOut
@@ -20,7 +21,7 @@ def last_failure(attempt: AttemptState) -> Exception:
     if last is None or not last.error_class:
         return AttemptAbandoned("its worker died or froze, and the lease ran out")
     for kind in (TimedOut, ProcessDied, AttemptAbandoned):
-        if last.error_class == f"{kind.__module__}.{kind.__name__}":
+        if last.error_class == path_of_class(kind):
             return kind(last.message)
     return BackWaveError(f"{last.error_class}: {last.message}")
 

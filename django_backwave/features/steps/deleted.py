@@ -7,6 +7,7 @@ from collections.abc import Collection
 
 from django_backwave.client.arguments import rows
 from django_backwave.client.arguments.rows import Reference
+from django_backwave.core.outcome import path_of_class
 from django_backwave.core.states import AttemptOutcome
 from django_backwave.exceptions import ProcessDied, Retry
 from django_backwave.worker.running.state import AttemptState
@@ -14,7 +15,7 @@ from django_backwave.worker.running.state import AttemptState
 #: With more rows among the arguments, it would cost too much to look for them after each step.
 MOST_ROWS = 100
 
-_UNRECORDED = {f"{kind.__module__}.{kind.__name__}" for kind in (ProcessDied, Retry)}
+_UNRECORDED = {path_of_class(kind) for kind in (ProcessDied, Retry)}
 
 
 class Deleted:

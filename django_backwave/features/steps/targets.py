@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django_backwave.client import keys
+from django_backwave.client import keys, registry
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.payload import check_key, shown
 from django_backwave.core.states import UNFINISHED
@@ -43,7 +43,7 @@ def by_key(task: Any, keyed: Keyed, using: str) -> Job | None:
         for queue in generations.queues_of(key, using=using) | {task.queue_name}:
             job = generations.unfinished(queue, key, using=using)
             job = job or next(iter(generations.listed(queue, key, limit=1, using=using)), None)
-            if job and job.name in (task.job_name, *task.aliases) and not _is_anothers(job, keyed, using):
+            if job and job.name in registry.names_of(task.job_name) and not _is_anothers(job, keyed, using):
                 found.append(job)
     return max(
         found,

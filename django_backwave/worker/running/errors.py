@@ -8,6 +8,7 @@ from types import TracebackType
 
 from django_backwave.core.outcome import (
     ErrorInfo,
+    path_of_class,
 )
 from django_backwave.exceptions import Stopped
 from django_backwave.store.database.errors import message_of
@@ -50,7 +51,7 @@ def describe(error: BaseException) -> ErrorInfo:
     except BaseException as broken:
         text = f"<formatting the traceback raised {type(broken).__name__}>"
     return ErrorInfo(
-        class_path=storable(f"{kind.__module__}.{kind.__qualname__}"),
+        class_path=storable(path_of_class(kind)),
         message=storable(message)[:MESSAGE_LENGTH],
         traceback=storable(text)[-TRACEBACK_LENGTH:],
     )
