@@ -156,6 +156,10 @@ class Steps(Course):
 
     def _warn_of_events(self) -> None:
         """Tell of the events that the handler has not received: their senders may count on them."""
+        known = self.marks.known
+        has_waited = any(each.kind == Kind.RECEIVE for each in known.values())
+        if not has_waited and set(self.task.steps) <= set(map(word_of, known)):
+            return  # each of its words names a step or a sleep, so it takes no events
         job, names = self.attempt.job, []
         with suppress(DatabaseError, InterfaceError):  # the job has succeeded all the same
             self.marks.connect()

@@ -9,6 +9,7 @@ from datetime import timedelta
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection, transaction
+from django.test.utils import CaptureQueriesContext
 
 from django_backwave import GiveUp, Step, StepFailed, StepTimeout, job, send_event, why
 from django_backwave.exceptions import InvalidEvent, InvalidJob, LikelyMistake, TimedOut
@@ -233,6 +234,22 @@ class TestSending:
     def test_a_wrong_call_is_refused(self, task, options, told):
         with pytest.raises(InvalidEvent, match=told):
             send_event(task, "approved", **options)
+
+    def test_a_job_that_has_skipped_its_wait_tells_of_the_event(self, plain):
+        plain.deploy(steps=("charge", "approved"))
+        plain.deploy(lambda context: context.step("charge", plain.does("charge")))
+        send_event(flow.enqueue(), "approved")
+
+        with pytest.warns(LikelyMistake, match="without having received 'approved'"):
+            plain.run()
+
+    def test_a_job_without_a_word_for_events_looks_for_none(self, plain):
+        plain.deploy(steps=("charge",))
+        with CaptureQueriesContext(connection) as queries:
+            plain.start(lambda context: context.step("charge", plain.does("charge")))
+
+        assert plain.end[0] == "succeeded"
+        assert not [each for each in queries if f'{Event._meta.db_table}"."name' in each["sql"]]
 
     def test_a_late_event_is_not_sent_and_one_that_was_is_told_of(self, scene):
         scene.start(decision, until=DAY)
