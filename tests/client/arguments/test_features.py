@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import pickle
 import sys
+from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -19,12 +20,12 @@ from django.urls import reverse
 from django.utils.functional import SimpleLazyObject
 from django.utils.html import escape
 
-from django_backwave import PreparedEnqueue, enqueue_many, schedules
+from django_backwave import PreparedEnqueue, enqueue_many, job, schedules
 from django_backwave.client import lanes
 from django_backwave.client.arguments.rows import Reference
 from django_backwave.client.arguments.writing import encode_call
 from django_backwave.core.states import JobState
-from django_backwave.exceptions import InvalidArguments
+from django_backwave.exceptions import InvalidArguments, LikelyMistake
 from django_backwave.models import Job, Schedule
 from django_backwave.store.operate.again import run_again
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, run_jobs, run_schedules
@@ -353,6 +354,26 @@ def test_declared_and_stored_schedules(entry, clock):
     ]
 
 
+def key_of_report(status, at=None):
+    return f"{status}:{at}"
+
+
+@job(key=key_of_report, unique_for="unfinished")
+def report(status, at=None): ...
+
+
+@pytest.mark.parametrize(
+    ("value", "differs"), [(Status.OPEN, False), ([Status.OPEN], True), ((1, 2), True), ([DAY], False)]
+)
+def test_a_schedule_warns_if_its_stored_arguments_make_another_key(value, differs, clock, caplog):
+    declare(report, "0 * * * *", args=[value], occurrence="at")
+    run_schedules(report.job_name, until=timedelta(minutes=61))
+    assert ("kind=schedule_key" in caplog.text) is differs
+
+    with pytest.warns(LikelyMistake, match="'typed' doesn't get the key") if differs else nullcontext():
+        schedules.put("typed", report, "0 * * * *", kwargs={"status": value})
+
+
 @pytest.mark.parametrize("value", [[DAY, {"$date": "x"}], {"$date": "2026-03-01"}])
 def test_saving_the_form_of_a_schedule_changes_no_argument(value):
     schedules.put("typed", show, "0 * * * *", args=[value])
@@ -389,9 +410,9 @@ def test_pages_and_results_bear_damaged_tags():
     client = staff("root", superuser=True)
 
     assert client.get(reverse("admin:django_backwave_job_changelist")).status_code == 200
-    for job in jobs:
-        assert client.get(reverse("admin:django_backwave_job_change", args=[job.pk])).status_code == 200
-        assert show.get_result(str(job.pk)).state is JobState.READY
+    for row in jobs:
+        assert client.get(reverse("admin:django_backwave_job_change", args=[row.pk])).status_code == 200
+        assert show.get_result(str(row.pk)).state is JobState.READY
 
 
 @pytest.mark.parametrize(
