@@ -1,5 +1,6 @@
 """The answers to "was this job enqueued?": from an error, a receipt and ``resolve()``."""
 
+import hashlib
 from enum import StrEnum
 
 #: Seconds for which a prepared enqueue may be carried out, unless it says otherwise.
@@ -10,6 +11,11 @@ REMEMBERED = 24 * 3600.0
 
 #: The cause of the row that keeps an enqueue from being applied too late.
 RESOLVED_CAUSE = "resolved as not applied: it was never enqueued"
+
+
+def prune_digest(queue: str = "") -> str:
+    """Return the digest of the operation that records an early prune of a queue, or of all."""
+    return hashlib.sha256(f"prune {queue}".encode()).hexdigest()
 
 
 class Disposition(StrEnum):

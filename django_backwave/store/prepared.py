@@ -12,10 +12,11 @@ from uuid import UUID
 
 from django.db import IntegrityError, OperationalError, connections
 
+from django_backwave.base.ids import made_at
 from django_backwave.base.instants import to_utc
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.keys import Admission, OnConflict
-from django_backwave.core.operation import RESOLVED_CAUSE, Disposition, Resolution
+from django_backwave.core.operation import DEADLINE, RESOLVED_CAUSE, Disposition, Resolution, prune_digest
 from django_backwave.core.states import JobState
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import CannotResolve, OperationExpired, OperationMismatch
@@ -67,7 +68,10 @@ def carry_out(command: Command, *, using: str, now: datetime | None = None) -> C
         if row is None:
             at = clock.read(using, now)
             if at > command.deadline:
-                return _too_late(command, using)
+                until = f"{command.deadline:%Y-%m-%d %H:%M:%S}"
+                return _too_late(command, f"had the deadline {until} UTC, by the database's clock", using)
+            if _may_be_pruned(command, using):
+                return _too_late(command, "may have made a job that backwave_prune has deleted", using)
             refuse_never_due([command.job], at)
             if insert_new([_row(command, at)], using):
                 landed = _enqueue(command, at, using, now)
@@ -103,13 +107,21 @@ def enqueue_by_key(
     return landed
 
 
-def _too_late(command: Command, using: str) -> Carried:
+def _may_be_pruned(command: Command, using: str) -> bool:
+    """Whether ``backwave_prune`` may have deleted a plain enqueue's job sooner than ``known_until`` says."""
+    if not command.plain:
+        return False
+    digests = prune_digest(), prune_digest(command.job.queue)
+    prunes = Operation.objects.using(using).filter(digest__in=digests)
+    return prunes.filter(deadline__gte=clock.after(made_at(command.job.id), DEADLINE)).exists()
+
+
+def _too_late(command: Command, why: str, using: str) -> Carried:
     if (job := _job(command.job, using)) is not None:
         return Carried(_of_job(job))
     raise OperationExpired(
-        f"Operation {command.job.id} had the deadline {command.deadline:%Y-%m-%d %H:%M:%S} UTC, by the "
-        "database's clock, and there is no record of it. This call has enqueued nothing; resolve() says "
-        "whether an earlier one did. To enqueue the work now, prepare it again.",
+        f"Operation {command.job.id} {why}, and there is no record of it. This call has enqueued nothing; "
+        "resolve() says whether an earlier one did. To enqueue the work now, prepare it again.",
         Disposition.UNKNOWN,
     )
 
@@ -258,6 +270,8 @@ def _traces(command: Command, using: str) -> Resolution:
 
 
 def _settle(command: Command, at: datetime, using: str) -> Resolution:
+    if _may_be_pruned(command, using):
+        return _traces(command, using)
     if not insert_new([_row(command, at)], using):
         return _resolution(_checked(command, _found(command, using)))
     failpoint("resolve: tombstone written")

@@ -12,7 +12,7 @@ from django.db.models import Case, Exists, ForeignObjectRel, OuterRef, Q, QueryS
 from django.db.models.lookups import Exact, IsNull
 
 from django_backwave.base.instants import to_utc
-from django_backwave.core.operation import REMEMBERED
+from django_backwave.core.operation import DEADLINE, REMEMBERED, prune_digest
 from django_backwave.core.states import REQUEUEABLE, TERMINAL, UNFINISHED, JobState
 from django_backwave.models import Consumer, Job, Key, Latch, Operation, Worker
 from django_backwave.models.fields import by_instant
@@ -287,6 +287,19 @@ def _delete_these(old: Q, ids: list[UUID], using: str) -> int:
     count = jobs.delete()[1].get(Job._meta.label, 0)  # what hangs on them first
     failpoint("prune: jobs deleted")
     return count
+
+
+def note_early_prune(keep: float, *, queues: Collection[str], using: str, now: datetime) -> None:
+    """Record that jobs will go sooner than the settings say, so that a missing one proves nothing.
+
+    The record has the latest deadline of a plain enqueue whose job may go, and is kept as long as that.
+    """
+    if keep < DEADLINE + REMEMBERED:
+        deadline = clock.after(now, DEADLINE - keep)
+        Operation.objects.using(using).bulk_create(
+            Operation(digest=prune_digest(queue), recorded_at=now, deadline=deadline)
+            for queue in queues or [""]
+        )
 
 
 def prune_workers(*, using: str, now: datetime | None = None) -> int:

@@ -12,6 +12,7 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Permission
 from django.core.exceptions import SynchronousOnlyOperation
+from django.core.management import call_command
 from django.db import (
     DataError,
     IntegrityError,
@@ -38,6 +39,7 @@ from django_backwave.models import Job
 from django_backwave.store import enqueue as door
 from django_backwave.store.database.errors import in_doubt
 from django_backwave.store.database.transactions import is_durable
+from django_backwave.testing import run_jobs
 from tests.api import handlers
 from tests.app.models import Entry
 from tests.databases import parse_url
@@ -472,6 +474,33 @@ def test_the_deadline_of_what_was_lost_counts_from_its_id(settings):
     [prepared] = caught.value.prepared
     made = prepared.deadline - Job.objects.get().enqueued_at
     assert 50 < made.total_seconds() < 60, "after that its job may be pruned, and prove nothing"
+
+
+def lost(*, landed):
+    with losing_statement(landed=landed), pytest.raises(EnqueueOutcomeUnknown) as caught:
+        handlers.send_receipt.enqueue(7)
+    return caught.value.prepared[0]
+
+
+def test_a_job_that_was_pruned_early_is_neither_denied_nor_made_again():
+    pruned = lost(landed=True)
+    run_jobs()
+    waiting = lost(landed=True)
+    call_command("backwave_prune", "--done-days", "0")
+
+    with pytest.raises(OperationExpired, match="backwave_prune has deleted"):
+        pruned.enqueue()
+    assert (pruned.resolve(), waiting.resolve()) == (Resolution.UNKNOWN, Resolution.APPLIED)
+    assert waiting.enqueue().id == str(Job.objects.get().pk)
+
+
+def test_a_prune_that_cannot_have_deleted_a_job_leaves_the_answer_certain():
+    handlers.send_receipt.using(queue_name="other").enqueue(8)
+    prepared = lost(landed=False)
+    call_command("backwave_prune", "--done-days", "0.5")
+    call_command("backwave_prune", "--done-days", "0", "--queue", "other")
+
+    assert prepared.resolve() is Resolution.NOT_APPLIED
 
 
 def test_an_error_after_the_write_does_not_say_that_it_was_not_applied(monkeypatch):

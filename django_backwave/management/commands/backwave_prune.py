@@ -14,6 +14,7 @@ from django_backwave.management.database import usable_database
 from django_backwave.management.sharding import ShardedCommand
 from django_backwave.monitoring.doctor_checks.results import counted
 from django_backwave.store import retention
+from django_backwave.store.database import clock
 from django_backwave.store.retention import forget_idle, forgettable, prunable
 
 DAY = 24 * 3600.0  # seconds
@@ -70,7 +71,10 @@ class Command(ShardedCommand):
             self._tell("Would delete", jobs, "Would forget", keys)
             return 0, {}
         _in_slices(retention.prune_operations, using=using)  # they keep their jobs
-        keep: dict[str, Any] = {"keep_done": keep_done, "keep_dead": keep_dead, "past": {}}
+        now = clock.read(using)  # one instant for all slices, or they would delete more than is noted
+        if given := [each for each in (options["done_days"], options["dead_days"]) if each is not None]:
+            retention.note_early_prune(min(given) * DAY, queues=queues, using=using, now=now)
+        keep: dict[str, Any] = {"keep_done": keep_done, "keep_dead": keep_dead, "past": {}, "now": now}
         total = _in_slices(retention.prune, **keep, queues=queues, using=using)
         keys = _in_slices(retention.forget, queues=queues, using=using)
         if idle_for is not None:
