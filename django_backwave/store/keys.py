@@ -603,6 +603,12 @@ def held_by_others(jobs: Iterable[NewJob], *, using: str) -> set[UUID]:
     return {job_id for job_id, key_id in key_ids.items() if key_id in held}
 
 
+def may_pass_on(job_id: UUID, queue: str, key: str, *, using: str) -> bool:
+    """Lock a key without waiting, and return whether that has worked and this job is its newest."""
+    free, _ = _lock_free({Key.id_of(queue, key)}, using)
+    return any(row.job_id == job_id for row in free.values())
+
+
 def _lock_free(key_ids: set[UUID], using: str) -> tuple[dict[UUID, Key], set[UUID]]:
     """Lock the keys that nobody holds; return their rows, and the ids of the other keys that exist."""
     free: dict[UUID, Key] = {}

@@ -262,8 +262,7 @@ class _Attempt:
             with handlers_transaction(using):
                 if self._held.stop_if_cancelled():
                     raise _Through(EndAsCancelled("revoked"))
-                for outgoing in self._held.jobs:
-                    outgoing.write(joins=True)
+                self._held.write()
             self._held.jobs = []
 
     def _atomically(self, body: Callable[[], Any]) -> Any:
@@ -334,8 +333,7 @@ class _Attempt:
                 time.sleep(0.2)
         if self._held.stop_if_cancelled() and output in (states.RETRY, states.IGNORED):
             raise _Through(EndAsCancelled("revoked"))
-        for outgoing in self._held.jobs:
-            outgoing.write(joins=True)
+        self._held.write()
         self._done.output = output
         return None
 

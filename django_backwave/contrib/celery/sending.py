@@ -186,7 +186,7 @@ def _key_and_tenant(message: Message, call: definitions.CeleryJob | None) -> tup
     if call is None or not (call.key or any(each.each or call.turns for each in limits.of(call))):
         return None, ""
     args, kwargs, links = message.received([message.content_type]).payload  # this process has made the body
-    # A retry is no duplicate of its own task, and others wait for a task with next steps.
+    # A retry gets its task's key from ``Held``, and others wait for a task with next steps.
     is_retry, has_next = message.headers.get("retries"), any(map(links.get, ("chain", "chord", "callbacks")))
     is_free = not (is_retry or has_next)
     if call.key and has_next and not is_retry:

@@ -1,15 +1,19 @@
 """Where tasks meet the package's other features."""
 
 import json
-from datetime import date
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from datetime import date, timedelta
 from functools import wraps
 from io import StringIO
+from threading import Event
 from unittest import mock
 
 import pytest
 from celery.app.routes import prepare
 from celery.local import Proxy
 from django.core.management import CommandError, call_command
+from django.db import connection, transaction
 
 from django_backwave import why
 from django_backwave.models import Job
@@ -30,6 +34,65 @@ def define(tasks):
 
     yield define
     tasks.app.tasks.pop("extra", None)
+
+
+def retrying(define, unique_for, meanwhile=lambda: None, **options):
+    """Define a task with a key, whose retry goes on as a new job and fails."""
+
+    def sync(self, page=1):
+        if self.request.retries:
+            raise KeyError(page)
+        meanwhile()
+        self.retry(countdown=60, kwargs={"page": 2}, **options)
+
+    return define(sync, bind=True, backwave={"key": "sync", "unique_for": unique_for})
+
+
+@pytest.mark.parametrize("throw", [True, False])
+@pytest.mark.parametrize("unique_for", ["unfinished", "unless_failed"])
+def test_a_retry_that_goes_on_as_a_new_job_keeps_the_key(define, unique_for, throw):
+    sync = retrying(define, unique_for, throw=throw)
+    sync.delay()
+    run_jobs()
+
+    assert sync.delay().state == "REVOKED"
+    assert [each.outcome for each in run_jobs(until=timedelta(hours=1), raise_errors=False)] == ["failed"]
+    assert sync.delay().state == "PENDING"
+    assert sorted(Job.objects.values_list("generation", flat=True)) == [1, 2, 3]
+
+
+@pytest.mark.parametrize(("unique_for", "warns"), [("unfinished", True), ("forever", False), (60, False)])
+def test_a_retry_in_another_queue_warns_if_it_needs_the_key(define, unique_for, warns, caplog):
+    retrying(define, unique_for, queue="mail").delay()
+    run_jobs()
+
+    assert Job.objects.get(queue="mail").key is None
+    assert ("kind=retry_without_key" in caplog.text) is warns
+
+
+@pytest.mark.only_on("postgres", "mysql")
+@pytest.mark.django_db(transaction=True)
+def test_a_retry_does_not_wait_for_a_key_that_a_duplicate_holds(define, caplog):
+    sent, ended = Event(), Event()
+
+    def duplicate():
+        with closing(connection), transaction.atomic():
+            sync.delay()
+            sent.set()
+            assert ended.wait(90)
+
+    def meanwhile():
+        pool.submit(duplicate)
+        assert sent.wait(90)
+
+    sync = retrying(define, "unfinished", meanwhile)
+    sync.delay()
+    with ThreadPoolExecutor(1) as pool:
+        run_jobs()
+        ended.set()
+
+    assert Job.objects.filter(key=None).count() == 1
+    assert "kind=retry_without_key" in caplog.text
 
 
 def manifest():
