@@ -12,7 +12,7 @@ from django_backwave.client.context import JobContext
 from django_backwave.contrib.celery import private, project, sending
 from django_backwave.contrib.celery.messages import Message
 from django_backwave.contrib.celery.sending import Outgoing
-from django_backwave.core.keys import LASTING, Intent, OnConflict, Window
+from django_backwave.core.keys import Intent, OnConflict, Window
 from django_backwave.store import celery as store
 from django_backwave.store import keys
 from django_backwave.store.atomic import lock_job
@@ -61,25 +61,29 @@ class Held:
             self._with_key(outgoing).write(joins=True)
 
     def _with_key(self, outgoing: Outgoing) -> Outgoing:
-        """Make a retry the next generation of its task's key, whose window depends on how the task ends."""
+        """Pass the task's key on to a retry, or to a replacement that would be its duplicate."""
         own, (message, job, definition) = self._context._claimed, outgoing
         window = definition.call and definition.call.unique_for
-        is_retry = message.id == self._request.id and job.name == own.name and message.headers.get("retries")
-        if not (is_retry and own.logical_key and window in (*LASTING, Window.UNFINISHED)):
+        goes_on = job.name == own.name and sending.continues(message, self._request)
+        is_same = message.headers.get("retries") or (job.queue, job.key) == (own.queue, own.logical_key)
+        if not (own.logical_key and goes_on and is_same) or window is Window.PENDING:
             return outgoing
-        # To wait for the key could cost the retry: a duplicate's transaction may hold it for long.
-        if keys.may_pass_on(own.job_id, job.queue, own.logical_key, using=self._context.database):
+        intent, using = None, self._context.database
+        # A window of seconds would begin anew. To wait for the key could cost the retry, because a
+        # duplicate's transaction may hold it for long.
+        if isinstance(window, Window) and keys.may_pass_on(
+            own.job_id, job.queue, own.logical_key, using=using
+        ):
             # This window is over, because the running job has started.
             intent = Intent(own.logical_key, OnConflict.RETURN, Window.PENDING, frozenset({job.name}))
-            return outgoing._replace(job=job._replace(intent=intent))
-        if window is not Window.FOREVER:
+        elif window in (Window.UNFINISHED, Window.UNLESS_FAILED):
             text = (
                 f"A retry of {job.name} goes on as a new job without its key, so the key counts the task as "
                 "done. Retry once in each run, in the task's own queue, and keep the transactions short that "
                 "send it."
             )
             mistakes.log("retry_without_key", job.name, text)
-        return outgoing
+        return outgoing._replace(job=job._replace(intent=intent))
 
     def drop_revoked_steps(self) -> None:
         """Drop the next steps that were revoked before they had a job."""

@@ -70,6 +70,17 @@ def test_a_retry_in_another_queue_warns_if_it_needs_the_key(define, unique_for, 
     assert ("kind=retry_without_key" in caplog.text) is warns
 
 
+@pytest.mark.parametrize("unique_for", ["forever", "unfinished", "pending", 60])
+def test_a_task_that_replaces_itself_is_no_duplicate(define, unique_for):
+    def sync(self, page=1):
+        return self.replace(self.s(page=2)) if page == 1 else page
+
+    sent = define(sync, bind=True, backwave={"key": "sync", "unique_for": unique_for}).delay()
+    run_jobs()
+
+    assert sent.result == 2
+
+
 @pytest.mark.only_on("postgres", "mysql")
 @pytest.mark.django_db(transaction=True)
 def test_a_retry_does_not_wait_for_a_key_that_a_duplicate_holds(define, caplog):
