@@ -11,6 +11,7 @@ from django.utils.translation import gettext as _
 from django_backwave import conf
 from django_backwave.admin import display
 from django_backwave.admin.base import VIEW_PAYLOAD
+from django_backwave.admin.tracebacks import shortened
 from django_backwave.base.durations import duration, seconds_between
 from django_backwave.base.instants import for_users
 from django_backwave.core.bounds import KEPT_ATTEMPTS
@@ -122,19 +123,18 @@ def _ended(attempt: Attempt, now: datetime, *, secrets: bool) -> AttemptPart:
         facts.append((_("Ran for"), duration(ran)))
     facts.append((_("Worker"), attempt.worker))
     told = bool(attempt.error_class) or outcome == AttemptOutcome.UNROUTABLE
+    traceback = shortened(attempt.traceback, message=attempt.message) if secrets else ""
     return AttemptPart(
         number=attempt.shown_number,
         badge=display.badge(attempt.get_outcome_display(), tone),
         facts=facts,
         error_class=attempt.error_class,
-        message=secret(lambda: attempt.message, secrets=secrets) if told else "",
-        traceback=display.block(attempt.traceback) if secrets and attempt.traceback else "",
+        message=_message(attempt, secrets=secrets) if told else "",
+        traceback=traceback and display.block(traceback),
     )
 
 
-def secret(read: Any, *, secrets: bool) -> Any:
-    """Return a text in a box. It is read only for those who may see it."""
+def _message(attempt: Attempt, *, secrets: bool) -> Any:
     if not secrets:
         return display.hidden(VIEW_PAYLOAD)
-    found = read()
-    return display.block(found) if found else ""
+    return attempt.message and display.block(attempt.message)

@@ -1,6 +1,7 @@
 """Formats values for the admin: badges, instants, durations and JSON."""
 
 import json
+import re
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime
@@ -13,9 +14,9 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_backwave.base.durations import NOTHING, duration, seconds_between
-from django_backwave.base.instants import to_utc
+from django_backwave.base.instants import for_users, to_utc
 from django_backwave.client.arguments.showing import call_text
-from django_backwave.client.arguments.tags import is_typed, read_call
+from django_backwave.client.arguments.tags import read_call
 from django_backwave.client.notes import Progress, Word
 from django_backwave.core import celery
 from django_backwave.core.states import JobState
@@ -167,6 +168,24 @@ def instant_and_relative(value: datetime | None, now: datetime) -> SafeString | 
     return format_html('{} <span class="bw-quiet">{}</span>', instant(value), relative(value, now))
 
 
+def relative_only(value: datetime, now: datetime) -> SafeString:
+    """Return how far an instant lies from now, with the instant as its tooltip."""
+    at = to_utc(value).isoformat(timespec="milliseconds")
+    shown = f"{_local(value):%Y-%m-%d %H:%M:%S}"
+    return format_html('<time datetime="{}" title="{}">{}</time>', at, shown, relative(value, now))
+
+
+def in_local_time(text: str) -> str:
+    """Return a sentence of ``why()`` with its instants in the page's time zone, and no longer in UTC."""
+
+    def local(found: re.Match[str]) -> str:
+        with suppress(ValueError, OverflowError):  # a name that looks like an instant
+            return f"{_local(for_users(datetime.fromisoformat(f'{found[1]}Z'))):%Y-%m-%d %H:%M:%S}"
+        return found[0]
+
+    return re.sub(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d) UTC", local, text)
+
+
 def when(value: datetime, now: datetime) -> SafeString:
     """Return how far an instant lies from now, and the instant below."""
     return two_lines(relative(value, now), instant(value))
@@ -192,22 +211,24 @@ def pretty(value: Any) -> SafeString:
     return _any_text(json.dumps(value, indent=2, ensure_ascii=False))
 
 
-def arguments(stored: Any, *, is_celery: bool = False) -> SafeString:
-    """Return the JSON of a payload. A typed call is spelled out, unless it is damaged."""
-    match stored:
-        case {"kwargs": {"args": str(by_position), "kwargs": str(by_name), "message": str(message)}} if (
-            is_celery
-        ):
-            folded = "{}<details><summary>{}</summary>{}</details>"
-            return format_html(
-                folded, _any_text(f"{by_position}\n{by_name}"), _("Message"), _any_text(message)
-            )
-    if is_typed(stored):
-        with suppress(RecursionError):
-            match read_call(stored):
-                case {"args": list(args), "kwargs": dict(kwargs)}:
-                    return _any_text(call_text(args, kwargs))
+def call(name: str, stored: Any, *, is_celery: bool = False) -> SafeString:
+    """Return a payload as a call of its handler, with the stored JSON folded away."""
+    function, folded = name.rpartition(".")[2], "{}<details><summary>JSON</summary>{}</details>"
+    with suppress(RecursionError):
+        match read_call(stored):
+            case {"kwargs": {"args": str(args), "kwargs": str(kwargs)}} if is_celery:
+                text = f"{function}({celery_arguments(args, kwargs)})"
+                return format_html(folded, _any_text(text), pretty(stored))
+            case {"args": list(args), "kwargs": dict(kwargs)}:
+                return format_html(folded, _any_text(call_text(function, args, kwargs)), pretty(stored))
     return pretty(stored)
+
+
+def celery_arguments(args: str, kwargs: str) -> str:
+    """Return the texts that Celery has for a task's arguments as one, without their outer brackets."""
+    if args[:1] + args[-1:] in ("()", "[]"):
+        args = args[1:-1].removesuffix(",")
+    return ", ".join(filter(None, [args, "" if kwargs == "{}" else f"**{kwargs}"]))
 
 
 def _any_text(text: str) -> SafeString:

@@ -3,31 +3,44 @@
 A page of rows costs a fixed number of queries.
 """
 
+import html
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 from uuid import UUID
 
 from django.db.models import QuerySet
-from django.utils.html import format_html, format_html_join
+from django.utils.html import format_html, format_html_join, strip_tags
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from django_backwave.admin import display
 from django_backwave.admin.links import address, linked
+from django_backwave.base.instants import to_utc
 from django_backwave.client import discovery
 from django_backwave.client.arguments.showing import value_text
 from django_backwave.client.arguments.tags import TYPED, read_call
 from django_backwave.core import celery
 from django_backwave.core.jsontext import decode_json
-from django_backwave.core.states import CANCELLED, GIVEN_UP, PENDING, READY, REQUEUEABLE, WAITING, JobState
+from django_backwave.core.states import (
+    CANCELLED,
+    FAILURES,
+    GIVEN_UP,
+    PENDING,
+    READY,
+    REQUEUEABLE,
+    WAITING,
+    AttemptOutcome,
+    JobState,
+)
 from django_backwave.core.steps import Kind, without_suffix
 from django_backwave.features.steps import reads as steps
 from django_backwave.models import Job
 from django_backwave.models.job import STATE_LABELS
 from django_backwave.monitoring.reads import discarded, excerpts, latches
+from django_backwave.store.database import clock
 from django_backwave.store.operate.pause import Pauses, pauses
-from django_backwave.store.reads.failures import last_errors
+from django_backwave.store.reads.failures import last_errors, last_outcomes
 
 #: The characters that are shown of one value, and of a whole line.
 VALUE, LINE = 40, 120
@@ -42,6 +55,7 @@ class Details:
     message: str
     waits_for: list[Any]
     is_discarded: bool
+    pause: str  # what a ready job shows instead, while it waits for its next attempt
 
 
 def details(
@@ -49,6 +63,7 @@ def details(
 ) -> dict[UUID, Details]:
     """Return the details of jobs. ``may_read`` a job's secrets; only ``visible`` parents are named."""
     using = visible.db
+    now = clock.read(using)
     closed = discarded.among([job.pk for job in jobs if job.state == CANCELLED], using=using)
     failed = [
         job
@@ -62,7 +77,9 @@ def details(
     parents = _parents([job.pk for job in jobs if job.state == WAITING and job.lane is None], visible, site)
     may_wait = any(job.state in PENDING for job in jobs)
     paused = pauses(names_of=discovery.names_of, using=using) if may_wait else None
-    in_steps = steps.waits([job.pk for job in jobs if job.state == READY and job.attempt], using=using)
+    begun = [job for job in jobs if job.state == READY and job.attempt]
+    in_steps = steps.waits([job.pk for job in begun], using=using)
+    ends = last_outcomes([job for job in begun if to_utc(job.due_at) > now], using=using)
     return {
         job.pk: Details(
             arguments=arguments_line(payloads.get(job.pk, ""), is_celery=job.schema == celery.SCHEMA),
@@ -74,26 +91,47 @@ def details(
                 *_paused(job, paused),
             ],
             is_discarded=job.pk in closed,
+            pause=_pause(ends[job.pk], in_steps.get(job.pk)) if job.pk in ends else "",
         )
         for job in jobs
     }
 
 
+def id_cell(job: Job) -> SafeString:
+    """Return the id's end, with the job's failures below; or else its generation, if it has a key."""
+    below = "" if job.generation is None else _("generation %(number)s") % {"number": job.generation}
+    if job.failures:
+        # A Celery task's max_retries decides, which the row doesn't have.
+        text = _("%(failures)d failed") if job.schema == celery.SCHEMA else _("%(failures)d/%(most)d failed")
+        below = text % {"failures": job.failures, "most": job.max_attempts}
+    return display.two_lines(display.short_id(job.pk), below) if below else display.short_id(job.pk)
+
+
 def name_cell(job: Job, its: Details) -> SafeString:
-    """Return the job's name and queue, with its arguments below."""
-    name = display.name_and_queue(job)
-    if not its.arguments:
-        return name
-    return format_html('{}<code class="bw-arguments">{}</code>', name, its.arguments)
+    """Return the job as a call, with its module and queue below."""
+    module, _dot, function = job.name.rpartition(".")
+    call = its.arguments and format_html('<code class="bw-arguments">({})</code>', its.arguments)
+    below = ", ".join(filter(None, [module, _("queue %(queue)s") % {"queue": job.queue}]))
+    return format_html("{}{}", _cut_to_fit([function, call], between=""), _cut_to_fit([below], "bw-below"))
 
 
 def state_cell(job: Job, its: Details, *, error_url: str = "") -> SafeString:
     """Return the job's state, with what it waits for and its last error below."""
-    state = display.badge(_("discarded"), "quiet") if its.is_discarded else display.state_badge(job, bar=True)
-    message = its.message and format_html('<span class="bw-said" dir="auto">{}</span>', its.message)
-    lines = filter(None, (*its.waits_for, its.error and linked(error_url, its.error), message))
-    below = format_html_join("", '<span class="bw-below bw-detail">{}</span>', ((line,) for line in lines))
+    if its.is_discarded or its.pause:
+        state = display.badge(its.pause or _("discarded"), "info" if its.pause else "quiet")
+    else:
+        state = display.state_badge(job, bar=True)
+    message = its.message and format_html(': <span class="bw-said" dir="auto">{}</span>', its.message)
+    error = format_html("{}{}", linked(error_url, its.error), message) if its.error else its.message
+    below = _cut_to_fit([*its.waits_for, error], "bw-below bw-detail")
     return format_html("{}{}", state, below)
+
+
+def _cut_to_fit(parts: Sequence[Any], kind: str = "", *, between: str = "; ") -> SafeString:
+    """Return one line. Where its column is too narrow, the tooltip has all of it."""
+    line = format_html_join(between, "{}", ((part,) for part in parts if part))
+    whole = html.unescape(strip_tags(line))
+    return format_html('<span class="bw-line {}" title="{}">{}</span>', kind, whole, line) if line else line
 
 
 def arguments_line(payload: str, *, is_celery: bool = False) -> str:
@@ -101,7 +139,7 @@ def arguments_line(payload: str, *, is_celery: bool = False) -> str:
     try:
         if is_celery:  # Celery's spelling comes before the message, which may be cut off
             spelled = decode_json(payload.partition(',"message":')[0] + "}}")["kwargs"]
-            return _line(f"{spelled['args']} {spelled['kwargs']}".removesuffix(" {}"))
+            return _line(display.celery_arguments(spelled["args"], spelled["kwargs"]))
         call = read_call(decode_json(payload))
         named = (f"{name}={_value(value)}" for name, value in call["kwargs"].items())
         return _line(", ".join([*map(_value, call["args"]), *named]))
@@ -128,6 +166,14 @@ def _waits(job: Job, parents: dict[UUID, SafeString], site: str) -> Iterator[Saf
     elif job.state == WAITING and job.lane:
         url = address("job_changelist", site=site, query={"waits": "limited", "lane": job.lane})
         yield format_html(_("in the lane {lane}"), lane=linked(url, job.lane.removesuffix("/")))
+
+
+def _pause(outcome: str, wait: steps.Wait | None) -> str:
+    if wait is not None:
+        return _("sleeping") if wait.kind == Kind.SLEEP else _("awaiting event")
+    if outcome == AttemptOutcome.SNOOZED:
+        return _("snoozed")
+    return _("awaiting retry") if outcome in FAILURES else ""
 
 
 def _in_step(wait: steps.Wait | None, *, secrets: bool) -> Iterator[str]:

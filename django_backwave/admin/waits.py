@@ -13,6 +13,7 @@ from django_backwave.core.bounds import LANE_LENGTH
 from django_backwave.core.limits import limit_of
 from django_backwave.core.states import READY, WAITING
 from django_backwave.core.user_input import cleaned
+from django_backwave.models import Limit
 from django_backwave.monitoring.reads import latches, limits
 from django_backwave.monitoring.reads.listed import of_lane
 from django_backwave.store.database import clock
@@ -67,6 +68,7 @@ class LaneFilter(TypedFilter):
 
     title = _("lane")
     parameter_name = "lane"
+    feature = Limit
     longest = LANE_LENGTH
 
     def clean(self, typed: str) -> str:

@@ -14,7 +14,9 @@ register = template.Library()
 @register.simple_tag(takes_context=True)
 def with_links(context: template.RequestContext, text: str, reason: Reason) -> SafeString:
     """Render a sentence of a reason, with a link for each job that it names and that is not gone."""
-    from django_backwave.admin.links import address, linked  # Django loads this module also without the admin
+    # Django loads this module also without the admin.
+    from django_backwave.admin.display import in_local_time
+    from django_backwave.admin.links import address, linked
 
     request = context.request
     is_gone = (
@@ -23,6 +25,6 @@ def with_links(context: template.RequestContext, text: str, reason: Reason) -> S
     ids = {reason.values.get("child"), None if is_gone else reason.values.get("job")}
     if not request.user.has_perm("django_backwave.view_job"):
         ids = set()
-    parts = re.split(r"([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})", text)
+    parts = re.split(r"([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})", in_local_time(text))
     urls = (address("job_change", part, site=request.current_app) if part in ids else "" for part in parts)
     return format_html_join("", "{}", ((linked(url, part),) for url, part in zip(urls, parts, strict=True)))

@@ -308,7 +308,7 @@ def test_the_button_runs_it_again_and_says_so(superuser):
     assert message in response.content.decode()
     assert response.redirect_chain == [(url("job", "change", old.pk), 302)]
     assert (new.payload, new.state) == ({"args": [7], "kwargs": {}}, JobState.READY)
-    who = f"{User.objects.get().pk} root"
+    who = f"root (id {User.objects.get().pk})"
     assert list(Action.objects.order_by("pk").values_list("verb", "actor", "job_id", "result")) == [
         ("run_again", who, old.pk, f"generation 2, job {new.pk}"),
         ("run_again", who, new.pk, f"of generation 1, job {old.pk}"),

@@ -7,10 +7,15 @@ from django.core.exceptions import PermissionDenied
 from django.db.models import Model
 from django.http import HttpRequest, HttpResponseRedirect
 from django.urls import path, reverse
+from django.utils.text import format_lazy
+from django.utils.translation import gettext_lazy as _
 
 from django_backwave.admin.base import ReadOnlyAdmin
 from django_backwave.admin.overview.viewer import Viewer
 from django_backwave.models import Overview
+
+# The admin sorts its menu by these names. A page doesn't show the space, and it sorts before every letter.
+Overview._meta.verbose_name_plural = format_lazy(" {}", _("Overview"))
 
 
 @admin.register(Overview)

@@ -98,7 +98,7 @@ def _worst(found: Iterable[tuple[Concern, Figures]], most: int) -> list[tuple[Co
 def _line(concern: Concern, figures: Figures, viewer: Viewer, site: str | None, *, is_named: bool) -> Line:
     job_id = None if figures.failed else figures.read(concern.example)
     line = partial(Line, concern.word, display.badge(WORDS[concern.word], tone(concern.word)))
-    text = concern.text
+    text = display.in_local_time(concern.text)
     if is_named:
         text = _("Database %(database)s: %(text)s") % {"database": figures.using, "text": text}
     if site is None:  # no page reads this database

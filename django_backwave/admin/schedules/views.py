@@ -124,7 +124,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         arguments: Any = display.hidden(VIEW_PAYLOAD)
         if request.user.has_perm(VIEW_PAYLOAD):
             known = shown.definition
-            arguments = known and display.arguments(known.call.stored())
+            arguments = known and display.call(known.task.job_name, known.call.stored())
         return self.render(
             request,
             "schedule",

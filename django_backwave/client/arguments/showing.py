@@ -10,10 +10,10 @@ from django_backwave.client.arguments.tags import COLLECTIONS, ENUM, OBJECT, ROW
 WIDTH = 80
 
 
-def call_text(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-    """Return the arguments of a call, each on its own lines."""
+def call_text(function: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    """Return a call: on one line if it is short, and else with each argument on its own lines."""
     named = (f"{name}={value_text(value, wrap=True)}" for name, value in kwargs.items())
-    return ",\n".join([*(value_text(value, wrap=True) for value in args), *named])
+    return _enclosed(f"{function}(", [*(value_text(value, wrap=True) for value in args), *named], ")", True)
 
 
 def value_text(value: Any, *, wrap: bool = False) -> str:

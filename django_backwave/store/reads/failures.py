@@ -22,6 +22,12 @@ def last_errors(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:
     return {each.job_id: error_of(each) for each in attempts.readable()}
 
 
+def last_outcomes(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:
+    """Return the outcome of each job's last attempt."""
+    attempts = last_attempts(jobs, using=using).only("job_id", "outcome").readable()
+    return dict(attempts.values_list("job_id", "outcome"))
+
+
 def last_attempts(jobs: Sequence[Job], *, using: str) -> Readable[Attempt]:
     """Return the record of each job's last attempt."""
     last = Q(pk__in=())

@@ -1,0 +1,45 @@
+"""Finds out which features a project uses, so that the menu and the filters can leave out the others."""
+
+from contextlib import suppress
+from typing import Any
+
+from django.db import DatabaseError, InterfaceError, connections
+from django.db.models import Model
+from django.http import HttpRequest
+
+from django_backwave.conf import jobs_database
+from django_backwave.models import Key, Latch, Limit, Outgoing, Schedule, Tag
+from django_backwave.store.database.timeouts import time_limit
+
+#: A project uses a feature if its table has a row.
+_OPTIONAL: tuple[type[Model], ...] = (Key, Latch, Limit, Outgoing, Schedule, Tag)
+
+#: Seconds for the query.
+_PATIENCE = 0.5
+
+#: The last answer for each database. The pages of other apps take it, so that they send no query of ours.
+_unused: dict[str, set[type[Model]]] = {}
+
+
+def is_unused(request: HttpRequest, model: type[Model]) -> bool:
+    """Whether the feature of a model's table is known to be unused."""
+    using, state = jobs_database(), vars(request)
+    # Only over an open connection: the admin's index must not wait for a database that is away.
+    if "backwave_looked" not in state and _is_ours(request) and connections[using].connection is not None:
+        state["backwave_looked"] = True
+        _unused[using] = _look(using)
+    return model in _unused.get(using, ())
+
+
+def _is_ours(request: HttpRequest) -> bool:
+    name = getattr(request.resolver_match, "url_name", None) or ""
+    return name in ("index", "app_list") or name.startswith("django_backwave_")
+
+
+def _look(using: str) -> set[type[Model]]:
+    connection: Any = connections[using]
+    tables = (connection.ops.quote_name(each._meta.db_table) for each in _OPTIONAL)
+    with suppress(DatabaseError, InterfaceError), time_limit(_PATIENCE, using), connection.cursor() as cursor:
+        cursor.execute("SELECT " + ", ".join(f"EXISTS(SELECT 1 FROM {each})" for each in tables))  # noqa: S608
+        return {model for model, has_rows in zip(_OPTIONAL, cursor.fetchone(), strict=True) if not has_rows}
+    return set()
