@@ -23,6 +23,7 @@ from django_backwave.worker import clock
 from django_backwave.worker.database import own_first, shortage
 from django_backwave.worker.processes import memory
 from django_backwave.worker.processes.child import own_command_line
+from django_backwave.worker.processes.signals import signal_when_cut
 
 #: The environment variable that makes a process a runner. It holds the ``Inheritance``.
 VARIABLE = "BACKWAVE_RUNNER"
@@ -146,7 +147,8 @@ class Runner:
             files = far.fileno(), page.fileno(), self._stack.fileno(), tether, self.permits.descriptor
             self._process = self._spawn(launch, files, ours)
             self.pid: int = self._process.pid
-            _kill_when_cut(tether, group=self.pid)
+            # The runner's ``Guard`` does that too, but not while the handler keeps the interpreter lock.
+            signal_when_cut(tether, -self.pid, signal.SIGKILL)
             self._files = ours.pop_all()
         self.fresh_size = 0  # its ``size`` before the first job
         self.jobs = 0  # how many jobs it was sent
@@ -288,17 +290,3 @@ def _nameless_file() -> IO[bytes]:
     if hasattr(os, "memfd_create"):  # a container may have no folder to write to
         return open(os.memfd_create("backwave"), "r+b", buffering=0)
     return tempfile.TemporaryFile(buffering=0)
-
-
-def _kill_when_cut(tether: int, *, group: int) -> None:
-    """Make Linux kill a process group when the other end of a pipe closes, as at the worker's death.
-
-    The runner's ``Guard`` does that too, but not while the handler keeps the interpreter lock.
-    """
-    if sys.platform == "linux":
-        import fcntl
-
-        with suppress(OSError):  # a sandbox may not have it
-            fcntl.fcntl(tether, fcntl.F_SETOWN, -group)
-            fcntl.fcntl(tether, fcntl.F_SETSIG, signal.SIGKILL)
-            fcntl.fcntl(tether, fcntl.F_SETFL, os.O_ASYNC)

@@ -2,9 +2,10 @@
 
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any
 
@@ -44,6 +45,17 @@ def exit_on_sigterm_as_pid_1() -> None:
     """
     if os.getpid() == 1 and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
+
+
+def signal_when_cut(tether: int, pid: int, number: int) -> None:
+    """Make Linux signal a process, or the group ``-pid``, when a pipe's other end closes, as at our death."""
+    if sys.platform == "linux":
+        import fcntl
+
+        with suppress(OSError):  # a sandbox may not have it
+            fcntl.fcntl(tether, fcntl.F_SETOWN, pid)
+            fcntl.fcntl(tether, fcntl.F_SETSIG, number)
+            fcntl.fcntl(tether, fcntl.F_SETFL, os.O_ASYNC)
 
 
 @contextmanager
