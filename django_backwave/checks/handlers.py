@@ -13,6 +13,7 @@ from django.conf import settings
 from django.contrib.admin.apps import AdminConfig
 from django.core.checks import CheckMessage, Error, Warning, register
 from django.urls import get_resolver
+from django.utils import autoreload
 
 from django_backwave import conf
 from django_backwave.amqp import receivers
@@ -43,6 +44,8 @@ def check_handlers(**_: Any) -> list[CheckMessage]:
     try:
         found = discovery.discover()
     except ImportError as error:
+        # runserver watches only imported modules and this private list, so it would miss the mend.
+        getattr(autoreload, "_error_files", []).extend(discovery.files_at_fault(error.__cause__ or error))
         return [_import_failure(error)]
     found += _modules_with_jobs() - before
     if getattr(settings, "ROOT_URLCONF", None):

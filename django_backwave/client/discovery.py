@@ -4,6 +4,7 @@ These are ``jobs`` and ``tasks`` of every installed app, and the modules in ``BA
 """
 
 import threading
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from importlib import import_module
@@ -107,6 +108,12 @@ def _load(name: str) -> None:
         raise ImportError(
             f"{what} failed while it was imported: {type(error).__name__}: {error}", name=name
         ) from error
+
+
+def files_at_fault(error: BaseException) -> list[str]:
+    """Return the files in which an error, such as that of a failed import, may have to be mended."""
+    files = [frame.filename for frame in traceback.extract_tb(error.__traceback__)]
+    return [*files, error.filename] if isinstance(error, SyntaxError) and error.filename else files
 
 
 def _register_plain_tasks(module: ModuleType) -> None:

@@ -8,6 +8,7 @@ from datetime import timedelta
 
 import pytest
 from django.core.checks import run_checks
+from django.utils import autoreload
 
 from django_backwave import conf
 from django_backwave.checks import check_handlers, check_settings
@@ -141,6 +142,17 @@ def test_a_module_that_fails_is_reported(settings, module):
         "The module 'one_x', which may define jobs, failed while it was imported: "
         "ZeroDivisionError: division by zero"
     )
+
+
+@pytest.mark.parametrize("mistake", ["def broken(", "django_backwave.job(no_such_option=1)(print)"])
+def test_runserver_watches_the_modules_that_have_failed(settings, module, mistake):
+    """That takes a private list of Django's, so this test is for each version of it."""
+    settings.BACKWAVE = {"MODULES": ["one_x"]}
+    files = module("one_x", "import two_x"), module("two_x", mistake)
+
+    assert [error.id for error in check_handlers()] == ["django_backwave.E004"]
+
+    assert {file.with_suffix(".py").resolve() for file in files} <= autoreload.iter_all_python_module_files()
 
 
 def test_a_function_that_discovery_does_not_reach_is_reported(settings, module):
