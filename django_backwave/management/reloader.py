@@ -4,20 +4,23 @@ import os
 import signal
 import subprocess
 import sys
-import sysconfig
 import time
 import traceback
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from itertools import product
 from pathlib import Path
 from typing import Any, NoReturn
 
 from django.conf import settings
 from django.core.management.base import CommandError
+from django.template.loaders import base, cached
 from django.utils import autoreload
 
+from django_backwave.client.discovery import files_at_fault
+from django_backwave.management.project_files import modules_in, own_folders
+from django_backwave.worker.processes import signals
+from django_backwave.worker.processes.companions import Companions
 from django_backwave.worker.processes.ending import end_process
 
 #: The exit code at which the watched process is started again.
@@ -26,11 +29,35 @@ START_AGAIN = 3
 #: Seconds that a handler may go on when code has changed, before it is told to stop.
 RELOAD_PATIENCE = 2.0
 
+#: Seconds that the watched process has to end at a stop; more than its supervisor takes at most.
+STOP_PATIENCE = 30.0
 
-def reloading(run: Callable[[], None], stop: Callable[[], None]) -> None:
-    """Call ``run`` in a process that is replaced when code changes; ``stop`` is called before that."""
+#: Seconds between two looks at the watched process and the companions.
+LOOK_EVERY = 0.1
+
+
+def reloading(
+    run: Callable[[], None], stop: Callable[[], None], companions: Companions | None = None
+) -> None:
+    """Call ``run`` in a process that is replaced when code changes; ``stop`` is called before that.
+
+    The ``companions`` are not replaced: ``runserver`` has a reloader of its own.
+    """
     if not settings.DEBUG:
         raise CommandError("--reload is for development: it needs DEBUG = True.")
+    if os.environ.get(autoreload.DJANGO_AUTORELOAD_ENV) == "true":
+        _run_until_changed(run, stop)
+    else:
+        sys.exit(_restart_until_stopped(companions or Companions()))
+
+
+def cache_no_templates() -> None:
+    """Make this process read a template at each use. Django empties the cache only where it watches."""
+    cached.Loader.get_template = base.Loader.get_template  # type: ignore[method-assign]
+
+
+def _run_until_changed(run: Callable[[], None], stop: Callable[[], None]) -> None:
+    is_ending = False
 
     def watched() -> None:
         started = time.time()
@@ -39,84 +66,118 @@ def reloading(run: Callable[[], None], stop: Callable[[], None]) -> None:
         except Exception as error:
             _start_again_when_mended(error, started)
 
-    autoreload.autoreload_started.connect(_survive_imports)
+    def end(*_: object) -> None:
+        """Only once, or the parent's SIGTERM after Ctrl-C would cut ``stop`` short."""
+        nonlocal is_ending
+        if not is_ending:
+            is_ending = True
+            sys.exit(0)
+
+    def take_signals(**_: Any) -> None:
+        for number in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(number, end)
+
+    autoreload.autoreload_started.connect(take_signals)  # not earlier: Django sets a handler of its own
+    autoreload.autoreload_started.connect(_watch_all_modules)
+    autoreload.file_changed.connect(_restart_for_translations)
     try:
-        if os.environ.get(autoreload.DJANGO_AUTORELOAD_ENV) == "true":
-            autoreload.run_with_reloader(watched)
-        else:
-            _restart_until_stopped()
+        autoreload.run_with_reloader(watched)
     finally:
+        is_ending = True
         stop()
 
 
-def _restart_until_stopped() -> None:
+def _restart_until_stopped(companions: Companions) -> int:
     """Start the watched process again and again, also after an error in the models or the settings.
 
     Django survives those only for ``runserver``: any other command exits with 1 before it watches a file.
     """
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     arguments = autoreload.get_child_arguments()
     environment = os.environ | {autoreload.DJANGO_AUTORELOAD_ENV: "true"}
     if getattr(sys.stdout, "write_through", False):  # python -u
         environment.setdefault("PYTHONUNBUFFERED", "1")
-    with suppress(KeyboardInterrupt):
+    heard = signals.StopSignals(companions.kill)
+
+    def is_over() -> bool:
+        return companions.look() or heard.first is not None
+
+    with signals.caught(heard):
+        companions.start()
         while True:
             started = time.time()
-            status = subprocess.call(arguments, env=environment, close_fds=False)  # noqa: S603
+            process = subprocess.Popen(arguments, env=environment, close_fds=False)  # noqa: S603
+            while (status := process.poll()) is None and not is_over():
+                time.sleep(LOOK_EVERY)
             if status == 1:
-                _wait_for_change(started)
-            elif status != START_AGAIN:
-                sys.exit(status)
+                _wait_for_change(started, unless=is_over)
+            if is_over() or status not in (1, START_AGAIN):
+                break
+        code = 0 if is_over() else process.returncode
+        _stop(process, companions, asked=heard.first is not None)
+    return companions.code or code
+
+
+def _stop(process: subprocess.Popen[bytes], companions: Companions, *, asked: bool) -> None:
+    """Stop all and wait, so that the shell's prompt comes last."""
+    process.terminate()
+    companions.stop(asked=asked)
+    while companions.are_running:
+        time.sleep(LOOK_EVERY)
+        companions.look()
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(STOP_PATIENCE)
+    process.kill()
 
 
 def _start_again_when_mended(error: Exception, started: float) -> NoReturn:
     """Show an error and wait. Django would watch only the imported modules and the one at fault."""
     cause = error.__cause__ if isinstance(error, ImportError) and error.__cause__ else error
-    files = [frame.filename for frame in traceback.extract_tb(cause.__traceback__)]
-    if isinstance(cause, SyntaxError) and cause.filename:
-        files.append(cause.filename)
     if isinstance(cause, CommandError):
         sys.stderr.write(f"CommandError: {cause}\n")
     else:
         traceback.print_exception(cause)
-    _wait_for_change(started, *files)
+    _wait_for_change(started, *files_at_fault(cause))
     end_process(START_AGAIN)
 
 
-def _wait_for_change(started: float, *further: str) -> None:
+def _wait_for_change(started: float, *further: str, unless: Callable[[], bool] = lambda: False) -> None:
     """Return when the project's code has changed, at once if that happened during the failed start."""
-    installed = [Path(sysconfig.get_path(name)).resolve() for name in ("stdlib", "purelib", "platlib")]
-    files = [*_listed(autoreload.iter_all_python_module_files), *map(Path, further)]
-    folders = {file.resolve().parent for file in files if file.is_absolute()}
-    own = [folder for folder in folders if not any(map(folder.is_relative_to, installed))]
+    own = own_folders([*_listed(autoreload.iter_all_python_module_files), *map(Path, further)])
     before, now = _times_in(own), time.time()
-    if any(started < changed <= now for changed in before.values()):
+    if unless() or any(started < changed <= now for changed in before.values()):
         return
     sys.stderr.write("Stopped by an error. Waiting for the code to change.\n")
-    while _times_in(own) == before:
+    while _times_in(own) == before and not unless():
         time.sleep(autoreload.StatReloader.SLEEP_TIME)
 
 
 def _times_in(folders: Iterable[Path]) -> dict[Path, float]:
     """Return when modules were changed, also those that nobody has imported: one of them may be missing."""
     times = {}
-    for folder, pattern in product(folders, ("*.py", "*/*.py", "*/*/*.py")):
-        for file in folder.glob(pattern):
-            with suppress(OSError):
-                times[file] = file.stat().st_mtime
+    for file in modules_in(folders):
+        with suppress(OSError):
+            times[file] = file.stat().st_mtime
     return times
 
 
-def _survive_imports(sender: Any, **_: Any) -> None:
-    sender.watched_files = partial(_listed, sender.watched_files)
+def _watch_all_modules(sender: Any, **_: Any) -> None:
+    """Also those that this process has not imported, because a handler in another one may."""
+    imported, own = sender.watched_files, own_folders(_listed(autoreload.iter_all_python_module_files))
+    sender.watched_files = lambda **given: [*_listed(partial(imported, **given)), *modules_in(own)]
 
 
-def _listed(files: Callable[..., Iterable[Path]], *args: Any, **kwargs: Any) -> list[Path]:
+def _restart_for_translations(file_path: Path, **_: Any) -> None:
+    """Django would only empty the cache of this process."""
+    if file_path.suffix == ".mo":
+        autoreload.trigger_reload(str(file_path))
+
+
+def _listed(files: Callable[[], Iterable[Path]]) -> list[Path]:
     """List the modules' files, again if a module leaves ``sys.modules`` meanwhile.
 
     An import that fails in another thread does that, and Django's reloader would end with KeyError.
     """
     for _ in range(5):
         with suppress(KeyError):
-            return list(files(*args, **kwargs))
-    return list(files(*args, **kwargs))
+            return list(files())
+    return list(files())

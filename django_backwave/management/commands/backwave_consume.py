@@ -17,7 +17,7 @@ from django_backwave.client.payload import shown
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.management.arguments import seconds, whole
 from django_backwave.management.console import log_to_console
-from django_backwave.management.database import usable_database
+from django_backwave.management.database import usable_database, wait_for_database
 from django_backwave.management.reloader import RELOAD_PATIENCE, START_AGAIN, reloading
 from django_backwave.management.serving import (
     MOST_MEGABYTES,
@@ -123,6 +123,8 @@ class Command(ShardSafeCommand):
         if broker is None:
             raise CommandError('BACKWAVE[\'RABBITMQ\'] is not set. For example: {"HOST": "localhost"}.')
         for using in {each.database for each in receivers.values()}:
+            if options["reload"]:
+                wait_for_database(using)
             connections[usable_database(using)].close()
         try_heartbeat_file(options["heartbeat_file"])
         _require_queues(broker, list(receivers), declare=options["declare"])

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -155,6 +156,14 @@ class Child:
     def close(self) -> None:
         """Give up the line of a child that has ended."""
         self._line.close()
+
+
+def how_ended(code: int) -> str:
+    """Return an exit code as a log line has it."""
+    if code >= 0:
+        return f"code={code}"
+    names = {each.value: each.name for each in signal.Signals}  # not all numbers have one
+    return f"signal={names.get(-code, -code)}"
 
 
 def own_command_line() -> list[str]:

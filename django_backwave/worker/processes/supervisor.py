@@ -12,7 +12,6 @@ can't use its shard is tried again, so that a shard which is away holds up no ot
 """
 
 import os
-import signal
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -23,7 +22,8 @@ from django_backwave.core.policy import Backoff
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
 from django_backwave.worker.processes import signals
-from django_backwave.worker.processes.child import Child, End
+from django_backwave.worker.processes.child import Child, End, how_ended
+from django_backwave.worker.processes.companions import Companions
 from django_backwave.worker.processes.dead_workers import DeadWorkers
 from django_backwave.worker.processes.dead_workers_thread import Apart
 from django_backwave.worker.processes.probe import HeartbeatFile
@@ -82,13 +82,15 @@ class Supervisor:
         drain: bool = False,
         heartbeat_file: Path | None = None,
         parent: int | None = None,
+        companions: Companions | None = None,
         jitter: Callable[[], float] = clock.random,
     ) -> None:
         """Prepare everything, start nothing.
 
         ``command`` starts one child. ``using``: where its leases are. Each of the ``shards`` gets
         ``processes`` children; with several, the leases are in each one's own. ``parent``: the process that
-        watches over this one. ``jitter`` draws a random number in [0, 1). The others are as for the children.
+        watches over this one. The ``companions`` start and end with the children. ``jitter`` draws a random
+        number in [0, 1). The others are as for the children.
         """
         self.exited = threading.Event()
         self._command = command
@@ -97,6 +99,7 @@ class Supervisor:
         self._drain = drain
         self._heartbeat_file = heartbeat_file and HeartbeatFile(heartbeat_file)
         self._parent = parent
+        self._companions = companions or Companions()
         self._jitter = jitter
         served: list[str | None] = [*shards] or [None]
         self._seats = [_Seat(shard) for _ in range(processes) for shard in served]
@@ -122,6 +125,7 @@ class Supervisor:
         """
         try:
             with signals.caught(self._signals):
+                self._companions.start()
                 logger.info("action=supervisor_started pid=%s processes=%s", os.getpid(), len(self._seats))
                 while not self._over():
                     self._round(clock.monotonic())
@@ -129,7 +133,7 @@ class Supervisor:
                 now = clock.monotonic()
                 for each in self._dead_workers.values():
                     each.settle_all(now)
-                self._code = self._code or int(any(self._left_jobs.values()))
+                self._code = self._companions.code or self._code or int(any(self._left_jobs.values()))
         finally:
             self.exited.set()
         logger.info("action=supervisor_stopped pid=%s code=%s", os.getpid(), self._code)
@@ -147,16 +151,18 @@ class Supervisor:
     def _kill_all(self) -> None:
         for child in self._children():
             child.kill()
+        self._companions.kill()
 
     def _children(self) -> list[Child]:
         return [seat.child for seat in self._seats if seat.child is not None]
 
     def _over(self) -> bool:
         ending = self._kill_at is not None or all(seat.closed for seat in self._seats)
-        return ending and not self._children()
+        return ending and not self._children() and not self._companions.are_running
 
     def _round(self, now: float) -> None:
-        if (self._signals.first or self._asked or self.orphaned) and self._kill_at is None:
+        has_ended = self._companions.look()
+        if (has_ended or self._signals.first or self._asked or self.orphaned) and self._kill_at is None:
             self._stop(now)
         for seat in self._seats:
             if seat.child is not None:
@@ -215,7 +221,7 @@ class Supervisor:
         else:
             if now - child.started_at >= STEADY:
                 seat.deaths = 0
-            self._died(seat, _how(code), now, child=child, code=code)
+            self._died(seat, how_ended(code), now, child=child, code=code)
 
     def _kill_if_frozen(self, seat: _Seat, child: Child, now: float) -> None:
         """Kill a child that makes no progress, unless a job of its own still has a longer lease."""
@@ -266,7 +272,9 @@ class Supervisor:
         children = self._children()
         for child in children:
             child.stop()
-        if self._signals.first or self._asked:
+        asked = self._signals.first is not None or self._asked
+        self._companions.stop(asked=asked, patience=self._patience)
+        if asked:
             reason = self._signals.first.name if self._signals.first else "asked"
             logger.info("action=supervisor_stopping reason=%s children=%s", reason, len(children))
 
@@ -291,10 +299,3 @@ class Supervisor:
         if seat.child is None:
             return seat.closed or self._kill_at is not None
         return seat.child.beat_at is not None and now - seat.child.beat_at <= SILENCE
-
-
-def _how(code: int) -> str:
-    if code >= 0:
-        return f"code={code}"
-    names = {each.value: each.name for each in signal.Signals}  # not all numbers have one
-    return f"signal={names.get(-code, -code)}"

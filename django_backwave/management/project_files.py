@@ -1,0 +1,60 @@
+"""Finds the modules that the project could import, for ``--reload``. That happens each second."""
+
+import os
+import sys
+import sysconfig
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+
+from django.conf import settings
+
+#: A search ends after so many folders in a row without a module. A namespace package need not have one.
+MOST_BARE = 2
+
+#: A folder with more entries holds data, unless it is a regular package.
+MOST_ENTRIES = 300
+
+
+def own_folders(imported: Iterable[Path]) -> set[Path]:
+    """Return the folders of these modules and the first of Python's path, except those of installed code."""
+    folders = {*(file.parent for file in imported if file.is_absolute()), *map(Path, sys.path[:1])}
+    standard = Path(sysconfig.get_path("stdlib")).resolve()
+    return {
+        folder
+        for folder in map(Path.resolve, folders)
+        if not folder.is_relative_to(standard) and not {"site-packages", "dist-packages"} & {*folder.parts}
+    }
+
+
+def modules_in(folders: Iterable[Path]) -> Iterator[Path]:
+    """Yield the modules in these folders, and in the packages below them."""
+    given = set(folders)
+    passed = given | {Path(settings.MEDIA_ROOT).resolve()} if settings.MEDIA_ROOT else given
+    left = [(folder, 0) for folder in given]
+    while left:
+        folder, bare = left.pop()
+        entries = _entries(folder, is_code=folder in given)
+        modules = [folder / entry.name for entry in entries if entry.name.endswith(".py")]
+        yield from modules
+        bare = 0 if modules or folder in given else bare + 1
+        if bare < MOST_BARE:
+            below = {folder / entry.name for entry in entries if _can_be_package(entry)}
+            left += [(each, bare) for each in below - passed]
+
+
+def _entries(folder: Path, *, is_code: bool) -> list[os.DirEntry[str]]:
+    """Return what a folder holds, or nothing for a virtual environment or a heap of data."""
+    with suppress(OSError), os.scandir(folder) as found:
+        if is_code or (folder / "__init__.py").exists():
+            return list(found)
+        entries = list(islice(found, MOST_ENTRIES + 1))
+        if len(entries) <= MOST_ENTRIES and not (folder / "pyvenv.cfg").exists():
+            return entries
+    return []
+
+
+def _can_be_package(entry: os.DirEntry[str]) -> bool:
+    is_named_so = entry.name.isidentifier() and entry.name not in ("__pycache__", "node_modules")
+    return is_named_so and entry.is_dir(follow_symlinks=False)

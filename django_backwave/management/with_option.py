@@ -1,0 +1,63 @@
+"""Turns the text of ``--with`` into a command line."""
+
+import os
+import re
+import shlex
+import shutil
+import sys
+import sysconfig
+
+from django.core.management import get_commands
+from django.core.management.base import CommandError
+
+from django_backwave import mistakes
+from django_backwave.worker.processes.child import own_command_line
+from django_backwave.worker.processes.companions import Companion
+
+_QUOTED = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*\"""", re.DOTALL)
+_FOR_A_SHELL = re.compile(r"[|&;<>`]+|\$\w*")
+
+
+def companion(text: str, *, pythonpath: str | None, reloads: bool) -> Companion:
+    """Return the program that a text names: a management command, or else a file. Raises CommandError."""
+    name, *arguments = words = _words(text)
+    if "runserver" in words and "--noreload" not in words and not reloads:
+        advice = "runserver restarts when code changes, but the workers keep the old code. Add --reload."
+        mistakes.log("workers_not_reloaded", "", advice)
+    if name in get_commands():
+        further = [f"--pythonpath={pythonpath}"] if pythonpath else []  # --settings is in the environment
+        return Companion(name, [*_manage_py(text), name, *further, *arguments])
+    # A service runs .venv/bin/python without activating the environment.
+    own = [sysconfig.get_path("scripts")] if sys.prefix != sys.base_prefix else []
+    if file := shutil.which(name, path=os.pathsep.join([*own, *os.get_exec_path()])):
+        return Companion(name, [file, *arguments])
+    raise _refusal(
+        text,
+        f"{name!r} is neither a management command nor an executable file. Write runserver, a program on the "
+        "PATH, or a path such as ./start.sh, in quotes of its own if it has spaces",
+    )
+
+
+def _words(text: str) -> list[str]:
+    try:
+        words = shlex.split(text)
+    except ValueError as error:
+        raise _refusal(text, f"{str(error).lower()}. Quote its words as for a shell") from None
+    if not words:
+        raise _refusal(text, "it names no program. Write one, such as runserver")
+    if found := _FOR_A_SHELL.search(_QUOTED.sub("", text)):
+        remedy = f"Give each program a --with of its own, or write: sh -c {shlex.quote(text)}"
+        raise _refusal(text, f"{found[0]} needs a shell, and there is none. {remedy}")
+    return words
+
+
+def _manage_py(text: str) -> list[str]:
+    """Return our own command line up to the command's name."""
+    if not sys.argv[1:] or sys.argv[1] not in get_commands():  # such a script would start itself without end
+        raise _refusal(text, f"{sys.argv[0]} takes no command's name. Write: python manage.py {text}")
+    ours = own_command_line()
+    return ours[: ours.index(sys.argv[1])]
+
+
+def _refusal(text: str, why: str) -> CommandError:
+    return CommandError(f"--with {text!r}: {why}", returncode=2)

@@ -1,0 +1,68 @@
+"""What `--reload` watches. These tests are quick, so they run on each version of Django."""
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+from django.template import Context, Engine
+from django.template.loaders import cached
+
+from django_backwave.management import project_files
+from django_backwave.management.project_files import modules_in, own_folders
+from django_backwave.management.reloader import cache_no_templates
+
+
+def make(folder, *names):
+    for name in names:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).touch()
+    return [folder / name for name in names]
+
+
+def test_modules_are_found_at_any_depth_and_in_namespace_packages(tmp_path):
+    files = make(
+        tmp_path, "a.py", "b/__init__.py", "b/management/commands/c.py", "b/management/commands/d/e.py"
+    )
+    (tmp_path / "b" / "loop").symlink_to(tmp_path)
+
+    assert sorted(modules_in([tmp_path, tmp_path / "b"])) == sorted(files)
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ["env/pyvenv.cfg", "env/bin/activate_this.py"],
+        [".git/hooks/a.py"],
+        ["node_modules/gyp/a.py"],
+        ["uploads/a.py"],
+        ["pictures/by_year/by_month/a.py"],
+        ["data/a.py", "data/1.csv", "data/2.csv", "data/3.csv"],
+    ],
+    ids=lambda names: names[0],
+)
+def test_other_folders_inside_an_app_are_not_searched(tmp_path, settings, monkeypatch, names):
+    monkeypatch.setattr(project_files, "MOST_ENTRIES", 3)
+    settings.MEDIA_ROOT = tmp_path / "shop" / "uploads"
+    code = make(tmp_path / "shop", "__init__.py", "a.py", "b.py", "c.py")
+    make(tmp_path / "shop", *names)
+
+    assert sorted(modules_in([tmp_path])) == code
+
+
+def test_installed_code_is_not_searched(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "path", [str(tmp_path), "/another/repository"])
+    imported = [Path(pytest.__file__), Path(json.__file__), tmp_path / "shop" / "jobs.py", Path("<string>")]
+
+    assert own_folders(imported) == {tmp_path, tmp_path / "shop"}
+
+
+def test_a_template_is_read_anew(tmp_path, monkeypatch):
+    monkeypatch.setattr(cached.Loader, "get_template", cached.Loader.get_template)  # to be put back
+    engine = Engine(dirs=[tmp_path])
+    (tmp_path / "mail.txt").write_text("{% extends 'base.txt' %}")
+    cache_no_templates()
+
+    for text in ("old", "new"):
+        (tmp_path / "base.txt").write_text(text)
+        assert engine.get_template("mail.txt").render(Context()) == text

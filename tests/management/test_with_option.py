@@ -1,0 +1,93 @@
+"""What `--with` takes, and what it refuses. tests/worker/test_with.py runs the programs."""
+
+import shlex
+import sys
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from django_backwave.management.with_option import companion
+
+
+@pytest.fixture(autouse=True)
+def command_line(monkeypatch):
+    monkeypatch.setattr(sys, "argv", [__file__, "backwave_worker", "--with", "runserver"])
+    monkeypatch.setattr(sys, "orig_argv", ["python", "-Wd", *sys.argv])
+
+
+def command(text, pythonpath=None):
+    return companion(text, pythonpath=pythonpath, reloads=True).command
+
+
+@pytest.mark.parametrize("text", ["runserver 8001", "backwave_worker --queue reports"])
+def test_a_management_command_goes_through_our_own_manage_py(text):
+    assert command(text) == [sys.executable, "-Wd", __file__, *text.split()]
+
+
+def test_it_gets_our_pythonpath():
+    assert command("runserver", pythonpath="src")[-2:] == ["runserver", "--pythonpath=src"]
+
+
+def test_the_virtual_environment_comes_before_the_path(monkeypatch, tmp_path):
+    (tmp_path / "python").touch(mode=0o755)
+    monkeypatch.setattr(sys, "base_prefix", "another")
+    monkeypatch.setenv("PATH", str(tmp_path))
+
+    assert command("python manage.py runserver") == [f"{sys.prefix}/bin/python", "manage.py", "runserver"]
+
+
+def test_a_path_with_spaces_needs_quotes(tmp_path):
+    (script := tmp_path / "my start.sh").touch(mode=0o755)
+
+    assert command(shlex.quote(str(script))) == [str(script)]
+    with pytest.raises(CommandError, match="in quotes of its own if it has spaces"):
+        command(str(script))
+
+
+@pytest.mark.parametrize(
+    "text", ["sh -c 'a && b | c'", 'sh -c "a --bind :$PORT \\"&\\""', r"sh a\;b", "sh a:b()"]
+)
+def test_what_is_quoted_is_passed_on(text):
+    assert command(text)[1:] == shlex.split(text)[1:]
+
+
+@pytest.mark.parametrize(
+    ("text", "why"),
+    [
+        ("", "it names no program"),
+        ("  ", "it names no program"),
+        ("gunicron a.wsgi", "'gunicron' is neither a management command nor an executable file"),
+        ("DEBUG=1 runserver", "'DEBUG=1' is neither"),
+        (__file__, "nor an executable file"),
+        ("runserver '8001", "no closing quotation"),
+        ("migrate && runserver", "&& needs a shell"),
+        ("runserver|tee log", "| needs a shell"),
+        ("migrate; runserver", "; needs a shell"),
+        ("runserver > log", "> needs a shell"),
+        ("sh --bind :$PORT", "$PORT needs a shell"),
+    ],
+)
+def test_refusals(text, why):
+    with pytest.raises(CommandError) as refusal:
+        command(text)
+
+    assert str(refusal.value).startswith(f"--with {text!r}: ")
+    assert why in str(refusal.value)
+
+
+def test_a_script_that_takes_no_command_is_not_started_as_manage_py(monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["work.py"])
+
+    with pytest.raises(CommandError, match=r"Write: python manage\.py runserver"):
+        command("runserver")
+
+
+def test_it_needs_a_command_line_of_its_own():
+    with pytest.raises(CommandError, match=r"--with .* only from a command line of its own"):
+        call_command("backwave_worker", "--with", "runserver")
+
+
+def test_it_does_not_go_with_drain(settings):
+    settings.DEBUG = True
+    with pytest.raises(CommandError, match="--with runs until it is stopped, and --drain does not"):
+        call_command("backwave_worker", "--with", "runserver", "--drain", "--reload")
