@@ -1,10 +1,11 @@
-"""``manage.py shop``: the shop in a browser: the web server and one worker, started and ended together."""
+"""``manage.py shop``: prepares the database, and becomes ``backwave_worker --with runserver``."""
 
 from __future__ import annotations
 
 import os
 import secrets
 import socket
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -16,12 +17,10 @@ from django.db import connection
 
 from django_backwave.management.arguments import whole
 from shop.jobs import UNSERVED
-from shop.serve import Together, stop_signals
 
 HOST = "127.0.0.1"
 
-#: Seconds until the web server must answer.
-PATIENCE = 60.0
+MANAGE = Path(__file__).resolve().parents[3] / "manage.py"
 
 #: Seconds that running handlers get when the shop is closed; what is unfinished then runs again next time.
 SHUTDOWN = "2"
@@ -41,36 +40,17 @@ class Command(BaseCommand):
 
     def handle(self, **options: Any) -> None:
         port = options["port"]
-        with stop_signals() as stop:
-            _require_free(port)
-            self._say("Preparing the database ...")
-            settings.FOLDER.mkdir(parents=True, exist_ok=True)
-            call_command("migrate", verbosity=0, interactive=False)
-            password = _new_password()
-            connection.close()
-            together = Together(stop)
-            try:
-                self._run(together, port, password)
-            finally:
-                together.end()
-                self._say("The shop is closed. Orders and jobs are kept for the next time.")
-
-    def _run(self, together: Together, port: int, password: str) -> None:
-        server = together.start("web server", "runserver", "--noreload", f"{HOST}:{port}", quiet=True)
-        worker = together.start(
-            "worker", "backwave_worker", "--exclude-queue", UNSERVED, "--shutdown-timeout", SHUTDOWN
-        )
+        _require_free(port)
+        self._say("Preparing the database ...")
+        settings.FOLDER.mkdir(parents=True, exist_ok=True)
+        call_command("migrate", verbosity=0, interactive=False)
+        self._say(_welcome(port, _new_password()))
+        connection.close()
+        worker = ["backwave_worker", "--exclude-queue", UNSERVED, "--shutdown-timeout", SHUTDOWN]
+        worker += ["--with", f"runserver --noreload {HOST}:{port}"]
         if "RABBITMQ" in settings.BACKWAVE:
-            together.start("consumer", "backwave_consume", "--declare", "--shutdown-timeout", SHUTDOWN)
-        if together.wait_for(lambda: _answers(port), within=PATIENCE):
-            self._say(_welcome(port, password, server.pid, worker.pid))
-            together.wait()
-        if together.stop_is_wanted:
-            return
-        ended = together.ended()
-        if ended is None:
-            raise CommandError(f"The web server has not answered within {PATIENCE:.0f} s.")
-        raise CommandError(f"The {ended.label} has ended ({ended.how_it_ended}), so all is stopped.")
+            worker += ["--with", f"backwave_consume --declare --shutdown-timeout {SHUTDOWN}"]
+        os.execv(sys.executable, [sys.executable, str(MANAGE), *worker])  # noqa: S606
 
     def _say(self, text: str) -> None:
         self.stdout.write(text)
@@ -99,15 +79,7 @@ def _require_free(port: int) -> None:
             ) from error
 
 
-def _answers(port: int) -> bool:
-    try:
-        with socket.create_connection((HOST, port), timeout=1):
-            return True
-    except OSError:
-        return False
-
-
-def _welcome(port: int, password: str, server: int, worker: int) -> str:
+def _welcome(port: int, password: str) -> str:
     place = connection.settings_dict["NAME"]
     if connection.vendor == "sqlite":
         place = os.path.relpath(place) if Path(place).is_relative_to(Path.cwd()) else place
@@ -116,9 +88,7 @@ def _welcome(port: int, password: str, server: int, worker: int) -> str:
   The admin    http://localhost:{port}/admin/
                user admin, password {password} (a new one at each start)
 
-  Web server   process {server}
-  Worker       process {worker}; its log follows
   Database     {place}
 
-  Ctrl-C stops both.
+  Ctrl-C stops the web server and the worker. Orders and jobs are kept for the next time.
 """
