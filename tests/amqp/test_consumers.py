@@ -280,6 +280,15 @@ def test_a_change_of_the_code_starts_it_anew(rabbit, tmp_path):
     )
 
 
+@pytest.mark.only_on("sqlite")
+def test_under_reload_it_waits_for_migrate(rabbit, tmp_path):
+    empty = {"BACKWAVE_TEST_DEBUG": "yes", "BACKWAVE_TEST_DATABASE_NAME": str(tmp_path / "new.sqlite3")}
+    with command("backwave_consume", "--reload", **empty) as process:
+        process.wait_for("Waiting for the database.")
+        process.send(signal.SIGTERM)
+        assert process.wait() == 0
+
+
 def doctor(rabbit):
     with override_settings(BACKWAVE={"RABBITMQ": rabbit.setting}):
         return " ".join(each.text for each in _of_the_broker())
