@@ -271,7 +271,7 @@ def test_the_page_costs_the_same_however_many_generations_there_are(superuser):
     with CaptureQueriesContext(connections["default"]) as many:
         page_of(superuser, job)
 
-    assert len(few) == len(many) <= 22
+    assert len(few) == len(many) <= 26
 
 
 def test_secrets_of_generations_are_not_read(requeuer):

@@ -72,7 +72,12 @@ def test_a_job_that_waits_is_moved(operator, state):
 
     assert [action.verb for action in Action.objects.order_by("pk")] == ["reschedule", "run_now", "change"]
     shown = page.content.decode()
-    for text in ("rescheduled to 2130-01-01 16:30:00 UTC", "due now", "to the queue mail", "operator</td>"):
+    for text in (
+        "rescheduled to 2130-01-01 16:30:00 UTC",
+        "due now",
+        "to the queue mail",
+        "<td>operator (id ",
+    ):
         assert text in shown
     assert [entry.change_message for entry in LogEntry.objects.order_by("pk")] == [
         "Rescheduled.",
@@ -299,7 +304,7 @@ def test_pause_and_resume_say_what_they_did(operator):
 
     page = response.content.decode()
     assert "shop.send" in page
-    assert re.search(r"by \d+ operator", page)
+    assert re.search(r"by operator \(id \d+\)", page)
     assert Action.objects.count() == 5
     listed = operator.get(url("action", "changelist")).content.decode()
     assert "shop.send" in listed

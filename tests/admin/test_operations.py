@@ -45,7 +45,7 @@ def done():
 
 
 def actor(name):
-    return f"{User.objects.get(username=name).pk} {name}"
+    return f"{name} (id {User.objects.get(username=name).pk})"
 
 
 def test_cancel_tells_what_happened_by_state(superuser):

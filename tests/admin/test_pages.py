@@ -181,7 +181,7 @@ def test_who_may_see_payloads_sees_all_of_them(superuser):
 def test_secrets_are_not_even_read(viewer, django_assert_max_num_queries):
     job = secretive("dead")
 
-    with django_assert_max_num_queries(20) as queries:
+    with django_assert_max_num_queries(24) as queries:
         viewer.get(url("job", "change", job.pk))
 
     for query in queries.captured_queries:

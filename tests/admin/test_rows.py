@@ -110,7 +110,7 @@ def test_rows_say_what_they_wait_for_in_a_fixed_number_of_queries(viewer):
     (failed, text, few), _, (*_, many) = scene(), scene(), scene()
 
     assert f"after step …{failed.id[-8:]} (dead-lettered) and others" in text
-    assert "in the lane mail/<b>its queue is paused" in text
+    assert "in the lane mail/<b>; its queue is paused" in text
     assert "discardedValueError" in text
     assert many == few
 
@@ -259,7 +259,7 @@ def test_one_job_is_discarded_after_a_question(canceller, viewer):
     assert states(job) == "dead-lettered"
     page = canceller.post(address, {"note": "<b>paid</b>"}, follow=True)
 
-    assert re.search("and discarded .* ago by .* canceller.*discarded: <b>paid</b>", words(page))
+    assert re.search("and discarded .* ago by canceller.*discarded: <b>paid</b>", words(page))
     assert told(canceller.post(address, follow=True))[0].startswith("Nothing was changed")
 
 

@@ -153,7 +153,7 @@ def test_an_operator_changes_codes_time_and_takes_it_back(clock):
     assert "Code now says" in page
     assert "Back to code's time" in page
     assert made() == ["01 12:15", "01 13:00", "01 14:00"]
-    assert Action.objects.filter(actor__endswith=" ana", schedule="code:tick").count() == 5
+    assert Action.objects.filter(actor__startswith="ana (id ", schedule="code:tick").count() == 5
 
 
 NEEDS = {
@@ -213,7 +213,7 @@ def test_a_damaged_row_can_still_be_seen_and_paused(superuser, clock, column):
 
 def test_the_list_has_pages_and_a_search(superuser, django_assert_max_num_queries):
     def names(**query):
-        with django_assert_max_num_queries(6):
+        with django_assert_max_num_queries(11):
             context = superuser.get(at("changelist"), query).context
         return [each.row.name for each in context["schedules"]], context["more"]
 

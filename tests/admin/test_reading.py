@@ -1,0 +1,117 @@
+"""The pages say each thing once, in the reader's time zone, and leave out what the project doesn't use."""
+
+import re
+import traceback
+from datetime import timedelta
+
+from django.db import OperationalError, connection
+from django.test.utils import CaptureQueriesContext
+from django.utils import timezone
+from django.utils.html import strip_tags
+
+from django_backwave import Snooze, job
+from django_backwave.admin import features
+from django_backwave.admin.tracebacks import shortened
+from django_backwave.models import Job, Key
+from django_backwave.testing import run_jobs
+from tests.admin.conftest import url
+
+
+@job(max_attempts=1)
+def import_prices(day, *, strict=False):
+    raise ValueError(day.replace("-", "/"))
+
+
+@job(takes_context=True, steps=["nap", "paid"])
+def waits(context, how):
+    if how == "retry":
+        raise ValueError
+    if how == "snooze":
+        raise Snooze(3600)
+    context.sleep("nap", 3600) if how == "sleep" else context.receive("paid", timeout=3600)
+
+
+def page(client, result):
+    return client.get(url("job", "change", result.id)).text
+
+
+def test_a_failed_job_begins_with_its_message_once_and_the_handlers_frames(superuser, settings):
+    settings.TIME_ZONE = "Asia/Tokyo"
+    result = import_prices.enqueue("2026-12-29", strict=True)
+    run_jobs(raise_errors=False)
+    html = page(superuser, result)
+    assert html.count("2026/12/29") == 1
+    assert html.index("2026/12/29") < html.index("in import_prices") < html.index('id="bw-facts"')
+    assert "execution.py" not in html
+    assert "import_prices(&quot;2026-12-29&quot;, strict=true)</pre><details>" in html
+    assert re.findall("<h2 id=.*?>(.*?)<", html) == ["Latest attempt", "Arguments", "Facts"]
+    pruned = timezone.localtime(Job.objects.get().finished_at + timedelta(days=30))
+    assert f"pruned after {pruned:%Y-%m-%d %H:%M:%S}." in html
+    assert (html.count("Asia/Tokyo"), html.count("UTC")) == (1, 0)
+
+
+def test_a_traceback_keeps_the_projects_frames_and_is_never_left_without_any():
+    def frame(path):
+        return f'  File "{path}", line 1, in f\n    f()\n    ~^^\n'
+
+    ours, celerys = frame("/v/django_backwave/worker/x.py"), frame("/v/site-packages/celery/app/trace.py")
+    own = frame("/srv/celery/tasks.py") + frame("/srv/django_backwave/example_project/jobs.py")
+    assert shortened(f"Top\n{ours}{celerys}{own}Error: it\n", message="it") == f"Top\n{own}Error"
+    assert shortened(f"Top\n{ours}Error\n", message="") == f"Top\n{ours}Error\n"
+    try:
+        run_jobs(limit=0)
+    except ValueError as error:
+        group = "".join(traceback.format_exception(ExceptionGroup("several", [error])))
+    assert [each in shortened(group, message="") for each in ("_check_limit", "run_jobs(limit=0)")] == [
+        False,
+        True,
+    ]
+
+
+def test_ready_jobs_say_what_they_wait_for_and_can_be_run_now(superuser):
+    words = {"retry": "awaiting retry", "snooze": "snoozed", "sleep": "sleeping", "event": "awaiting event"}
+    results = {how: waits.enqueue(how) for how in words}
+    run_jobs(raise_errors=False)
+    Job.objects.update(due_at=timezone.now() + timedelta(hours=1))
+    due = waits.enqueue("due")
+    rows = superuser.get(url("job", "changelist")).text.split("<tr>")
+    for how, word in (words | {"due": "ready"}).items():
+        [row] = [each for each in rows if f"&quot;{how}&quot;" in each]
+        assert re.findall('"bw-badge.*?>(.*?)<', row) == [word]
+    child = import_prices.using(after=due).enqueue("")
+    for result in (results["retry"], child):
+        assert page(superuser, result).split("<details")[0].count(">Run now<") == 1
+    assert ">Run now<" not in page(superuser, due)
+
+
+def menu(client, address="/admin/"):
+    [ours] = [
+        app for app in client.get(address).context["available_apps"] if app["app_label"] == "django_backwave"
+    ]
+    return [str(each["name"]).strip() for each in ours["models"]]
+
+
+def test_the_menu_begins_with_the_overview_and_has_only_the_features_in_use(superuser):
+    def filters(**query):
+        return strip_tags(superuser.get(url("job", "changelist"), query).text)
+
+    usual = ["Overview", "Actions", "Jobs", "Leases", "Queues and pauses", "Workers"]
+    assert menu(superuser) == usual
+    assert superuser.get(url("key", "changelist")).status_code == 200
+    assert url("schedule", "add") in superuser.get("/admin/django_backwave/").text
+    assert not re.search("By (key|lane|tag|parent)", filters())
+    assert "By tag" in filters(tag="vip")
+    import_prices.using(key="prices").enqueue("")
+    with CaptureQueriesContext(connection) as queries:
+        assert menu(superuser, "/admin/auth/user/") == usual
+    assert not [each for each in queries if Key._meta.db_table in each["sql"]]
+    assert "Keys" in menu(superuser)
+    assert "By key" in filters()
+
+
+def test_the_menu_is_whole_if_the_tables_cannot_be_read(superuser, monkeypatch):
+    def locked(*_):
+        raise OperationalError("database is locked")
+
+    monkeypatch.setattr(features, "time_limit", locked)
+    assert {"Keys", "Limits", "Schedules"} <= set(menu(superuser))
