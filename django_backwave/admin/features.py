@@ -21,19 +21,22 @@ _PATIENCE = 0.5
 _unused: dict[str, set[type[Model]]] = {}
 
 
-def is_unused(request: HttpRequest, model: type[Model]) -> bool:
+def is_unused(request: HttpRequest, model: type[Model], *, site: str) -> bool:
     """Whether the feature of a model's table is known to be unused."""
     using, state = jobs_database(), vars(request)
     # Only over an open connection: the admin's index must not wait for a database that is away.
-    if "backwave_looked" not in state and _is_ours(request) and connections[using].connection is not None:
+    if "backwave_looked" not in state and _is_ours(request, site) and connections[using].connection is not None:
         state["backwave_looked"] = True
         _unused[using] = _look(using)
     return model in _unused.get(using, ())
 
 
-def _is_ours(request: HttpRequest) -> bool:
-    name = getattr(request.resolver_match, "url_name", None) or ""
-    return name in ("index", "app_list") or name.startswith("django_backwave_")
+def _is_ours(request: HttpRequest, site: str) -> bool:
+    """Whether it asks for the index of this site, or for one of our pages there."""
+    if (match := request.resolver_match) is None or match.namespaces[-1:] != [site]:
+        return False
+    names = (match.url_name or "", match.kwargs.get("app_label", ""))
+    return match.url_name == "index" or any(each.startswith("django_backwave") for each in names)
 
 
 def _look(using: str) -> set[type[Model]]:

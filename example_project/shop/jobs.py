@@ -10,9 +10,10 @@ import time
 from datetime import date, timedelta
 from typing import Any
 
+from django.db import transaction
 from django.db.models import Count, F, Sum
 
-from django_backwave import Backoff, GiveUp, JobContext, Limit, Step, StepFailed, job, schedule
+from django_backwave import Backoff, GiveUp, JobContext, Limit, Snooze, Step, StepFailed, job, schedule
 from shop import carrier, gateway, middle
 from shop.models import Entry, Order, Stock
 
@@ -207,3 +208,36 @@ def print_label(order_id: int) -> None:
     of them the job is dead-lettered and kills no more workers.
     """
     os.kill(os.getpid(), signal.SIGKILL)
+
+
+@job(queue_name="prices")
+def import_prices(day: date, suppliers: int = 24) -> None:
+    """Start a workflow: read each supplier's prices, then publish them, and then tell the buyers (G14)."""
+    with transaction.atomic():
+        lists = [read_price_list.enqueue(f"supplier-{number + 1}", day) for number in range(suppliers)]
+        published = publish_prices.using(after=lists).enqueue(day)
+        for region in ("north", "east", "south", "west"):
+            tell_buyers.using(after=published).enqueue(region)
+
+
+@job(queue_name="prices", max_attempts=2, backoff=Backoff(base=1, cap=1), takes_context=True)
+def read_price_list(context: JobContext, supplier: str, day: date) -> int:
+    """Read one list. Two suppliers write a decimal comma, until somebody requeues their jobs."""
+    logger.info("Reading the prices of %s for %s", supplier, day)
+    if supplier == "supplier-3" and context.attempt == 1:
+        raise Snooze(timedelta(minutes=10))  # its list isn't there yet
+    price = "12,50" if supplier in ("supplier-7", "supplier-19") and context.attempt <= 2 else "12.50"
+    logger.warning("Row 17 has no price, and is skipped")
+    return round(float(price) * 100)
+
+
+@job(queue_name="prices")
+def publish_prices(day: date) -> None:
+    """Stand for the work that needs all lists."""
+    logger.info("The prices of %s are published", day)
+
+
+@job(queue_name="prices")
+def tell_buyers(region: str) -> None:
+    """Stand for the work that comes last."""
+    logger.info("The buyers of the %s are told", region)

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 from django.db import transaction
 from django.utils import timezone
-from shop import jobs
+from shop import jobs, made_up
 
 from django_backwave import operations, schedules
 from django_backwave.core.outcome import ErrorInfo, Failed
@@ -45,14 +45,7 @@ def clear_each_page():
 def busy_week():
     """A week of work, at whose end the gateway is in trouble."""
     now = timezone.now()
-    sums = {
-        kind: [count, count * 2**kind.bucket * 0.0007, count * 0.01]
-        for kind, count in _week(minute_of(now))
-        if count
-    }
-    tally.add(sums, using="default")
-    for _ in range(len(sums) // tally.SLICE + 1):
-        tally.roll_up(using="default")
+    made_up.add_history(days=7)
     give_up(jobs.send_receipt.job_name, "GatewayTimeout", 18, "receipts")
     with transaction.atomic():
         for order, paid in enumerate(Job.objects.filter(queue="receipts")[:6]):
@@ -66,18 +59,3 @@ def busy_week():
             name=jobs.print_label.job_name, queue="labels", worker="web2:977:5e1f03aa", lease=600, now=None
         )
     operations.pause(queue="reports")
-
-
-def _week(now):
-    chance = random.Random(1)
-    for ago in [*range(180), *range(180, 7 * 1440, 10)]:
-        load = (1 if ago < 180 else 10) * (1.2 + math.cos(ago / 1440 * math.tau)) * chance.uniform(0.85, 1.15)
-        for task, rate, bucket, error in (
-            (jobs.send_receipt, 40 if ago < 24 else 90, 9, ""),
-            (jobs.send_receipt, chance.randint(22, 38) * (ago < 24), 12, "GatewayTimeout"),
-            (jobs.take_once, 90, 4, ""),
-            (jobs.take_once, chance.random() < 0.2, 3, "Order.DoesNotExist"),
-            (jobs.tell_customer, 60, 7, ""),
-        ):
-            outcome = "failed" if error else "succeeded"
-            yield Kind(now - ago, task.job_name, task.queue_name, outcome, error, bucket), round(rate * load)

@@ -16,6 +16,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connection
 
 from django_backwave.management.arguments import whole
+from shop import made_up
 from shop.jobs import UNSERVED
 
 HOST = "127.0.0.1"
@@ -37,6 +38,7 @@ class Command(BaseCommand):
             metavar="N",
             help=f"Where the web server listens on {HOST}. Default: 8000.",
         )
+        parser.add_argument("--empty", action="store_true", help="Give a new database no made-up work.")
 
     def handle(self, **options: Any) -> None:
         port = options["port"]
@@ -44,12 +46,15 @@ class Command(BaseCommand):
         self._say("Preparing the database ...")
         settings.FOLDER.mkdir(parents=True, exist_ok=True)
         call_command("migrate", verbosity=0, interactive=False)
+        if not options["empty"] and not get_user_model().objects.exists():
+            made_up.first_day()
         self._say(_welcome(port, _new_password()))
         connection.close()
         worker = ["backwave_worker", "--exclude-queue", UNSERVED, "--shutdown-timeout", SHUTDOWN]
         worker += ["--with", f"runserver --noreload {HOST}:{port}"]
         if "RABBITMQ" in settings.BACKWAVE:
             worker += ["--with", f"backwave_consume --declare --shutdown-timeout {SHUTDOWN}"]
+        os.environ["DJANGO_RUNSERVER_HIDE_WARNING"] = "true"
         os.execv(sys.executable, [sys.executable, str(MANAGE), *worker])  # noqa: S606
 
     def _say(self, text: str) -> None:

@@ -1,0 +1,63 @@
+"""A day of made-up work, so that a new shop's admin has something to show.
+
+The jobs are real, and run in the shop's first seconds. Only the numbers of the hours before are invented,
+which takes the package's private parts: an application has no need for that.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Iterator
+from datetime import timedelta
+
+from django.db import transaction
+from django.utils import timezone
+
+from django_backwave import schedules
+from django_backwave.core.tally import Kind, minute_of
+from django_backwave.store import tally
+from shop import jobs
+from shop.models import Order
+
+
+@transaction.atomic
+def first_day() -> None:
+    """Enqueue orders, a declined card, a workflow that gets stuck, and a report."""
+    today = timezone.localdate()
+    for number, name in enumerate(("ana", "ben", "chen", "dara", "eli"), start=1):
+        order = Order.objects.create(email=f"{name}@example.com", item="book", amount=1250)
+        paid = jobs.send_receipt.using(tags={"customer": name}).enqueue(order.pk, declined=number == 2)
+        packed = jobs.pack_parcel.using(after=paid).enqueue(order.pk, steps=600 if number == 5 else 5)
+        jobs.tell_customer.using(after=[paid, packed]).enqueue(order)
+        Order.objects.filter(pk=order.pk).update(receipt_job=paid.id, parcel_job=packed.id)
+    jobs.import_prices.enqueue(today)
+    jobs.tell_buyers.using(queue_name=jobs.UNSERVED, run_after=timezone.now() + timedelta(days=30)).enqueue(
+        "islands"
+    )
+    schedules.run_now(jobs.nightly.name)
+    add_history(days=1)
+
+
+def add_history(*, days: int) -> None:
+    """Count the attempts of some days, at whose end the gateway is in trouble."""
+    counts = _attempts(minute_of(timezone.now()), days)
+    sums = {kind: [count, count * 2**kind.bucket * 0.0007, count * 0.01] for kind, count in counts if count}
+    tally.add(sums, using="default")
+    for _ in range(len(sums) // tally.SLICE + 1):
+        tally.roll_up(using="default")
+
+
+def _attempts(now: int, days: int) -> Iterator[tuple[Kind, int]]:
+    chance = random.Random(1)  # noqa: S311
+    for ago in [*range(180), *range(180, days * 1440, 10)]:
+        load = (1 if ago < 180 else 10) * (1.2 + math.cos(ago / 1440 * math.tau)) * chance.uniform(0.85, 1.15)
+        for task, rate, bucket, error in (
+            (jobs.send_receipt, 40 if ago < 24 else 90, 9, ""),
+            (jobs.send_receipt, chance.randint(22, 38) * (ago < 24), 12, "GatewayTimeout"),
+            (jobs.take_once, 90, 4, ""),
+            (jobs.take_once, chance.random() < 0.2, 3, "Order.DoesNotExist"),
+            (jobs.tell_customer, 60, 7, ""),
+        ):
+            outcome = "failed" if error else "succeeded"
+            yield Kind(now - ago, task.job_name, task.queue_name, outcome, error, bucket), round(rate * load)
