@@ -1,11 +1,34 @@
-"""Tells whether a process that is not our child still runs. Only for Linux."""
+"""Tells the state of a process that is not our child. Only for Linux."""
 
 import os
 from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple, Self
+
+
+class Stat(NamedTuple):
+    """Some fields of ``/proc/PID/stat``."""
+
+    is_dead: bool  # only its main thread, if it has others
+    parent: int
+    group: int
+    threads: int
+    started: int  # clock ticks since the boot
+
+    @classmethod
+    def of(cls, pid: int) -> Self:
+        """Read them. Raises OSError."""
+        return cls.parse(Path(f"/proc/{pid}/stat").read_bytes())
+
+    @classmethod
+    def parse(cls, line: bytes) -> Self:
+        """Take them from the file's content."""
+        fields = line.rpartition(b")")[2].split()  # the program's name may have spaces and brackets
+        return cls(fields[0] in (b"Z", b"X"), *(int(fields[each]) for each in (1, 2, 17, 19)))
 
 
 class Life:
-    """It keeps the process's file open, so a later process with the same id is not taken for it."""
+    """Whether a process still runs. Its file stays open, so a later one with its id is not taken for it."""
 
     def __init__(self, pid: int) -> None:
         self._stat: int | None = None
@@ -18,10 +41,10 @@ class Life:
         if self._stat is None:
             return True
         try:
-            fields = os.pread(self._stat, 1024, 0).rpartition(b")")[2].split()
+            stat = Stat.parse(os.pread(self._stat, 1024, 0))
         except (FileNotFoundError, ProcessLookupError):
             return True
-        return fields[0] in (b"Z", b"X") and int(fields[17]) <= 1
+        return stat.is_dead and stat.threads <= 1
 
     def close(self) -> None:
         """Close the file."""

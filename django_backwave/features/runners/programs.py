@@ -11,6 +11,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from django_backwave.features.runners.life import Stat
 from django_backwave.worker.processes import memory
 
 
@@ -35,9 +36,9 @@ def any_younger(runner: int, *, than: float) -> bool:
     """Whether one of a runner's programs has been running for less than so many seconds."""
     for pid in _session(runner) - {runner}:
         with suppress(OSError):
-            fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-            born = (int(fields[19]) + 1) / os.sysconf("SC_CLK_TCK")
-            if fields[0] != b"Z" and time.clock_gettime(time.CLOCK_BOOTTIME) - born <= than:
+            stat = Stat.of(pid)
+            born = (stat.started + 1) / os.sysconf("SC_CLK_TCK")
+            if not stat.is_dead and time.clock_gettime(time.CLOCK_BOOTTIME) - born <= than:
                 return True
     return False
 
@@ -77,10 +78,10 @@ def _groups_before_their_parents(pids: set[int]) -> list[int]:
     started_by: dict[int, int] = {}
     for pid in pids:
         with suppress(OSError):
-            _state, parent, group = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[:3]
-            groups.add(int(group))
-            if int(parent) in pids and (above := os.getpgid(int(parent))) != int(group):
-                started_by[int(group)] = above
+            stat = Stat.of(pid)
+            groups.add(stat.group)
+            if stat.parent in pids and (above := os.getpgid(stat.parent)) != stat.group:
+                started_by[stat.group] = above
 
     def depth(group: int) -> int:
         passed = set()
