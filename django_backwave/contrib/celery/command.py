@@ -30,6 +30,8 @@ SHUTDOWN_TIMEOUT = 10.0**7
 #: How the environment's names for flags begin.
 _PREFIX = "CELERY_WORKER_"
 
+_START_METHODS = ("fork", "spawn")
+
 _LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
 
 #: Flags that tune what we don't have, and whether each takes a value.
@@ -87,7 +89,7 @@ def add_arguments(parser: CommandParser, *, slots: Any) -> None:
         help="As -c MAX.",
     )
     add("-P", "--pool", dest="worker_pool", choices=("prefork", "processes", "solo", *project.THREAD_POOLS))
-    add("--pool-start-method", dest="worker_pool_start_method", choices=("fork", "spawn"))
+    add("--pool-start-method", dest="worker_pool_start_method", nargs="?", help="fork or spawn.")
     for flag, setting, unit in (
         ("--time-limit", "task_time_limit", "S"),
         ("--soft-time-limit", "task_soft_time_limit", "S"),
@@ -204,6 +206,8 @@ def warn_at_start(options: dict[str, Any]) -> None:
         logger.warning(
             "action=flag_ignored flag=%s: backwave_worker has nothing of that kind", names.split()[-1]
         )
+    if (method := options.get("worker_pool_start_method")) and method not in _START_METHODS:
+        logger.warning("action=flag_ignored flag=--pool-start-method: write fork or spawn, not %r", method)
 
 
 def lifetime(ours: Lifetime, *, autoscale: bool) -> Lifetime:
@@ -216,9 +220,8 @@ def lifetime(ours: Lifetime, *, autoscale: bool) -> Lifetime:
 
 def forks() -> bool:
     """Whether Celery's own pool would fork. Older versions have no setting for that."""
-    method = project.flags.get("worker_pool_start_method") or project.app().conf.get(
-        "worker_pool_start_method"
-    )
+    if (method := project.flags.get("worker_pool_start_method")) not in _START_METHODS:
+        method = project.app().conf.get("worker_pool_start_method")
     return str(method) != "spawn"
 
 

@@ -475,3 +475,14 @@ def test_a_worker_warns_that_eager_tasks_never_reach_it(app, caplog, eager):
     warn_at_start({})
 
     assert ("action=always_eager" in caplog.text) is eager
+
+
+def test_an_unknown_start_method_is_ignored_with_a_warning(app, caplog):
+    from django_backwave.contrib.celery import command
+
+    app.conf.worker_pool_start_method = "spawn"
+    with configured("--pool-start-method", "forkserver") as options:
+        command.warn_at_start(options)
+        assert not command.forks()
+
+    assert "flag=--pool-start-method: write fork or spawn, not 'forkserver'" in caplog.text
