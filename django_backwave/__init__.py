@@ -7,6 +7,7 @@ Names are loaded on first use, so that importing the package needs neither setti
 
 from __future__ import annotations
 
+import os
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -42,6 +43,9 @@ if TYPE_CHECKING:
     from django_backwave.shards import current_shard, on_shard
 
 __version__ = "0.4.0.dev2"
+
+# For ``worker/processes/environment.py``. No code of ours runs earlier.
+_EARLY_ENVIRONMENT = dict(os.environ)
 
 # Earlier pickles name modules by paths that have changed since; those are found in `former/`.
 __path__.append(f"{__path__[0]}/former")

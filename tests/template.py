@@ -29,6 +29,7 @@ import django
 from django.conf import settings
 from django.core.checks.registry import registry
 
+import django_backwave
 from tests.databases import chosen
 
 MANAGE = Path(__file__).with_name("manage.py")
@@ -213,6 +214,10 @@ def _begin(arguments: list[str], environment: dict[str, str] | None, stderr: int
     if environment:  # otherwise the template's stays, with what the project has changed in it
         os.environ.clear()
         os.environ.update(environment)
+        django_backwave._EARLY_ENVIRONMENT.clear()
+        django_backwave._EARLY_ENVIRONMENT.update(environment)
+        # /proc has the environment of the base.
+        import_module("django_backwave.worker.processes.environment")._FILE = Path(os.devnull)
     os.dup2(stderr, 2)
     os.close(stderr)
     sys.argv = [str(MANAGE), *arguments]

@@ -22,6 +22,7 @@ from django_backwave.management.project_files import modules_in, own_folders
 from django_backwave.worker.processes import signals
 from django_backwave.worker.processes.companions import Companions
 from django_backwave.worker.processes.ending import end_process
+from django_backwave.worker.processes.environment import starting_environment
 
 #: The exit code at which the watched process is started again.
 START_AGAIN = 3
@@ -93,7 +94,7 @@ def _restart_until_stopped(companions: Companions) -> int:
     Django survives those only for ``runserver``: any other command exits with 1 before it watches a file.
     """
     arguments = autoreload.get_child_arguments()
-    environment = os.environ | {autoreload.DJANGO_AUTORELOAD_ENV: "true"}
+    environment = starting_environment() | {autoreload.DJANGO_AUTORELOAD_ENV: "true"}
     if getattr(sys.stdout, "write_through", False):  # python -u
         environment.setdefault("PYTHONUNBUFFERED", "1")
     heard = signals.StopSignals(companions.kill)

@@ -21,8 +21,8 @@ from django_backwave.features.runners.messages import Channel, Connected, Discon
 from django_backwave.features.runners.permits import Permits
 from django_backwave.worker import clock
 from django_backwave.worker.database import own_first, shortage
-from django_backwave.worker.processes import memory
-from django_backwave.worker.processes.child import own_command_line
+from django_backwave.worker.processes import child, memory
+from django_backwave.worker.processes.environment import starting_environment
 from django_backwave.worker.processes.signals import signal_when_cut
 
 #: The environment variable that makes a process a runner. It holds the ``Inheritance``.
@@ -73,12 +73,14 @@ class Launch(NamedTuple):
 
     @classmethod
     def of_this_process(cls) -> Self:
-        """Return the present command line, environment and directory of this process."""
+        """Return this process's command line, the environment of its start, and its present directory."""
         try:
             directory = os.getcwd()
         except OSError:  # a deploy has deleted it
             directory = None
-        return cls(own_command_line(), dict(os.environ), directory)
+        environment = starting_environment()
+        environment.pop(child.VARIABLE, None)  # a runner is not the supervisor's child
+        return cls(child.own_command_line(), environment, directory)
 
 
 class Inheritance(NamedTuple):

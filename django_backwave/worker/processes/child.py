@@ -27,6 +27,7 @@ import sys
 from enum import Enum
 
 from django_backwave.worker import clock
+from django_backwave.worker.processes.environment import starting_environment
 
 #: The environment variable with the number of the child's end of the line.
 VARIABLE = "BACKWAVE_LINE"
@@ -105,7 +106,8 @@ class Child:
     def __init__(self, command: list[str], shard: str | None = None) -> None:
         self._line, theirs = socket.socketpair()
         self._line.setblocking(False)
-        environment = {**os.environ, VARIABLE: str(theirs.fileno()), **({SHARD: shard} if shard else {})}
+        environment = starting_environment() | {VARIABLE: str(theirs.fileno())}
+        environment |= {SHARD: shard} if shard else {}
         try:
             with theirs:
                 self._process = subprocess.Popen(  # noqa: S603 - our own command line

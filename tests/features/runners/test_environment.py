@@ -1,0 +1,59 @@
+"""Processes that repeat the worker's imports start with the environment that the worker started with."""
+
+import signal
+import sys
+
+import pytest
+
+from django_backwave import _EARLY_ENVIRONMENT
+from django_backwave.worker.processes import environment
+from tests.databases import child_environment
+from tests.features.runners import support
+from tests.processes import Process
+from tests.template import MANAGE
+
+SEES = """
+@job(process=True)
+def sees():
+    return [settings.SECRET, os.environ.get("BACKWAVE_TEST_SECRET"), os.environ["BACKWAVE_TEST_PATH"]]
+"""
+
+
+@pytest.mark.process
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.only_on("sqlite")
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has it")
+@pytest.mark.parametrize("flag", ["--processes=1", pytest.param("--reload", marks=pytest.mark.extra)])
+def test_what_the_settings_remove_is_not_missed_and_what_they_add_is_not_doubled(tmp_path, flag):
+    (tmp_path / "deploy").write_text(SEES)
+    given = support.environment(
+        tmp_path,
+        DJANGO_SETTINGS_MODULE="tests.features.runners.greedy_settings",
+        BACKWAVE_TEST_SECRET="a=\N{SNOWMAN}",  # noqa: S106
+        BACKWAVE_TEST_PATH="first",
+        BACKWAVE_TEST_DEBUG="yes",
+    )
+    job = support.enqueue("sees")
+    # With -P it is a real start, and no fork.
+    process = Process(
+        [sys.executable, "-P", str(MANAGE), "backwave_worker", flag], child_environment(**given)
+    )
+    try:
+        assert support.output(job) == ["a=\N{SNOWMAN}", None, "first:more"]
+    finally:
+        process.send(signal.SIGTERM)
+        process.wait()
+        process.end()
+
+
+@pytest.mark.parametrize("content", [None, b"", b"celery: worker\0\0\0"], ids=["missing", "empty", "a title"])
+def test_without_proc_it_is_the_environment_at_the_import_of_the_package(tmp_path, monkeypatch, content):
+    monkeypatch.setattr(environment, "_FILE", tmp_path / "environ")
+    monkeypatch.setenv("BACKWAVE_TEST_LATER", "yes")
+    if content is not None:
+        (tmp_path / "environ").write_bytes(content)
+
+    found = environment.starting_environment()
+
+    assert found == _EARLY_ENVIRONMENT
+    assert "BACKWAVE_TEST_LATER" not in found
