@@ -1,23 +1,38 @@
 """Loaded by a worker beside its handlers: a library that sends the last it has when the process ends.
 
 BACKWAVE_TEST_FAREWELL   a file to which it says goodbye
-BACKWAVE_TEST_LINGERS    if set, it never comes to an end with that
+BACKWAVE_TEST_LINGERS    "yes": it never comes to an end with that; "thread" or "object": one of these hangs
 """
 
 import atexit
 import os
 import threading
+import time
 
 from django_backwave.worker.processes import ending
 from tests.processes import append
 
 if "BACKWAVE_TEST_LINGERS" in os.environ:
     ending.EXIT_GRACE = 0.3
+if os.environ.get("BACKWAVE_TEST_LINGERS") == "thread":
+    threading.Thread(target=threading.Event().wait).start()
+
+
+class Stubborn:
+    """Hangs when it is freed."""
+
+    def __del__(self, sleep=time.sleep) -> None:
+        sleep(600)
+
+
+if os.environ.get("BACKWAVE_TEST_LINGERS") == "object":
+    ending.EXIT_GRACE = 1.0
+    threading.stubborn = Stubborn()
 
 
 @atexit.register
 def say_goodbye() -> None:
     """Say it, and go or stay."""
     append(os.environ["BACKWAVE_TEST_FAREWELL"], "goodbye")
-    if "BACKWAVE_TEST_LINGERS" in os.environ:
+    if os.environ.get("BACKWAVE_TEST_LINGERS") == "yes":
         threading.Event().wait()

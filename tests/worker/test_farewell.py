@@ -41,3 +41,12 @@ def test_an_order_to_stop_that_comes_then_changes_nothing(tmp_path):
         wait_until(lambda: journal(file))
         process.send(signal.SIGTERM)
         assert process.wait() == 0
+
+
+@pytest.mark.parametrize("what", ["thread", "object"])
+def test_nothing_that_an_import_has_left_holds_up_the_exit(tmp_path, what):
+    given = {"BACKWAVE_TEST_MODULES": "tests.worker.farewell", "BACKWAVE_TEST_FAREWELL": str(tmp_path / "f")}
+
+    process = run_worker("--drain", **given, BACKWAVE_TEST_LINGERS=what)
+
+    assert process.code == 0 or (what == "object" and process.said("Timeout"))

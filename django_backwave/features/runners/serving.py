@@ -69,7 +69,7 @@ def serve(inheritance: Inheritance, channel: messages.Channel, loggers: Loggers)
     """Be a runner or a template, and then exit. Raises what a ``runner_started`` receiver raises."""
     if inheritance.is_template:
         forking.serve(inheritance, channel, lambda own: _run(own, _connect(own), loggers, is_fork=True))
-        end_process(0)
+        end_process(0, close_files=True)
     _run(inheritance, channel, loggers, is_fork=False)
 
 
@@ -89,7 +89,7 @@ def _run(inheritance: Inheritance, channel: messages.Channel, loggers: Loggers, 
         runner_stopping.send_robust(BackWaveBackend)
         connections.close_all()
         channel.close()
-        end_process(0)
+        end_process(0, close_files=not is_fork)  # a fork's files are the template's
 
 
 def _prepare() -> None:

@@ -136,6 +136,7 @@ def test_children_have_their_signals_and_beat_runs(tasks):
         lines = process.said("signal ", f" {pid} celery@{os.uname().nodename} ", " 0.")
         assert [line.split()[1] for line in lines if "heartbeat" not in line] == list(expected)
     assert process.said("signal worker_shutting_down", "SIGTERM")
+    assert not process.said("Exception ignored")
     assert "ready 1 celery direct" in journal(tasks.JOURNAL)
     assert f"process_shutdown {pids[0]}" in (tasks.FOLDER / "printed").read_text()
 

@@ -29,7 +29,7 @@ def test_what_the_settings_remove_is_not_missed_and_what_they_add_is_not_doubled
     given = support.environment(
         tmp_path,
         DJANGO_SETTINGS_MODULE="tests.features.runners.greedy_settings",
-        BACKWAVE_TEST_SECRET="a=\N{SNOWMAN}",  # noqa: S106
+        BACKWAVE_TEST_SECRET="a=\N{SNOWMAN}",
         BACKWAVE_TEST_PATH="first",
         BACKWAVE_TEST_DEBUG="yes",
     )

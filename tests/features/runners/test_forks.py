@@ -1,5 +1,6 @@
 """Runners that are forks of a template: what they share, and what happens if the template fails."""
 
+import gzip
 import os
 import signal
 import sys
@@ -68,6 +69,32 @@ def test_a_fork_leaves_what_the_imports_have_made_to_the_template(tmp_path):
 
     assert {str(template), f"finalizer {template}"} <= set(journal(tmp_path / "exits"))
     assert not Path(seen[0]["folder"]).exists()
+
+
+OPENS = """
+import gzip
+
+AUDIT = open(FOLDER / "audit", "a")
+AUDIT.write(f"{os.getpid()}\\n")
+PACKED = gzip.open(FOLDER / f"{os.getpid()}.gz", "wt")
+PACKED.write("whole")
+KEY = tempfile.NamedTemporaryFile(dir=FOLDER, suffix=".key")
+"""
+
+
+@pytest.mark.parametrize("start", ["fork", "fresh"])
+def test_each_process_closes_the_files_that_its_own_imports_have_opened(tmp_path, start):
+    (tmp_path / "deploy").write_text(OPENS)
+    with worker(tmp_path, BACKWAVE_TEST_RUNNER_START=start) as process:
+        runner = output(enqueue("where"))["pid"]
+        process.send(signal.SIGTERM)
+        assert process.wait() == 0
+
+    importers = [*(templates(process) or [runner]), process.pid]
+    assert journal(tmp_path / "audit") == list(map(str, importers))
+    assert [gzip.decompress((tmp_path / f"{pid}.gz").read_bytes()) for pid in importers] == [b"whole"] * 2
+    assert not list(tmp_path.glob("*.key"))
+    assert not process.said("Exception ignored")
 
 
 def test_a_runner_outlives_its_template_which_is_replaced(tmp_path):
