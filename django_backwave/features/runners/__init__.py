@@ -8,5 +8,6 @@ and connections of its own, so ``atomic`` and ``once`` meet the same fence as in
 - In the runner, ``serving.py`` runs each attempt by ``inside.py``, with ``guard.py`` and ``signal_state.py``.
 - On Linux, ``template.py`` has runners forked by a process that runs ``forking.py``. They are not the
   worker's children, so the two watch each other by ``life.py``.
+- ``deploys.py`` warns if a template or a runner has loaded newer code than the worker.
 - The two sides talk by ``messages.py``, ``shared.py`` and ``permits.py``.
 """

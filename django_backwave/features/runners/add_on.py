@@ -3,7 +3,11 @@
 from functools import partial
 from typing import Any
 
+from django_backwave.client import registry
+from django_backwave.client.discovery import celery_queues
 from django_backwave.client.jobs import BackWaveTask
+from django_backwave.core import bridge
+from django_backwave.core.user_input import without_lists
 from django_backwave.features.runners import batches
 from django_backwave.features.runners.pool import Lifetime, RunnerPool
 from django_backwave.features.runners.watching import WatchingExecution
@@ -37,6 +41,20 @@ class Runners(AddOn):
     def execution_for(self, task: BackWaveTask, *args: Any) -> WatchingExecution:
         """Return the execution that hands an attempt to a runner."""
         return WatchingExecution(task, self._pool, self._run_batch, self._is_paused, *args)
+
+    def start(self) -> None:
+        """Start the template, if jobs in this worker's queues will need it."""
+        if tasks := list(filter(self.takes, registry.tasks())):
+            forking = list(filter(self._pool.forks, tasks))
+            queues = {task.queue_name for task in forking if not task.is_celery}
+            if any(task.is_celery for task in forking):
+                queues |= self._queues_for_celery()
+            self._pool.start(template=any(map(self.runtime.options.serves, queues)))
+
+    def _queues_for_celery(self) -> set[str]:
+        """A call or a router may choose any queue, so also count the served ones that nothing else uses."""
+        used = {*bridge.QUEUES, *(task.queue_name for task in registry.tasks() if not task.is_celery)}
+        return celery_queues() | (set(without_lists(self.runtime.options.queues or ())) - used)
 
     def watch(self) -> None:
         """End the runners that have long been idle, and try again if starts have failed."""

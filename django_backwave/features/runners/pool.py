@@ -13,6 +13,7 @@ from django_backwave import conf
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.outcome import NO_RUNNER_CAUSE
 from django_backwave.core.policy import Backoff
+from django_backwave.features.runners.deploys import LoadedCode
 from django_backwave.features.runners.runner import LOAD_WITHIN, START_WITHIN, Launch, Runner
 from django_backwave.features.runners.template import ForkedRunner, NotLoaded, Template, can_fork
 from django_backwave.logs import get_logger
@@ -79,7 +80,8 @@ class RunnerPool:
     """Has the runners without a job. A slot takes one at a time, so no more are kept than there are slots.
 
     After a failed start, no slot starts a runner until a *trial* has succeeded: one start at a time in a
-    thread of its own, so that a start which hangs holds neither a slot nor a job.
+    thread of its own, so that a start which hangs holds neither a slot nor a job. That thread also loads the
+    template, without waiting for a job: the later it loads, the likelier it gets the code of another deploy.
 
     Safe from any thread.
     """
@@ -91,8 +93,9 @@ class RunnerPool:
         """
         start = conf.value("RUNNER_START")
         self._forks_all, self._forks_celery = start == "fork", celery_forks and start != "fresh"
-        self._template = Template(launch) if launch is not None and can_fork() else None
-        self._forked_at = clock.monotonic()
+        self._template = Template(launch, self._check_code) if launch is not None and can_fork() else None
+        self._keeps_template = False
+        self._code: LoadedCode | None = None
         self._trial_forks = False  # a trial starts the kind of runner that has failed
         self._launch = launch
         self._lifetime = lifetime
@@ -114,6 +117,11 @@ class RunnerPool:
     def forks(self, task: BackWaveTask) -> bool:
         """Whether a task may run in a forked runner. A fresh one always does."""
         return self._template is not None and (self._forks_all or (self._forks_celery and task.is_celery))
+
+    def start(self, *, template: bool) -> None:
+        """Prepare for a project that has jobs for runners. ``template``: whether some are expected to fork."""
+        self._code, self._keeps_template = LoadedCode(), template
+        self.tidy()
 
     def take(self, *, limit: int | None, wanted: Callable[[], bool], fork: bool = False) -> Runner | None:
         """Return a runner that is ready, or None if it is no longer ``wanted`` or the pool ``has_none``.
@@ -168,7 +176,7 @@ class RunnerPool:
             over = [runner for runner, end in self._ending.items() if now >= end or runner.has_ended]
             if self._failures and outages.is_over_since(self._failed_at):
                 self._start_at = min(self._start_at, now)  # the start may have needed the database
-            trial_is_due = self._failures > 0 and now >= self._start_at
+            trial_is_due = now >= self._start_at if self._failures else self._lacks_template
             for runner in old:
                 del self._idle[runner]
             for runner in self._idle:
@@ -180,7 +188,6 @@ class RunnerPool:
         for runner in over:
             runner.kill()  # also what its handlers have left running
             runner.close()
-        self._end_template(if_unused=True)
         if trial_is_due and not all_idle:
             self._begin_trial()
 
@@ -190,19 +197,19 @@ class RunnerPool:
         if self._trial is not None:
             self._trial.join()
         self.tidy(all_idle=True)
-        self._end_template(if_unused=False)
+        if self._template is not None and (process := self._template.give_up()):
+            self.dismiss(process)  # it ends after its last runner
         while self._ending:
             time.sleep(0.01)
             self.tidy(all_idle=True)
 
-    def _end_template(self, *, if_unused: bool) -> None:
-        is_wanted = self._failures or clock.monotonic() - self._forked_at < max(
-            self._lifetime.idle, START_WITHIN
-        )
-        if self._template is None or (if_unused and is_wanted):
-            return
-        if process := self._template.give_up(if_unused=if_unused):
-            self.dismiss(process)  # it ends after its last runner
+    @property
+    def _lacks_template(self) -> bool:
+        return self._keeps_template and self._template is not None and not self._template.is_up
+
+    def _check_code(self) -> None:
+        if self._code is not None:
+            self._code.warn_if_changed()
 
     def _last_used(self, fork: bool) -> Runner | None:
         """Take an idle runner, of the kind that is asked for if there is one."""
@@ -220,32 +227,39 @@ class RunnerPool:
         try:
             trial.start()
         except RuntimeError as error:  # a system that has no process to spare has no thread either
-            self._failed(str(error), fork=self._trial_forks)
+            self._failed(str(error), fork=self._trial_forks or not self._failures)
         else:
             self._trial = trial
 
     def _try_start(self, launch: Launch) -> None:
+        def wanted() -> bool:
+            return not self._closing
+
         with suppress(NoRunner):
-            runner = self._start(
-                launch, lambda: not self._closing, fork=self._trial_forks, within=LOAD_WITHIN
-            )
-            if runner is not None:
+            if not self._failures:
+                self._await_template(wanted, within=LOAD_WITHIN)
+            elif runner := self._start(launch, wanted, fork=self._trial_forks, within=LOAD_WITHIN):
                 self.give_back(runner)
+
+    def _await_template(self, wanted: Callable[[], bool], *, within: float) -> Template | None:
+        try:
+            if self._template is not None and self._template.await_ready(wanted, within=within):
+                return self._template
+        except NotLoaded as error:
+            raise self._failed(f"its template {error}. {_SEE_OUTPUT}", fork=True) from error
+        except OSError as error:
+            raise self._failed(str(error), fork=True) from error
+        return None
 
     def _start(
         self, launch: Launch, wanted: Callable[[], bool], *, fork: bool, within: float
     ) -> Runner | None:
         began = clock.monotonic()
+        template = self._await_template(wanted, within=within) if fork else None
+        if fork and template is None:
+            return None
         try:
-            if fork and self._template is not None:
-                self._forked_at = began
-                if not self._template.await_ready(wanted, within=within):
-                    return None
-                runner: Runner = ForkedRunner(launch, self._template)
-            else:
-                runner = Runner(launch)
-        except NotLoaded as error:
-            raise self._failed(f"its template {error}. {_SEE_OUTPUT}", fork=fork) from error
+            runner = Runner(launch) if template is None else ForkedRunner(launch, template)
         except OSError as error:
             raise self._failed(str(error), fork=fork) from error
         try:
@@ -267,6 +281,8 @@ class RunnerPool:
         runner.fresh_size = runner.size
         line = "action=runner_started pid=%s seconds=%.3f megabytes=%s"
         logger.info(line, runner.pid, seconds, runner.fresh_size // MEGABYTE)
+        if not runner.is_fork:
+            self._check_code()
 
     def _failed(self, why: str, *, fork: bool) -> NoRunner:
         """Record a failed start. Each costs a start of Django, so the next one has to wait."""

@@ -86,8 +86,6 @@ class ForkedRunner(Runner):
         finally:
             os.close(theirs)
         ours.callback(fork.life.close)
-        self._template.forks.add(fork)
-        ours.callback(self._template.forks.discard, fork)
         return fork
 
 
@@ -96,15 +94,21 @@ class NotLoaded(Exception):
 
 
 class Template:
-    """Starts the process on demand, and again if it has died or hangs. Safe from any thread."""
+    """Starts the process, and again if it has died or hangs. Safe from any thread."""
 
-    def __init__(self, launch: Launch) -> None:
+    def __init__(self, launch: Launch, loaded: Callable[[], None]) -> None:
+        """``loaded`` is called whenever a process has loaded the project."""
+        self._loaded = loaded
         self._launch = launch._replace(is_template=True)
         self._lock = threading.Lock()
         self._process: Runner | None = None
         self._is_ready = False
         self._began = 0.0
-        self.forks: set[_Fork] = set()
+
+    @property
+    def is_up(self) -> bool:
+        """Whether it has loaded the project, and still runs."""
+        return (process := self._process) is not None and self._is_ready and not process.has_ended
 
     def await_ready(self, wanted: Callable[[], bool], *, within: float) -> bool:
         """Return whether it can fork; False if that is no longer ``wanted``. Raises NotLoaded and OSError."""
@@ -135,14 +139,10 @@ class Template:
             raise OSError(-pid, os.strerror(-pid))
         return pid
 
-    def give_up(self, *, if_unused: bool) -> Runner | None:
+    def give_up(self) -> Runner | None:
         """Return the process, for the caller to end it. One that still loads is killed."""
-        if (if_unused and self.forks) or not self._lock.acquire(blocking=not if_unused):
-            return None
-        try:
+        with self._lock:
             process, self._process = self._process, None
-        finally:
-            self._lock.release()
         if process is not None and not self._is_ready:
             process.kill()
             process.close()
@@ -161,6 +161,7 @@ class Template:
         seconds = clock.monotonic() - self._began
         if self._is_ready:
             logger.info("action=template_started pid=%s seconds=%.3f", process.pid, seconds)
+            self._loaded()
         elif process.is_gone or seconds >= LOAD_WITHIN:
             raise NotLoaded(self._discard(process, f"was not ready after {LOAD_WITHIN:g} s"))
         return self._is_ready

@@ -112,6 +112,41 @@ def test_a_runner_outlives_its_template_which_is_replaced(tmp_path):
         assert (len(templates(process)), len(process.said("action=template_ended"))) == (2, 1)
 
 
+def test_forks_have_the_code_of_the_workers_start_and_a_later_template_warns_of_other_code(tmp_path):
+    module = tmp_path / "release.py"
+    module.write_text("NAME = 'old'")
+    (tmp_path / "deploy").write_text(
+        "sys.path.append(str(FOLDER))\nimport release\n@job(process=True)\ndef name(): return release.NAME"
+    )
+    with forking(tmp_path, BACKWAVE_TEST_IDLE_FOR="0") as process:
+        process.wait_for("action=template_started")
+        module.write_text("NAME = 'newer'")
+        assert output(enqueue("name")) == "old"
+        assert not process.said("kind=changed_code")
+
+        os.kill(*templates(process), signal.SIGKILL)
+        process.wait_for("kind=changed_code", str(module))  # without a job
+        assert output(enqueue("name")) == "newer"
+
+
+def test_a_fresh_runner_warns_of_other_code(tmp_path):
+    (tmp_path / "release.py").touch()
+    (tmp_path / "deploy").write_text("sys.path.append(str(FOLDER))\nimport release")
+    with worker(tmp_path) as process:
+        (tmp_path / "release.py").write_text("NAME = 'newer'")
+        output(enqueue("where"))
+        process.wait_for("kind=changed_code", "release.py")
+
+
+def test_a_template_that_cannot_load_is_named_and_tried_again_before_any_job(tmp_path):
+    (tmp_path / "deploy").write_text("assert os.getsid(0) != os.getpid(), 'only the worker loads'")
+    with forking(tmp_path) as process:
+        process.wait_for("action=runner_not_started", "its template exited with code 1")
+        (tmp_path / "deploy").write_text("")
+        process.wait_for("action=template_started")
+        assert output(enqueue("where"))["main"]
+
+
 def test_a_template_that_hangs_is_replaced_and_the_job_loses_nothing(tmp_path):
     with forking(tmp_path, BACKWAVE_TEST_FORK_WITHIN="2") as process:
         running = enqueue("neighbour", "running")
