@@ -18,7 +18,7 @@ job_abandoned = Signal()
 job_stale = Signal()
 
 #: Sent in a runner, the process for ``@job(process=True)``, before its first job. If a receiver raises, the
-#: runner doesn't start.
+#: runner doesn't start. It has ``index``: a number from 0 that no other runner of the worker has meanwhile.
 runner_started = Signal()
 
 #: Sent in a runner before it exits, but not if it is killed. A receiver that raises is logged.

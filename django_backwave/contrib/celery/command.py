@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
+from billiard.process import current_process
 from celery import signals
 from celery.utils import sysinfo
 from django.core.exceptions import ImproperlyConfigured
@@ -168,7 +169,9 @@ def configure(options: dict[str, Any], *, slots: Any) -> None:
     options["loglevel"] = getattr(logging, options["loglevel"] or "WARNING")
     given = {name: each for name, each in options.items() if each and name.startswith(("task_", "worker_"))}
     modules = [each.strip() for each in options["include"].split(",") if each.strip()]
-    project.flags = given | {"hostname": options["hostname"], "modules": modules}
+    project.flags = (
+        given | {"modules": modules} | {each: options[each] for each in ("hostname", "loglevel", "logfile")}
+    )
     definitions.forget()
     try:
         options["concurrency"] = options["autoscale"] or _concurrency(options["concurrency"])
@@ -234,11 +237,16 @@ def before_forks() -> None:
         _ = project.app().backend  # Celery reads the entry points of all packages for it
 
 
-def _runner_started(**_: Any) -> None:
-    app = project.app()
+def _runner_started(*, index: int, **_: Any) -> None:
+    app, logfile = project.app(), project.flags["logfile"]
+    if project.setting("worker_pool") != "solo":  # which has no children under Celery
+        current_process().index = index
     app.set_default()
     private.forbid_waiting_for_results()
     app.loader.init_worker_process()
+    if "%i" in (logfile or "").lower():  # each has a file of its own
+        app.log.already_setup = False
+        app.log.setup(project.flags["loglevel"], logfile, hostname=project.hostname())
     signals.worker_process_init.send(sender=None)
 
 

@@ -5,7 +5,6 @@ from types import SimpleNamespace
 from typing import Any
 
 from celery import signals
-from celery.utils.nodenames import node_format
 from django.core.management.base import CommandError
 from django.db import close_old_connections
 
@@ -64,8 +63,7 @@ def set_up(options: dict[str, Any], *, owns_process: bool) -> list[logging.Handl
     signals.celeryd_init.send(name, instance=worker, conf=app.conf, options=options | {"queues": served})
     private.send_worker_init(worker)
     _steps[:] = [step(worker) for step in app.steps["worker"] if project.only_connects(step)]
-    logfile = options["logfile"] and node_format(options["logfile"], name)
-    is_standard = owns_process and not app.log.setup(options["loglevel"], logfile, hostname=name)
+    is_standard = owns_process and not app.log.setup(options["loglevel"], options["logfile"], hostname=name)
     signals.celeryd_after_setup.send(name, instance=worker, conf=app.conf)
     # A handler on this logger means that the project collects what its tasks print.
     if is_standard and app.conf.worker_redirect_stdouts and logging.getLogger("celery.redirected").handlers:

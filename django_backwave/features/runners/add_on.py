@@ -49,7 +49,8 @@ class Runners(AddOn):
             queues = {task.queue_name for task in forking if not task.is_celery}
             if any(task.is_celery for task in forking):
                 queues |= self._queues_for_celery()
-            self._pool.start(template=any(map(self.runtime.options.serves, queues)))
+            options = self.runtime.options
+            self._pool.start(slots=options.concurrency, template=any(map(options.serves, queues)))
 
     def _queues_for_celery(self) -> set[str]:
         """A call or a router may choose any queue, so also count the served ones that nothing else uses."""

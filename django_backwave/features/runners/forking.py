@@ -86,25 +86,26 @@ class _Loop:
             ready = dict(events.poll(1000))
             self._reap()
             if end.fileno() in ready:
-                if is_open := bool(files := self._request()):
-                    self._fork(*files)
+                if is_open := bool(request := self._request()):
+                    self._fork(*request)
                 else:
                     events.unregister(end)
 
     def _request(self) -> list[int]:
-        """Return a pipe for the answers and a runner's files, or nothing if the socket is closed."""
+        """Return a runner's index, a pipe for the answers and its files; nothing if the socket is closed."""
+        most_files = len(self._inheritance.descriptors) + 1
         try:
-            _, files, _, _ = socket.recv_fds(self._channel.end, 1, len(self._inheritance.descriptors) + 1)
+            data, files, _, _ = socket.recv_fds(self._channel.end, ANSWER.size, most_files)
         except ConnectionError:
             return []
         for descriptor in files:
             os.set_inheritable(descriptor, False)
-        return files
+        return [*ANSWER.unpack(data), *files] if files else []
 
-    def _fork(self, answers: int, *files: int) -> None:
+    def _fork(self, index: int, answers: int, *files: int) -> None:
         gc.freeze()  # a search for garbage would write to every object, and so copy every page
         in_session, its_end = os.pipe()
-        own = Inheritance(self._inheritance.version, self._inheritance.worker, *files)
+        own = Inheritance(self._inheritance.version, self._inheritance.worker, *files)._replace(number=index)
         arguments = own, [in_session, its_end, answers]
         runner = multiprocessing.get_context("fork").Process(target=self._as_runner, args=arguments)
         try:

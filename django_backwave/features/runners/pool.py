@@ -102,6 +102,8 @@ class RunnerPool:
         self._lock = threading.Lock()
         self._idle: dict[Runner, float] = {}  # each with the time of its last job; the latest comes last
         self._ending: dict[Runner, float] = {}  # each with the time at which it is killed
+        self._slots = math.inf
+        self._by_index: dict[int, Runner | None] = {}  # None while its process is being made
         self._failures = 0  # starts that have failed in a row
         self._start_at = -math.inf  # when the next trial is due
         self._failed_at = -math.inf
@@ -118,9 +120,9 @@ class RunnerPool:
         """Whether a task may run in a forked runner. A fresh one always does."""
         return self._template is not None and (self._forks_all or (self._forks_celery and task.is_celery))
 
-    def start(self, *, template: bool) -> None:
+    def start(self, *, slots: int, template: bool) -> None:
         """Prepare for a project that has jobs for runners. ``template``: whether some are expected to fork."""
-        self._code, self._keeps_template = LoadedCode(), template
+        self._code, self._slots, self._keeps_template = LoadedCode(), slots, template
         self.tidy()
 
     def take(self, *, limit: int | None, wanted: Callable[[], bool], fork: bool = False) -> Runner | None:
@@ -173,7 +175,6 @@ class RunnerPool:
                 for runner, since in self._idle.items()
                 if all_idle or now - since >= self._lifetime.idle or runner.has_ended
             ]
-            over = [runner for runner, end in self._ending.items() if now >= end or runner.has_ended]
             if self._failures and outages.is_over_since(self._failed_at):
                 self._start_at = min(self._start_at, now)  # the start may have needed the database
             trial_is_due = now >= self._start_at if self._failures else self._lacks_template
@@ -181,13 +182,9 @@ class RunnerPool:
                 del self._idle[runner]
             for runner in self._idle:
                 runner.make_room()
-            for runner in over:
-                del self._ending[runner]
         for runner in old:
             self.dismiss(runner)
-        for runner in over:
-            runner.kill()  # also what its handlers have left running
-            runner.close()
+        self._clear_away()
         if trial_is_due and not all_idle:
             self._begin_trial()
 
@@ -210,6 +207,36 @@ class RunnerPool:
     def _check_code(self) -> None:
         if self._code is not None:
             self._code.warn_if_changed()
+
+    def _clear_away(self) -> None:
+        """Finish with the dismissed runners that have ended, or whose time is up."""
+        now = clock.monotonic()
+        with self._lock:
+            over = [runner for runner, end in self._ending.items() if now >= end or runner.has_ended]
+            for runner in over:
+                del self._ending[runner]
+        for runner in over:
+            runner.kill()  # also what its handlers have left running
+            runner.close()
+
+    def _reserve_index(self) -> int:
+        """Return the lowest free index. Projects choose a port or a GPU by it, as they do under Celery.
+
+        To keep it below the number of slots, wait for a dismissed runner's end, but not for ever: a trial may
+        have added a runner.
+        """
+        end = clock.monotonic() + EXIT_GRACE + 1.0
+        while True:
+            with self._lock:
+                taken = {
+                    index for index, each in self._by_index.items() if each is None or not each.is_closed
+                }
+                index = min(set(range(len(taken) + 1)) - taken)
+                if index < self._slots or clock.monotonic() >= end:
+                    self._by_index[index] = None
+                    return index
+            time.sleep(0.002)
+            self._clear_away()
 
     def _last_used(self, fork: bool) -> Runner | None:
         """Take an idle runner, of the kind that is asked for if there is one."""
@@ -258,10 +285,15 @@ class RunnerPool:
         template = self._await_template(wanted, within=within) if fork else None
         if fork and template is None:
             return None
+        launch = launch._replace(number=self._reserve_index())
         try:
             runner = Runner(launch) if template is None else ForkedRunner(launch, template)
         except OSError as error:
+            with self._lock:
+                del self._by_index[launch.number]
             raise self._failed(str(error), fork=fork) from error
+        with self._lock:
+            self._by_index[launch.number] = runner
         try:
             if _becomes_ready(runner, wanted, within):
                 self._started(runner, seconds=clock.monotonic() - began)

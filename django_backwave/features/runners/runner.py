@@ -70,6 +70,7 @@ class Launch(NamedTuple):
     environment: dict[str, str]
     directory: str | None
     is_template: bool = False
+    number: int = 0  # the runner's index
 
     @classmethod
     def of_this_process(cls) -> Self:
@@ -93,6 +94,7 @@ class Inheritance(NamedTuple):
     stack: int
     tether: int
     permits: int
+    number: int = 0  # the runner's index
     is_template: int = 0
 
     @classmethod
@@ -127,7 +129,7 @@ class Inheritance(NamedTuple):
 class Runner:
     """One process. Only one thread at a time may use it, and ``close`` must come last."""
 
-    is_fork = False
+    is_fork = is_closed = False
 
     def __init__(self, launch: Launch) -> None:
         """Start the process. Raises OSError."""
@@ -158,7 +160,7 @@ class Runner:
 
     def _spawn(self, launch: Launch, files: tuple[int, ...], ours: ExitStack) -> Any:
         """Start the process, and return its ``Popen``. ``ours`` takes what is to be closed with it."""
-        given = Inheritance._make((__version__, os.getpid(), *files, int(launch.is_template)))
+        given = Inheritance._make((__version__, os.getpid(), *files, launch.number, int(launch.is_template)))
         return subprocess.Popen(  # noqa: S603 - our own command line
             launch.command,
             env={**launch.environment, VARIABLE: " ".join(map(str, given))},
@@ -283,6 +285,7 @@ class Runner:
     def close(self) -> None:
         """Close the worker's files for a runner that was killed."""
         self._files.close()
+        self.is_closed = True
 
     def _stack_size(self) -> int:
         return os.fstat(self._stack.fileno()).st_size

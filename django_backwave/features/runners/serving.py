@@ -82,7 +82,7 @@ def _run(inheritance: Inheritance, channel: messages.Channel, loggers: Loggers, 
         guard.start()
         around = hooks.around()  # loaded here, so a wrong path stops the runner and fails no job
         _prepare()
-        runner_started.send(BackWaveBackend)
+        runner_started.send(BackWaveBackend, index=inheritance.number)
         memory.collect_less_often()
         _Loop(inheritance, channel, guard, loggers, around).run()
         shortage.take_back()

@@ -26,7 +26,7 @@ logger = get_logger("worker")
 #: Seconds in which a template must have forked.
 FORK_WITHIN = 10.0
 
-#: Each of its answers.
+#: Each of its answers, and the index that comes with a request.
 ANSWER = struct.Struct("i")
 
 
@@ -82,7 +82,7 @@ class ForkedRunner(Runner):
         answers, theirs = os.pipe()
         ours.callback(os.close, answers)
         try:
-            fork = _Fork(self._template.fork([theirs, *files], answers), answers)
+            fork = _Fork(self._template.fork(launch.number, [theirs, *files], answers), answers)
         finally:
             os.close(theirs)
         ours.callback(fork.life.close)
@@ -124,12 +124,12 @@ class Template:
                 raise NotLoaded(f"was not ready after {within:g} s, and goes on loading")
         return False
 
-    def fork(self, files: list[int], answers: int) -> int:
+    def fork(self, index: int, files: list[int], answers: int) -> int:
         """Return the id of a new runner. Raises OSError."""
         with self._lock:
             if (process := self._process) is None or not self._is_ready:
                 raise OSError("its template has ended")
-            socket.send_fds(process.channel.end, [b"f"], files)
+            socket.send_fds(process.channel.end, [ANSWER.pack(index)], files)
             end = clock.monotonic() + FORK_WITHIN
             while (pid := _answer(answers, within=LOOK_EVERY)) is None:
                 if process.has_ended or clock.monotonic() >= end:

@@ -13,7 +13,7 @@ from pathlib import Path
 from celery import Celery, Task, signals
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded
 from celery.schedules import crontab
-from celery.utils.log import get_task_logger
+from celery.utils.log import current_process_index, get_task_logger
 from celery.worker.request import Request
 from django.apps import apps
 from django.db import connection, transaction
@@ -48,6 +48,14 @@ def note(*words):
 @app.task(name="add")
 def add(x, y):
     return x + y
+
+
+@app.task(name="index")
+def index(label, together):
+    get_task_logger(__name__).warning("logged by %s", current_process_index())
+    append(JOURNAL, label)
+    wait_until(lambda: journal(JOURNAL).count(label) >= together)
+    return current_process_index()
 
 
 @app.task(name="total")

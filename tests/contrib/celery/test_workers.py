@@ -1,6 +1,7 @@
 """Celery's tasks under a real worker."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -150,9 +151,20 @@ def test_a_task_at_its_time_limit_cleans_up_and_cannot_succeed(tasks):
     assert journal(tasks.JOURNAL).count("cleaned up") == 1
 
 
+def test_each_runner_has_an_index_and_a_log_file_which_its_replacement_takes_over(tasks, tmp_path):
+    flags = "-c", "2", "--max-tasks-per-child", "1", "-n", "w@h", "-f", f"{tmp_path}/%n%I.log"
+    with processes.command("backwave_worker", "--poll", "0.05", *flags, **SETTINGS):
+        assert sorted(map(result, [tasks.index.delay("pair", 2) for _ in range(2)])) == [1, 2]
+        assert set(map(result, [tasks.index.delay("later", 1) for _ in range(8)])) <= {1, 2}
+
+    logs = {file.name: set(re.findall(r"logged by (\w+)", file.read_text())) for file in tmp_path.iterdir()}
+    assert logs == {"w.log": set(), "w-1.log": {"1"}, "w-2.log": {"2"}}
+
+
 def test_spawn_means_a_fresh_runner(tasks):
     with worker("-c", "1", "--pool-start-method", "spawn") as process:
         assert result(tasks.pid.delay()) != process.pid
+        assert result(tasks.index.delay("alone", 1)) == 1
         assert process.said("action=runner_started")
         assert not process.said("action=template_started")
 

@@ -44,7 +44,7 @@ class StandIn:
     """A runner without a process. Its handlers succeed at once."""
 
     pid, size, fresh_size, jobs, safe, started_at = 1, 100, 0, 0, False, 0.0
-    is_fork = False
+    is_fork = is_closed = False
 
     def __init__(self, machine):
         machine.started.append(self)
