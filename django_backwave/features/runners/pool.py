@@ -121,7 +121,7 @@ class RunnerPool:
         return self._template is not None and (self._forks_all or (self._forks_celery and task.is_celery))
 
     def start(self, *, slots: int, template: bool) -> None:
-        """Prepare for a project that has jobs for runners. ``template``: whether some are expected to fork."""
+        """Prepare for a project that has jobs for runners. ``template``: whether to keep one loaded."""
         self._code, self._slots, self._keeps_template = LoadedCode(), slots, template
         self.tidy()
 
@@ -263,10 +263,11 @@ class RunnerPool:
             return not self._closing
 
         with suppress(NoRunner):
-            if not self._failures:
+            if self._failures:
+                if runner := self._start(launch, wanted, fork=self._trial_forks, within=LOAD_WITHIN):
+                    self.give_back(runner)
+            elif self._lacks_template:
                 self._await_template(wanted, within=LOAD_WITHIN)
-            elif runner := self._start(launch, wanted, fork=self._trial_forks, within=LOAD_WITHIN):
-                self.give_back(runner)
 
     def _await_template(self, wanted: Callable[[], bool], *, within: float) -> Template | None:
         try:

@@ -24,6 +24,7 @@ def apart():
     ("options", "all_fork", "expected"),
     [
         ({}, False, True),
+        ({"drain": True}, False, False),
         ({"queues": ("news",)}, False, True),
         ({"queues": ("only_named_by_calls",)}, False, True),
         ({"queues": ("mail", "videos", "mail,videos", "outbox")}, False, False),
