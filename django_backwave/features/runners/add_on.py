@@ -44,14 +44,13 @@ class Runners(AddOn):
 
     def start(self) -> None:
         """Start the template, if jobs in this worker's queues will need it. A drain may find none."""
-        if tasks := list(filter(self.takes, registry.tasks())):
-            forking = list(filter(self._pool.forks, tasks))
-            queues = {task.queue_name for task in forking if not task.is_celery}
-            if any(task.is_celery for task in forking):
-                queues |= self._queues_for_celery()
-            options = self.runtime.options
-            template = any(map(options.serves, queues)) and not options.drain
-            self._pool.start(slots=options.concurrency, template=template)
+        forking = [task for task in registry.tasks() if self.takes(task) and self._pool.forks(task)]
+        queues = {task.queue_name for task in forking if not task.is_celery}
+        if any(task.is_celery for task in forking):
+            queues |= self._queues_for_celery()
+        options = self.runtime.options
+        template = any(map(options.serves, queues)) and not options.drain
+        self._pool.start(slots=options.concurrency, template=template)
 
     def _queues_for_celery(self) -> set[str]:
         """A call or a router may choose any queue, so also count the served ones that nothing else uses."""

@@ -2,7 +2,7 @@
 
 import os
 import sys
-from inspect import getattr_static
+from types import ModuleType
 
 from django_backwave import mistakes
 
@@ -12,7 +12,8 @@ class LoadedCode:
 
     def __init__(self) -> None:
         # An ordinary look at a lazy module would import it.
-        files = (getattr_static(each, "__file__", None) for each in list(sys.modules.values()))
+        modules = [each for each in list(sys.modules.values()) if issubclass(type(each), ModuleType)]
+        files = (object.__getattribute__(each, "__dict__").get("__file__") for each in modules)
         self._versions = {each: _version(each) for each in files if isinstance(each, str)}
 
     def warn_if_changed(self) -> None:

@@ -93,9 +93,9 @@ class RunnerPool:
         """
         start = conf.value("RUNNER_START")
         self._forks_all, self._forks_celery = start == "fork", celery_forks and start != "fresh"
+        self._check_code = LoadedCode().warn_if_changed
         self._template = Template(launch, self._check_code) if launch is not None and can_fork() else None
         self._keeps_template = False
-        self._code: LoadedCode | None = None
         self._trial_forks = False  # a trial starts the kind of runner that has failed
         self._launch = launch
         self._lifetime = lifetime
@@ -121,8 +121,8 @@ class RunnerPool:
         return self._template is not None and (self._forks_all or (self._forks_celery and task.is_celery))
 
     def start(self, *, slots: int, template: bool) -> None:
-        """Prepare for a project that has jobs for runners. ``template``: whether to keep one loaded."""
-        self._code, self._slots, self._keeps_template = LoadedCode(), slots, template
+        """Begin with the worker. ``template``: whether to keep one loaded."""
+        self._slots, self._keeps_template = slots, template
         self.tidy()
 
     def take(self, *, limit: int | None, wanted: Callable[[], bool], fork: bool = False) -> Runner | None:
@@ -203,10 +203,6 @@ class RunnerPool:
     @property
     def _lacks_template(self) -> bool:
         return self._keeps_template and self._template is not None and not self._template.is_up
-
-    def _check_code(self) -> None:
-        if self._code is not None:
-            self._code.warn_if_changed()
 
     def _clear_away(self) -> None:
         """Finish with the dismissed runners that have ended, or whose time is up."""

@@ -70,7 +70,7 @@ class Launch(NamedTuple):
     environment: dict[str, str]
     directory: str | None
     is_template: bool = False
-    number: int = 0  # the runner's index
+    number: int = 0  # the runner's index; a tuple has a method of that name
 
     @classmethod
     def of_this_process(cls) -> Self:
