@@ -25,7 +25,8 @@ def is_unused(request: HttpRequest, model: type[Model], *, site: str) -> bool:
     """Whether the feature of a model's table is known to be unused."""
     using, state = jobs_database(), vars(request)
     # Only over an open connection: the admin's index must not wait for a database that is away.
-    if "backwave_looked" not in state and _is_ours(request, site) and connections[using].connection is not None:
+    is_open = connections[using].connection is not None
+    if is_open and "backwave_looked" not in state and _is_ours(request, site):
         state["backwave_looked"] = True
         _unused[using] = _look(using)
     return model in _unused.get(using, ())

@@ -49,7 +49,7 @@ def add_history(*, days: int) -> None:
 
 
 def _attempts(now: int, days: int) -> Iterator[tuple[Kind, int]]:
-    chance = random.Random(1)  # noqa: S311
+    chance = random.Random(1)
     for ago in [*range(180), *range(180, days * 1440, 10)]:
         load = (1 if ago < 180 else 10) * (1.2 + math.cos(ago / 1440 * math.tau)) * chance.uniform(0.85, 1.15)
         for task, rate, bucket, error in (

@@ -1,7 +1,5 @@
 """Made-up trouble for the example shop. These run in its shell."""
 
-import math
-import random
 from datetime import timedelta
 
 from django.db import transaction
@@ -10,9 +8,7 @@ from shop import jobs, made_up
 
 from django_backwave import operations, schedules
 from django_backwave.core.outcome import ErrorInfo, Failed
-from django_backwave.core.tally import Kind, minute_of
 from django_backwave.models import Job, Outgoing
-from django_backwave.store import tally
 from tests.factories import claimed, ready, report, send
 from tests.monitoring.why.support import serve
 

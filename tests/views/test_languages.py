@@ -28,7 +28,9 @@ def test_each_catalogue_is_compiled_and_has_all_that_the_bar_shows(language):
     assert "Model-translated" in source
 
 
-@pytest.mark.parametrize(("language", "label"), [("de", "Wartet"), ("pt-br", "Em espera"), ("zh-hans", "等待中")])
+@pytest.mark.parametrize(
+    ("language", "label"), [("de", "Wartet"), ("pt-br", "Em espera"), ("zh-hans", "等待中")]
+)
 def test_the_bar_speaks_the_pages_language(db, language, label):
     bar = Template("{% load backwave %}{% backwave_progress job %}")
     with translation.override(language):

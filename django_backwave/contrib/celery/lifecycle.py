@@ -80,5 +80,5 @@ def set_up(options: dict[str, Any], *, owns_process: bool) -> list[logging.Handl
             options["queues"] = after
         else:
             options["excluded"] = sorted({*excluded, *before} - {*after})
-    has_console = is_standard and not logfile and app.conf.worker_hijack_root_logger
+    has_console = is_standard and not options["logfile"] and app.conf.worker_hijack_root_logger
     return logging.root.handlers[:1] if has_console else []
