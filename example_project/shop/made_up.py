@@ -27,7 +27,7 @@ def first_day() -> None:
     today = timezone.localdate()
     for number, name in enumerate(("ana", "ben", "chen", "dara", "eli"), start=1):
         order = Order.objects.create(email=f"{name}@example.com", item="book", amount=1250)
-        paid = jobs.send_receipt.using(tags={"customer": name}).enqueue(order.pk, declined=number == 2)
+        paid = jobs.send_receipt.using(tags=[("customer", name)]).enqueue(order.pk, declined=number == 2)
         packed = jobs.pack_parcel.using(after=paid).enqueue(order.pk, steps=600 if number == 5 else 5)
         jobs.tell_customer.using(after=[paid, packed]).enqueue(order)
         Order.objects.filter(pk=order.pk).update(receipt_job=paid.id, parcel_job=packed.id)

@@ -47,7 +47,7 @@ def test_a_failed_job_begins_with_its_message_once_and_the_handlers_frames(super
     assert re.findall("<h2 id=.*?>(.*?)<", html) == ["Latest attempt", "Arguments", "Facts"]
     pruned = timezone.localtime(Job.objects.get().finished_at + timedelta(days=30))
     assert f"pruned after {pruned:%Y-%m-%d %H:%M:%S}." in html
-    assert (html.count("Asia/Tokyo"), html.count("UTC")) == (1, 0)
+    assert re.findall("Asia/Tokyo|UTC", strip_tags(html)) == ["Asia/Tokyo"]
 
 
 def test_a_traceback_keeps_the_projects_frames_and_is_never_left_without_any():
