@@ -40,8 +40,8 @@ class Concern(NamedTuple):
 
     ``model`` and ``query`` name a list of the admin; ``example`` finds a job to ask ``why()`` about, and may
     read the database. ``brief`` replaces the text in the problems of the health check and the status.
-    ``excused``: its jobs are paused or due later. ``subject``: the job name, job name and error, or schedule
-    that it is about.
+    ``excused``: its jobs are paused or due later. ``subject``: what it is about besides its queue, such as a
+    job name, a job name and error, or a schedule. ``gate``: its limit and tenant; alerts omit the latter.
     """
 
     text: str
@@ -56,6 +56,7 @@ class Concern(NamedTuple):
     excused: bool = False
     rule: str = ""
     word: str = ""
+    gate: str = ""
 
     @property
     def problem(self) -> str:
@@ -276,7 +277,9 @@ def silent(figures: Figures) -> Iterator[Concern]:
         count, seconds = figures.held[worker.name], seconds_between(worker.seen_at, figures.at)
         leases = figures.leases.filter(worker=worker.name).values_list("pk", flat=True)
         said = reason("silent", worker=worker.name, count=count, seconds=seconds)
-        yield _of(said, seconds, "lease", query={"worker": worker.name}, example=leases.first)
+        yield _of(
+            said, seconds, "lease", query={"worker": worker.name}, example=leases.first, subject=worker.name
+        )
 
 
 def no_progress(figures: Figures) -> Iterator[Concern]:
@@ -284,13 +287,16 @@ def no_progress(figures: Figures) -> Iterator[Concern]:
     longest: dict[str, Concern] = {}
     for job, said in verdicts.no_progress(figures.leases, figures.at):
         if job.name not in longest or said.values["seconds"] > longest[job.name].value:
-            longest[job.name] = _of(said, said.values["seconds"], "lease", example=_the(job.pk))
+            longest[job.name] = _of(
+                said, said.values["seconds"], "lease", example=_the(job.pk), subject=job.name
+            )
     return iter(longest.values())
 
 
 def kept_slots(figures: Figures) -> Iterator[Concern]:
     """The handlers that still run long after their attempts have ended."""
-    return (_of(said, said.values["seconds"], "worker") for said in verdicts.unleased(figures.workers))
+    for said in verdicts.unleased(figures.workers):
+        yield _of(said, said.values["seconds"], "worker", subject=said.values["name"])
 
 
 # Limits and pauses.
@@ -324,7 +330,9 @@ def undeclared_limits(figures: Figures) -> Iterator[Concern]:
 
 
 def _in_lane(said: Reason, value: float, wait: Wait) -> Concern:
-    return _of(said, value, "limit", example=_the(wait.job_id), queue=wait.queue)
+    return _of(
+        said, value, "limit", example=_the(wait.job_id), queue=wait.queue, subject=wait.limit, gate=wait.gate
+    )
 
 
 def paused(figures: Figures) -> Iterator[Concern]:
@@ -332,7 +340,7 @@ def paused(figures: Figures) -> Iterator[Concern]:
     for pause in all_paused(using=figures.using, now=figures.at) if any(figures.paused) else ():
         queue, name = pause.values.get("queue"), pause.values.get("name")
         example = partial(_waiting_job, figures, queue, name)
-        yield _of(pause, pause.values["seconds"], "pause", example=example, queue=queue)
+        yield _of(pause, pause.values["seconds"], "pause", example=example, queue=queue, subject=name)
     for queue in figures.buried:
         first = (job.id for job in figures.first_jobs(queue, most=1))
         said = reason("buried", queue=queue, count=f"{MOST:,}")
@@ -371,9 +379,9 @@ def consumers_of(figures: Figures) -> dict[str, int]:
 
 def no_consumer(figures: Figures) -> Iterator[Concern]:
     """The broker queues to which no live consumer is subscribed."""
-    return (
-        _of(reason("no-consumer", queue=queue)) for queue, count in consumers_of(figures).items() if not count
-    )
+    for queue, count in consumers_of(figures).items():
+        if not count:
+            yield _of(reason("no-consumer", queue=queue), subject=queue)
 
 
 def stuck_consumers(figures: Figures) -> Iterator[Concern]:
@@ -381,9 +389,11 @@ def stuck_consumers(figures: Figures) -> Iterator[Concern]:
     for each in figures.consumers:
         if each.busy_since is not None:
             seconds = seconds_between(each.busy_since, each.seen_at)
-            yield _of(reason("consumer-busy", consumer=each.name, seconds=seconds), seconds)
+            yield _of(
+                reason("consumer-busy", consumer=each.name, seconds=seconds), seconds, subject=each.name
+            )
         if each.unacked:
-            yield _of(reason("consumer-unacked", consumer=each.name, count=each.unacked))
+            yield _of(reason("consumer-unacked", consumer=each.name, count=each.unacked), subject=each.name)
 
 
 # Schedules.
