@@ -22,6 +22,7 @@ HOOKS: dict[Hook, tuple[str, ...]] = {
         "django_backwave.amqp.add_on.Messages",
         "django_backwave.features.logs.add_on.Logs",
         "django_backwave.features.leftovers.add_on.Leftovers",
+        "django_backwave.alerts.add_on.Alerts",
     ),
     # ``Steps(attempt, task)``: the steps of one attempt, if its task declares any.
     "steps": ("django_backwave.features.steps.run.Steps",),

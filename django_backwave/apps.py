@@ -29,6 +29,8 @@ class BackWaveConfig(AppConfig):
             # Its package makes backwave:// a broker.
             import_module("django_backwave.contrib.celery.other_brokers")
             internal_signals.cut_short.connect(_tell_celery)
+        if conf.is_set("ALERT"):
+            import_module("django_backwave.alerts.job_mails").hold_back()
         if django.VERSION < (6, 0) and apps.is_installed("django.contrib.auth"):
             compat.spare_endpoints_the_session()
 

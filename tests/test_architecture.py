@@ -252,7 +252,9 @@ def test_the_worker_hides_no_import_from_its_layers() -> None:
 
 def test_the_kernel_names_add_ons_only_in_its_list_of_hooks() -> None:
     """import-linter overlooks imports under `TYPE_CHECKING`, and dotted paths in strings."""
-    above = tuple(f"django_backwave.{name}." for name in ("amqp", "contrib", "features", "monitoring"))
+    above = tuple(
+        f"django_backwave.{name}." for name in ("alerts", "amqp", "contrib", "features", "monitoring")
+    )
     found = [
         Use(file=file, line=node.lineno, name=origin)
         for file, tree in modules().items()

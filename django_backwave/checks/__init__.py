@@ -3,6 +3,7 @@
 Each has an id, a hint, and a heading of the same name in docs/checks.md.
 """
 
+from django_backwave.checks.alerts import check_alerts
 from django_backwave.checks.celery import check_celery
 from django_backwave.checks.databases import check_databases, check_row_locks
 from django_backwave.checks.deployment import check_deployment
@@ -12,6 +13,7 @@ from django_backwave.checks.runners import check_runners
 from django_backwave.checks.settings import check_options, check_sentry, check_settings
 
 __all__ = [
+    "check_alerts",
     "check_celery",
     "check_databases",
     "check_deployment",

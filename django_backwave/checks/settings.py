@@ -1,5 +1,6 @@
 """Checks of the settings: the keys and values of ``BACKWAVE``, and what ``TASKS`` says of our backend."""
 
+import inspect
 import re
 import sys
 from collections.abc import Callable, Iterator
@@ -149,6 +150,13 @@ def _is_callable(path: str) -> bool:
         return False
 
 
+def _takes_digest(path: Any) -> bool:
+    try:
+        return are_callables([path]) and bool(inspect.signature(import_string(path)).bind("digest"))
+    except (TypeError, ValueError):
+        return False
+
+
 def _is_reaction(_: Any) -> bool:
     try:
         reactions.for_all()
@@ -214,6 +222,14 @@ RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "METRICS_TOKEN": (
         lambda value: value is None or conf.metrics_token() is not None,
         f"a secret of at least {conf.SHORTEST_TOKEN} ASCII characters, or None",
+    ),
+    "ALERT": (
+        lambda value: value is None or _takes_digest(value),
+        "the dotted path of a function that takes a digest, or None",
+    ),
+    "SITE_URL": (
+        lambda value: value is None or bool(re.fullmatch(r"https?://[^/\s]+/?", str(value))),
+        'a scheme and a host, such as "https://shop.example.com", or None',
     ),
     "OTHER_DATABASES": (
         lambda value: is_names(value) and all(alias in connections.settings for alias in value),

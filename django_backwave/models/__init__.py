@@ -1,6 +1,7 @@
 """The rows: one model a file, with its fields, constraints, indexes and queryset predicates."""
 
 from django_backwave.models.action import Action
+from django_backwave.models.alert import Alert
 from django_backwave.models.attempt import Attempt
 from django_backwave.models.consumer import Consumer
 from django_backwave.models.event import Event
@@ -24,6 +25,7 @@ from django_backwave.models.worker import Worker
 
 __all__ = [
     "Action",
+    "Alert",
     "Attempt",
     "Consumer",
     "Event",

@@ -48,14 +48,15 @@ def concerns(figures: Figures) -> Iterator[Concern]:
     """Yield all that needs attention. After a time-out it yields what was found before."""
     groups, found = list(_given_up(figures)), list[Concern]()
     try:
-        found.extend(_judged(figures))
+        found.extend(judged(figures))
     finally:
         failing = {each.subject: each for each in found if each.rule == "failing"}
         yield from (_with_failures(each, failing.get(each.subject)) for each in groups)
         yield from without_echoes(each for each in found if each.subject not in figures.given_up)
 
 
-def _judged(figures: Figures) -> Iterator[Concern]:
+def judged(figures: Figures) -> Iterator[Concern]:
+    """Yield what needs attention besides dead letters, also what only follows from something else."""
     return rules.judge(figures, {**rules.ATTENTION, "given-up": math.inf})
 
 
@@ -93,7 +94,7 @@ def queue_words(figures: Figures) -> dict[str, list[str]]:
     words: defaultdict[str, set[str]] = defaultdict(
         set, {queue: {"paused"} for queue in figures.paused.queues}
     )
-    for each in without_echoes(_judged(figures)):
+    for each in without_echoes(judged(figures)):
         if each.queue is not None:
             words[each.queue].add(each.word)
     for queue in (queue for counts in figures.dead.values() for queue in counts.by_queue):

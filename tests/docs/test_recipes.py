@@ -7,10 +7,9 @@ from datetime import UTC, date, datetime, timedelta
 from types import SimpleNamespace
 from unittest.mock import Mock, call
 
-import django
 import pytest
 from django.contrib.auth.models import User
-from django.core.mail import mail_admins, send_mail
+from django.core.mail import send_mail
 from django.db import transaction
 from django.db.models import F
 from django.http import HttpResponse
@@ -34,7 +33,7 @@ class CardDeclined(Exception):
 
 
 #: What the page leaves out: Django's names, and the project's own.
-GIVEN = (User, Account, CardDeclined, F, HttpResponse, csrf_exempt, date, mail_admins, send_mail, timedelta)
+GIVEN = (User, Account, CardDeclined, F, HttpResponse, csrf_exempt, date, send_mail, timedelta)
 CLIENTS = ("exports", "gateway", "payments", "reports", "requests", "save_row", "search", "verified_event")
 
 # The test project runs on Djangos with and without the setting MAILERS.
@@ -203,18 +202,6 @@ def test_fair_turns_for_tenants(recipe):
     run_jobs()
 
     assert call("b", "orders") in shop.exports.write.call_args_list[:2]
-
-
-def test_an_alarm(recipe, settings, mailoutbox):
-    settings.ADMINS = ["ada@example.com" if django.VERSION >= (6, 0) else ("Ada", "ada@example.com")]
-    shop = recipe("An alarm")
-    shop.gateway.pay_out.side_effect = ConnectionError("no route")
-    shop.pay_out.enqueue(7)
-
-    run_jobs(until=timedelta(days=1), raise_errors=False)
-
-    [mail] = (each for each in mailoutbox if "shop.jobs.pay_out has failed for good" in each.subject)
-    assert (shop.gateway.pay_out.call_count, "no route" in mail.body) == (5, True)
 
 
 @pytest.mark.extra

@@ -5,9 +5,10 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
-from django.core.management.base import CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from django_backwave import conf
+from django_backwave.alerts.look import look
 from django_backwave.amqp.reads import Stuck, stuck_reason
 from django_backwave.base.durations import duration
 from django_backwave.base.wordings import reason, visible
@@ -43,6 +44,9 @@ class Command(AnsweringCommand, ShardedCommand):
         add = parser.add_argument
         add("--json", action="store_true", help="Print one JSON object.")
         add("--exact", action="store_true", help=f"Count all jobs. Default: stop at {MOST:,}.")
+        add(
+            "--alert", action="store_true", help='Print nothing, and tell BACKWAVE["ALERT"] what has changed.'
+        )
         super().add_arguments(parser)
         add(
             "--max-due-age",
@@ -74,6 +78,19 @@ class Command(AnsweringCommand, ShardedCommand):
             action="store_true",
             help="Exit with 1 if nobody serves a schedule, a broker queue, or a queue or name with jobs.",
         )
+
+    def handle(self, **options: Any) -> None:
+        """Report or alert. An alert prints nothing, because cron would mail that."""
+        if not options["alert"]:
+            super().handle(**options)
+        elif rules.thresholds_of(options) or any(map(options.get, ("json", "exact", "database", "shards"))):
+            raise CommandError("--alert takes no other option: it judges all databases as the overview does.")
+        elif not conf.value("ALERT"):
+            raise CommandError(
+                '--alert needs BACKWAVE["ALERT"], such as "django_backwave.alerts.mail_admins".'
+            )
+        elif not look():
+            raise CommandError("The alert has failed; see action=alert_failed in the log.")
 
     def run(self, **options: Any) -> tuple[int, dict[str, Any]]:
         """Read and judge one database."""

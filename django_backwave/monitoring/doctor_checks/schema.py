@@ -10,6 +10,7 @@ from django.db.models import Model
 from django_backwave.base.wordings import listed
 from django_backwave.models import (
     Action,
+    Alert,
     Attempt,
     Consumer,
     Event,
@@ -52,6 +53,7 @@ MODELS: tuple[type[Model], ...] = (
     Consumer,
     Event,
     Log,
+    Alert,
 )
 
 # Finds indexes from a failed CREATE INDEX CONCURRENTLY, and constraints that were never validated.

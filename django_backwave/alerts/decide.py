@@ -1,0 +1,80 @@
+"""Decides which findings are news. Instants are seconds since the epoch."""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+#: Seconds for which a finding must last to be reported, and be gone to be resolved. Deploys take less.
+OPENS_AFTER, CLEARS_AFTER = 45.0, 300.0
+
+#: Seconds between two digests that only add dead letters to a finding. An hourly cron may be early.
+MORE_AFTER = 3500.0
+
+
+class Finding(NamedTuple):
+    """One thing that needs attention, with its last text. It is stored, so give a new field a default."""
+
+    database: str
+    text: str
+    url: str
+    first_seen: float
+    last_seen: float
+    last_death: float = 0.0  # of dead letters: when the newest one ended
+    is_echo: bool = False  # another finding names its cause better
+    is_news: bool = False  # it stays so until a digest has been delivered
+    told_at: float | None = None
+
+
+#: By a key that doesn't change with counts and ages.
+type Findings = Mapping[str, Finding]
+
+
+class Unread(NamedTuple):
+    """The databases that a look could not read, and those with more dead letters than it reads."""
+
+    databases: set[str]
+    dead_letters: set[str]
+
+    def may_hide(self, finding: Finding) -> bool:
+        """Whether the look says nothing about a finding that it lacks."""
+        where = finding.database
+        return where in self.databases or (bool(finding.last_death) and where in self.dead_letters)
+
+
+def merged(kept: Findings, seen: Findings, now: float, *, unread: Unread, at_once: bool) -> Findings:
+    """Add a look to the findings. ``at_once``: don't wait for another look to confirm them."""
+    found = {
+        key: each._replace(last_seen=now) if unread.may_hide(each) else each
+        for key, each in kept.items()
+        if each.is_news or each.told_at is not None
+    }
+    for key, each in seen.items():
+        old = kept.get(key, each._replace(last_death=0.0))
+        if each.last_death:  # dead letters don't pass by themselves
+            is_news = each.last_death > old.last_death
+        else:
+            has_lasted = at_once or abs(now - old.first_seen) >= OPENS_AFTER
+            is_news = has_lasted and old.told_at is None and not each.is_echo
+        found[key] = each._replace(
+            first_seen=old.first_seen, is_news=is_news or old.is_news, told_at=old.told_at
+        )
+    return found
+
+
+def is_resolved(finding: Finding, now: float) -> bool:
+    """Whether a finding that people know of has been gone for long enough."""
+    return finding.told_at is not None and now - finding.last_seen >= CLEARS_AFTER
+
+
+def is_due(finding: Finding, now: float) -> bool:
+    """Whether a finding is a reason for a digest."""
+    is_quiet = finding.told_at is not None and abs(now - finding.told_at) < MORE_AFTER
+    return (finding.is_news and not is_quiet) or is_resolved(finding, now)
+
+
+def told(findings: Findings, now: float) -> Findings:
+    """Return what is left to keep once a digest has been delivered."""
+    return {
+        key: each._replace(is_news=False, told_at=now) if each.is_news else each
+        for key, each in findings.items()
+        if not is_resolved(each, now)
+    }

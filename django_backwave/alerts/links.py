@@ -1,0 +1,43 @@
+"""Addresses of the admin's pages, without a request that would name the host."""
+
+import re
+from contextlib import suppress
+
+from django.conf import settings
+from django.urls import NoReverseMatch, get_resolver, reverse, set_script_prefix
+
+from django_backwave import conf
+from django_backwave.models import Job
+from django_backwave.monitoring.findings import Concern
+
+_DOMAIN = re.compile(r"([\w-]+\.)+(?!(localhost|local|internal)$)[a-z][\w-]*", re.IGNORECASE)
+
+
+def origin() -> str:
+    """Return ``SITE_URL``, or else the first public domain in ``ALLOWED_HOSTS``, or else nothing."""
+    domains = filter(_DOMAIN.fullmatch, (host.removeprefix(".") for host in settings.ALLOWED_HOSTS))
+    return str(conf.value("SITE_URL") or next((f"https://{each}" for each in domains), "")).rstrip("/")
+
+
+def link(using: str, concern: Concern | None = None) -> str:
+    """Return the address of a concern's list, or else of the overview; empty if no admin has our pages."""
+    set_script_prefix(settings.FORCE_SCRIPT_NAME or "/")  # Django sets it only in the main thread
+    with suppress(Exception):  # no fault of the URLconf is worth an alert
+        return origin() + _path(using, concern)
+    return ""
+
+
+def _path(using: str, concern: Concern | None) -> str:
+    # Only here, because a project may have no admin.
+    from django.contrib.admin.sites import all_sites
+
+    from django_backwave.admin.databases import main_of, site_name
+
+    mounted = get_resolver().app_dict["admin"]
+    ours = (site for site in all_sites if site.name in mounted and site.is_registered(Job))
+    main = min((main_of(site) for site in ours), key=lambda site: (site.name != "admin", site.name))
+    if concern and concern.model:
+        for site in [site_name(main, using), *([main.name] if using == conf.usual_database() else [])]:
+            with suppress(NoReverseMatch):
+                return reverse(f"{site}:django_backwave_{concern.model}_changelist", query=concern.query)
+    return reverse(f"{main.name}:app_list", args=["django_backwave"])

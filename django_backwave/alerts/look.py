@@ -1,0 +1,175 @@
+"""One look: take the turn, judge all databases, deliver the news, and only then note it as told."""
+
+import logging
+from asyncio import CancelledError
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import ExitStack, suppress
+from functools import partial
+from inspect import iscoroutinefunction
+
+from asgiref.sync import async_to_sync
+from django.db import DatabaseError, InterfaceError, OperationalError, connections
+from django.utils.module_loading import import_string
+from django.utils.translation import gettext as _
+
+from django_backwave import conf, shards
+from django_backwave.alerts import decide, store
+from django_backwave.alerts.decide import Finding, Findings, Unread
+from django_backwave.alerts.digest import digest_of
+from django_backwave.alerts.links import link
+from django_backwave.base.wordings import visible
+from django_backwave.logs import get_logger
+from django_backwave.models import Alert, Job
+from django_backwave.monitoring import attention
+from django_backwave.monitoring.findings import Concern
+from django_backwave.monitoring.reads.figures import Figures
+from django_backwave.store.database import clock
+from django_backwave.store.database.aliases import watched
+from django_backwave.store.database.errors import is_of_database
+from django_backwave.store.database.locking import has_row_locks
+from django_backwave.store.database.silence import unless_silent
+from django_backwave.worker.database.sessions import route_of, second_connection
+from django_backwave.worker.untraced import own_thread
+
+logger = get_logger("monitoring")
+
+#: Seconds for which the project's function is waited for.
+PATIENCE = 120.0
+
+#: Seconds that a statement about the turn may take.
+STATEMENT = 5.0
+
+#: If nobody has looked for so many seconds, no worker will confirm what a single look finds.
+UNWATCHED_AFTER = 150.0
+
+
+def look(*, rest: float = 0.0) -> bool:
+    """Look, unless another process does, or did within ``rest`` seconds. Return False after a failure.
+
+    A caller without ``rest`` may not come back for hours.
+    """
+    try:
+        _within(store.TURN, "alert-look", partial(_look, rest))
+    except (Exception, SystemExit, CancelledError) as error:
+        # In an outage each worker comes here each minute, and an ERROR might be mailed.
+        level = logging.WARNING if is_of_database(error) else logging.ERROR
+        line = "action=alert_failed error=%s: the next look tries again"
+        logger.log(level, line, type(error).__name__, exc_info=error)
+        return False
+    return True
+
+
+def _within(seconds: float, name: str, function: Callable[[], object]) -> None:
+    """Call a function in a new thread, which is left behind if it hangs."""
+    ended = Future[BaseException | None]()
+
+    def run() -> None:
+        try:
+            with ExitStack() as stack, shards.in_database(conf.usual_database()):  # in a shard's worker too
+                stack.callback(connections.close_all)
+                function()
+        except BaseException as error:
+            ended.set_result(error)
+        else:
+            ended.set_result(None)
+
+    (thread := own_thread(name, run)).start()
+    thread.join(seconds)
+    if not ended.done():
+        raise TimeoutError(f"The thread {name} has not ended within {seconds:g} seconds.")
+    if error := ended.result():
+        raise error
+
+
+def _look(rest: float) -> None:
+    with ExitStack() as stack:
+        errors: dict[str, Exception] = {}
+        if not (rows := _take_turn(stack, rest, errors)):
+            return
+        newest = max(rows.values(), key=lambda row: row.version)
+        now = clock.read(next(iter(rows))).timestamp()
+        seen, unread = _findings(now, errors)
+        is_unwatched = newest.looked_at is None or abs(now - newest.looked_at.timestamp()) > UNWATCHED_AFTER
+        kept = store.findings_of(newest)
+        findings = decide.merged(kept, seen, now, unread=unread, at_once=is_unwatched and not rest)
+        try:
+            if any(decide.is_due(each, now) for each in findings.values()):
+                _deliver(findings, now)
+                findings = decide.told(findings, now)
+        finally:
+            for own, row in rows.items():
+                with suppress(DatabaseError, InterfaceError):  # without any copy, the digest is repeated
+                    store.keep(row, findings, version=newest.version + 1, using=own)
+
+
+def _take_turn(stack: ExitStack, rest: float, errors: dict[str, Exception]) -> dict[str, Alert]:
+    """Return the rows by the names of our own connections, which have time-outs, or none without the turn.
+
+    ``errors`` gets those of the databases in which it could not be taken.
+    """
+    rows: dict[str, Alert] = {}
+    for using in watched():
+        try:
+            with unless_silent(using):
+                route_of(using)
+                own = stack.enter_context(second_connection(using, lease=2 * STATEMENT))
+                row = store.take(using=own, rest=0.0 if rows else rest)
+        except (DatabaseError, InterfaceError) as error:
+            errors[using] = error
+            continue
+        if row is None:
+            return {}
+        rows[own] = row
+        stack.callback(_release, row, own)
+    if not rows:
+        raise next(iter(errors.values()))
+    return rows
+
+
+def _release(row: Alert, using: str) -> None:
+    with suppress(DatabaseError, InterfaceError):  # the turn ends by itself
+        store.release(row, using=using)
+
+
+def _findings(now: float, errors: dict[str, Exception]) -> tuple[Findings, Unread]:
+    """Return what needs attention, and what may be missing."""
+    seen: dict[str, Finding] = {}
+    aliases, unread = watched(), Unread(set(), set())
+    for using in aliases:
+        figures, found = Figures(using), list[tuple[Concern, float, bool]]()
+        # The project's own connection to a server that is away may wait for longer than our turn lasts.
+        figures.failed = isinstance(errors.get(using), OperationalError) and has_row_locks(using)
+        if not figures.failed:
+            figures.read(partial(_judge, figures, found))
+        if figures.failed:
+            unread.databases.add(using)
+            found.append((Concern(_("The database does not answer, or not in time."), ""), 0.0, False))
+        elif not figures.absent and figures.more_given_up:
+            unread.dead_letters.add(using)
+        for concern, last_death, is_echo in found:
+            text = concern.text
+            if concern.gate:
+                text = text.replace(visible(concern.gate), visible(concern.subject))
+            if aliases[1:]:
+                text = _("Database %(database)s: %(text)s") % {"database": using, "text": text}
+            key = repr((using, "given-up" if last_death else concern.rule, concern.queue, concern.subject))
+            seen.setdefault(key, Finding(using, text, link(using, concern), now, now, last_death, is_echo))
+    return seen, unread
+
+
+def _judge(figures: Figures, found: list[tuple[Concern, float, bool]]) -> None:
+    """Add each concern, when its newest dead letter ended, and whether the overview leaves it out."""
+    newest = {ids[0]: group for group, ids in figures.given_up.items()}
+    ends = Job.objects.using(figures.using).filter(pk__in=newest).values_list("pk", "finished_at")
+    deaths = {newest[job_id]: end.timestamp() for job_id, end in ends if end}
+    found.extend((each, deaths.get(each.subject, 0.0), False) for each in attention.concerns(figures))
+    found.extend((each, 0.0, True) for each in attention.judged(figures))  # or they would count as resolved
+
+
+def _deliver(findings: Findings, now: float) -> None:
+    digest = digest_of(findings, now, overview=link(conf.usual_database()))
+    function = import_string(conf.value("ALERT"))
+    call = async_to_sync(function) if iscoroutinefunction(function) else function
+    _within(PATIENCE, "alert-call", partial(call, digest))
+    logger.info("action=alert_sent: %s", digest.subject)

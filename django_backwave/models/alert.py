@@ -1,0 +1,24 @@
+"""What alerts have reported, and whose turn it is to look."""
+
+from django.db import models
+from django.utils.translation import gettext_lazy as _
+
+from django_backwave.models.fields import ExactTextField, InstantField
+
+
+class Alert(models.Model):
+    """A single row. Each database has a copy, and the one with the highest ``version`` holds."""
+
+    id = models.SmallIntegerField(_("id"), primary_key=True)
+    taken_at = InstantField(_("taken at"), null=True)
+    looked_at = InstantField(_("looked at"), null=True)
+    version = models.BigIntegerField(_("version"), default=0)
+    findings = ExactTextField(_("findings"), default="{}")
+
+    class Meta:
+        verbose_name = _("alert")
+        verbose_name_plural = _("alerts")
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return f"#{self.version}"

@@ -1,0 +1,25 @@
+"""Settings of the processes that alert.
+
+BACKWAVE_TEST_BASE    the settings that these extend
+BACKWAVE_TEST_MAILS   the journal that gets the subject of each mail
+BACKWAVE_TEST_ALERT   the setting ALERT, if it is not to mail
+"""
+
+import os
+from importlib import import_module
+
+import django
+
+_base = import_module(os.environ.get("BACKWAVE_TEST_BASE", "tests.worker.settings"))
+globals().update({name: value for name, value in vars(_base).items() if name.isupper()})
+
+BACKWAVE = _base.BACKWAVE | {
+    "ALERT": os.environ.get("BACKWAVE_TEST_ALERT", "django_backwave.alerts.mail_admins") or None,
+    "SITE_URL": "https://shop.example.com",
+}
+INSTALLED_APPS = [*_base.INSTALLED_APPS, "tests.alerts.support.Hurried"]
+ADMINS = ["ada@example.com" if django.VERSION >= (6, 0) else ("Ada", "ada@example.com")]
+if django.VERSION >= (6, 1):
+    MAILERS = {"default": {"BACKEND": "tests.alerts.support.Journal"}}
+else:
+    EMAIL_BACKEND = "tests.alerts.support.Journal"

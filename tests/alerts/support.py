@@ -1,0 +1,50 @@
+"""What the processes that alert are given."""
+
+import logging
+import os
+import threading
+
+from django.apps import AppConfig
+from django.core.mail.backends.base import BaseEmailBackend
+from django.utils.log import AdminEmailHandler
+
+from tests.processes import append
+
+
+class Hurried(AppConfig):
+    """Makes workers look often. All ERRORs go to ADMINS, and to a tracker."""
+
+    name = "tests.alerts"
+
+    def ready(self):
+        from celery.signals import after_setup_logger
+
+        from django_backwave.alerts import add_on
+
+        add_on.FIRST = add_on.EVERY = float(os.environ.get("BACKWAVE_TEST_LOOK_EVERY", "0.2"))
+        after_setup_logger.connect(_add_handlers)
+        _add_handlers(logging.root)
+
+
+def _add_handlers(logger, **_):
+    logger.handlers = [logging.StreamHandler(), AdminEmailHandler(), Tracker(logging.ERROR)]
+    logger.handlers[1].setLevel(logging.ERROR)
+
+
+class Tracker(logging.Handler):
+    def emit(self, record):
+        append(os.environ["BACKWAVE_TEST_MAILS"] + ".tracked", record.name)
+
+
+class Journal(BaseEmailBackend):
+    def __init__(self, fail_silently=False, **kwargs):
+        super().__init__(**kwargs)
+
+    def send_messages(self, email_messages):
+        for each in email_messages:
+            append(os.environ["BACKWAVE_TEST_MAILS"], each.subject.removeprefix("[Django] "))
+
+
+def hangs(digest):
+    append(os.environ["BACKWAVE_TEST_MAILS"], "hangs")
+    threading.Event().wait()

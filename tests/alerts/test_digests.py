@@ -1,0 +1,271 @@
+"""One digest for each change, and none is lost."""
+
+import json
+import logging
+import threading
+from datetime import timedelta
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from logging.handlers import QueueHandler, QueueListener
+from queue import Queue
+from unittest import mock
+
+import django
+import pytest
+from django.core.management import CommandError, call_command
+from django.utils.log import AdminEmailHandler
+
+from django_backwave import operations
+from django_backwave.alerts import job_mails, look, store
+from django_backwave.checks import check_alerts, check_settings
+from django_backwave.compat import tasks_logger
+from django_backwave.models import Alert
+from django_backwave.monitoring.reads import figures
+from tests.docs.blocks import DOCS, blocks
+from tests.factories import ready
+from tests.monitoring.support import dead
+from tests.monitoring.why.support import NAME, serve
+from tests.store.limits.handlers import export
+
+pytestmark = [
+    pytest.mark.rest,
+    pytest.mark.extra_on("postgres", "mysql"),
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.filterwarnings("ignore:.*MAILERS"),
+]
+
+MAIL = "django_backwave.alerts.mail_admins"
+ADMINS = ["ada@example.com" if django.VERSION >= (6, 0) else ("Ada", "ada@example.com")]
+
+
+def test_dead_letters_get_one_digest_with_a_link_and_an_all_clear(inbox, admin_client, settings):
+    assert inbox.minutes(2) == []
+    ids = [dead() for _ in range(3)]
+
+    [digest] = inbox.minutes(3)
+
+    assert (digest.subject.startswith(f"BackWave: 3 jobs of {NAME}"), digest.is_all_clear) == (True, False)
+    assert "s3cret" not in repr(digest)
+    settings.ALLOWED_HOSTS += ["testserver"]
+    host, _, path = digest.text.splitlines()[2].strip().partition("/admin")
+    listed = admin_client.get(f"/admin{path}").context["cl"].result_list
+    assert (host, {job.pk for job in listed}) == ("https://shop.example.com", set(ids))
+
+    operations.discard(ids)
+    assert inbox.minutes(4) == []
+    [digest] = inbox.minutes(3)
+    assert (digest.is_all_clear, digest.text.startswith("Resolved:\n- 3 jobs")) == (True, True)
+
+
+def test_more_dead_letters_are_told_hourly_and_another_error_at_once(inbox, clock):
+    first = dead()
+    assert len(inbox.minutes()) == 1
+    dead("KeyError", now=clock.now)
+    [digest] = inbox.minutes()
+    assert ("KeyError" in digest.subject, "Still open:\n- 1 job" in digest.text) == (True, True)
+
+    dead(now=clock.now)
+    operations.discard([first])  # the count stays the same
+    assert inbox.minutes(2) == []
+    clock.advance(seconds=3600)
+    [digest] = inbox.minutes()
+    assert "ValueError" in digest.subject
+    clock.advance(seconds=3600)
+    assert inbox.minutes() == []
+
+
+def test_dead_letters_behind_many_newer_ones_are_not_resolved(inbox, clock, monkeypatch):
+    monkeypatch.setattr(figures, "MOST_READ", 1)
+    dead()
+    inbox.minutes()
+    dead("KeyError", now=clock.now)
+
+    assert ["Resolved" in each.text for each in inbox.minutes(6)] == [False]
+
+
+def test_a_deploy_passes_and_a_finding_that_flaps_is_told_once(inbox):
+    assert inbox.minutes(is_served=False) + inbox.minutes() + inbox.minutes(is_served=False) == []
+    assert len(inbox.minutes(is_served=False)) == 1
+    assert inbox.minutes(3) + inbox.minutes(3, is_served=False) == []
+
+
+def test_what_a_better_finding_explains_is_not_resolved(inbox):
+    inbox.minutes(2, is_served=False)
+    ready(queue="default")
+
+    [digest] = inbox.minutes(7, is_served=False)
+
+    assert "Resolved" not in digest.text
+
+
+def test_each_paused_name_is_a_finding(inbox, clock):
+    for name in ("a", "b"):
+        operations.pause(name=name)
+        clock.advance(seconds=3600)
+        assert len(inbox.minutes(2)) == 1
+
+
+def test_a_tenant_is_left_out(inbox, clock):
+    export.enqueue("s3cret")
+    operations.set_limit("export", each="tenant:s3cret", at_once=0)
+    clock.advance(seconds=3600)
+
+    [digest] = inbox.minutes(2)
+
+    assert ("the limit export to none" in digest.text, "s3cret" in digest.text) == (True, False)
+
+
+@pytest.mark.parametrize(("interval", "runs"), [(20, 4), (60, 2), (300, 1), (86_400, 1)])
+def test_cron_alone_reports_and_clears(inbox, clock, interval, runs, capsys):
+    serve()
+    assert inbox.cron() == []
+    clock.advance(seconds=30)
+
+    assert [len(inbox.cron(interval)) for _ in range(runs + 1)] == [0] * (runs - 1) + [1, 0]
+
+    clock.advance(seconds=max(300, interval))
+    serve(now=clock.now)
+    assert [each.is_all_clear for each in inbox.cron()] == [True]
+    assert capsys.readouterr().out == ""
+
+
+@pytest.mark.parametrize("fault", ["raises", "exits", "hangs"])
+def test_a_function_that_fails_loses_nothing(inbox, caplog, fault):
+    over = threading.Event()
+
+    def fail():
+        if fault == "hangs":
+            over.wait()
+        raise SystemExit if fault == "exits" else ConnectionError
+
+    inbox.before, job_id = fail, dead()
+    with mock.patch.object(look, "PATIENCE", 0.05), pytest.raises(CommandError, match="alert_failed"):
+        inbox.cron()
+    over.set()
+    operations.discard([job_id])
+    inbox.before = lambda: None
+
+    assert f"New:\n- 1 job of {NAME}" in inbox.minutes()[0].text
+    assert "action=alert_failed" in caplog.text
+
+
+@pytest.mark.parametrize("jump", [store.TURN, -86_400])
+def test_the_turn_of_a_killed_worker_ends(inbox, clock, jump):
+    dead()
+    row = store.take(using="default", rest=0)
+    assert inbox.minutes() == []
+    Alert.objects.update(taken_at=row.taken_at - timedelta(seconds=jump))
+
+    assert len(inbox.minutes()) == 1
+
+
+def test_workers_look_only_once_a_minute(inbox):
+    inbox.minutes(2)
+
+    assert Alert.objects.get().version == 2
+
+
+def test_links_follow_the_settings_and_need_no_admin(inbox, settings):
+    settings.BACKWAVE |= {"SITE_URL": "http://ops:8000/"}
+    settings.FORCE_SCRIPT_NAME = "/shop"
+    dead()
+    assert inbox.minutes()[0].text.endswith("Overview: http://ops:8000/shop/admin/django_backwave/")
+
+    settings.ROOT_URLCONF = "django_backwave.urls"
+    dead("KeyError")
+    assert "http" not in inbox.minutes()[0].text
+
+
+def test_admins_get_the_mail_once_there_are_any(inbox, settings, mailoutbox):
+    settings.BACKWAVE = {"ALERT": MAIL}
+    dead()
+    inbox.minutes()
+    settings.ADMINS = ADMINS
+    inbox.minutes(2)
+
+    assert [(each.to, "ValueError" in each.body) for each in mailoutbox] == [(["ada@example.com"], True)]
+
+
+def test_an_async_function_is_awaited(inbox, monkeypatch):
+    async def receive(digest):
+        inbox(digest)
+
+    monkeypatch.setattr("tests.alerts.conftest.receive", receive)
+    dead()
+
+    assert len(inbox.minutes()) == 1
+
+
+def test_the_recipe_for_a_webhook(inbox, settings, monkeypatch, caplog):
+    [recipe] = (each.code for each in blocks(DOCS / "alerts.md") if "def to_chat" in each.code)
+    exec(recipe, names := {})  # noqa: S102
+    monkeypatch.setattr("tests.alerts.conftest.receive", names["to_chat"])
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    posts = []
+
+    class Chat(BaseHTTPRequestHandler):
+        def do_POST(self):
+            posts.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+            self.send_response(200 if posts[1:] else 503)
+            self.end_headers()
+
+    dead()
+    with HTTPServer(("127.0.0.1", 0), Chat) as server:
+        settings.CHAT_WEBHOOK = f"http://127.0.0.1:{server.server_port}/hook"
+        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+        try:
+            inbox.minutes(3)
+        finally:
+            server.shutdown()
+
+    [refusal] = (each.exc_info[1] for each in caplog.records if each.exc_info)
+    refusal.close()
+    assert [each["text"].startswith("BackWave: 1 job") for each in posts] == [True, True]
+
+
+def test_only_a_jobs_end_is_kept_from_a_mail_handler_behind_a_queue(inbox, settings, mailoutbox, monkeypatch):
+    settings.ADMINS = ADMINS
+    ours, handler = logging.getLogger("django_backwave.worker"), QueueHandler(Queue())
+    handler.listener = QueueListener(handler.queue, AdminEmailHandler())
+    monkeypatch.setattr(ours, "handlers", [handler])
+    job_mails.hold_back()
+
+    ours.error("action=lease_expired job=%s", 1)
+    ours.error("action=worker_broken")
+    tasks_logger.error("of another backend")
+    handler.listener.start()
+    handler.listener.stop()
+
+    assert sorted(each.subject.partition("ERROR: ")[2] for each in mailoutbox) == [
+        "action=worker_broken",
+        "of another backend",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("given", "admins", "ids"),
+    [
+        ({"ALERT": MAIL, "SITE_URL": "https://a.example"}, ADMINS, ""),
+        ({"ALERT": MAIL}, [], "W040 W041"),
+        ({"ALERT": MAIL, "SITE_URL": "a.example"}, ADMINS, "E002"),
+        ({"ALERT": "shop.missing"}, [], "E002 W041"),
+        ({"ALERT": "django.core.mail.mail_admins"}, [], "E002 W041"),
+    ],
+)
+def test_checks(settings, given, admins, ids):
+    settings.BACKWAVE, settings.ADMINS = given, admins
+
+    assert " ".join(each.id[-4:] for each in check_settings() + check_alerts()) == ids
+
+
+def test_a_backend_that_sends_nothing_is_reported(settings):
+    settings.BACKWAVE, settings.ADMINS = {"ALERT": MAIL}, ADMINS
+    backend = "django.core.mail.backends.console.EmailBackend"
+    settings.MAILERS = {"default": {"BACKEND": backend}}
+
+    assert backend in check_alerts()[0].msg
+
+
+@pytest.mark.parametrize(("more", "text"), [([], "needs BACKWAVE"), (["--max-dead=0"], "no other option")])
+def test_the_command_refuses_what_would_do_nothing(more, text):
+    with pytest.raises(CommandError, match=text):
+        call_command("backwave_status", "--alert", *more)

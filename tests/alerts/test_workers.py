@@ -1,0 +1,95 @@
+"""Real workers send one mail for many dead letters, and none for each job."""
+
+from contextlib import ExitStack
+from unittest import mock
+
+import pytest
+
+from django_backwave import JobState
+from django_backwave.alerts.add_on import Alerts
+from django_backwave.models import Alert, Job
+from tests import processes
+from tests.contrib.celery.conftest import folder, tasks  # noqa: F401
+from tests.monitoring.support import dead
+from tests.processes import journal, wait_until
+from tests.worker import handlers
+
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.extra_on("sqlite", "mysql"),
+]
+
+
+@pytest.fixture
+def mails(tmp_path):
+    return tmp_path / "mails"
+
+
+def given(mails, **more):
+    named = {f"BACKWAVE_TEST_{key.upper()}": value for key, value in more.items()}
+    return {"DJANGO_SETTINGS_MODULE": "tests.alerts.settings", "BACKWAVE_TEST_MAILS": str(mails), **named}
+
+
+def drain(mails, **more):
+    process = processes.run_command("backwave_worker", "--drain", **given(mails, look_every="600", **more))
+    assert process.code == 0, process
+
+
+def wait_for_looks(count):
+    def version():
+        return sum(Alert.objects.values_list("version", flat=True))
+
+    end = version() + count
+    wait_until(lambda: version() >= end)
+
+
+def test_three_workers_and_cron_send_one_mail_for_thirty_jobs(mails):
+    with ExitStack() as stack:
+        for _ in range(3):
+            stack.enter_context(processes.worker("--poll", "0.05", **given(mails)))
+        for _ in range(30):
+            handlers.give_up.enqueue("s3cret")
+        wait_until(lambda: Job.objects.filter(state=JobState.DEAD_LETTERED).count() == 30)
+        assert processes.run_command("backwave_status", "--alert", **given(mails)).code == 0
+        wait_for_looks(5)
+
+    [mail] = journal(mails)
+    assert "of tests.worker.handlers.give_up" in mail
+
+
+@pytest.mark.parametrize("has_alerts", [True, False])
+def test_a_drain_mails_its_digest_and_trackers_still_get_each_job(mails, has_alerts):
+    handlers.give_up.enqueue("s3cret")
+
+    drain(mails, **{} if has_alerts else {"alert": ""})
+
+    assert {each.partition(":")[0] for each in journal(mails)} == {"BackWave" if has_alerts else "ERROR"}
+    assert len(journal(f"{mails}.tracked")) == 2  # our line and Django's
+    assert Alert.objects.exists() == has_alerts
+
+
+def test_a_celery_task_is_not_mailed_by_its_runner(mails, tasks):  # noqa: F811
+    Job.objects.exists()  # with a connection of its own, this thread needs no sender
+    tasks.add.delay(1, "a")
+
+    drain(mails, base="tests.contrib.celery.settings")
+
+    [mail] = journal(mails)
+    assert mail.startswith("BackWave: 1 job of add")
+    assert "celery.app.trace" in journal(f"{mails}.tracked")
+
+
+def test_a_function_that_hangs_holds_up_no_job(mails):
+    dead(now=None)
+    with processes.worker("--poll", "0.05", **given(mails, alert="tests.alerts.support.hangs")):
+        wait_until(lambda: journal(mails))
+        handlers.look_up.enqueue("a").wait(processes.PATIENCE)
+
+
+def test_a_worker_warns_if_no_alert_covers_its_database(settings, caplog):
+    settings.BACKWAVE = {"ALERT": "django_backwave.alerts.mail_admins"}
+    for using in ("default", "other"):
+        Alerts(mock.Mock(handlers_using=using, **{"options.drain": False}), mock.Mock()).start()
+
+    assert ["database 'other'" in each for each in caplog.messages] == [True]
