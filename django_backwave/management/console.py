@@ -11,9 +11,11 @@ from django.utils.log import RequireDebugTrue
 
 from django_backwave.base.durations import duration
 from django_backwave.compat import tasks_logger
+from django_backwave.core import celery
 from django_backwave.core.user_input import SHORT_ID
 from django_backwave.features.logs import capture
 from django_backwave.logs import quoted
+from django_backwave.worker.running.state import running
 
 _OURS = logging.getLogger("django_backwave")
 
@@ -26,13 +28,11 @@ class Plain(logging.Formatter):
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - logging's name
         """Return the line without its traceback."""
+        start, job = f"{self.formatTime(record)} {record.levelname}", running.get()[0]
         if _is_ours(record):
-            return f"{self.formatTime(record)} {record.levelname} {record.message}"
-        if not _is_of_job(record):
-            return record.message
-        job, name, logger = (quoted(vars(record)[each]) for each in ("job_id", "job_name", "name"))
-        fields = f"job={job} name={name} logger={logger}"
-        return f"{self.formatTime(record)} {record.levelname} {fields}: {record.message}"
+            return f"{start} {record.message}"
+        fields = "" if job is None else f"job={job.job_id} name={quoted(job.name)} "
+        return f"{start} {fields}logger={quoted(record.name)}: {record.message}"
 
 
 class Readable(logging.Formatter):
@@ -44,7 +44,8 @@ class Readable(logging.Formatter):
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - logging's name
         """Return the line without its traceback."""
-        fields = {"job": vars(record).get("job_id"), "name": vars(record).get("job_name")}
+        own = running.get()[0]
+        fields: dict[str, object] = {} if own is None else {"job": own.job_id, "name": own.name}
         colour: Callable[[str], str] = str
         text = f"{record.levelname} {record.message}"
         if _is_ours(record) and (line := _LINE.fullmatch(record.message)):
@@ -90,7 +91,8 @@ def log_to_console(verbosity: int, style: Style, *, celerys: Collection[logging.
     if (last := logging.lastResort) is not None and last.formatter is None:
         last.setFormatter(formatter)
         last.setLevel(logging.INFO)
-        last.addFilter(lambda record: record.levelno >= logging.WARNING or _is_of_job(record))
+    for each in celerys:
+        each.addFilter(_is_for_celerys_format)
     capture.before_handlers[:] = [] if logging.root.handlers else [lambda: _adopt_basic_config(formatter)]
 
 
@@ -128,5 +130,10 @@ def _is_not_ours(record: logging.LogRecord) -> bool:
     return not _is_ours(record)
 
 
-def _is_of_job(record: logging.LogRecord) -> bool:
-    return "job_id" in vars(record) and "job_name" in vars(record)
+def _is_for_celerys_format(record: logging.LogRecord) -> bool:
+    """Print the lines of a job that is no Celery task here, because Celery's format would not name it."""
+    job = running.get()[0]
+    if job is None or job.schema == celery.SCHEMA or _is_ours(record) or logging.lastResort is None:
+        return True
+    logging.lastResort.handle(record)
+    return False

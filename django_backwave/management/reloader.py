@@ -164,7 +164,15 @@ def _times_in(folders: Iterable[Path]) -> dict[Path, float]:
 def _watch_all_modules(sender: Any, **_: Any) -> None:
     """Also those that this process has not imported, because a handler in another one may."""
     imported, own = sender.watched_files, own_folders(_listed(autoreload.iter_all_python_module_files))
-    sender.watched_files = lambda **given: [*_listed(partial(imported, **given)), *modules_in(own)]
+    at_start = set(modules_in(own))
+
+    def watched_files(**given: Any) -> list[Path]:
+        modules = set(modules_in(own))
+        for new in modules - at_start:  # Django overlooks it, but it may be an app's first jobs.py
+            autoreload.trigger_reload(str(new))
+        return [*_listed(partial(imported, **given)), *modules]
+
+    sender.watched_files = watched_files
 
 
 def _restart_for_translations(file_path: Path, **_: Any) -> None:

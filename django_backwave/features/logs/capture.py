@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from functools import cache
 
 from django.conf import settings
+from django.utils.log import AdminEmailHandler
 
 from django_backwave.base.internal_signals import reporting_attempt
 from django_backwave.client import registry
@@ -75,9 +76,28 @@ def _wrap() -> None:
         if record.levelno >= logging.WARNING or self.getEffectiveLevel() != _ONLY_FOR_THE_LOG:
             usual(self, record)  # first, because the handlers' filters may remove secrets from the record
         if log is not None and record.levelno >= logging.INFO and not _is_about_attempt(record):
-            log.add(text.of(record))
+            log.add(text.of(_filtered(self, record)))
 
     logging.Logger.callHandlers = call_handlers  # type: ignore[method-assign]
+
+
+def _filtered(logger: logging.Logger, record: logging.LogRecord) -> logging.LogRecord:
+    """Pass a record that was below the level of all handlers through their filters, which may remove secrets.
+
+    Those of Django's mail handler are spared, because they usually count records to limit the mails.
+    """
+    handlers, above = list(logger.handlers), logger
+    while above.propagate and above.parent is not None:
+        above = above.parent
+        handlers += above.handlers
+    if all(record.levelno < each.level for each in handlers):
+        for handler in (each for each in handlers if not isinstance(each, AdminEmailHandler)):
+            try:
+                if isinstance(changed := handler.filter(record), logging.LogRecord):
+                    record = changed
+            except Exception:  # it was not written for such a record, and may not have removed the secret
+                record.msg, record.args, record.exc_info = "[a filter has failed]", None, None
+    return record
 
 
 def _is_about_attempt(record: logging.LogRecord) -> bool:

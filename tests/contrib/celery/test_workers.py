@@ -17,6 +17,7 @@ from django_backwave.core.states import UNFINISHED
 from django_backwave.models import Job, Log
 from tests import processes
 from tests.databases import child_environment
+from tests.features.logs.handlers import says
 from tests.processes import journal, wait_until
 from tests.worker.rationed import rationed
 from tests.worker.support import end_lease
@@ -38,6 +39,14 @@ def worker(*arguments, **environment):
 def result(sent):
     wait_until(sent.ready)
     return sent.result
+
+
+def test_a_job_beside_celerys_tasks_is_named_in_its_lines(tasks):
+    result = says.enqueue("a")
+    modules = {"BACKWAVE_TEST_MODULES": says.func.__module__}
+    drain = processes.run_command("backwave_worker", "--drain", **SETTINGS, **modules)
+    [line] = drain.said("library a")
+    assert f"job={result.id} " in line
 
 
 def test_limits_losses_and_revokes(tasks):

@@ -6,6 +6,7 @@ import os
 import signal
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from asgiref.sync import sync_to_async
@@ -41,6 +42,9 @@ def silent():
 @job
 def uses_the_root_logger(text):
     logging.warning("root %s", text)
+    logger.info("own %s", text, extra={"job_id": 5})
+    with ThreadPoolExecutor() as pool:
+        pool.submit(logger.info, "pooled %s", text)
 
 
 @job

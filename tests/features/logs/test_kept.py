@@ -87,13 +87,17 @@ def test_a_record_that_cannot_be_formatted_fails_no_job(db):
     assert run.log.endswith("\n    KeyError: 'inner'\n")
 
 
-def test_filters_that_change_or_drop_a_record_are_obeyed(db):
+@pytest.mark.parametrize("level", [logging.NOTSET, logging.ERROR])
+def test_filters_that_change_or_drop_a_record_are_obeyed(db, monkeypatch, level):
+    monkeypatch.setattr(handlers.library, "propagate", False)
+
     def redact(record):
         record.args = ("***",)
         return True
 
     handler = logging.StreamHandler(StringIO())
     handler.addFilter(redact)
+    handler.setLevel(level)
     handlers.library.addHandler(handler)
     handlers.logger.addFilter(drop := lambda record: False)
     try:

@@ -79,6 +79,8 @@ def test_without_any_set_up_each_line_names_its_job_and_nothing_is_stored():
         assert re.fullmatch(
             rf"{start} job={result.id} name={result.task.job_name} logger=\S+: {text}\n", line
         )
+    assert process.said(f"job={jobs[2].id} ", ": own c")
+    assert process.said(f"INFO logger={handlers.__name__}: pooled c")
     assert not process.said("debug a")
     assert not process.said("token of")
     assert len(process.said("action=attempt_ended")) == len(jobs)
