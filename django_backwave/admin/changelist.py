@@ -15,6 +15,8 @@ from django.utils.translation import ngettext
 
 from django_backwave.admin.filters import TypedFilter
 from django_backwave.admin.paging import WINDOW, Page, Position, Walk, read_page
+from django_backwave.admin.search import with_value
+from django_backwave.core.user_input import ids_in
 from django_backwave.models.readable import is_sound, is_unreadable
 from django_backwave.store.unreadable import require
 
@@ -31,6 +33,8 @@ class KeysetChangeList(ChangeList):
         self.before_url = self.after_url = self.searched = ""
         self.before_label = self.after_label = ""
         super().__init__(request, *args, **options)
+        if self.model_admin.searches_values(request):
+            self.search_help_text = _("Paste job ids or a log line, or type an argument, a key or a tag.")
         if not self.is_popup:  # nothing is to be selected in order to change it
             self.title = str(capfirst(self.opts.verbose_name_plural))
 
@@ -73,14 +77,30 @@ class KeysetChangeList(ChangeList):
             messages.error(request, " ".join(problems))
             return Page()
         search = self.model_admin.slow_search(self.query) if self.query.strip() else Q()
+        value = with_value(self.query) if self.model_admin.searches_values(request) else Q()
         if search is None:
-            rows = self.queryset.defer(*self.model_admin.list_defer)
-            return Page(rows=list(rows.readable()[: self.list_per_page]))
-        page = self._page(request, search)
+            rows = list(self.queryset.defer(*self.model_admin.list_defer).readable()[: self.list_per_page])
+            if rows or not value:  # a UUID that is no job's id may be an argument
+                return Page(rows=rows)
+        page = self._page(request, (search or Q()) | value)
+        if value:
+            page = self._found_by_value(request, page)
         for spec in () if page.rows else self._typed:
-            if (value := spec.value()) and (hint := spec.hint(value, self.root_queryset)):
+            if (typed := spec.value()) and (hint := spec.hint(typed, self.root_queryset)):
                 messages.warning(request, hint)
         return page
+
+    def _found_by_value(self, request: HttpRequest, page: Page) -> Page:
+        """Leave out the jobs whose page the user may not see: a match would give their arguments away."""
+        full, short = ids_in(self.query)
+        rows = [
+            row
+            for row in page.rows
+            if row.pk.hex.endswith(tuple(short)) or self.model_admin.has_view_permission(request, row)
+        ]
+        if not (rows or full or short or self._positions):
+            self.model_admin.offer_filters(request, _("The search looks for a whole word or number."))
+        return replace(page, rows=rows)
 
     def _page(self, request: HttpRequest, search: Q) -> Page:
         values = {str(spec.parameter_name): spec.value() for spec in self.filter_specs}  # type: ignore[attr-defined]

@@ -30,6 +30,15 @@ class FractionField(forms.FloatField):
         return f"{value}0" if isinstance(value, float) and like_thousands(str(value)) else value
 
 
+class ExactField(forms.DecimalField):
+    """A Decimal."""
+
+    def to_python(self, value: Any) -> Any:
+        """Refuse a number that can be read in two ways."""
+        _ask_again(value)
+        return super().to_python(value)
+
+
 def _ask_again(value: Any) -> None:
     if isinstance(value, str) and (advice := like_thousands(value)):
         raise ValidationError(f"{value.strip()} can be read in two ways. {advice}")

@@ -124,6 +124,7 @@ class Job(models.Model):
             ("cancel_job", "Can cancel jobs"),
             ("requeue_job", "Can requeue jobs"),
             ("operate_job", "Can reschedule and change jobs, and pause queues and job names"),
+            ("enqueue_job", "Can enqueue any job with any arguments"),
         )
         indexes = (
             StateIndex(

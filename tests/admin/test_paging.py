@@ -191,7 +191,7 @@ def test_search_by_the_whole_id(superuser, crowd):
         assert fetch(superuser, f"{JOBS}?q={text}")[0] == [job.pk]
     response = superuser.get(f"{JOBS}?q=receipts")
     assert list(response.context["cl"].result_list) == []
-    assert "takes job ids" in response.content.decode()
+    assert "a whole word or number" in response.content.decode()
 
 
 @pytest.mark.parametrize(

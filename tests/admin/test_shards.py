@@ -28,8 +28,9 @@ from django_backwave.base.ids import new_id
 from django_backwave.core.bridge import DELIVER
 from django_backwave.core.outcome import ErrorInfo, Failed
 from django_backwave.core.states import JobState
-from django_backwave.models import Job, Limit, Pause
+from django_backwave.models import Action, Job, Limit, Pause
 from django_backwave.store.database import silence
+from tests.admin import by_hand, test_enqueue
 from tests.admin.conftest import staff, told
 from tests.admin.test_schedules import opened, save
 from tests.app.models import Entry
@@ -408,3 +409,17 @@ def test_shards_are_asked_at_once(superuser, mount, monkeypatch):
     superuser.get(MAIN)
 
     assert len(passed) == 2
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_a_copy_stays_in_its_shard_and_takes_that_shards_rows(superuser, mount, monkeypatch):
+    mount()
+    first, second = (Entry.objects.using("other").create(key=key) for key in "ab")
+    old = by_hand.typed.enqueue(1, entry=first)
+    monkeypatch.setitem(connections["default"].settings_dict, "ATOMIC_REQUESTS", True)
+
+    copy = test_enqueue.send(superuser, f"{OTHER}job/{old.id}/enqueue/", entry=second.pk).context["original"]
+
+    assert copy.payload["kwargs"][1]["entry"] == {"$row": ["app.Entry", second.pk, "other"]}
+    assert Action.objects.using("other").get().job_id == copy.pk
+    assert not Job.objects.exists()

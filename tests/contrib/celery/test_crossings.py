@@ -248,3 +248,15 @@ def test_why_advises_no_aliases_for_a_task(tasks):
     [said] = why(sent.id).reasons
 
     assert (said.code, "keep a task with the former name=" in said.remedy) == ("name-unknown", True)
+
+
+def test_the_admin_finds_a_task_by_an_argument_and_says_how_to_send_it(tasks):
+    root = staff("root", superuser=True)
+    tasks.spell.delay({"order": 4711, "name": "Müller"})
+    tasks.spell.delay(["x" * 20] * 100 + [4711, "Müller"])  # too long for Celery's own spelling
+    wanted = set(Job.objects.all())
+    tasks.spell.apply_async([47110], time_limit=4711)
+
+    for text in ("4711", "müller"):
+        assert set(root.get(url("job", "changelist"), {"q": text}).context["cl"].result_list) == wanted
+    assert "celery call spell" in root.get(url("job", "enqueue", wanted.pop().pk)).text

@@ -1,0 +1,232 @@
+"""Form fields for a job's arguments, and the form that a handler's signature gives."""
+
+import json
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import is_dataclass
+from datetime import date, datetime, time
+from decimal import Decimal
+from enum import Enum
+from functools import partial
+from inspect import Parameter, Signature
+from typing import Any
+from uuid import UUID
+
+from django import forms
+from django.core.exceptions import ValidationError
+from django.db import router
+from django.utils import timezone
+from django.utils.text import format_lazy
+from django.utils.translation import gettext_lazy as _
+
+from django_backwave.admin.numbers import ExactField, FractionField, WholeField
+from django_backwave.client import registry
+from django_backwave.client.arguments import objects
+from django_backwave.client.arguments.annotated import Shape, is_concrete_model, shapes_of
+from django_backwave.client.arguments.reading import Reader
+from django_backwave.client.arguments.scalars import scalar_of
+from django_backwave.client.arguments.tags import OBJECT, Call, escaped, has_tags, unescaped
+from django_backwave.client.jobs import BackWaveTask
+from django_backwave.core.user_input import cleaned
+from django_backwave.exceptions import InvalidJob
+
+WITH_TAGS = _('JSON, in which a tag such as {"$date": "2026-03-01"} stands for another kind of value')
+
+#: Stands for an argument that a call leaves out.
+_ABSENT: Any = object()
+
+#: What reads each class, and an example. Other orders of day and month can be read in two ways.
+_SCALARS: dict[type, tuple[Callable[[str], Any], str]] = {
+    int: (WholeField().clean, "4711"),
+    float: (FractionField().clean, "19.95"),
+    Decimal: (ExactField().clean, "19.95"),
+    date: (forms.DateField(input_formats=["%Y-%m-%d"]).clean, "2026-03-01"),
+    datetime: (forms.DateTimeField(input_formats=[]).clean, "2026-03-01 14:30"),
+    time: (forms.TimeField(input_formats=["%H:%M", "%H:%M:%S"]).clean, "14:30"),
+    UUID: (forms.UUIDField().clean, "01a2a9f7-6d74-715a-9713-8ce641ac56e9"),
+}
+
+_OPTIONAL = re.compile(r"\bNone$|^None\b|^(\w+\.)?Optional\[")
+
+_ANY_CALL = Signature(
+    [Parameter("args", Parameter.VAR_POSITIONAL), Parameter("kwargs", Parameter.VAR_KEYWORD)]
+)
+
+
+class JSONField(forms.CharField):
+    """JSON. If the example is a list or a dict, it must be one too, and empty means an empty one."""
+
+    def __init__(self, label: Any, example: list[Any] | dict[str, Any] | str) -> None:
+        self._kind, self._example = type(example), json.dumps(example)
+        help_text = format_lazy(_("JSON, such as {}"), self._example)
+        super().__init__(label=label, required=False, help_text=help_text, widget=forms.Textarea({"rows": 2}))
+
+    def clean(self, value: Any) -> Any:
+        """Return the decoded value."""
+        text, params = super().clean(value), {"example": self._example}
+        try:
+            parsed = json.loads(text) if text else self._kind()
+        except (ValueError, RecursionError) as error:
+            refusal = _("This is not JSON: %(error)s. Use straight double quotes, as in %(example)s.")
+            raise ValidationError(refusal, params=params | {"error": str(error)}) from None
+        if self._kind is not str and not isinstance(parsed, self._kind):
+            raise ValidationError(_("This needs the same brackets as %(example)s."), params=params)
+        return parsed
+
+
+class ArgumentField(forms.CharField):
+    """One parameter. Unless its text is edited, it gives the ``stored`` value itself, which loses nothing."""
+
+    def __init__(self, task: BackWaveTask, parameter: Parameter, shape: Shape, stored: Any) -> None:
+        is_rest = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        has_default = parameter.default is not parameter.empty
+        super().__init__(label=str(parameter.replace(default=parameter.empty)).split(":")[0], required=False)
+        takes_none = not (has_default or is_rest) and _OPTIONAL.search(str(parameter.annotation))
+        self._stored, self._empty = stored, None if takes_none else _ABSENT
+        is_decorated = hasattr(task.func, "__wrapped__")  # a decorator may hand the argument in
+        self._needed = not (is_rest or has_default or takes_none or is_decorated)
+        self._blank = _("default") if has_default else ""
+        self.initial = ""
+        self._read: Callable[[str], Any] = str
+        if (kind := None if is_rest else _plain_kind(task, shape)) is None:
+            self._as_json(task, parameter, shape)
+        else:
+            self._as_plain(task, kind)
+        self.widget.attrs["placeholder"] = self._blank
+
+    def _as_plain(self, task: BackWaveTask, kind: type) -> None:
+        value = None
+        with suppress(InvalidJob):  # the enqueue will say what is wrong with it
+            value = None if self._stored is _ABSENT else Reader(task, lambda row: row).value(self._stored)
+        self.initial = "" if value is None else str(value)
+        if kind is bool or issubclass(kind, Enum):
+            self._as_choice(kind, value)
+        elif kind in _SCALARS:
+            read, example = _SCALARS[kind]
+            zone = f" ({timezone.get_current_timezone_name()})" if kind is datetime else ""
+            self._read = lambda text: read(cleaned(text))
+            self.help_text = _("For example: %(example)s") % {"example": example + zone}
+        elif kind is not str:
+            self._as_row(kind, value)
+        elif "\n" in _lines(self.initial):
+            self.widget = forms.Textarea({"rows": 4})
+
+    def _as_choice(self, kind: Any, value: Any) -> None:
+        members = {"True": True, "False": False} if kind is bool else {each.name: each for each in kind}
+        self.initial = next((name for name, each in members.items() if each == value), self.initial)
+        labels = {name: getattr(each, "label", name) for name, each in members.items()}
+        offered = {"": self._blank} | labels
+        offered.setdefault(self.initial, self.initial)  # or the browser would choose another value
+        self.widget = forms.Select(choices=list(offered.items()))
+        self._read = lambda text: members[forms.ChoiceField(choices=labels).clean(text)]
+
+    def _as_row(self, model: Any, value: Any) -> None:
+        self.initial = str(getattr(value, "pk", self.initial))
+        self.help_text = _("The primary key of a row of %(model)s") % {"model": model._meta.label}
+        rows = model._base_manager.using(getattr(value, "alias", None) or router.db_for_write(model))
+        missing = {"invalid_choice": _("No row has the primary key %(value)s.")}
+        self._read = lambda text: forms.ModelChoiceField(rows, error_messages=missing).clean(cleaned(text))
+
+    def _as_json(self, task: BackWaveTask, parameter: Parameter, shape: Shape) -> None:
+        examples: dict[Any, Any] = {parameter.VAR_POSITIONAL: [3, "pdf"], parameter.VAR_KEYWORD: {"size": 3}}
+        field = JSONField("", examples.get(parameter.kind, "pdf"))
+        kinds = shape.all_kinds(with_keys=False)
+        needs_tags = bool(kinds) and not task.json_only and all(map(_needs_tag, kinds))
+        self.widget, self.help_text = field.widget, field.help_text
+        if needs_tags or has_tags(self._stored):
+            self.help_text = WITH_TAGS
+        for kind in filter(is_dataclass, shape.kinds if needs_tags else ()):
+            example = {OBJECT: [kind.__qualname__, dict.fromkeys(objects.names_of(kind), "…")]}
+            self.help_text = _("JSON, such as {}").format(json.dumps(example, ensure_ascii=False))
+        if self._stored is not _ABSENT:
+            shown = self._stored if task.json_only else escaped(self._stored)
+            self.initial = json.dumps(shown, ensure_ascii=False)
+        self._read = partial(_json, field, reads_tags=not task.json_only, needs_tags=needs_tags)
+
+    def has_changed(self, initial: Any, data: Any) -> bool:
+        """Whether the text was edited."""
+        return _lines(data or "") != _lines(self.initial)
+
+    def clean(self, value: Any) -> Any:
+        """Return the argument."""
+        if self._stored is not _ABSENT and not self.has_changed(self.initial, value):
+            return self._stored
+        if text := _lines(super().clean(value)):
+            return self._read(text)
+        if self._needed:
+            raise ValidationError(self.error_messages["required"])
+        return self._empty
+
+
+class CallForm(forms.Form):
+    """A field for each parameter of a handler. A valid form has its ``call``."""
+
+    token = forms.UUIDField(widget=forms.HiddenInput)
+
+    call: Call
+
+    def __init__(self, data: Any, task: BackWaveTask, before: Call | None, **options: Any) -> None:
+        super().__init__(data, **options)
+        signature, shapes, stored = registry.signature(task), shapes_of(task), {}
+        if before is not None:
+            try:
+                stored = signature.bind(*before.args, **before.kwargs).arguments
+            except TypeError:  # the handler has changed, or a decorator hands arguments in
+                signature, shapes, stored = _ANY_CALL, {}, before._asdict()
+        self._before, self._parameters = before, signature.parameters
+        for name, each in self._parameters.items():
+            value = stored.get(name, _ABSENT)
+            value = list(value) if isinstance(value, tuple) else value
+            self.fields[f"arg_{name}"] = ArgumentField(task, each, shapes.get(name, Shape()), value)
+
+    def clean(self) -> None:
+        """Keep the call as it was, unless a field is edited."""
+        if not self.errors:
+            is_edited = any(name != "token" for name in self.changed_data)
+            self.call = self._typed_call() if self._before is None or is_edited else self._before
+
+    def _typed_call(self) -> Call:
+        """Pass arguments by name, unless they or later ones can only go by position."""
+        args, kwargs = list[Any](), dict[str, Any]()
+        for name, each in reversed(list(self._parameters.items())):
+            if (value := self.cleaned_data[field := f"arg_{name}"]) is _ABSENT:
+                if args:
+                    self.add_error(field, _("Fill this in, because a later argument goes by position."))
+            elif each.kind is each.VAR_KEYWORD:
+                kwargs = value
+            elif args or each.kind in (each.VAR_POSITIONAL, each.POSITIONAL_ONLY):
+                args[:0] = value if each.kind is each.VAR_POSITIONAL else [value]
+            elif name in kwargs:
+                self.add_error(field, _("This argument is given twice."))
+            else:
+                kwargs = {name: value} | kwargs
+        return Call(args, kwargs)
+
+
+def _plain_kind(task: BackWaveTask, shape: Shape) -> type | None:
+    """Return the one class that an annotation allows, if a field other than JSON can read it."""
+    if len(shape.kinds) != 1 or shape.inside:
+        return None
+    kind: Any = next(iter(shape.kinds))
+    if task.json_only and not issubclass(kind, str | int | float):
+        return None
+    is_row = is_concrete_model(kind) and not kind._meta.is_composite_pk
+    return kind if is_row or kind in (bool, str, *_SCALARS) or issubclass(kind, Enum) else None
+
+
+def _json(field: JSONField, text: str, *, reads_tags: bool, needs_tags: bool) -> Any:
+    value = field.clean(text)
+    value = unescaped(value) if reads_tags else value
+    if needs_tags and value and not has_tags(value):
+        raise ValidationError(_("Plain JSON doesn't fit this parameter's annotation. Use a tag."))
+    return value
+
+
+def _needs_tag(kind: type) -> bool:
+    return bool(scalar_of(kind)) or (objects.is_declarable(kind) and not objects.passes_as_json(kind))
+
+
+def _lines(text: str) -> str:
+    """Undo what a browser does to line breaks."""
+    return re.sub(r"\r\n?", "\n", text)

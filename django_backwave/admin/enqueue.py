@@ -1,0 +1,122 @@
+"""The page that enqueues a job by hand: with new arguments, or starting from those of another job."""
+
+import hashlib
+from typing import Any
+from uuid import UUID
+
+from django.contrib import messages
+from django.contrib.admin.utils import unquote
+from django.core.exceptions import PermissionDenied
+from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
+from django.urls import URLPattern, path
+from django.utils.translation import gettext as _
+
+from django_backwave import shards
+from django_backwave.admin.arguments import CallForm
+from django_backwave.admin.base import VIEW_PAYLOAD, ReadOnlyAdmin
+from django_backwave.admin.links import address, job_link
+from django_backwave.admin.operations import actor_of
+from django_backwave.base.ids import new_id
+from django_backwave.client import key_results
+from django_backwave.client.arguments.tags import call_in
+from django_backwave.client.jobs import BackWaveTask
+from django_backwave.client.lookup import backend_for
+from django_backwave.client.placement import located
+from django_backwave.conf import jobs_database
+from django_backwave.core.jsontext import encode_json
+from django_backwave.exceptions import InvalidJob, KeyConflict
+from django_backwave.features.schedules.schedule import storable, storable_names
+from django_backwave.models import Job
+from django_backwave.store.keys import Refused
+from django_backwave.store.operate import by_hand
+
+ENQUEUE = "django_backwave.enqueue_job"
+
+
+def urls(jobs: ReadOnlyAdmin) -> list[URLPattern]:
+    """Return the addresses of the empty form, and of the one that a job fills in."""
+    view = jobs.admin_site.admin_view(lambda request, **key: _view(jobs, request, **key))
+    name = "django_backwave_job_enqueue"
+    return [path("enqueue/", view, name=name), path("<path:object_id>/enqueue/", view, name=name)]
+
+
+def _view(jobs: ReadOnlyAdmin, request: HttpRequest, object_id: str | None = None) -> HttpResponse:
+    source = None if object_id is None else jobs.get_object(request, unquote(object_id))
+    needed = [ENQUEUE] if object_id is None else [ENQUEUE, VIEW_PAYLOAD]
+    if not (request.user.has_perms(needed) and jobs.has_view_permission(request, source)):
+        raise PermissionDenied
+    if object_id is not None and source is None:
+        raise Http404
+    context: dict[str, Any] = {"names": storable_names()}
+    if name := source.name if source else request.GET.get("job"):
+        try:
+            task = _task(name, source)
+            before = source and call_in(encode_json(source.payload))
+        except ValueError as error:  # InvalidJob, or a damaged payload
+            messages.error(request, str(error))
+        else:
+            form = CallForm(request.POST or None, task, before, initial={"token": new_id()})
+            try:
+                if form.is_valid():
+                    return _enqueue(jobs, request, task, form, source)
+            except (InvalidJob, KeyConflict) as error:
+                form.add_error(None, str(error))
+            context = {
+                "form": form,
+                "task": task,
+                "source": source and job_link(source.pk, jobs.admin_site.name),
+            }
+    return jobs.render(request, "enqueue", _("Enqueue a job"), **context)
+
+
+def _task(name: str, source: Job | None) -> BackWaveTask:
+    """Return the task, bound to the database of this site. Raises InvalidJob."""
+    task = storable(name)
+    if task.is_celery:
+        text = _("%(name)s is a Celery task, which this form can't send. Use: celery call %(name)s")
+        raise InvalidJob(text % {"name": name})
+    task = task.with_checked(database=shards.known(jobs_database()))
+    if source is None:
+        return task
+    backend = backend_for(task, source.queue).alias
+    return task.with_checked(
+        backend=backend, queue_name=source.queue, priority=source.priority, schema=source.schema
+    )
+
+
+def _enqueue(
+    jobs: ReadOnlyAdmin, request: HttpRequest, task: BackWaveTask, form: CallForm, source: Job | None
+) -> HttpResponse:
+    """Enqueue once for each form and what was typed into it, and show the job."""
+    using, backend = jobs_database(), backend_for(task)
+    command = task.prepare(*form.call.args, **form.call.kwargs).command()
+    # The usual digest covers the headers, in which a trace id differs at the second click.
+    typed = [task.job_name, *(form.data.get(name) for name in form.fields)]
+    digest = hashlib.sha256(ascii(typed).encode()).hexdigest()
+    new = command.job._replace(id=UUID(int=form.cleaned_data["token"].int ^ int(digest[:15], 16)))
+    if source is not None:  # the work is for that job's tenant, and not for this request's
+        new = new._replace(headers=source.headers and encode_json(source.headers))
+    try:
+        landed, now = by_hand.enqueue(
+            command._replace(job=new, digest=digest), actor=actor_of(request), using=using
+        )
+    except Refused as refused:
+        raise key_results.conflict(backend, task, [new], refused, using=using) from None
+    if now and landed.admission in key_results.WRITTEN:
+        backend.signal_enqueued([backend.get_result(located(str(landed.job_id), using))])
+    result = by_hand.result_of(new, landed)
+    texts = {
+        "enqueued": _("The job is enqueued."),
+        "changed": _("A job with the same key was waiting, and has got these arguments."),
+        "job exists": _("Nothing was enqueued, because an earlier job has the key %(key)s.")
+        % {"key": new.key},
+    }
+    messages.add_message(
+        request, messages.SUCCESS if result == "enqueued" else messages.WARNING, texts[result]
+    )
+    job, site = jobs.get_object(request, str(landed.job_id)), jobs.admin_site.name
+    if job is None or not jobs.has_view_permission(request, job):
+        return HttpResponseRedirect(address("job_changelist", site=site))
+    if now and result != "job exists":
+        jobs.log_change(request, job, texts[result])
+    return HttpResponseRedirect(address("job_change", job.pk, site=site))

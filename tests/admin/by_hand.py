@@ -1,0 +1,76 @@
+"""Handlers with each kind of parameter, for the form that enqueues by hand."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import date, datetime
+from decimal import Decimal
+from enum import Enum
+
+from django.db.models import TextChoices
+
+from django_backwave import job
+from django_backwave.compat import task
+from tests.app.models import Entry
+
+calls = []
+
+
+class Size(Enum):
+    SMALL = 1
+    LARGE = 2
+
+
+class Format(TextChoices):
+    PDF = "pdf", "Printable"
+
+
+@dataclass
+class Address:
+    town: str
+
+
+@job(takes_context=True)
+def typed(
+    context,
+    count: int,
+    note: str = "none",
+    *,
+    price: Decimal | None = None,
+    urgent: bool = True,
+    day: date | None = None,
+    at: datetime | None = None,
+    size: Size = Size.SMALL,
+    kind: Format | None = None,
+    entry: Entry | None = None,
+    to: Address | None = None,
+    extra=None,
+):
+    calls.append({name: value for name, value in locals().items() if name != "context"})
+
+
+@job
+def spread(first: int | None, second: int = 2, /, *rest, named: str = "", **more):
+    calls.append((first, second, rest, named, more))
+
+
+@job(key="sync:{order_id}")
+def keyed(order_id: int): ...
+
+
+@job(key="index", on_conflict="replace")
+def replacing(version: int): ...
+
+
+@job(key="only", on_conflict="reject")
+def rejecting(): ...
+
+
+@task
+def plain(count: int, day: date):
+    calls.append((count, day))
+
+
+def trace(task):
+    calls.append("traced")
+    return {"tenant": "admin", "trace": len(calls)}

@@ -1,0 +1,90 @@
+"""The search finds a value in a job's arguments, its key or a tag."""
+
+from uuid import uuid4
+
+import pytest
+
+from django_backwave.admin import JobAdmin, paging
+from django_backwave.models import Job
+from tests.admin.by_hand import keyed, spread
+from tests.admin.conftest import told, url
+from tests.app.models import Entry, Voucher
+
+pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+
+
+def search(client, text, **query):
+    return client.get(url("job", "changelist"), {"q": text, **query})
+
+
+def found(client, text, **query):
+    return {str(job.pk) for job in search(client, text, **query).context["cl"].result_list}
+
+
+def with_(value):
+    return spread.enqueue(None, value=value).id
+
+
+def test_a_number_is_found_as_a_whole(superuser):
+    values = (4711, "4711", [1, {"a": 4711}], "order-4711.pdf", "a\n4711", Entry.objects.create(pk=4711))
+    wanted = {*map(with_, values), keyed.using(key="order:4711").enqueue(1).id}
+    wanted |= {spread.using(tags=[tag]).enqueue(None).id for tag in ("4711", ("order", "4711"))}
+    for other in (47110, 14711, 0.4711, 4711.5, "a4711", "9c1d2e3f-aaaa-4711-8bbb-0123456789ab"):
+        with_(other)
+    keyed.using(tags=[("order", "47110")]).enqueue(47110)
+
+    assert found(superuser, "4711") == found(superuser, " “#4711” ") == wanted
+    assert found(superuser, "4711", state="ready") == wanted
+    assert found(superuser, "4711", state="succeeded") == set()
+    assert len(found(superuser, "value=4711")) == 2
+    assert len(found(superuser, "order=4711")) == 1
+
+
+@pytest.mark.parametrize(
+    ("value", "typed"),
+    [
+        ("Jörg Müller", "MÜLLER"),
+        ("Straße 1", "straße 1"),
+        ("東京都港区", "港区"),
+        ("a 😀", "😀"),
+        ("Ana+x@Example.com", "ana+x@example.com"),
+        ('C:\\a "b" (50%) [c', 'C:\\a "b" (50%) [c'),
+        (12345678, "12345678"),  # which could be a short id
+    ],
+)
+def test_any_text_is_found(superuser, value, typed):
+    wanted, _ = with_(value), with_("Muller 😁 anax@example.com")
+
+    assert found(superuser, typed) == {wanted}
+
+
+def test_a_uuid_is_a_jobs_id_or_else_a_value(superuser):
+    voucher = Voucher.objects.create()
+    first = with_(voucher)
+    with_(first)
+
+    assert found(superuser, str(voucher.pk)) == found(superuser, first) == {first}
+    assert found(superuser, str(uuid4())) == found(superuser, ".*") == set()
+
+
+def test_the_search_is_bounded(superuser, monkeypatch):
+    monkeypatch.setattr(paging, "WINDOW", 2)
+    wanted, *_ = map(with_, (4711, 1, 2))
+
+    first = search(superuser, "4711").context["cl"]
+    further = superuser.get(url("job", "changelist") + first.after_url).context["cl"]
+
+    assert (list(first.result_list), [str(job.pk) for job in further.result_list]) == ([], [wanted])
+
+
+def test_only_those_find_a_value_who_may_see_it(superuser, viewer, monkeypatch):
+    job = with_(12345678)
+
+    assert found(viewer, "12345678") == found(viewer, "value") == set()
+    assert "takes job ids" in told(search(viewer, "value"))[0]
+    assert ["an argument" in search(each, "").text for each in (viewer, superuser)] == [False, True]
+    monkeypatch.setattr(JobAdmin, "has_view_permission", lambda self, request, job=None: job is None)
+    assert (found(superuser, "12345678"), found(superuser, job[-8:])) == (set(), {job})
+    monkeypatch.undo()
+    monkeypatch.setattr(JobAdmin, "get_queryset", lambda self, request: Job.objects.exclude(pk=job))
+    assert found(superuser, "12345678") == set()
