@@ -7,7 +7,7 @@ class Migration(migrations.Migration):
     """Changes no table: permissions are rows, which Django makes after it migrated."""
 
     dependencies = [
-        ("django_backwave", "0029_logs"),
+        ("django_backwave", "0030_alerts"),
     ]
 
     operations = [
