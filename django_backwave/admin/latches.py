@@ -1,84 +1,154 @@
-"""The lists of parents and children on a job's page."""
+"""The picture of a workflow on a job's page: a column for each depth, and in it a box for each job name."""
 
-from collections import Counter
-from dataclasses import dataclass
-from typing import Any
+from collections import defaultdict
+from collections.abc import Iterable
+from itertools import batched, pairwise
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db.models import QuerySet
+from django.utils.html import format_html
 from django.utils.translation import gettext as _
 
 from django_backwave.admin import display
 from django_backwave.admin.links import address, linked
-from django_backwave.base.durations import NOTHING
-from django_backwave.core.bounds import MOST_PARENTS
-from django_backwave.core.latches import BY_HAND, IfFailed, Side
-from django_backwave.core.states import REQUEUEABLE
+from django_backwave.core.latches import IfFailed
+from django_backwave.core.states import GIVEN_UP, JobState
 from django_backwave.models import Job
-from django_backwave.models.job import STATE_LABELS
-from django_backwave.store.reads import relatives
+from django_backwave.monitoring.reads.workflow import Id, Workflow
+from django_backwave.store.latches import rows
 
-#: The relatives that a list shows.
-SHOWN = 10
+#: The most depths that all get a column, the most boxes in one, and the most ids that a search takes.
+MOST_DEPTHS, MOST_BOXES, MOST_IDS = 12, 8, 50
 
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RelativesPart:
-    """One list. ``counts`` link to the list of jobs."""
-
-    side: str
-    title: str
-    counts: list[Any]
-    rows: list[tuple[Any, ...]]
-    note: str
-
-
-def parts(job_id: UUID, visible: QuerySet[Job], *, site: str) -> list[RelativesPart]:
-    """Return the lists that are not empty. Only ``visible`` jobs show their names."""
-    return [part for side in Side if (part := _part(job_id, side, visible, site))]
+#: Failures first, then what the others wait for.
+_ORDER = (
+    JobState.DEAD_LETTERED,
+    JobState.QUARANTINED,
+    JobState.RUNNING,
+    JobState.READY,
+    JobState.CANCELLED,
+    JobState.WAITING,
+    JobState.SUCCEEDED,
+)
 
 
-def _part(job_id: UUID, side: Side, visible: Any, site: str) -> RelativesPart | None:
-    found = relatives.of(job_id, side, using=visible.db)
-    rows = list(found.values_list(side.value, "state", "ended_as", "if_failed")[: MOST_PARENTS + 1])
-    if not rows:
-        return None
-    # Those that hold things up come first.
-    first = sorted(rows, key=lambda row: (row[2] is not None, row[1] not in REQUEUEABLE, row[0]))[:SHOWN]
-    names = dict(visible.filter(pk__in=[row[0] for row in first]).readable().values_list("pk", "name"))
-    query = {"child" if side is Side.PARENTS else "parent": job_id}
-    counts = Counter(row[1] for row in rows[:MOST_PARENTS])
-    return RelativesPart(
-        side=side.name.lower(),
-        title=_("It comes after") if side is Side.PARENTS else _("After it come"),
-        counts=[
-            linked(
-                address("job_changelist", site=site, query=query | {"state": state.label}),
-                f"{counts[state]:,} {label}",
-            )
-            for state, label in STATE_LABELS.items()
-            if counts[state]
-        ],
-        rows=[
-            (
-                linked(address("job_change", pk, site=site) if pk in names else "", display.short_id(pk)),
-                display.breaking(names.get(pk, NOTHING)),
-                _("pruned") if state is None else display.ended_as(state),
-                _latch(ended_as, if_failed),
-            )
-            for pk, state, ended_as, if_failed in first
-        ],
-        note=_("Only %(most)s are counted.") % {"most": f"{MOST_PARENTS:,}"}
-        if len(rows) > MOST_PARENTS
-        else "",
-    )
+class Node(NamedTuple):
+    """A job of the workflow. ``rank``: the place of its state in ``_ORDER``."""
+
+    rank: int
+    name: str
+    pk: Id
 
 
-def _latch(ended_as: int | None, if_failed: str) -> str:
-    if ended_as is not None:
-        return _("skipped by Run now") if ended_as == BY_HAND else _("over")
-    waits: dict[str, str] = {
-        IfFailed.CANCEL: _("for a success; a failure cancels"),
-        IfFailed.RUN_ANYWAY: _("for any end"),
+class Box(NamedTuple):
+    """The jobs of one name. ``after``: their parents' names, if the column before does not tell them."""
+
+    name: str
+    counts: list[str]
+    after: str
+    has_failed: bool
+    is_here: bool
+
+
+class Column(NamedTuple):
+    """One depth or several. ``more`` counts the boxes that are left out."""
+
+    depths: str
+    boxes: list[Box]
+    more: str
+
+
+class Picture:
+    """Shows only ``visible`` jobs. It has no columns if the job has no relatives."""
+
+    def __init__(self, job_id: UUID, visible: QuerySet[Job], *, site: str) -> None:
+        self._here, self._site = job_id.int, site
+        self._workflow = workflow = Workflow(job_id, using=visible.db)
+        self.columns: list[Column] = []
+        if not workflow.parents:
+            return
+        depths = workflow.depths()
+        self._nodes = _nodes(depths, visible)
+        self.is_cut, self.has_gaps = workflow.is_cut, len(self._nodes) < len(depths)
+        self.if_failed = _if_failed(job_id, visible.db)
+        by_depth = defaultdict(list)
+        for node in self._nodes.values():
+            by_depth[depths[node.pk]].append(node)
+        before: set[str] = set()
+        for span in _spans(by_depth, here=depths[self._here]):
+            if nodes := [node for depth in span for node in by_depth[depth]]:
+                self.columns.append(self._column(span, nodes, before))
+                before = {node.name for node in nodes}
+
+    def _column(self, span: range, nodes: list[Node], before: set[str]) -> Column:
+        by_name = defaultdict(list)
+        for node in sorted(nodes):
+            by_name[node.name].append(node)
+        here = self._nodes.get(self._here)
+        boxes = [
+            self._box(jobs, before if len(span) == 1 else None, is_here=here in jobs)
+            for place, jobs in enumerate(by_name.values())
+            if place < MOST_BOXES or here in jobs
+        ]
+        depths = f"{span[0]:,}" if len(span) == 1 else f"{span[0]:,}\N{EN DASH}{span[-1]:,}"
+        return Column(depths, boxes, display.and_more(len(by_name) - len(boxes)))
+
+    def _box(self, jobs: list[Node], before: set[str] | None, *, is_here: bool) -> Box:
+        by_state = defaultdict(list)
+        for job in jobs:
+            by_state[_ORDER[job.rank]].append(job.pk)
+        parents = set[Id]().union(*(self._workflow.parents.get(job.pk, ()) for job in jobs))
+        after = {self._nodes[pk].name for pk in parents & self._nodes.keys()}
+        is_told = before is None or not after or after == before
+        return Box(
+            name=display.job_name(jobs[0].name),
+            counts=[self._count(jobs[0].name, state, ids) for state, ids in by_state.items()],
+            after="" if is_told else display.listed(sorted({each.split(".")[-1] for each in after}), most=3),
+            has_failed=not GIVEN_UP.isdisjoint(by_state),
+            is_here=is_here,
+        )
+
+    def _count(self, name: str, state: JobState, ids: list[Id]) -> str:
+        url = (
+            address("job_change", UUID(int=ids[0]), site=self._site)
+            if len(ids) == 1
+            else address("job_changelist", site=self._site, query=self._query(name, state, ids))
+        )
+        return linked(url, format_html("{} {}", f"{len(ids):,}", display.ended_as(state)))
+
+    def _query(self, name: str, state: JobState, ids: list[Id]) -> dict[str, Any]:
+        """Select many jobs by a relative that they share. Without one, only the first can be listed."""
+        sides = {"parent": self._workflow.parents, "child": self._workflow.children}
+        for side, relatives in sides.items() if len(ids) > MOST_IDS else ():
+            if shared := set.intersection(*(relatives.get(pk, set()) for pk in ids)):
+                return {side: UUID(int=min(shared)), "job": name, "state": state.label}
+        return {"q": " ".join(str(UUID(int=pk)) for pk in ids[:MOST_IDS])}
+
+
+def _nodes(ids: Iterable[Id], visible: Any) -> dict[Id, Node]:
+    jobs = visible.order_by().filter(state__in=_ORDER).readable().values_list("pk", "name", "state")
+    found = (job for batch in batched(ids, rows.BATCH) for job in jobs.filter(pk__in=batch))
+    return {pk.int: Node(_ORDER.index(state), name, pk.int) for pk, name, state in found}
+
+
+def _spans(by_depth: dict[int, list[Node]], *, here: int) -> list[range]:
+    """Return the depths of each column. In a deep workflow, only this job's and the worst stay apart."""
+    last = max(by_depth, default=here)
+    apart: Iterable[int] = range(1, last + 1)
+    if last > MOST_DEPTHS:
+        ranked = sorted((min(nodes).rank, depth) for depth, nodes in by_depth.items())
+        worst = [depth for rank, depth in ranked[:3] if rank < _ORDER.index(JobState.CANCELLED)]
+        apart = {here - 1, here, here + 1, *worst}
+    edges = {1, last + 1, *apart, *(depth + 1 for depth in apart)}
+    return [range(*pair) for pair in pairwise(sorted(edges))]
+
+
+def _if_failed(job_id: UUID, using: str) -> str:
+    """Say what a parent's failure does to a waiting job, unless it just goes on waiting."""
+    latches = rows.shut(using).filter(child_id=job_id).only("if_failed").readable()
+    texts: dict[str | None, str] = {
+        IfFailed.CANCEL: _("If a parent fails, this job is cancelled."),
+        IfFailed.RUN_ANYWAY: _("This job runs even if a parent fails."),
     }
-    return waits.get(if_failed, _("for a success"))
+    return texts.get(next(iter(latches.values_list("if_failed", flat=True)[:1]), None), "")

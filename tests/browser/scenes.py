@@ -28,6 +28,8 @@ def something_on_each_page():
     progress = {"done": 1, "total": 100, "message": "", "at": timezone.now().isoformat()}
     Job.objects.filter(pk=running.job_id).update(started_at=timezone.now(), progress=progress)
     ready(name="shop.themed", queue=jobs.UNSERVED, now=timezone.now())
+    held = jobs.take_once.using(queue_name=jobs.UNSERVED, after=running.job_id).enqueue(1)
+    Job.objects.filter(pk=held.id).update(name="shop.themed")
     schedules.put("themed-report", jobs.take_once, "0 7 29 feb *", args=[1])
     Outgoing.objects.create(sequence="themed", message={}, created_at=timezone.now())
 

@@ -111,6 +111,7 @@ PAGES = {
     "jobs": [JOBS],
     "dead-job": [JOBS, "#result_list tbody th a"],
     "ready-job": ["job/?state=ready&job=shop.themed", "#result_list tbody th a"],
+    "workflow": ["job/?state=waiting&job=shop.themed", "#result_list tbody th a"],
     "discard": [JOBS, "#result_list tbody th a", '.bw-head a[href*="/discard/"]'],
     "discard-all": ["job/matching/discard/?job=shop.themed"],
     "queues": ["pause/"],

@@ -1,0 +1,67 @@
+"""Finds the jobs that latches connect with one job, and how deep each lies."""
+
+from collections import defaultdict
+from collections.abc import Collection
+from itertools import batched
+from uuid import UUID
+
+from django.db.models import Q
+
+from django_backwave.models import Latch
+from django_backwave.store.database import clock, compiled
+from django_backwave.store.database.compiled import Statement, selecting
+from django_backwave.store.latches.rows import BATCH
+
+#: The search ends at so many jobs, or after so many seconds: a chain costs a statement for each job.
+MOST_JOBS, SECONDS = 30_000, 2.0
+
+#: A job's id as a number: sets of UUIDs are several times slower.
+type Id = int
+
+
+class Workflow:
+    """The jobs around one, including pruned parents. ``is_cut``: there may be more, further away."""
+
+    def __init__(self, job_id: UUID, *, using: str) -> None:
+        self.parents: defaultdict[Id, set[Id]] = defaultdict(set)
+        self.children: defaultdict[Id, set[Id]] = defaultdict(set)
+        self.is_cut = False
+        self._ids = {job_id.int}
+        self._search(using)
+
+    def _search(self, using: str) -> None:
+        end, asked, before = clock.monotonic() + SECONDS, set[Id](), list[UUID]()
+        while level := [UUID(int=each) for each in self._ids - asked]:
+            asked |= self._ids
+            for batch in batched(level, BATCH):
+                latches = _latches(batch, before, most=MOST_JOBS, using=using)
+                for parent, child in ((parent.int, child.int) for parent, child in latches):
+                    self.parents[child].add(parent)
+                    self.children[parent].add(child)
+                    self._ids |= {parent, child}
+                if max(len(latches), len(self._ids)) >= MOST_JOBS or (latches and clock.monotonic() > end):
+                    self.is_cut = True
+                    return
+            # So that many siblings don't read the latches to their few relatives a second time.
+            before = level[:10]
+
+    def depths(self) -> dict[Id, int]:
+        """Return each job's depth: 1 without parents, and else one more than that of its deepest parent."""
+        missing = {job: len(parents) for job, parents in self.parents.items()}
+        level, depth = self._ids - missing.keys(), 1
+        found = dict.fromkeys(self._ids, depth)
+        while level:
+            parents, level, depth = level, set(), depth + 1
+            for child in (child for parent in parents for child in self.children.get(parent, ())):
+                missing[child] -= 1
+                if not missing[child]:
+                    level.add(child)
+                    found[child] = depth
+        return found
+
+
+@compiled.once
+def _latches(job_ids: Collection[UUID], known: Collection[UUID], *, most: int, using: str) -> Statement:
+    latches = Latch.objects.using(using).only("parent_id", "child").readable()
+    own, read = (Q(parent_id__in=ids) | Q(child_id__in=ids) for ids in (job_ids, known))
+    return selecting(latches.filter(own & ~read).values_list("parent_id", "child_id")[:most])

@@ -1,0 +1,127 @@
+"""The picture of a workflow on a job's page."""
+
+import re
+from html import unescape
+
+import pytest
+from django.contrib import admin
+
+from django_backwave.admin import JobAdmin, latches
+from django_backwave.core.states import JobState
+from django_backwave.models import Job
+from django_backwave.monitoring.reads import workflow
+from tests.admin.conftest import url
+from tests.monitoring.support import text_of
+from tests.store.latches.support import many, one
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
+
+
+@pytest.fixture(autouse=True)
+def no_hurry(monkeypatch):
+    monkeypatch.setattr(workflow, "SECONDS", 3600)
+
+
+def change(results, **columns):
+    Job.objects.filter(pk__in=[each.id for each in results]).update(**columns)
+    return results
+
+
+def picture(client, result):
+    page = client.get(url("job", "change", result.id)).text
+    return "".join(re.findall('<h2 id="bw-workflow">.*?</h2>(.*?)</section>', page, re.DOTALL))
+
+
+def behind(client, html):
+    """Return the ids to which each count leads."""
+    pages = [client.get(unescape(link)).context for link in re.findall('href="(.*?)"', html)]
+    return [
+        {str(job.pk) for job in (page["cl"].result_list if "cl" in page else [page["original"]])}
+        for page in pages
+    ]
+
+
+def chain(length):
+    jobs = [one()]
+    for _ in range(length - 1):
+        jobs.append(one(jobs[-1]))
+    return jobs
+
+
+def test_each_job_shows_the_whole_with_failures_first(viewer):
+    [fetch] = change([one()], name="fetch", state=JobState.SUCCEEDED)
+    parts = change(many(5, fetch), name="resize", state=JobState.SUCCEEDED)
+    dead = change(parts[3:], state=JobState.DEAD_LETTERED, finished_at="2026-03-01 12:00Z")
+    [audit] = change([one(fetch)], name="audit")
+    [mail] = change([one([fetch, *parts], if_failed="cancel")], name="mail", state=JobState.WAITING)
+
+    html = picture(viewer, audit)
+
+    assert text_of(html) == (
+        "1 fetch 1 succeeded 2 resize 2 dead-lettered 3 succeeded this job audit 1 ready "
+        "3 mail after fetch , resize 1 waiting"
+    )
+    groups = ([fetch], dead, parts[:3], [audit], [mail])
+    assert behind(viewer, html) == [{each.id for each in group} for group in groups]
+    assert "If a parent fails, this job is cancelled." in picture(viewer, mail)
+    assert picture(viewer, one()) == ""
+
+
+@pytest.mark.parametrize("side", ["parent", "child"])
+def test_many_siblings_are_listed_by_the_relative_that_they_share(viewer, monkeypatch, side):
+    monkeypatch.setattr(latches, "MOST_IDS", 2)
+    siblings = many(4, one() if side == "parent" else None)
+    if side == "child":
+        one(siblings)
+    many(1)
+
+    assert {each.id for each in siblings} in behind(viewer, picture(viewer, siblings[0]))
+
+
+def test_a_long_chain_keeps_this_job_and_the_failure_apart(viewer):
+    jobs = chain(30)
+    change(jobs[:9], state=JobState.SUCCEEDED), change(jobs[9:10], state=JobState.DEAD_LETTERED)
+
+    assert text_of(picture(viewer, jobs[-1])).replace("\N{EN DASH}", "-") == (
+        "1-9 step 9 succeeded 10 step 1 dead-lettered 11-28 step 18 waiting 29 step 1 waiting "
+        "30 this job step 1 waiting"
+    )
+
+
+def test_of_many_names_the_failed_one_and_this_one_stay(viewer):
+    jobs = many(12, one())
+    for number, job in enumerate(jobs):
+        change([job], name=f"n{number:02}")
+    change(jobs[10:11], state=JobState.QUARANTINED)
+
+    text = text_of(picture(viewer, jobs[11]))
+
+    assert " 2 n10 1 quarantined n00 " in text
+    assert text.endswith("n06 1 waiting this job n11 1 waiting and 3 more")
+
+
+@pytest.mark.parametrize(("bound", "value"), [("MOST_JOBS", 3), ("SECONDS", -1)])
+def test_it_says_when_it_is_cut(viewer, monkeypatch, bound, value):
+    middle = chain(7)[3]
+    assert "too large" not in picture(viewer, middle)
+
+    monkeypatch.setattr(workflow, bound, value)
+
+    assert "3 step 1 waiting The workflow is too large" in text_of(picture(viewer, middle))
+
+
+def test_hidden_and_pruned_jobs_are_left_out(viewer, monkeypatch):
+    class Tenant(JobAdmin):
+        def get_queryset(self, request):
+            return super().get_queryset(request).exclude(name="theirs")
+
+    pruned, first, hidden, last = chain(4)
+    change([hidden], name="theirs")
+    Job.objects.filter(pk=pruned.id).delete()
+    monkeypatch.setattr(admin.site.get_model_admin(Job), "__class__", Tenant)
+
+    html = picture(viewer, first)
+
+    assert behind(viewer, html) == [{first.id}, {last.id}]
+    assert "theirs" not in html
+    assert "pruned or hidden" in html
