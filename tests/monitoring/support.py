@@ -27,9 +27,9 @@ def forget():
     health.dead_jobs.found.clear()
 
 
-def counted(count, error="", *, ago=0, name=NAME, queue="default", bucket=5, now=NOW):
+def counted(count, error="", *, ago=0, name=NAME, queue="default", bucket=5, seconds=0.02, now=NOW):
     kind = Kind(minute_of(now) - ago, name, queue, "failed" if error else "succeeded", error, bucket)
-    tally.add({kind: [count, count * 0.02, count * 0.5]}, using="default")
+    tally.add({kind: [count, count * seconds, count * 0.5]}, using="default")
 
 
 def sums(span=Span.EVER):

@@ -12,7 +12,7 @@ from django_backwave import operations
 from django_backwave.admin import JobAdmin
 from django_backwave.admin.overview import choices
 from django_backwave.core.states import JobState
-from django_backwave.models import Job, Pause, Tally
+from django_backwave.models import Job, Pause, Tally, Worker
 from django_backwave.monitoring.findings import Concern
 from django_backwave.monitoring.reads import figures
 from django_backwave.store import tally
@@ -201,10 +201,44 @@ def test_the_numbers(superuser, settings, use_tz):
     assert section(superuser, "queues").endswith(
         "default 2 oldest 20 s 3 0 0 0 1 0 0 80 20 ms on average 95 % under 512 ms"
     )
-    assert "Timeout 20 20 % of its tries 20 30 min 2026-03-01 17:00:00 0" in section(superuser, "failures")
+    assert section(superuser, "failures").endswith(
+        "Timeout 100 20 % failed before: 0 % 20 ms before: 20 ms 95 % under 32 ms "
+        "20 20 30 min 2026-03-01 17:00:00 0"
+    )
     assert "Slots in use 1 of 2 1 live worker Due in the next hour 2 due now: 2" in text_of(
         superuser.get(PAGE).text
     )
+
+
+@pytest.mark.parametrize(
+    ("minutes", "since"), [(20, "11:41"), (150, "09:31"), (400, "06:00"), (3000, "11:00")]
+)
+def test_what_fails_or_is_slow_since_the_newest_worker_started(superuser, minutes, since):
+    Worker.objects.update(started_at=after(-60 * minutes))
+    serve("older:1:a")
+    Worker.objects.filter(name="older:1:a").update(started_at=after(-1e6))
+    for name in ("steady", "slow", "broken"):
+        counted(10, name=name, ago=minutes + 120)
+        counted(6, name=name, ago=5, seconds=3 if name == "slow" else 0.03)
+    counted(50, "Mended", name="broken", ago=minutes)
+    counted(2, "Timeout", name="broken", ago=5)
+    tally.roll_up(using="default")
+
+    text = section(superuser, "failures", "?span=start")
+
+    assert 'href="?span=start"' in superuser.get(PAGE).text
+    assert f"{since} Job and error" in text
+    assert re.search(
+        "slow 6 slower 3.* s before: 20 ms.* broken Timeout 8 25 % failed.* steady 6 30 ms", text
+    )
+    assert ("95 % under" in text) == (minutes < 180)
+
+
+def test_a_worker_that_has_just_started_has_the_present_minute(superuser):
+    Worker.objects.update(started_at=after(90))
+    counted(7), counted(100, ago=1)
+
+    assert "7 in all" in section(superuser, "work", "?span=start")
 
 
 @pytest.mark.parametrize("name", ["shop.charge", "<script>&\N{HEBREW LETTER ALEF}%s{}"])

@@ -14,7 +14,7 @@ from django.utils.translation import ngettext
 
 from django_backwave import conf
 from django_backwave.admin import databases, display
-from django_backwave.admin.overview import tables, work
+from django_backwave.admin.overview import names, tables, work
 from django_backwave.admin.overview.choices import Part, address_with
 from django_backwave.admin.overview.viewer import Viewer
 from django_backwave.admin.queue_table import QueueTable
@@ -130,7 +130,7 @@ def _add_numbers(context: dict[str, Any], figures: Figures, viewer: Viewer) -> N
     queues, part = table.queues(), Part(viewer.request, "queues", tables.MOST_ROWS)
     backlogs = figures.backlogs(queues[: part.most])
     context["queues"] = table.of(backlogs)._replace(more=part.rest(len(queues)))
-    context["failures"] = tables.failures(figures, viewer)
+    context["failures"] = names.table(figures, viewer)
     hour = tally.over_time(figures.last(60, Span.MINUTE), using=figures.using)
     context["tiles"] = work.tiles(figures, hour, backlogs, context["rules"])
     context["work"] = work.charts(figures, hour, viewer.request)

@@ -12,7 +12,7 @@ from django.utils.translation import gettext_lazy, ngettext
 from django_backwave.admin.overview import pictures
 from django_backwave.admin.overview.choices import address_with
 from django_backwave.base.durations import NOTHING, duration
-from django_backwave.core.tally import Span, start_of
+from django_backwave.core.tally import KEPT, Span, minute_of, start_of
 from django_backwave.monitoring.reads.backlog import Backlog
 from django_backwave.monitoring.reads.figures import Figures
 from django_backwave.store.reads import tally
@@ -38,6 +38,28 @@ PERIODS = {
     "day": Period(gettext_lazy("Last 24 hours"), 24, Span.HOUR, 6, "H:i", "D H:i"),
     "week": Period(gettext_lazy("Last 7 days"), 7 * 24, Span.HOUR, 24, "D", "D j, H:i"),
 }
+
+
+def periods(figures: Figures) -> dict[str, Period]:
+    """Return the periods to choose from: the usual ones, and that since a worker's start this week."""
+    now, start = (
+        minute_of(figures.at),
+        max((minute_of(each.started_at) for each in figures.workers), default=0),
+    )
+    if now - start > PERIODS["week"].steps * Span.HOUR:
+        return PERIODS
+    span = Span.MINUTE if now - start < KEPT[Span.MINUTE] else Span.HOUR
+    # Without the minute or hour of the start, which has failures of the workers before.
+    steps = max(1, now // span - start // span)
+    like = PERIODS["hour" if span is Span.MINUTE else "day" if steps <= 24 else "week"]
+    mark = 60 if span is Span.MINUTE and steps > 60 else like.mark
+    label = _("Since the newest worker started")
+    return PERIODS | {"start": like._replace(label=label, steps=steps, mark=mark)}
+
+
+def chosen(figures: Figures, request: HttpRequest) -> Period:
+    """Return the period of the pictures, and of the table of job names."""
+    return periods(figures).get(request.GET.get("span", "").strip().lower(), PERIODS["hour"])
 
 
 class Tile(NamedTuple):
@@ -100,9 +122,9 @@ def percent(share: float) -> str:
 
 def charts(figures: Figures, hour: Course, request: HttpRequest) -> dict[str, Any]:
     """Return two pictures, because a few failures would vanish beside many successes."""
-    period = PERIODS.get(request.GET.get("span", "").strip().lower(), PERIODS["hour"])
+    period = chosen(figures, request)
     steps, by_minute = figures.last(period.steps, period.span), period.span is Span.MINUTE
-    course = hour if by_minute else tally.over_time(steps, using=figures.using)
+    course = hour if period is PERIODS["hour"] else tally.over_time(steps, using=figures.using)
     times = [timezone.localtime(start_of(step)) for step in steps]
     labels = [dateformat.format(at, period.step_format) for at in times]
     marks = {
@@ -124,5 +146,5 @@ def charts(figures: Figures, hour: Course, request: HttpRequest) -> dict[str, An
     rows = format_html_join(
         "", '<tr><th scope="row">{}</th><td>{}</td><td>{}</td></tr>', zip(labels, *course, strict=True)
     )
-    periods = [(each, address_with(request, "span", key)) for key, each in PERIODS.items()]
-    return {"periods": periods, "period": period, "charts": drawn, "rows": rows}
+    choices = [(each, address_with(request, "span", key)) for key, each in periods(figures).items()]
+    return {"periods": choices, "period": period, "charts": drawn, "rows": rows}

@@ -40,7 +40,7 @@ def over_time(period: range, *, using: str) -> tuple[list[int], list[int]]:
 
 @dataclass(slots=True)
 class Work:
-    """One queue's successes, and the run times of its attempts."""
+    """Successes, and the run times of attempts."""
 
     done: int = 0
     seconds: float = 0.0
@@ -60,18 +60,36 @@ def by_queue(period: range, *, using: str) -> defaultdict[str, Work]:
     return found
 
 
+@dataclass(slots=True)
+class Tries:
+    """The attempts of one job name except snoozes, which would hide failures. ``work``: its successes."""
+
+    count: int = 0
+    errors: Counter[str] = field(default_factory=Counter)
+    work: Work = field(default_factory=Work)
+
+
+def by_name(period: range, *, using: str) -> defaultdict[str, Tries]:
+    """Return the attempts of each job name."""
+    found: defaultdict[str, Tries] = defaultdict(Tries)
+    rows = _rows(period, using).exclude(outcome=AttemptOutcome.SNOOZED.value)
+    kinds = rows.values_list("name", "outcome", "error", "bucket")
+    for name, outcome, error, bucket, count, seconds in kinds.annotate(Sum("count"), Sum("seconds")):
+        tries = found[name]
+        tries.count += count
+        if error:
+            tries.errors[error] += count
+        elif outcome == AttemptOutcome.SUCCEEDED:
+            tries.work.done += count
+            tries.work.seconds += seconds
+            tries.work.buckets[bucket] += count
+    return found
+
+
 def failures(period: range, *, using: str) -> dict[Group, tuple[int, int]]:
-    """Return each group's failures, and all tries of its job except snoozes, which would hide failures."""
-    rows = (
-        _rows(period, using)
-        .exclude(outcome=AttemptOutcome.SNOOZED.value)
-        .values_list("name", "error")
-        .annotate(Sum("count"))
-    )
-    tries: Counter[str] = Counter()
-    for name, _, count in rows:
-        tries[name] += count
-    return {(name, error): (count, tries[name]) for name, error, count in rows if error}
+    """Return each group's failures, and all tries of its job."""
+    names = by_name(period, using=using).items()
+    return {(name, error): (count, its.count) for name, its in names for error, count in its.errors.items()}
 
 
 def queues_of(group: Group, period: range, *, using: str) -> list[str]:
