@@ -4,9 +4,12 @@ import re
 from html import unescape
 
 import pytest
+from django.contrib import admin
 from django.contrib.admin.utils import quote
 
 from django_backwave import schedules
+from django_backwave.admin import JobAdmin, display
+from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Schedule
 from tests.admin.conftest import staff, told, url
 from tests.features.schedules.handlers import tick, unkeyable
@@ -236,3 +239,40 @@ def test_an_interval_is_shown_in_local_time_and_last_is_the_last_job(superuser, 
 
     assert 'title="2026-03-01 18:00 UTC">Sun 2026-03-01 23:30<' in page
     assert ("blocked" in page, "4 h ago" in page) == (True, True)
+
+
+def last_jobs(client):
+    """Return the title of the table of last jobs, and their ids."""
+    table = client.get(at("change", "code:tick")).context["last_jobs"]
+    return table and (table.title, [re.search('title="(.*?)"', row[0])[1] for row in table.rows])
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_a_schedule_lists_its_last_jobs(superuser, clock, monkeypatch, overlap):
+    class Tenant(JobAdmin):
+        def get_queryset(self, request):
+            return super().get_queryset(request).exclude(pk=ids[0])
+
+    ticking(overlap=overlap)
+    timetable = keeper()
+    assert last_jobs(superuser) is None
+    if not overlap:
+        tick.enqueue()
+    for _ in range(11):
+        live(clock, HOUR, timetable)
+        Job.objects.update(state=JobState.SUCCEEDED)
+    ids = [str(job.pk) for job in Job.objects.order_by("-enqueued_at")[:10]]
+
+    assert last_jobs(superuser) == ("Last jobs of this name" if overlap else "Last jobs", ids)
+    assert last_jobs(staff("ana", "view_schedule")) is None
+    monkeypatch.setattr(admin.site.get_model_admin(Job), "__class__", Tenant)
+    assert last_jobs(superuser)[1][:9] == ids[1:]
+
+
+def test_a_skipped_occurrence_is_not_the_last_time(superuser, clock):
+    ticking(overlap=False)
+    live(clock, 3 * HOUR, keeper())
+
+    facts = dict(superuser.get(at("change", "code:tick")).context["schedule"].facts())
+
+    assert facts["Last time"] == display.instant(Job.objects.get().enqueued_at)

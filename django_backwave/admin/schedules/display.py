@@ -123,7 +123,7 @@ class Shown:
         if self.status.other_times:
             facts.append((_("Other workers say"), ", ".join(self.status.other_times)))
         facts += [
-            (_("Last time"), display.instant(row.last_at and for_users(row.last_at))),
+            (_("Last time"), display.instant(self.status.last_at and for_users(self.status.last_at))),
             (_("Last job"), self.last()),
         ]
         if schedule is not None:

@@ -18,6 +18,7 @@ from django_backwave.admin import display, page
 from django_backwave.admin.base import VIEW_PAYLOAD, ReadOnlyAdmin
 from django_backwave.admin.links import address, back_or
 from django_backwave.admin.operations import OPERATE, actor_of
+from django_backwave.admin.schedules import last_jobs
 from django_backwave.admin.schedules.display import Shown, time_cells
 from django_backwave.admin.schedules.forms import StoredForm, TimeForm
 from django_backwave.base.durations import NOTHING
@@ -132,6 +133,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             schedule=shown,
             arguments=arguments,
             reasons=page.for_user(schedules.why(row.id).reasons, may_operate=request.user.has_perm(OPERATE)),
+            last_jobs=last_jobs.table(request, shown, self.admin_site),
             times=list(map(time_cells, status.upcoming(5))),
             doubts=doubts(status.rule) if status.rule else [],
             actions=[
