@@ -128,7 +128,7 @@ def _ended(attempt: Attempt, now: datetime, *, secrets: bool) -> AttemptPart:
         number=attempt.shown_number,
         badge=display.badge(attempt.get_outcome_display(), tone),
         facts=facts,
-        error_class=attempt.error_class,
+        error_class=attempt.error_class and vars(attempt)["error_path"],
         message=_message(attempt, secrets=secrets) if told else "",
         traceback=traceback and display.block(traceback),
     )

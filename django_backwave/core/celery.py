@@ -5,3 +5,18 @@ SCHEMA = "backwave.celery/1"
 
 #: The key of the tag that holds the task's id.
 TAG = "celery"
+
+#: The error class of an attempt that ended with ``retry()``. Workers of 0.3.0 count retries by it, so the
+#: class of the task's own exception is stored in the message: "[path] text".
+RETRY = "django_backwave.contrib.celery.history.TaskRetry"
+
+
+def retry_message(text: str, path: str) -> str:
+    """Return the message of a retry that an exception of this class has caused."""
+    return f"[{path}] {text}"
+
+
+def error_path(class_path: str, message: str) -> str:
+    """Return the class that people know an error by. ``store/reads/failures.py`` has the same in SQL."""
+    path, bracket, _ = message.partition("]")
+    return path[1:] if class_path == RETRY and bracket and path.startswith("[") else class_path

@@ -7,6 +7,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from django_backwave.core.bounds import NAME_LENGTH
+from django_backwave.core.celery import error_path
 from django_backwave.core.outcome import Decision, short_class
 from django_backwave.core.states import AttemptOutcome
 
@@ -100,7 +101,8 @@ def error_in(decision: Decision) -> str:
     """Return the short error class that a decision records; empty unless it is a failure."""
     if decision.outcome is AttemptOutcome.ABANDONED:
         return ABANDONED
-    return short_class(decision.error.class_path)[:NAME_LENGTH] if decision.error else ""
+    error = decision.error
+    return short_class(error_path(error.class_path, error.message))[:NAME_LENGTH] if error else ""
 
 
 def minute_of(at: datetime) -> int:

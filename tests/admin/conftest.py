@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from django.contrib.auth.models import Permission, User
 from django.test import Client
@@ -95,3 +97,8 @@ KINDS = ("ready", "running", "running again", "succeeded", "dead", "unroutable")
 def uncapped_counts(statements) -> list[str]:
     """Return the statements that count rows, except for the capped counts of the states."""
     return [sql for sql in statements if "COUNT(" in sql and not sql.endswith("LIMIT 1001) subquery")]
+
+
+def but_for_retries(sql: str) -> str:
+    """Leave out the one read of a message that needs no permission: the class in that of a Celery retry."""
+    return re.sub(r"history\.TaskRetry'.*? THEN SUBSTR.*? ELSE ", "", sql)

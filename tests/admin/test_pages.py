@@ -17,7 +17,7 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Worker
 from django_backwave.store.heartbeat import announce
 from django_backwave.store.operate import actions
-from tests.admin.conftest import KINDS, SECRETS, secretive, url
+from tests.admin.conftest import KINDS, SECRETS, but_for_retries, secretive, url
 from tests.factories import ERROR, WORKER, claimed, contents, ready, send
 from tests.factories import report as report_of
 
@@ -186,7 +186,7 @@ def test_secrets_are_not_even_read(viewer, django_assert_max_num_queries):
 
     for query in queries.captured_queries:
         for column in ("payload", "output", "cause", "message", "traceback"):
-            assert f'"{column}"' not in query["sql"].replace("`", '"')
+            assert f'"{column}"' not in but_for_retries(query["sql"]).replace("`", '"')
 
 
 def test_a_text_of_a_job_is_no_markup(superuser):

@@ -17,7 +17,7 @@ from django_backwave.admin.jobs import JobAdmin
 from django_backwave.admin.rows import arguments_line
 from django_backwave.models import Action, Job
 from django_backwave.monitoring.reads import listed as reads
-from tests.admin.conftest import SECRETS, VIEWS, secretive, staff, told, url
+from tests.admin.conftest import SECRETS, VIEWS, but_for_retries, secretive, staff, told, url
 from tests.admin.test_operate import form_of
 from tests.factories import after, ready
 from tests.store.latches.support import FATAL, finish, one, states, sweep
@@ -88,7 +88,9 @@ def test_arguments_and_messages_need_their_permission(superuser, page):
 
     assert [SECRETS["payload"] in shown, SECRETS["message"] in shown] == [True, True]
     assert ["OutOfStock" in hidden, "s3cret" in hidden] == [True, False]
-    assert not re.search(r'["`](payload|message)["`]', " ".join(each["sql"] for each in sent))
+    assert not re.search(
+        r'["`](payload|message)["`]', " ".join(but_for_retries(each["sql"]) for each in sent)
+    )
 
 
 def test_a_row_shows_no_secrets_of_a_job_whose_page_is_refused(superuser, monkeypatch):

@@ -13,10 +13,11 @@ from datetime import UTC, datetime
 import pytest
 from django.db import transaction
 
+from django_backwave.core.outcome import short_class
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Lease, Tally
 from django_backwave.store.enqueue import insert_many
-from django_backwave.store.reads.failures import error_of
+from django_backwave.store.reads.failures import error_path
 from tests.factories import lapsed, new_job, second_connection
 from tests.monitoring import handlers
 from tests.monitoring.support import sums
@@ -43,7 +44,8 @@ MODULES = {"BACKWAVE_TEST_MODULES": "tests.monitoring.hurried tests.monitoring.h
 
 
 def history():
-    return Counter((each.outcome, error_of(each)) for each in Attempt.objects.all())
+    ends = Attempt.objects.values_list("outcome", error_path())
+    return Counter((outcome, short_class(path)) for outcome, path in ends)
 
 
 def test_a_drain_counts_what_the_history_has(tmp_path):

@@ -3,7 +3,8 @@
 from typing import NamedTuple
 
 from django_backwave.client.context import JobContext
-from django_backwave.core.outcome import TIMED_OUT_CLASS
+from django_backwave.core.celery import RETRY
+from django_backwave.core.outcome import TIMED_OUT_CLASS, path_of_class
 from django_backwave.core.states import FAILURES, AttemptOutcome
 from django_backwave.core.work import AttemptKey
 from django_backwave.exceptions import Retry
@@ -20,7 +21,7 @@ class TaskRejected(Retry):
     """The task has asked for its message to be delivered again."""
 
 
-_RETRY, _REJECTED = (f"{__name__}.{each.__name__}" for each in (TaskRetry, TaskRejected))
+_REJECTED = path_of_class(TaskRejected)
 
 
 class Past(NamedTuple):
@@ -50,10 +51,10 @@ def read(context: JobContext) -> Past:
     failures = [each for each in attempts.values() if each.outcome in FAILURES]
     started = marks.get(store.STARTED, 0)
     last = attempts.get(started)
-    asked_for = last and (last.outcome == AttemptOutcome.SNOOZED or last.error_class in (_RETRY, _REJECTED))
+    asked_for = last and (last.outcome == AttemptOutcome.SNOOZED or last.error_class in (RETRY, _REJECTED))
     is_abandoned = last is not None and last.outcome == AttemptOutcome.ABANDONED
     return Past(
-        retries=sum(each.error_class == _RETRY for each in failures),
+        retries=sum(each.error_class == RETRY for each in failures),
         failures=len(failures),
         requeued=store.REQUEUED in marks,
         revoked=marks.get(store.REVOKED, 0) > since,

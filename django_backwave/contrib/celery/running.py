@@ -27,7 +27,8 @@ from django_backwave.contrib.celery.history import Past, TaskRejected, TaskRetry
 from django_backwave.contrib.celery.messages import Message
 from django_backwave.contrib.celery.soft_limit import soft_limit
 from django_backwave.core.bounds import LONGEST
-from django_backwave.core.outcome import EXPIRED_CAUSE
+from django_backwave.core.celery import retry_message
+from django_backwave.core.outcome import EXPIRED_CAUSE, path_of_class
 from django_backwave.exceptions import GiveUp, Retry, Snooze
 from django_backwave.logs import get_logger
 from django_backwave.store import celery as store
@@ -315,7 +316,9 @@ class _Attempt:
         is_next = retry.headers["retries"] == self._message.headers["retries"] + 1
         if is_next and wait < LONGEST and self._context.failures + 3 < self._context._claimed.max_attempts:
             cause = error.exc if isinstance(error.exc, BaseException) else None
-            raise TaskRetry(wait, reason=str(error)) from cause
+            met = error.__context__ if cause is None else cause  # a bare retry() in an except block
+            reason = str(error) if met is None else retry_message(str(error), path_of_class(type(met)))
+            raise TaskRetry(wait, reason=reason) from cause
 
     def _complete(self, output: str | None) -> str | None:
         """Write the held jobs with this job's success, so that each exists once."""

@@ -10,7 +10,7 @@ from django_backwave.core.states import PENDING, JobState
 from django_backwave.models import Attempt, Job, Tag
 from django_backwave.models.fields import by_instant
 from django_backwave.store.pending import waiting_jobs
-from django_backwave.store.reads.failures import error_of
+from django_backwave.store.reads.failures import error_path
 from django_backwave.store.reads.queues import Number
 from django_backwave.store.tags import tagged
 
@@ -64,9 +64,7 @@ def recent_errors(visible: QuerySet[Job]) -> set[str]:
     ids |= {pk for pk, error in attempts.values_list("job_id", "error_class")[:RECENT] if error}
     own = list(visible.filter(pk__in=ids).order_by().values_list("pk", flat=True))
     last = Attempt.objects.using(visible.db).filter(job_id__in=own, number=F("job__attempt"))
-    return {each.error_class or error_of(each) for each in last.only("outcome", "error_class").readable()} - {
-        ""
-    }
+    return set(last.only("outcome", "error_class").readable().values_list(error_path(), flat=True)) - {""}
 
 
 def recent_tags(visible: QuerySet[Job]) -> set[tuple[str, str]]:

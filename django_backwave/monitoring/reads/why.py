@@ -51,7 +51,7 @@ from django_backwave.store.database.errors import lock_timed_out, took_too_long
 from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.database.timeouts import time_limit
 from django_backwave.store.reads import generations, monitor, outbox, queues, relatives
-from django_backwave.store.reads.failures import error_of
+from django_backwave.store.reads.failures import last_errors
 from django_backwave.store.reads.pauses import MOST_NAMED, age, paused
 
 #: Seconds that one statement may take.
@@ -200,6 +200,9 @@ class _Inquiry:
         rows = Attempt.objects.using(self.using).filter(job_id=self.job.pk, number=self.job.attempt)
         return next(iter(rows.only("outcome", "error_class").readable()), Attempt())
 
+    def _last_error(self) -> str:
+        return last_errors([self.job], using=self.using).get(self.job.pk, "")
+
     @cached_property
     def _own_cause(self) -> str | None:
         """How the job's cause begins, if it is one of these texts of ours. The rest may be secret."""
@@ -278,7 +281,7 @@ class _Inquiry:
             return reason(f"set-aside{kind}", unreadable=unreadable, seconds=seconds)
         keep = conf.seconds_or_none("KEEP_DEAD")
         until = None if keep is None or seconds is None else clock.after(self.at, keep - seconds)
-        wording, error = "given-up/kept" if until else "given-up", error_of(self._last_attempt()) or None
+        wording, error = "given-up/kept" if until else "given-up", self._last_error() or None
         return reason(wording, until=until, failures=job.failures, error=error, seconds=seconds)
 
     def _in_lane(self) -> Iterator[Reason]:
@@ -347,7 +350,7 @@ class _Inquiry:
             yield due("due-too-late", until=job.expires_at)
         elif last.outcome in FAILURES and 0 < job.failures < job.max_attempts:
             wording, most = ("retry/celery", None) if self._is_celery else ("retry", job.max_attempts)
-            yield due(wording, failures=job.failures, most=most, error=error_of(last))
+            yield due(wording, failures=job.failures, most=most, error=self._last_error())
         elif job.attempt and (wait := steps.waits([job.pk], using=self.using).get(job.pk)):
             if wait.kind == Kind.SLEEP:
                 yield due("sleeping", step=without_suffix(wait.name))

@@ -5,9 +5,11 @@ from collections.abc import Sequence
 from uuid import UUID
 
 from django.db.models import Case, F, OuterRef, Q, Subquery, Value, When
+from django.db.models.functions import StrIndex, Substr
 from django.db.models.lookups import Regex
 
 from django_backwave.core.bounds import NAME_LENGTH
+from django_backwave.core.celery import RETRY
 from django_backwave.core.outcome import short_class
 from django_backwave.core.states import AttemptOutcome
 from django_backwave.core.tally import ABANDONED
@@ -19,7 +21,7 @@ from django_backwave.models.readable import Readable
 def last_errors(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:
     """Return the short error class of each job's last attempt; empty if that had no error."""
     attempts = last_attempts(jobs, using=using).only("job_id", "outcome", "error_class")
-    return {each.job_id: error_of(each) for each in attempts.readable()}
+    return {pk: short_class(path) for pk, path in attempts.readable().values_list("job_id", error_path())}
 
 
 def last_outcomes(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:
@@ -36,11 +38,6 @@ def last_attempts(jobs: Sequence[Job], *, using: str) -> Readable[Attempt]:
     return Attempt.objects.using(using).filter(last)
 
 
-def error_of(attempt: Attempt) -> str:
-    """Return an attempt's short error class; empty if it had no error."""
-    return ABANDONED if attempt.outcome == AttemptOutcome.ABANDONED else short_class(attempt.error_class)
-
-
 def is_class_name(text: object) -> bool:
     """Whether a text can be a class's short name or its dotted path."""
     return isinstance(text, str) and len(text) <= NAME_LENGTH and all(map(str.isidentifier, text.split(".")))
@@ -53,14 +50,20 @@ def failed_with(error: str) -> Q:
     return Q(Regex(last_error_path(), rf"(^|(^|\.)[^A-Z.][^.]*\.){re.escape(error)}$"))
 
 
-def last_error_path() -> Subquery:
-    """Return what selects the dotted error class of a job's last attempt."""
-    path = Case(
+def error_path() -> Case:
+    """Return what selects an attempt's dotted error class. For a Celery retry it is the task's exception."""
+    names_one = Q(error_class=RETRY, message__startswith="[", message__contains="]")
+    return Case(
         When(outcome=AttemptOutcome.ABANDONED.value, then=Value(ABANDONED)),
+        When(names_one, then=Substr("message", 2, StrIndex("message", Value("]")) - 2)),
         default=F("error_class"),
         output_field=ExactTextField(),
     )
+
+
+def last_error_path() -> Subquery:
+    """Return what selects the dotted error class of a job's last attempt."""
     # A scalar subquery: PostgreSQL may answer an EXISTS by reading all attempts.
     return Subquery(
-        Attempt.objects.filter(job_id=OuterRef("pk"), number=OuterRef("attempt")).values(path=path)
+        Attempt.objects.filter(job_id=OuterRef("pk"), number=OuterRef("attempt")).values(path=error_path())
     )

@@ -17,6 +17,7 @@ from django_backwave.core.work import AttemptKey
 from django_backwave.models import Action, Attempt, Consumer, Job, Pause, Tag, Worker
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, loading
+from django_backwave.store.reads.failures import error_path
 from django_backwave.store.tags import any_tag
 
 #: The most live workers that are read. Queues that only further workers serve count as unserved.
@@ -71,11 +72,11 @@ def _tags(job_ids: Collection[UUID], *, using: str) -> Statement:
 
 
 def history(job_id: UUID, *, secrets: bool, most: int = KEPT_ATTEMPTS, using: str) -> list[Attempt]:
-    """Return a job's attempts, newest first. Messages and tracebacks need ``secrets``."""
+    """Return a job's attempts, newest first, with ``error_path``. Their other texts need ``secrets``."""
     attempts = Attempt.objects.using(using).filter(job_id=job_id).order_by("-number")
     if not secrets:
         attempts = attempts.defer("message", "traceback")
-    return list(attempts.readable()[:most])
+    return list(attempts.readable().annotate(error_path=error_path())[:most])
 
 
 def attempts_before(job_id: UUID, number: int, *, using: str) -> list[Attempt]:

@@ -116,6 +116,14 @@ def flaky(self, times, **options):
     return [self.request.retries, self.request.get("colour")]
 
 
+@app.task(name="unreachable", bind=True)
+def unreachable(self, passes_it):
+    try:
+        raise ConnectionError("[s3cret] is away")
+    except ConnectionError as error:
+        raise self.retry(exc=error if passes_it else None, countdown=3000) from None
+
+
 @app.task(name="moves", bind=True)
 def moves(self, *retries):
     """Send each of some retries, and tell how the task was delivered."""

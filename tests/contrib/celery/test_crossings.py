@@ -8,6 +8,7 @@ from functools import wraps
 from io import StringIO
 from threading import Event
 from unittest import mock
+from unittest.mock import Mock
 
 import pytest
 from celery.app.routes import prepare
@@ -16,7 +17,9 @@ from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 
 from django_backwave import why
-from django_backwave.models import Job
+from django_backwave.core.outcome import ErrorInfo
+from django_backwave.core.tally import error_in
+from django_backwave.models import Attempt, Job
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, enqueued_jobs, run_jobs
 from tests.admin.conftest import staff, url
 from tests.monitoring.why.support import serve
@@ -229,6 +232,25 @@ def test_the_admin_and_why_leave_out_the_numbers_that_celery_decides(tasks):
     assert [each for each in (" of 10", "Backoff", "Time-out") if each in keyed] == ["Time-out"]
     assert "1 failed" in listed
     assert "/10 failed" not in listed
+
+
+@pytest.mark.parametrize("passes_it", [True, False])
+def test_a_retry_is_known_by_the_exception_of_its_task(tasks, passes_it):
+    sent, client = tasks.unreachable.delay(passes_it), staff("ana", "view_job")
+    run_jobs()
+    attempt = Attempt.objects.get()
+    error = ErrorInfo(class_path=attempt.error_class, message=attempt.message, traceback="")
+
+    page = client.get(url("job", "change", attempt.job_id)).text
+    listed = client.get(url("job", "changelist"), {"error": "ConnectionError"})
+
+    assert "<code>builtins.ConnectionError</code>" in page
+    assert "ended with ConnectionError" in why(sent.id).reasons[0].text
+    assert [job.details.error for job in listed.context["cl"].result_list] == ["ConnectionError"]
+    assert [each for each in ("TaskRetry", "s3cret") if each in page + listed.text] == []
+    assert error_in(Mock(error=error)) == "ConnectionError"
+    # Workers of 0.3.0 count a task's retries by this text.
+    assert attempt.error_class == "django_backwave.contrib.celery.history.TaskRetry"
 
 
 def test_why_knows_which_tasks_have_no_job(tasks, settings):

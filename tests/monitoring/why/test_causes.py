@@ -25,6 +25,7 @@ from django_backwave.store import expire
 from django_backwave.store.database import clock
 from django_backwave.store.enqueue import insert_children
 from django_backwave.store.heartbeat import withdraw
+from tests.admin.conftest import but_for_retries
 from tests.api import handlers
 from tests.factories import (
     FAILED,
@@ -381,7 +382,7 @@ def test_it_takes_ten_statements_at_most_and_reads_no_secrets():
         statements = [each["sql"] for each in sent if "SAVEPOINT" not in each["sql"]]
         assert len(statements) <= 9  # and one for a real clock
         read = re.sub(r"cause\W*(::text)? LIKE", "", " ".join(statements))  # only asked: is it discarded?
-        assert not re.search("payload|output|headers|cause|message|traceback", read)
+        assert not re.search("payload|output|headers|cause|message|traceback", but_for_retries(read))
 
 
 INSTANTS = st.sampled_from([after(-3e10), after(-1), NOW, after(1), after(2.5e11)])
