@@ -53,7 +53,7 @@ def page(
         title = ngettext("Discard %(count)d job?", "Discard %(count)d jobs?", count)
         effect = _(
             "A dead-lettered or quarantined job is closed without running. It keeps its history, no longer "
-            "counts as given up, and Requeue all leaves it alone."
+            "counts as a dead letter, and Requeue all leaves it alone."
         )
         warning, button = _children(job_ids), _("Discard")
     elif operation is REQUEUE:

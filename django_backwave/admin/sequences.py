@@ -99,7 +99,7 @@ class OutgoingAdmin(ListedAdmin):
             f"{fields.get('exchange') or '(default)'} → {fields.get('routing_key')}", body
         )
 
-    @admin.display(description=_("last try"))
+    @admin.display(description=_("last attempt"))
     def refusal_column(self, row: Any) -> SafeString | str:
         """Why it was not sent."""
         if not row.refusal:

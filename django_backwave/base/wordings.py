@@ -134,12 +134,12 @@ WORDINGS = {
     ),
     "cancelled/by": Wording(_("It was cancelled %(time)s ago by %(actor)s."), _REQUEUE, operation="requeue"),
     "discarded": Wording(
-        _("It was given up, and discarded %(time)s ago; by whom is not recorded."),
+        _("It was a dead letter, and was discarded %(time)s ago; by whom is not recorded."),
         _("Requeue it only if the work was not done in another way."),
         operation="requeue",
     ),
     "discarded/by": Wording(
-        _("It was given up, and discarded %(time)s ago by %(actor)s."),
+        _("It was a dead letter, and was discarded %(time)s ago by %(actor)s."),
         _("Requeue it only if the work was not done in another way."),
         operation="requeue",
     ),
@@ -154,13 +154,13 @@ WORDINGS = {
         _("Enqueue the work again if it is still wanted."),
     ),
     "given-up": Wording(
-        _("It was given up %(time)s ago, at failure %(failures)s: %(error)s."),
+        _("It was dead-lettered %(time)s ago, at failure %(failures)s: %(error)s."),
         _("Fix the cause, then requeue it."),
         act=True,
         operation="requeue",
     ),
     "given-up/kept": Wording(
-        _("It was given up %(time)s ago, at failure %(failures)s: %(error)s."),
+        _("It was dead-lettered %(time)s ago, at failure %(failures)s: %(error)s."),
         _("Fix the cause, then requeue it. It may be pruned after %(until)s."),
         act=True,
         operation="requeue",
@@ -366,12 +366,12 @@ WORDINGS = {
     ),
     "later": Wording(_("It is due in %(time)s."), _RUN_NOW, operation="run_now"),
     "retry": Wording(
-        _("Try %(failures)s of %(most)s failed with %(error)s, and the next is due in %(time)s."),
+        _("Failure %(failures)s of %(most)s was %(error)s, and the next attempt is due in %(time)s."),
         _RUN_NOW,
         operation="run_now",
     ),
     "retry/celery": Wording(
-        _("Its last try ended with %(error)s, and the next is due in %(time)s."),
+        _("Its last attempt ended with %(error)s, and the next is due in %(time)s."),
         _RUN_NOW,
         operation="run_now",
     ),
@@ -446,7 +446,7 @@ WORDINGS = {
         ),
         _(
             "Its cause says which. Deploy code that accepts it before %(until)s, or it is quarantined. "
-            "After the deploy it runs at its next try, or at once with Run now."
+            "After the deploy it runs at its next attempt, or at once with Run now."
         ),
         act=True,
     ),
@@ -596,7 +596,7 @@ WORDINGS = {
         _("See to that job, or cancel it. If it always takes so long, give the schedule a longer interval."),
         act=True,
     ),
-    "schedule-given-up": Wording(_("Its last job, %(job)s, was given up.")),
+    "schedule-given-up": Wording(_("Its last job, %(job)s, is a dead letter.")),
     "schedule-blocked/key": Wording(
         _("Its last occurrence made no job, because the job %(job)s had the key.")
     ),

@@ -18,7 +18,7 @@ from django_backwave.store.reads.queues import Number
 #: The worst first.
 WORDS = {
     "locked": gettext_lazy("locked"),
-    "given-up": gettext_lazy("given up"),
+    "given-up": gettext_lazy("dead letters"),
     "held": gettext_lazy("held"),
     "failing": gettext_lazy("failing"),
     "late": gettext_lazy("late"),
@@ -64,7 +64,7 @@ def _with_failures(group: Concern, failing: Concern | None) -> Concern:
     """Return one line for a job and error that is both given up and failing."""
     if failing is None:
         return group
-    more = _("That error hit %(count)s tries in the last hour.") % {"count": f"{failing.value:,}"}
+    more = _("That error hit %(count)s attempts in the last hour.") % {"count": f"{failing.value:,}"}
     return group._replace(text=f"{group.text} {more}", rule=failing.rule)
 
 
@@ -115,10 +115,16 @@ def _given_up(figures: Figures) -> Iterator[Concern]:
     """Yield a line for each job and error in place of the rule's line for each queue."""
     for (name, error), ids in sorted(figures.given_up.items(), key=lambda item: -len(item[1])):
         text = ngettext(
-            "%(number)s job of %(name)s was given up: %(error)s.",
-            "%(number)s jobs of %(name)s were given up: %(error)s.",
+            "%(number)s job of %(name)s was dead-lettered: %(error)s.",
+            "%(number)s jobs of %(name)s were dead-lettered: %(error)s.",
             len(ids),
         )
+        if error is None:
+            text = ngettext(
+                "%(number)s job of %(name)s was quarantined.",
+                "%(number)s jobs of %(name)s were quarantined.",
+                len(ids),
+            )
         number = Number(value=len(ids), more=figures.more_given_up)
         text %= {"number": number, "name": name, "error": error_label(error)}
         concern = Concern(text, "", len(ids), "job", group_query(name, error), partial(max, ids))

@@ -138,7 +138,7 @@ def failing(figures: Figures) -> Iterator[Concern]:
     """The jobs and errors with many failures in the last hour."""
     for (name, error), (count, tries) in sorted(figures.failures.items(), key=lambda item: -item[1][0]):
         if count >= FAILURES and count / tries >= SHARE:
-            text = _("%(count)s of %(tries)s tries of %(name)s failed in the last hour: %(error)s.")
+            text = _("%(count)s of %(tries)s attempts of %(name)s failed in the last hour: %(error)s.")
             text %= {"count": f"{count:,}", "tries": f"{tries:,}", "name": visible(name), "error": error}
             example = partial(_failed_job, figures, name, error)
             yield Concern(text, "", count, "job", {"job": name}, example, subject=(name, error))

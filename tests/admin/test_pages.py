@@ -231,7 +231,7 @@ def test_every_state_says_when_it_runs_next(superuser, state):
         JobState.RUNNING: "no worker is alive to take over",
         JobState.SUCCEEDED: "It succeeded",
         JobState.CANCELLED: "It was cancelled",
-        JobState.DEAD_LETTERED: "It was given up",
+        JobState.DEAD_LETTERED: "It was dead-lettered",
         JobState.QUARANTINED: "It was quarantined",
     }
     assert words[state] in said

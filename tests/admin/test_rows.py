@@ -261,7 +261,7 @@ def test_one_job_is_discarded_after_a_question(canceller, viewer):
     assert states(job) == "dead-lettered"
     page = canceller.post(address, {"note": "<b>paid</b>"}, follow=True)
 
-    assert re.search("and discarded .* ago by canceller.*discarded: <b>paid</b>", words(page))
+    assert re.search("and was discarded .* ago by canceller.*discarded: <b>paid</b>", words(page))
     assert told(canceller.post(address, follow=True))[0].startswith("Nothing was changed")
 
 

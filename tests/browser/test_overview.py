@@ -43,7 +43,7 @@ give_up("shop.charge", "Customer.DoesNotExist", 4)
 give_up("shop.charge_again", "Order.DoesNotExist", 3)
 """)
     assert refreshes(overview)
-    assert "5 jobs of shop.charge were given up" in overview.text(".bw-verdict")
+    assert "5 jobs of shop.charge were dead-lettered" in overview.text(".bw-verdict")
     shoot(overview, "70-overview")
     with overview.dark():
         shoot(overview, "71-overview-dark")

@@ -102,7 +102,7 @@ def test_what_needs_attention_leads_to_its_reason(superuser, case):
 @pytest.mark.parametrize(
     ("case", "red"),
     [
-        ("a tenth fails", ["Failed tries, last hour"]),
+        ("a tenth fails", ["Failed attempts, last hour"]),
         ("less than a tenth", []),
         ("late", ["Oldest due job"]),
         ("due for a minute", []),
@@ -167,7 +167,7 @@ def test_a_job_and_its_error_have_one_row(superuser):
 
     html = superuser.get(PAGE).text
     assert (html.count("bw-below bw-error"), html.count("<li data-word")) == (1, 1)
-    assert "were given up: Timeout. That error hit 20 tries in the last hour." in html
+    assert "were dead-lettered: Timeout. That error hit 20 attempts in the last hour." in html
 
 
 def test_reads_that_reach_their_bounds_say_so(superuser, monkeypatch):

@@ -88,7 +88,7 @@ def test_a_queue_has_all_its_badges(superuser, page):
     dead(queue="mail")
     operations.pause(queue="mail")
 
-    assert "mail given up paused 0" in text_of(table(superuser, page))
+    assert "mail dead letters paused 0" in text_of(table(superuser, page))
 
 
 def test_numbers_are_no_links_for_those_who_may_not_see_jobs():

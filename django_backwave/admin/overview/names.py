@@ -70,7 +70,7 @@ def table(figures: Figures, viewer: Viewer) -> Table:
             _("With this error"): COUNT,
             _("Last 24 hours"): TEXT,
             _("Since"): TEXT,
-            _("Given up"): COUNT,
+            _("Dead letters"): COUNT,
             "": BUTTONS,
         },
         rows,

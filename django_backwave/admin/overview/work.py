@@ -85,9 +85,9 @@ def tiles(figures: Figures, hour: Course, backlogs: Mapping[str, Backlog], rules
             _("over the last 5 minutes"),
         ),
         Tile(
-            _("Failed tries, last hour"),
+            _("Failed attempts, last hour"),
             f"{failed:,}",
-            _("%(share)s of all tries") % {"share": percent(share)},
+            _("%(share)s of all attempts") % {"share": percent(share)},
             "failing" in rules,
         ),
         Tile(
@@ -133,9 +133,9 @@ def charts(figures: Figures, hour: Course, request: HttpRequest) -> dict[str, An
         if (at.minute if by_minute else at.hour) % period.mark == 0
     }
     titles = (
-        (_("Done a minute"), _("Failed tries a minute"))
+        (_("Done a minute"), _("Failed attempts a minute"))
         if by_minute
-        else (_("Done an hour"), _("Failed tries an hour"))
+        else (_("Done an hour"), _("Failed attempts an hour"))
     )
     drawn = []
     for title, values, tone in zip(titles, course, ("done", "bad"), strict=True):

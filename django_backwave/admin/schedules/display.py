@@ -32,7 +32,7 @@ _BADGES = {
     Condition.LATE: (_("late"), "bad"),
     Condition.BLOCKED: (_("blocked"), "bad"),
     Condition.DISPUTED: (_("workers disagree"), "warn"),
-    Condition.GIVEN_UP: (_("last job given up"), "bad"),
+    Condition.GIVEN_UP: (_("last job is a dead letter"), "bad"),
     Condition.ON_TIME: (_("on time"), "good"),
 }
 

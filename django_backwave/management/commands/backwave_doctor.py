@@ -58,7 +58,7 @@ class Command(AnsweringCommand, ShardedCommand):
             type=whole(0, 10**12),
             default=_LIMITS.dead,
             metavar="N",
-            help="Warn if a queue has more jobs that were given up, or that wait for such. Default: 0.",
+            help="Warn if a queue has more dead letters, or jobs that wait for such. Default: 0.",
         )
         add(
             "--max-paused",

@@ -59,7 +59,7 @@ class Command(AnsweringCommand, ShardedCommand):
             "--max-dead",
             type=whole(0, 10**12),
             metavar="N",
-            help="Exit with 1 if a queue has more jobs that were given up, or more that wait for such.",
+            help="Exit with 1 if a queue has more dead letters, or more jobs that wait for such.",
         )
         add(
             "--max-paused",
@@ -128,7 +128,9 @@ class Command(AnsweringCommand, ShardedCommand):
         empty = "No jobs." if found["dead_counted"] else "No unfinished jobs."
         self.stdout.write(_table([column.replace("_", " ") for column in _COLUMNS], rows, empty))
         if not found["dead_counted"]:
-            self.stdout.write(f"More than {MOST:,} jobs were given up. Use --exact to count them by queue.")
+            self.stdout.write(
+                f"More than {MOST:,} jobs are dead letters. Use --exact to count them by queue."
+            )
         self.stdout.write("")
         rows = [
             [worker["name"], _served(worker), str(worker["concurrency"]), f"{worker['seen_ago']:.0f} s ago"]

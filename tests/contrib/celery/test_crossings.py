@@ -226,7 +226,7 @@ def test_the_admin_and_why_leave_out_the_numbers_that_celery_decides(tasks):
         )
     )
 
-    assert "Its last try ended with TaskRetry, and the next is due in" in page
+    assert "Its last attempt ended with TaskRetry, and the next is due in" in page
     assert why(sent.id).reasons[0].values["most"] is None
     assert [each for each in (" of 10", "Backoff", "Time-out") if each in page] == []
     assert [each for each in (" of 10", "Backoff", "Time-out") if each in keyed] == ["Time-out"]

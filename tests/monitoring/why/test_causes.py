@@ -206,7 +206,7 @@ def test_a_job_whose_runner_did_not_start_is_not_told_of_a_quarantine():
 
 def test_errors_are_named_by_class():
     serve()
-    assert texts(tried(FAILED)) == ["Try 1 of 3 failed with ValueError, and the next is due in 8 s."]
+    assert texts(tried(FAILED)) == ["Failure 1 of 3 was ValueError, and the next attempt is due in 8 s."]
     dead = tried(FAILED, max_attempts=1)
     assert reasons(dead, after(9))[0].values == {"failures": 1, "error": "ValueError", "seconds": 9}
 
