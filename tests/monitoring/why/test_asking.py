@@ -102,10 +102,10 @@ def test_buttons_are_for_those_who_may_and_names_stay_text():
 
     for user, buttons in (
         (staff("viewer", *VIEWS, "view_pause"), []),
-        (staff("root", superuser=True), ["Run now", "Resume"]),
+        (staff("root", superuser=True), ["Resume", "Run now"]),
     ):
         page = user.get(url("job", "change", job.pk)).content.decode()
-        shown = "".join(re.findall(r"data-code=.*?</div>", page, re.DOTALL))
+        shown = page[page.index("data-code=") : page.index('id="bw-latest"')].partition("<details")[0]
         assert re.findall(r">([\w ]+)</button>", shown) == buttons
         assert "Also: The queue &lt;b&gt;%s&lt;/b&gt; has been paused" in shown
 
