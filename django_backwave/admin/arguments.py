@@ -87,8 +87,11 @@ class ArgumentField(forms.CharField):
         is_decorated = hasattr(task.func, "__wrapped__")  # a decorator may hand the argument in
         self._needed = not (is_rest or has_default or takes_none or is_decorated)
         self._blank = _("default") if has_default else ""
+        if stored is None or stored == "":  # an empty field that isn't edited passes this again
+            self._blank = json.dumps(stored)
         self.initial = ""
         self._read: Callable[[str], Any] = str
+        self._literals = shape.literals if shape.kinds == set(map(type, shape.literals)) else []
         if (kind := None if is_rest else _plain_kind(task, shape)) is None:
             self._as_json(task, parameter, shape)
         else:
@@ -139,10 +142,12 @@ class ArgumentField(forms.CharField):
         for kind in filter(is_dataclass, shape.kinds if needs_tags else ()):
             example = {OBJECT: [kind.__qualname__, dict.fromkeys(objects.names_of(kind), "…")]}
             self.help_text = _("JSON, such as {}").format(json.dumps(example, ensure_ascii=False))
+        if shape.inside and not (shape.kinds or needs_tags):
+            self.help_text = _("JSON, such as {}").format("[…]" if shape.is_list else '{"…": …}')
         if self._stored is not _ABSENT:
             shown = self._stored if task.json_only else escaped(self._stored)
             self.initial = json.dumps(shown, ensure_ascii=False)
-        self._read = partial(_json, field, reads_tags=not task.json_only, needs_tags=needs_tags)
+        self._read = partial(_json, field, shape, reads_tags=not task.json_only, needs_tags=needs_tags)
 
     def has_changed(self, initial: Any, data: Any) -> bool:
         """Whether the text was edited."""
@@ -153,10 +158,16 @@ class ArgumentField(forms.CharField):
         if self._stored is not _ABSENT and not self.has_changed(self.initial, value):
             return self._stored
         if text := _lines(super().clean(value)):
-            return self._read(text)
+            return self._allowed(self._read(text))
         if self._needed:
             raise ValidationError(self.error_messages["required"])
         return self._empty
+
+    def _allowed(self, value: Any) -> Any:
+        if self._literals and value not in (*self._literals, None):
+            words = ", ".join(map(str, self._literals))
+            raise ValidationError(_("Choose one of: %(words)s."), params={"words": words})
+        return value
 
 
 class CallForm(forms.Form):
@@ -215,11 +226,13 @@ def _plain_kind(task: BackWaveTask, shape: Shape) -> type | None:
     return kind if is_row or kind in (bool, str, *_SCALARS) or issubclass(kind, Enum) else None
 
 
-def _json(field: JSONField, text: str, *, reads_tags: bool, needs_tags: bool) -> Any:
+def _json(field: JSONField, shape: Shape, text: str, *, reads_tags: bool, needs_tags: bool) -> Any:
     value = field.clean(text)
     value = unescaped(value) if reads_tags else value
     if needs_tags and value and not has_tags(value):
         raise ValidationError(_("Plain JSON doesn't fit this parameter's annotation. Use a tag."))
+    if shape.inside and not shape.kinds and not isinstance(value, list | dict | None):
+        raise ValidationError(_("This parameter takes several values. Put them in brackets."))
     return value
 
 

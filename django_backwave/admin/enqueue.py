@@ -1,6 +1,7 @@
 """The page that enqueues a job by hand: with new arguments, or starting from those of another job."""
 
 import hashlib
+from collections.abc import Iterator
 from typing import Any
 from uuid import UUID
 
@@ -24,11 +25,14 @@ from django_backwave.client.lookup import backend_for
 from django_backwave.client.placement import located
 from django_backwave.conf import jobs_database
 from django_backwave.core.jsontext import encode_json
+from django_backwave.core.states import UNFINISHED
+from django_backwave.core.work import OPTIONS
 from django_backwave.exceptions import InvalidJob, KeyConflict
 from django_backwave.features.schedules.schedule import storable, storable_names
 from django_backwave.models import Job
 from django_backwave.store.keys import Refused
 from django_backwave.store.operate import by_hand
+from django_backwave.store.reads import monitor
 
 ENQUEUE = "django_backwave.enqueue_job"
 
@@ -65,6 +69,7 @@ def _view(jobs: ReadOnlyAdmin, request: HttpRequest, object_id: str | None = Non
                 "form": form,
                 "task": task,
                 "source": source and job_link(source.pk, jobs.admin_site.name),
+                "warnings": list(_warnings(task, source)) if source else [],
             }
     return jobs.render(request, "enqueue", _("Enqueue a job"), **context)
 
@@ -78,10 +83,17 @@ def _task(name: str, source: Job | None) -> BackWaveTask:
     task = task.with_checked(database=shards.known(jobs_database()))
     if source is None:
         return task
-    backend = backend_for(task, source.queue).alias
-    return task.with_checked(
-        backend=backend, queue_name=source.queue, priority=source.priority, schema=source.schema
-    )
+    options = {option: getattr(source, field) for option, field in OPTIONS.items()}
+    return task.with_checked(backend=backend_for(task, source.queue).alias, schema=source.schema, **options)
+
+
+def _warnings(task: BackWaveTask, source: Job) -> Iterator[str]:
+    """Yield how a copy could repeat work that was meant to be done once."""
+    if source.key is not None and task.key is None:
+        text = _("That job has the key %(key)s, but the new one has none. To keep the key, use Run again.")
+        yield text % {"key": source.key}
+    if source.state in UNFINISHED:
+        yield _("That job has not ended, so the work may be done twice.")
 
 
 def _enqueue(
@@ -95,7 +107,8 @@ def _enqueue(
     digest = hashlib.sha256(ascii(typed).encode()).hexdigest()
     new = command.job._replace(id=UUID(int=form.cleaned_data["token"].int ^ int(digest[:15], 16)))
     if source is not None:  # the work is for that job's tenant, and not for this request's
-        new = new._replace(headers=source.headers and encode_json(source.headers))
+        tags = {*new.tags, *((each.key, each.value) for each in monitor.tags_of(source.pk, using=using))}
+        new = new._replace(headers=source.headers and encode_json(source.headers), tags=tuple(sorted(tags)))
     try:
         landed, now = by_hand.enqueue(
             command._replace(job=new, digest=digest), actor=actor_of(request), using=using
@@ -107,7 +120,7 @@ def _enqueue(
     result = by_hand.result_of(new, landed)
     texts = {
         "enqueued": _("The job is enqueued."),
-        "changed": _("A job with the same key was waiting, and has got these arguments."),
+        "changed": _("A job with the same key was waiting. It has got these arguments, and is due now."),
         "job exists": _("Nothing was enqueued, because an earlier job has the key %(key)s.")
         % {"key": new.key},
     }

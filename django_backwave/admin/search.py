@@ -38,7 +38,7 @@ def with_value(typed: str) -> Q:
         Q(Contains(Lower(each, output_field=TextField()), part)) for each in ("payload", "key", "value")
     )
     tags = Tag.objects.filter(
-        (in_tag & Q(value__regex=word)) | Q(key=tag.key, value=tag.value), job_id=OuterRef("pk")
+        (in_tag & Q(value__regex=word)) | Q(key=tag.key, value=tag.value) | Q(key=text), job_id=OuterRef("pk")
     )
     # Not EXISTS, for which PostgreSQL may read the tags of all jobs.
     is_tagged = Q(IsNull(Subquery(tags.values("pk")[:1]), False))

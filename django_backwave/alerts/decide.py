@@ -22,6 +22,7 @@ class Finding(NamedTuple):
     is_echo: bool = False  # another finding names its cause better
     is_news: bool = False  # it stays so until a digest has been delivered
     told_at: float | None = None
+    was_gone: bool = False  # the last look has not found it
 
 
 #: By a key that doesn't change with counts and ages.
@@ -43,7 +44,7 @@ class Unread(NamedTuple):
 def merged(kept: Findings, seen: Findings, now: float, *, unread: Unread, at_once: bool) -> Findings:
     """Add a look to the findings. ``at_once``: don't wait for another look to confirm them."""
     found = {
-        key: each._replace(last_seen=now) if unread.may_hide(each) else each
+        key: each._replace(last_seen=now) if unread.may_hide(each) else each._replace(was_gone=True)
         for key, each in kept.items()
         if each.is_news or each.told_at is not None
     }
@@ -51,6 +52,8 @@ def merged(kept: Findings, seen: Findings, now: float, *, unread: Unread, at_onc
         old = kept.get(key, each._replace(last_death=0.0))
         if each.last_death:  # dead letters don't pass by themselves
             is_news = each.last_death > old.last_death
+            if is_news and old.was_gone:  # somebody has cleared the old ones, and believes it is mended
+                old = old._replace(told_at=None)
         else:
             has_lasted = at_once or abs(now - old.first_seen) >= OPENS_AFTER
             is_news = has_lasted and old.told_at is None and not each.is_echo

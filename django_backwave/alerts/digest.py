@@ -25,6 +25,8 @@ def digest_of(findings: Findings, now: float, *, overview: str) -> Digest:
     """Return the news, what is still open, and what is resolved. ``overview`` is that page's address."""
     resolved = [each._replace(url="") for each in findings.values() if is_resolved(each, now)]
     others = [each for each in findings.values() if not is_resolved(each, now)]
+    # The subject names the first, and an outage matters more than dead letters that it may have caused.
+    others.sort(key=lambda each: (each.told_at is not None, bool(each.last_death)))
     new = [each for each in others if each.is_news]
     still = [each for each in others if each.told_at is not None and not each.is_news]
     if new:
@@ -35,7 +37,12 @@ def digest_of(findings: Findings, now: float, *, overview: str) -> Digest:
         ) % {"count": len(still)}
     else:
         subject = _("All is well again")
-    parts = [_part(_("New:"), new), _part(_("Still open:"), still), _part(_("Resolved:"), resolved)]
+    parts = [
+        _part(_("New:"), [each for each in new if each.told_at is None]),
+        _part(_("Now in all:"), [each for each in new if each.told_at is not None]),
+        _part(_("Still open:"), still),
+        _part(_("Resolved:"), resolved),
+    ]
     parts.append(overview and _("Overview: %(url)s") % {"url": overview})
     text = "\n\n".join(filter(None, parts))
     return Digest(subject=f"BackWave: {subject}", text=text, is_all_clear=not (new or still))

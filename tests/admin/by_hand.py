@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
+from typing import Literal
 
 from django.db.models import TextChoices
 
@@ -52,6 +53,10 @@ def typed(
 @job
 def spread(first: int | None, second: int = 2, /, *rest, named: str = "", **more):
     calls.append((first, second, rest, named, more))
+
+
+@job
+def narrow(ids: list[int], side: Literal["a", "b"] = "a", limit: int | None = 100): ...
 
 
 @job(key="sync:{order_id}")

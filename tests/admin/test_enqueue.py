@@ -64,7 +64,7 @@ def test_each_field_gives_its_kind_of_value(superuser, settings):
     job, action = Job.objects.get(), Action.objects.get()
     assert (response.context["original"], told(response)) == (job, ["The job is enqueued."])
     assert (action.job_id, action.verb, action.result) == (job.pk, "enqueue", "enqueued")
-    assert action.actor.endswith(" root")
+    assert action.actor.startswith("root (id ")
     assert LogEntry.objects.get().object_id == str(job.pk)
 
 
@@ -197,6 +197,27 @@ def test_a_copy_has_the_same_arguments_queue_and_headers(superuser, settings):
     assert same.pk != old.pk
     assert same.headers == edited.headers == {"tenant": "acme"}
     assert edited.payload["kwargs"][1] == old.payload["kwargs"][1] | {"count": 2, "note": "\n a\r\nb "}
+
+
+def test_a_copy_keeps_options_and_tags_and_warns_of_what_could_run_twice(superuser):
+    original = by_hand.narrow.using(key="pay:9", max_attempts=1, tags=["vip"]).enqueue([1], limit=None)
+    address = url("job", "enqueue", original.id)
+    page = superuser.get(address).text
+    assert ("has the key pay:9, but the new one has none" in page, "has not ended" in page) == (True, True)
+    assert 'placeholder="null"' in page
+    send(superuser, address)
+    copy = Job.objects.exclude(pk=original.id).get()
+    assert (copy.max_attempts, [str(each) for each in copy.tags.all()]) == (1, ["vip"])
+
+
+def test_json_must_fit_a_list_and_a_literal(superuser):
+    form = send(superuser, new("narrow"), ids='"pdf"', side="zzz").context["form"]
+    assert form.errors == {
+        "arg_ids": ["This parameter takes several values. Put them in brackets."],
+        "arg_side": ["Choose one of: a, b."],
+    }
+    send(superuser, new("narrow"), ids="[1]", side="b")
+    assert Job.objects.get().payload["kwargs"] == {"ids": [1], "side": "b"}
 
 
 def test_arguments_that_no_longer_fit_can_be_mended(superuser):

@@ -73,6 +73,24 @@ def test_more_dead_letters_are_told_hourly_and_another_error_at_once(inbox, cloc
     assert inbox.minutes() == []
 
 
+def test_a_failure_that_returns_after_it_was_cleared_is_told_at_once(inbox, clock):
+    first = dead()
+    assert len(inbox.minutes()) == 1
+    operations.discard([first])
+    assert inbox.minutes() == []
+    dead(now=clock.now)
+    [digest] = inbox.minutes()
+    assert digest.text.startswith("New:\n- 1 job")
+
+
+def test_the_subject_names_what_is_new_and_not_more_of_the_same(inbox, clock):
+    dead()
+    assert len(inbox.minutes()) == 1
+    dead(now=clock.now)
+    [digest] = inbox.minutes(2, is_served=False)
+    assert ("No worker is alive" in digest.subject, "Now in all:\n- 2 jobs" in digest.text) == (True, True)
+
+
 def test_dead_letters_behind_many_newer_ones_are_not_resolved(inbox, clock, monkeypatch):
     monkeypatch.setattr(figures, "MOST_READ", 1)
     dead()
@@ -144,7 +162,7 @@ def test_a_function_that_fails_loses_nothing(inbox, caplog, fault):
     operations.discard([job_id])
     inbox.before = lambda: None
 
-    assert f"New:\n- 1 job of {NAME}" in inbox.minutes()[0].text
+    assert f"\n- 1 job of {NAME}" in inbox.minutes()[0].text
     assert "action=alert_failed" in caplog.text
 
 

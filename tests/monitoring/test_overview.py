@@ -292,7 +292,7 @@ def test_a_site_that_limits_its_jobs_shows_the_list_of_links(superuser, monkeypa
 def test_the_side_bar_leads_to_the_overview():
     entry, ada, bob = url("overview", "changelist"), staff("ada", "view_job"), staff("bob", "view_worker")
 
-    assert f'<a href="{entry}">Overview</a>' in ada.get(url("job", "changelist")).text
+    assert f'<a href="{entry}"> Overview</a>' in ada.get(url("job", "changelist")).text
     assert ada.get(entry).url == PAGE
     assert ada.get(f"{entry}1/change/").status_code == 404
     assert entry not in bob.get(url("worker", "changelist")).text

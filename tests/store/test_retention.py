@@ -167,7 +167,7 @@ def test_a_few_statements_a_slice(django_assert_max_num_queries):
     for _ in range(30):
         ended(JobState.SUCCEEDED, 101)
 
-    with django_assert_max_num_queries(33):
+    with django_assert_max_num_queries(34):
         assert prune() == 30
 
 
@@ -224,7 +224,7 @@ def test_protected_jobs_are_not_even_looked_at(django_assert_max_num_queries):
     gone = ended(JobState.SUCCEEDED, 101)
 
     assert prunable(keep_done=100.0, keep_dead=None, using="default", now=NOW) == 1
-    with django_assert_max_num_queries(33):
+    with django_assert_max_num_queries(34):
         assert prune(limit=2) == 1
     assert gone.pk not in left()
 

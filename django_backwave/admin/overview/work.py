@@ -46,11 +46,11 @@ def periods(figures: Figures) -> dict[str, Period]:
         minute_of(figures.at),
         max((minute_of(each.started_at) for each in figures.workers), default=0),
     )
-    if now - start > PERIODS["week"].steps * Span.HOUR:
+    if not 0 < now - start <= PERIODS["week"].steps * Span.HOUR:
         return PERIODS
     span = Span.MINUTE if now - start < KEPT[Span.MINUTE] else Span.HOUR
     # Without the minute or hour of the start, which has failures of the workers before.
-    steps = max(1, now // span - start // span)
+    steps = now // span - start // span
     like = PERIODS["hour" if span is Span.MINUTE else "day" if steps <= 24 else "week"]
     mark = 60 if span is Span.MINUTE and steps > 60 else like.mark
     label = _("Since the newest worker started")

@@ -42,6 +42,12 @@ class Shape:
     def __init__(self) -> None:
         self.kinds: set[type] = set()
         self.inside: defaultdict[int | str, Shape] = defaultdict(Shape)
+        self.literals: list[Any] = []  # the values that a ``Literal`` lists
+
+    @property
+    def is_list(self) -> bool:
+        """Whether what is inside are the items of a list."""
+        return _ITEM in self.inside
 
     def add(self, hint: Hint, depth: int = 0) -> Shape:
         """Allow what an annotation names."""
@@ -49,6 +55,7 @@ class Shape:
         origin, hint = typing.get_origin(value), hint._replace(value=value)
         if depth > _DEEPEST or value in (None, type(None), ...):
             return self
+        self.literals += typing.get_args(value) if origin is typing.Literal else ()
         if typing.is_typeddict(value):
             for name, each in hints_of(value).items():
                 self.inside[name].add(each, depth + 1)
