@@ -1,7 +1,6 @@
 """Finds out which features a project uses, so that the menu and the filters can leave out the others."""
 
 from contextlib import suppress
-from typing import Any
 
 from django.db import DatabaseError, InterfaceError, connections
 from django.db.models import Model
@@ -9,6 +8,7 @@ from django.http import HttpRequest
 
 from django_backwave.conf import jobs_database
 from django_backwave.models import Key, Latch, Limit, Outgoing, Schedule, Tag
+from django_backwave.monitoring.reads import tables
 from django_backwave.store.database.timeouts import time_limit
 
 #: A project uses a feature if its table has a row.
@@ -41,9 +41,6 @@ def _is_ours(request: HttpRequest, site: str) -> bool:
 
 
 def _look(using: str) -> set[type[Model]]:
-    connection: Any = connections[using]
-    tables = (connection.ops.quote_name(each._meta.db_table) for each in _OPTIONAL)
-    with suppress(DatabaseError, InterfaceError), time_limit(_PATIENCE, using), connection.cursor() as cursor:
-        cursor.execute("SELECT " + ", ".join(f"EXISTS(SELECT 1 FROM {each})" for each in tables))  # noqa: S608
-        return {model for model, has_rows in zip(_OPTIONAL, cursor.fetchone(), strict=True) if not has_rows}
+    with suppress(DatabaseError, InterfaceError), time_limit(_PATIENCE, using):
+        return tables.empty(_OPTIONAL, using=using)
     return set()

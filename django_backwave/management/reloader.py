@@ -36,6 +36,8 @@ STOP_PATIENCE = 30.0
 #: Seconds between two looks at the watched process and the companions.
 LOOK_EVERY = 0.1
 
+_PID = "BACKWAVE_RELOADER"
+
 
 def reloading(
     run: Callable[[], None], stop: Callable[[], None], companions: Companions | None = None
@@ -50,6 +52,11 @@ def reloading(
         _run_until_changed(run, stop)
     else:
         sys.exit(_restart_until_stopped(companions or Companions()))
+
+
+def reloader_pid() -> int:
+    """Return the process that has started this watched one. It may have died since."""
+    return int(os.environ.get(_PID) or os.getppid())
 
 
 def cache_no_templates() -> None:
@@ -94,7 +101,7 @@ def _restart_until_stopped(companions: Companions) -> int:
     Django survives those only for ``runserver``: any other command exits with 1 before it watches a file.
     """
     arguments = autoreload.get_child_arguments()
-    environment = starting_environment() | {autoreload.DJANGO_AUTORELOAD_ENV: "true"}
+    environment = starting_environment() | {autoreload.DJANGO_AUTORELOAD_ENV: "true", _PID: str(os.getpid())}
     if getattr(sys.stdout, "write_through", False):  # python -u
         environment.setdefault("PYTHONUNBUFFERED", "1")
     heard = signals.StopSignals(companions.kill)

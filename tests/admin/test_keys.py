@@ -390,7 +390,7 @@ def test_nothing_is_offered_while_another_generation_is_unfinished(superuser):
 
     text = page_of(superuser, old)[1]
 
-    assert buttons(text) == ["Discard job"]
+    assert buttons(text) == ["Discard job", "Enqueue a copy"]
     assert "Generation 2 of its key is unfinished" in text
 
 

@@ -180,5 +180,5 @@ def test_an_operator_deletes_the_message_that_holds_a_sequence(answers, clock):
     operator.post(page, deleting)
     assert bodies() == ["s3cret paid"]
     [action] = Action.objects.all()
-    assert (action.actor.endswith("operator"), action.detail) == (True, f"<order-1> #{first.pk}")
+    assert (action.actor.startswith("operator"), action.detail) == (True, f"<order-1> #{first.pk}")
     assert "delete an unsent message" in staff("auditor", "view_action").get(url("action", "changelist")).text

@@ -35,6 +35,8 @@ def tell(clock):
             _children(clock)
             _messages()
             _tally(clock)
+        if hasattr(django_backwave.models, "Log"):  # since 0.4
+            _log_and_alert(clock)
         _a_worker_dies(clock, {"schedules": ["code:kept-hourly"], "limits": ["kept-crm"]} if newer else {})
 
 
@@ -57,6 +59,14 @@ def _jobs(clock):
     operations.pause(queue="held", actor="7 anna")
     step.using(queue_name="held").prepare("paused").enqueue()
     step.using(queue_name="held", expires=60).enqueue("too late")
+
+
+def _log_and_alert(clock):
+    models = django_backwave.models
+    dead = models.Job.objects.filter(name=refuse.job_name).first()
+    text = "2026-03-01T12:00:00.000Z WARNING shop: no use\n"
+    models.Log.objects.create(id=dead.pk, job=dead, attempt=1, start_number=1, text=text)
+    models.Alert.objects.create(pk=1, looked_at=clock.now)
 
 
 def _steps():

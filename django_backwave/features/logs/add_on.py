@@ -89,7 +89,7 @@ class Writer(Watched):
 
     def _failed(self, logs: tuple[AttemptLog, ...], error: Exception) -> None:
         drop_connection(self._runtime.using)
-        self._due.update(dict.fromkeys(logs, 0.0))
+        self._due |= dict.fromkeys(logs, 0.0)
         room, lost = MOST_KEPT, 0
         for log in reversed(self._due.copy()):
             room -= len(log.text()) + 500  # about the bytes of an empty one

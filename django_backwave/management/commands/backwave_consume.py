@@ -18,7 +18,7 @@ from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.management.arguments import seconds, whole
 from django_backwave.management.console import log_to_console
 from django_backwave.management.database import usable_database, wait_for_database
-from django_backwave.management.reloader import RELOAD_PATIENCE, START_AGAIN, reloading
+from django_backwave.management.reloader import RELOAD_PATIENCE, START_AGAIN, reloader_pid, reloading
 from django_backwave.management.serving import (
     MOST_MEGABYTES,
     enough_memory,
@@ -114,7 +114,7 @@ class Command(ShardSafeCommand):
 
     def _run(self, **options: Any) -> None:
         """Check the handlers, the databases and the broker queues, and then consume."""
-        parent = os.getppid() if options["reload"] else None
+        parent = reloader_pid() if options["reload"] else None
         discover()
         if self._checks_later:
             self.check()

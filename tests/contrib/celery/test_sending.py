@@ -386,8 +386,8 @@ def test_the_admin_finds_a_task_by_its_id_and_shows_its_arguments(tasks, admin_c
     found = admin_client.get(reverse("admin:django_backwave_job_changelist"), {"q": sent.id}).text
     page = admin_client.get(reverse("admin:django_backwave_job_change", args=[Job.objects.get().pk])).text
 
-    assert 'bw-arguments">(&#x27;&lt;b&gt;&#x27;,)</code>' in found
-    assert "<details><summary>Message</summary>" in page
+    assert 'bw-arguments">(&#x27;&lt;b&gt;&#x27;)</code>' in found
+    assert "<details><summary>JSON</summary>" in page
     assert "<b>" not in page
 
 

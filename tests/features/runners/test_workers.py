@@ -516,7 +516,7 @@ def test_a_failed_try_takes_its_programs_with_it_and_a_plain_failure_keeps_its_r
         assert output(enqueue("where"))["pid"] == runner
 
         assert attempt(enqueue("gives_up_on_a_wrapper")).error_class == "subprocess.TimeoutExpired"
-        assert not any(map(alive, pids(tmp_path / "left")[1:]))
+        wait_until_gone(pids(tmp_path / "left")[1:])
 
 
 @on_linux
