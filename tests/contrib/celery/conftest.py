@@ -15,7 +15,8 @@ from tests.store.conftest import no_vacuum  # noqa: F401
 
 @pytest.fixture(scope="session")
 def folder(tmp_path_factory):
-    os.environ["BACKWAVE_TEST_CELERY_FOLDER"] = str(tmp_path_factory.mktemp("celery"))
+    # Each module that imports this fixture gets one of its own, but the project reads the variable only once.
+    os.environ.setdefault("BACKWAVE_TEST_CELERY_FOLDER", str(tmp_path_factory.mktemp("celery")))
     import_module("django_backwave.contrib.celery.other_brokers")
 
 
