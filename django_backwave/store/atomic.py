@@ -254,8 +254,27 @@ def _busy_if_unreachable() -> Iterator[None]:
 
 
 def _read_committed(using: str) -> None:
-    with connections[using].cursor() as cursor:
-        cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+    """Set the level. This also finds a dead connection before the handler runs."""
+    connection = connections[using]
+    if not _begin_with_level(connection):
+        with connection.cursor() as cursor:
+            cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+
+
+def _begin_with_level(connection: Any) -> bool:
+    """Save the round trip in which psycopg 3 would send a plain BEGIN. Return whether that has worked.
+
+    If not, the next statement raises the error in Django's way.
+    """
+    pgconn = getattr(connection.connection, "pgconn", None)
+    if pgconn is None:
+        return False
+    pq = connection.Database.pq
+    if pgconn.transaction_status != pq.TransactionStatus.IDLE:
+        return False
+    with connection.wrap_database_errors:
+        result = pgconn.exec_(b"BEGIN ISOLATION LEVEL READ COMMITTED")
+    return bool(result.status == pq.ExecStatus.COMMAND_OK)
 
 
 def _may_begin(job: Claimed, worker: str, using: str, now: datetime | None) -> bool:

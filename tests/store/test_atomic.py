@@ -28,6 +28,7 @@ from django_backwave.store.database import clock
 from django_backwave.store.expire import expire
 from django_backwave.store.heartbeat import renew
 from django_backwave.store.operate.actions import cancel, requeue
+from django_backwave.store.postgres import plans
 from tests.app.models import Entry
 from tests.factories import (
     ERROR,
@@ -93,6 +94,59 @@ def test_the_writes_and_the_success_are_one():
     assert (done.started_at, done.finished_at) == (after(1), NOW)
     [attempt] = attempts(job)
     assert (attempt.number, attempt.outcome, attempt.worker) == (1, "succeeded", WORKER)
+
+
+def sql(text):
+    with connection.cursor() as cursor:
+        cursor.execute(text)
+        return cursor.fetchall() if cursor.description else None
+
+
+@pytest.mark.only_on("postgres")
+class TestOnPostgres:
+    @pytest.fixture(autouse=True)
+    def _new_session(self):
+        connection.close()
+        yield
+        connection.close()
+
+    def test_it_begins_with_its_level_and_completes_by_a_kept_plan(self, django_assert_num_queries):
+        complete(claimed())
+        sql("SET default_transaction_isolation = 'serializable'")
+        job, levels = claimed(), []
+
+        with django_assert_num_queries(5) as sent:  # with BEGIN, COMMIT and the handler's two
+            complete(job, lambda: levels.extend(sql("SHOW transaction_isolation")))
+
+        assert levels == [("read committed",)]
+        assert "EXECUTE backwave_complete" in sent.captured_queries[3]["sql"]
+
+    def test_a_session_that_has_lost_the_plan_keeps_the_handlers_work(self):
+        complete(claimed())
+
+        for job in (claimed(), claimed()):
+            complete(job, lambda: sql("DEALLOCATE ALL"))
+            assert outcomes(job) == [(1, "succeeded")]
+        assert Entry.objects.count() == 3
+
+    def test_a_session_that_has_the_plan_unexpectedly_does_too(self):
+        """A pooler hands out a session in which another client has prepared it."""
+        complete(claimed())
+        del plans._names[connection.connection]
+
+        complete(job := claimed())
+
+        assert (outcomes(job), Entry.objects.count()) == ([(1, "succeeded")], 2)
+
+    def test_a_dead_connection_is_found_before_the_handler_runs(self):
+        job, [(pid,)], ran = claimed(), sql("SELECT pg_backend_pid()"), []
+        with second_connection() as alias, connections[alias].cursor() as cursor:
+            cursor.execute("SELECT pg_terminate_backend(%s, 60000)", [pid])
+
+        with pytest.raises(DatabaseBusy):
+            complete(job, lambda: ran.append(1))
+
+        assert not ran
 
 
 def test_an_exception_takes_both_back():

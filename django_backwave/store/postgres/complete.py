@@ -2,7 +2,6 @@
 
 from datetime import datetime
 from functools import cache
-from typing import Any
 
 from django.db import connections
 
@@ -41,8 +40,7 @@ def complete(settlement: Settlement, *, worker: str, using: str, now: datetime |
         "started_at": settlement.started_at,
         **ends.PARAMETERS,
     }
-    with connections[using].cursor() as cursor:
-        row = _row_after(checks, sql, values, cursor)
+    row = plans.last_row("complete", checks, sql, values, using=using)
     if row is None:
         return CompletionResult.STALE
     failpoint("complete: row written")
@@ -51,19 +49,6 @@ def complete(settlement: Settlement, *, worker: str, using: str, now: datetime |
     failpoint("complete: tags written")
     trim([settlement], [settlement.key], using=using)
     return CompletionResult.HAS_CHILDREN if row[0] else CompletionResult.DONE
-
-
-def _row_after(checks: list[str], sql: str, values: dict[str, Any], cursor: Any) -> Any:
-    """Run statements that return nothing, then one more, and return its row."""
-    if plans.fills_in_values(cursor):
-        cursor.execute("; ".join([*checks, sql]), values)
-        while cursor.description is None and cursor.nextset():
-            pass
-    else:
-        for check in checks:
-            cursor.execute(check)
-        cursor.execute(sql, values)
-    return cursor.fetchone()
 
 
 @cache
