@@ -227,10 +227,15 @@ class DatabaseBack:
 
 @dataclass(frozen=True, slots=True)
 class Woken:
-    """A hint that a queue has something due (None: some queue). It only saves time."""
+    """A hint that a queue has something due (None: some queue). It only saves time.
+
+    ``lane``: where the job waits under a limit. ``more``: other jobs may follow without a hint.
+    """
 
     now: float
     queue: str | None = None
+    lane: str = ""
+    more: bool = True
 
 
 @dataclass(frozen=True, slots=True)

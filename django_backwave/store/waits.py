@@ -102,7 +102,7 @@ class EndListener:
         try:
             if is_pooled(connection):  # a LISTEN would stay on a session that others get
                 raise OperationalError(f"Database {connection.alias!r} is behind a pooler.")
-            return cls(connection, notify.Subscription(alias, channel=notify.ENDED, connection=connection))
+            return cls(connection, notify.Subscription(alias, channels=[notify.ENDED], connection=connection))
         except BaseException:
             connection.close()
             _free_listeners.release()

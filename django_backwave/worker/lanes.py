@@ -94,6 +94,11 @@ class Lanes:
         rest = REST * (self._monotonic() - began)
         self._list_at = began + (rest if self.declared or self._listing else max(rest, UNLIMITED_EVERY))
 
+    def heard(self, queue: str, lane: str) -> None:
+        """Record that a notification has named a lane, so that the next claim needs no listing."""
+        self._add([(queue, lane)])
+        self._exhausted[queue].discard(limit_of(lane))
+
     def _add(self, found: Iterable[tuple[str, str]]) -> None:
         for (queue, limit), group in groupby(sorted(found), lambda each: (each[0], limit_of(each[1]))):
             if limit not in self._claimers[queue]:

@@ -11,7 +11,7 @@ from django.db import connections
 from django_backwave.core.driver.holding import NEVER
 from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import one_line
-from django_backwave.store.database.notify import ANYWHERE, Subscription, alias_to_listen, cannot_listen
+from django_backwave.store.database.notify import Subscription, alias_to_listen, cannot_listen
 from django_backwave.worker import clock
 from django_backwave.worker.database import outages, patience
 from django_backwave.worker.database.connections import drop_connection, is_old
@@ -105,14 +105,15 @@ class Listener(Watched):
             logger.info("action=notify_back worker=%s database=%s", self._runtime.name, self._alias)
         self._silent = False
         self._listens_since = quiet_since = clock.monotonic()
-        self._wake({ANYWHERE})  # notifications may have been missed until now
+        self._runtime.wake(None)  # notifications may have been missed until now
         with selectors.DefaultSelector() as selector:
             selector.register(subscription, selectors.EVENT_READ)
             selector.register(self._wake_reader, selectors.EVENT_READ)
             while not self._runtime.exited.is_set() and (subscription.asked or not is_old(self.connection)):
                 left = quiet_since + (ANSWER_IN if subscription.asked else ASK_AFTER) - clock.monotonic()
                 if selector.select(min(left, LOOK_EVERY)):
-                    self._wake(subscription.heard())
+                    for queue, lane, more in subscription.news():
+                        self._runtime.wake(queue or None, lane, more=more)
                 elif left > LOOK_EVERY:
                     continue
                 elif subscription.asked:
@@ -120,10 +121,6 @@ class Listener(Watched):
                 else:
                     subscription.ask()
                 quiet_since = clock.monotonic()
-
-    def _wake(self, payloads: set[str]) -> None:
-        for payload in payloads:
-            self._runtime.wake(payload or None)
 
     def _wait_to_retry(self, error: Exception, began: float) -> None:
         """Log once that the worker only polls, and wait before the next try."""

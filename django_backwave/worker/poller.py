@@ -25,6 +25,7 @@ from django_backwave.core.protocol import (
     Settle,
     Settled,
     StoreCommand,
+    Woken,
 )
 from django_backwave.store.claim import claim, scan
 from django_backwave.store.claim_types import ClaimRequest, ClaimResult
@@ -125,6 +126,9 @@ class Poller(Watched):
         if not commands and (seconds := self._attempts.ask(Driver.gather_for)) >= SHORTEST_REST:
             runtime.exited.wait(seconds)
         for event in self._poller_queue.events(0.0 if commands else self._idle_seconds()):
+            match event:
+                case Woken(_, str(queue), lane) if lane and runtime.options.serves(queue):
+                    self._lanes.heard(queue, lane)
             self._attempts.feed(event)
         self.connection = connections[runtime.using]  # for the watchdog to cut, if it hangs
         runtime.confirmations.answer(runtime.using)

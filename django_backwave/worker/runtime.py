@@ -55,9 +55,9 @@ class Runtime:
         self.heartbeat_timer = HeartbeatTimer(self.exited)
         self.confirmations = Confirmations(self._begin_rounds)
 
-    def wake(self, queue: str | None) -> None:
-        """Make the worker look for due jobs in a queue, or with None in all of its queues."""
-        self.poller_queue.put(Woken(clock.monotonic(), queue))
+    def wake(self, queue: str | None, lane: str = "", *, more: bool = True) -> None:
+        """Make the worker look for due jobs in a queue, or with None in all of its queues. See ``Woken``."""
+        self.poller_queue.put(Woken(clock.monotonic(), queue, lane, more))
 
     def database_is_back(self) -> None:
         """End the wait of every thread that has failed, because a statement has succeeded again."""

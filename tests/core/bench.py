@@ -149,9 +149,9 @@ class Bench:
         answers = {job.key: renewal for job, renewal in renewals.items()}
         return self.feed(Renewed(self.now, answers, self.now - took))
 
-    def woken(self, queue: str | None = None) -> list[Command]:
+    def woken(self, queue: str | None = None, lane: str = "", *, more: bool = True) -> list[Command]:
         """Let somebody say that a queue has something due."""
-        return self.feed(Woken(self.now, queue))
+        return self.feed(Woken(self.now, queue, lane, more))
 
     def paused(self, *queues: str, names: Collection[str] = ()) -> list[Command]:
         """Let a heartbeat read that these queues and job names, and no others, are paused."""

@@ -414,9 +414,9 @@ class World(RuleBasedStateMachine):
         assert renewed == {each.key for each in commands if isinstance(each, Extend)}
         self.lost |= lost
 
-    @rule(queue=st.sampled_from([None, *QUEUES]))
-    def a_wake_up_comes(self, queue: str | None) -> None:
-        self.feed(Woken(self.now, queue))
+    @rule(queue=st.sampled_from([None, *QUEUES]), more=st.booleans())
+    def a_wake_up_comes(self, queue: str | None, more: bool) -> None:
+        self.feed(Woken(self.now, queue, more=more))
 
     @rule(queues=st.frozensets(st.sampled_from(QUEUES)), names=st.frozensets(st.sampled_from(NAMES)))
     def pauses_are_read(self, queues: frozenset[str], names: frozenset[str]) -> None:

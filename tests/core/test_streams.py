@@ -38,7 +38,7 @@ class Arrivals:
             while self._coming and self._coming[0] <= bench.now:
                 self._ready.append(self._coming.pop(0))
                 if self.notifies and self._throttle.permits("default", "mail"):
-                    bench.woken("mail")
+                    bench.woken("mail", more=self._throttle.is_tight("default", "mail"))
             if bench.open:
                 self._answer()
             else:

@@ -54,18 +54,22 @@ class Person:
         """Make a call under this name."""
         self._world.call(Call(self, kind, work, done, place=(self.name, kind), slow=slowly))
 
-    def woken(self, queue: str | None) -> None:
+    def woken(self, queue: str | None, lane: str = "") -> None:
         """Let a notification go out to all workers."""
         happens = self._world.faults.happens
+        # Even one that says that no others are left out may be followed by one that is lost.
+        more = queue is None or self._world.streams.of(
+            "hint-more", self.name, self._world.clock.micros
+        ).chance(0.3)
         for host in self._hosts:
             draw = self._world.streams.of("hint", self.name, host.index)
             if happens("hint-lost", self.name, host.index) is not None:
                 self._world.saw("notification lost")
                 continue
-            self._world.at(draw.between(0.0002, 0.02), partial(host.wake, queue))
+            self._world.at(draw.between(0.0002, 0.02), partial(host.wake, queue, lane, more=more))
             if happens("hint-doubled", self.name, host.index) is not None:
                 self._world.saw("notification doubled")
-                self._world.at(draw.between(0.0, 0.5), partial(host.wake, queue))
+                self._world.at(draw.between(0.0, 0.5), partial(host.wake, queue, lane, more=more))
 
 
 class Client(Person):
@@ -92,7 +96,7 @@ class Client(Person):
             job = spec.job.id.hex
             if ended.error is None:
                 oracles.accepted.add(job)
-                self.woken(spec.job.queue)
+                self.woken(spec.job.queue, spec.job.lane or "")
             elif isinstance(ended.error, RolledBack):
                 oracles.rolled_back.add(job)
                 self._world.saw("enqueue rolled back")

@@ -457,12 +457,23 @@ class Process:
         self._inbox.append(event)
         self.world.at(0.0, self._read_inbox, self)
 
+    def hear(self, event: Woken) -> None:
+        """Take a notification. One that names a lane waits for the poller, whose lanes it changes."""
+        if event.lane:
+            self._inbox.append(event)
+            self._read_inbox()
+        else:
+            self.feed(event)
+
     def _read_inbox(self) -> None:
         if self._pumping:
             return
         inbox, self._inbox = self._inbox, []
         reports = [report for event in inbox if isinstance(event, Finished) for report in event.reports]
         for event in inbox:
+            if isinstance(event, Woken) and event.lane and self.driver.options.serves(event.queue):
+                self.world.saw("notification named a lane")
+                self._lanes.heard(event.queue, event.lane)
             if not isinstance(event, Finished) and self.alive:
                 self.feed(event)
         if reports and self.alive:
@@ -700,10 +711,10 @@ class Host:
             self._see_to_estate(process.name, process.options.lease, ordered=True)
         self.world.at(0.3, self.start)
 
-    def wake(self, queue: str | None) -> None:
+    def wake(self, queue: str | None, lane: str = "", *, more: bool = True) -> None:
         """Deliver a notification."""
         if self.process is not None and self.process.alive:
-            self.process.feed(Woken(self.process.now(), queue))
+            self.process.hear(Woken(self.process.now(), queue, lane, more))
 
     def lose(self) -> None:
         """Be gone for ever."""

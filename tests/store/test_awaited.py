@@ -52,7 +52,7 @@ class Listening:
     """Hears of the ends that are told while a test runs."""
 
     def __init__(self, alias):
-        self._subscription = Subscription(alias, channel=ENDED)
+        self._subscription = Subscription(alias, channels=[ENDED])
 
     def heard(self):
         """Return the ids so far: a last word is sent, and waited for, after which nothing can come."""

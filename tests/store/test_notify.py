@@ -53,7 +53,7 @@ class EndListener:
     """Hears what is committed while a test runs."""
 
     def __init__(self, alias):
-        self._subscription = Subscription(alias)
+        self._subscription = Subscription(alias, channels=[CHANNEL])  # as a worker of 0.3 does
 
     def heard(self):
         """Return the payloads so far: a last one is sent, and waited for, after which nothing can come."""

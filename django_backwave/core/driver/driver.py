@@ -29,6 +29,7 @@ from django_backwave.core.driver.prefetch import PATIENCE, Prefetch
 from django_backwave.core.driver.scan_timer import ScanTimer
 from django_backwave.core.driver.streams import Streams
 from django_backwave.core.driver.watermarks import Watermarks
+from django_backwave.core.outcome import Succeeded
 from django_backwave.core.protocol import (
     Began,
     Chore,
@@ -241,8 +242,8 @@ class Driver:
                 self._failed(event)
             case DatabaseBack(now):
                 self._quiet_until = min(self._quiet_until, now)
-            case Woken(now, queue):
-                self._woken(queue, now)
+            case Woken():
+                self._woken(event)
             case Paused() | Unable():
                 return self._paused(event)
             case StopRequested(now, patient):
@@ -364,6 +365,9 @@ class Driver:
 
     def _settled(self, now: float, verdicts: Mapping[AttemptKey, Verdict]) -> None:
         self._settle_failed, self._trouble, self._settle_size = False, 0, BATCH
+        reports = (held.report for held in self._held.settling.values())
+        if not all(each and isinstance(each.outcome, Succeeded) for each in reports):
+            self._scan_timer.is_told = False  # only a scan tells when such a job is due again
         self._saw_work(now)
         self._fill_places(held.job for held in self._held.settling.values())
         for key, verdict in verdicts.items():
@@ -418,14 +422,22 @@ class Driver:
         self._rotation.add_first([name for name in due if not is_lanes(name)])
         self._add_lanes(self._with_lanes)  # least recently served first, because they may share a gate
 
-    def _woken(self, queue: str | None, now: float) -> None:
+    def _woken(self, event: Woken) -> None:
+        queue, now = event.queue, event.now
         if queue is None:
+            self._scan_timer.is_told = False
             self._saw_work(now)
             self._scan_timer.by(now)
         elif queue not in self._pauses.queues and self.options.serves(queue):
-            self._rotation.add([queue])
-            self._scan_timer.notified(queue)
-            self._streams.notified(queue, now)
+            name = lanes_of(queue) if event.lane else queue
+            if event.lane:
+                self._with_lanes.setdefault(queue)
+            self._rotation.add([name])
+            # A drain ends only after a scan, and should not wait for the next poll.
+            self._scan_timer.is_told = not (event.more or self.options.drain)
+            if not self._scan_timer.is_told:
+                self._scan_timer.notified(name)
+                self._streams.notified(queue, now)
 
     def _paused(self, event: Paused | Unable) -> list[Command]:
         news = self._pauses.learn(event)

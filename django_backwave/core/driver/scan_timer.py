@@ -35,6 +35,7 @@ class ScanTimer:
         self._followed_at = -math.inf  # when a stream was claimed from last
         self._calm = False  # the worker has seen no work since the latest scan was sent
         self.fresh = False  # the same, and that scan has been answered: a drain may rely on it
+        self.is_told = False  # the latest work came by a notification whose sender leaves none out
         self.scanning = False
         self.next_at = now
 
@@ -56,6 +57,8 @@ class ScanTimer:
         self.fresh = self._calm
         seconds = {queue: seconds for queue, seconds in event.due.items() if queue not in closed}
         due = [queue for queue in seconds if seconds[queue] <= 0]
+        if due and not busy:  # no notification has announced these
+            self.is_told = False
         self._idle = 0 if due else self._idle + 1
         wait = min(self._poll, EAGER * 2.0 ** min(self._idle, 32))
         wait = self._poll if due else wait * (0.75 + 0.5 * self._random())
@@ -86,24 +89,26 @@ class ScanTimer:
         self._followed_at = now
 
     def saw_work(self, now: float, *, busy: bool) -> None:
-        """Scan again soon: more jobs may follow, and a handler may have enqueued some."""
+        """Scan again soon, as more jobs may follow; unless those will send notifications."""
         self.fresh = self._calm = False
+        if self.is_told:
+            return
         self._idle = 0
         if not busy:
             self.soon(now)
 
     def notified(self, queue: str) -> None:
-        """Record a notification for a queue."""
+        """Record a notification for a queue, after which others may be left out."""
         self._notified.add(queue)
 
     def came_short(self, queue: str, now: float, *, busy: bool) -> None:
         """Record that a queue gave fewer jobs than a claim asked for.
 
-        After a notification, scan again soon: not every enqueue sends one.
+        After such a notification, scan again soon.
         """
         if queue in self._notified:
             self._notified.discard(queue)
             self._idle = 0
             self.soon(now)
         if not busy:  # a job that has ended since the latest scan may have enqueued more
-            self.by(now + (self._poll if self._calm else self._moment(now)))
+            self.by(now + (self._poll if self._calm or self.is_told else self._moment(now)))

@@ -5,10 +5,11 @@ workers and waiters poll anyway, so one that is left out, lost or late costs a w
 the server's queue of notifications is full, a transaction that sends one cannot commit.
 """
 
+import json
 import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import DatabaseError, InterfaceError, connections
@@ -22,6 +23,10 @@ from django_backwave.store.database.locking import is_postgres
 
 #: The channel for workers. The payload is a queue's name.
 CHANNEL = "django_backwave"
+
+#: Each notification on ``CHANNEL`` comes with one on this channel, whose payload is ``News`` as JSON.
+#: Releases before 0.4 know only ``CHANNEL``.
+DETAILS = "django_backwave_details"
 
 #: The channel for waits. The payload is a job's id.
 ENDED = "django_backwave_ended"
@@ -39,6 +44,27 @@ MOST_QUEUES = 1000
 PAUSE = 60.0
 
 _paused_until = -math.inf
+
+
+class News(NamedTuple):
+    """A job is due in a queue, under a limit if it has a ``lane``. ``more``: others may come unannounced."""
+
+    queue: str
+    lane: str = ""
+    more: bool = True
+
+    def payloads(self) -> tuple[str, str]:
+        """Return what is sent on ``CHANNEL`` and on ``DETAILS``."""
+        return self.queue, json.dumps(self)
+
+    @staticmethod
+    def read(payload: str) -> "News":
+        """Read a payload of ``DETAILS``. Anybody may send one, so nonsense stands for news of any queue."""
+        with suppress(ValueError, RecursionError):  # UnicodeEncodeError is a ValueError
+            match json.loads(payload):
+                case [str(queue), str(lane), bool(more), *_] if b"\0" not in (queue + lane).encode():
+                    return News(queue, lane, more)
+        return News(ANYWHERE)
 
 
 class Throttle:
@@ -67,20 +93,26 @@ class Throttle:
         self._used_until[key] = used_until + SPACING
         return True
 
+    def is_tight(self, using: str, payload: str) -> bool:
+        """Whether more than half of a burst is used up, so that the next ones may be left out."""
+        return self._used_until.get((using, payload), -math.inf) - self._now() > SPACING * (BURST + 1) / 2
+
 
 _throttle = Throttle(clock.monotonic)
 
 
 class NotifyingInstant(Func):
-    """Takes a payload and an instant. Evaluates to the instant and sends NOTIFY, which saves a round trip."""
+    """Takes ``News.payloads()`` and an instant. Evaluates to the instant, and notifies on the way."""
 
-    arity = 2
+    arity = 3
     output_field = InstantField()
 
     def as_sql(self, compiler: Any, *_: Any, **__: Any) -> Any:
         """Take the instant from a sub-select, which runs once."""
-        (payload, of_payload), (at, of_at) = map(compiler.compile, self.get_source_expressions())
-        return f"(SELECT {at}::timestamptz FROM PG_NOTIFY(%s, {payload}))", [*of_at, CHANNEL, *of_payload]
+        compiled = map(compiler.compile, self.get_source_expressions())
+        (queue, of_queue), (details, of_details), (at, of_at) = compiled
+        both = f"PG_NOTIFY(%s, {details}) a, PG_NOTIFY(%s, {queue}) b"
+        return f"(SELECT {at}::timestamptz FROM {both})", [*of_at, DETAILS, *of_details, CHANNEL, *of_queue]
 
 
 def permitted(payload: str, *, using: str) -> bool:
@@ -90,12 +122,25 @@ def permitted(payload: str, *, using: str) -> bool:
     return enabled() and _throttle.permits(using, payload)
 
 
-def wake(payloads: Iterable[str], *, using: str) -> None:
-    """Send a notification for each of these queues, in the caller's transaction, unless it is throttled."""
-    permits = [payload for payload in payloads if permitted(payload, using=using)]
-    if permits:
+def payloads_for(queue: str, lane: str | None = None, *, using: str) -> tuple[str, str] | tuple[None, None]:
+    """Return the payloads that announce one due job, or None for both if none is to be sent now."""
+    if not permitted(queue, using=using):
+        return None, None
+    return News(queue, lane or "", _throttle.is_tight(using, queue)).payloads()
+
+
+def wake(queues: Iterable[str], *, using: str) -> None:
+    """Send a notification for each of these queues, in the caller's transaction, unless it is throttled.
+
+    It names no lanes, so workers go on to look for themselves.
+    """
+    if permits := [News(queue).payloads() for queue in queues if permitted(queue, using=using)]:
         with connections[using].cursor() as cursor:
-            cursor.execute("SELECT pg_notify(%s, name) FROM unnest(%s::text[]) AS name", [CHANNEL, permits])
+            cursor.execute(
+                "SELECT pg_notify(%s, details), pg_notify(%s, queue) "
+                "FROM unnest(%s::text[], %s::text[]) AS news(queue, details)",
+                [DETAILS, CHANNEL, *map(list, zip(*permits, strict=True))],
+            )
 
 
 def enabled() -> bool:
@@ -125,7 +170,11 @@ class Subscription:
     """Listens on the connection that this thread has to an alias, which is to be used for nothing else."""
 
     def __init__(
-        self, using: str, *, channel: str = CHANNEL, connection: BaseDatabaseWrapper | None = None
+        self,
+        using: str,
+        *,
+        channels: Iterable[str] = (CHANNEL, DETAILS),
+        connection: BaseDatabaseWrapper | None = None,
     ) -> None:
         """Connect, if need be, and listen. Raises whatever the connection does.
 
@@ -133,7 +182,8 @@ class Subscription:
         """
         where: Any = connections[using] if connection is None else connection
         with where.cursor() as cursor:
-            cursor.execute(f"LISTEN {channel}")
+            for channel in channels:
+                cursor.execute(f"LISTEN {channel}")
         self._raw = where.connection.pgconn
         self.asked = False  # for a sign of life that has not come yet
 
@@ -143,13 +193,25 @@ class Subscription:
 
     def heard(self) -> set[str]:
         """Return the payloads that have come in. Never waits; raises if the connection is lost."""
+        return {payload for _, _, payload in self._received()}
+
+    def news(self) -> list[News]:
+        """Return what has come in for workers, those with ``more`` last. It waits and raises as ``heard``."""
+        received = self._received()
+        told = {(sender, News.read(text)) for channel, sender, text in received if channel == DETAILS}
+        named = {(sender, text) for channel, sender, text in received if channel == CHANNEL}
+        # Who sends no details is of an earlier release, and may leave out notifications at any time.
+        bare = named - {(sender, each.queue) for sender, each in told}
+        found = {each for _, each in told} | {News(queue) for _, queue in bare}
+        return sorted(found, key=lambda each: each.more)
+
+    def _received(self) -> set[tuple[str, int, str]]:
+        """Return the channel, the sender's session and the payload of each notification."""
         self._raw.consume_input()
         while self.asked and not self._raw.is_busy():
             self.asked = self._raw.get_result() is not None  # what it is does not matter
-        payloads = set()
-        while (notification := self._raw.notifies()) is not None:
-            payloads.add(notification.extra.decode())
-        return payloads
+        received = iter(self._raw.notifies, None)
+        return {(each.relname.decode(), each.be_pid, each.extra.decode()) for each in received}
 
     def ask(self) -> None:
         """Ask the server for a sign of life, without waiting for it: it may be out of reach."""

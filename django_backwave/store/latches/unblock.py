@@ -187,8 +187,8 @@ def free(child_ids: Collection[UUID], at: Expression, using: str) -> None:
     }
     if ready:
         queues = set(ready.values())
-        payload = queues.pop() if len(queues) == 1 else notify.ANYWHERE
-        _make_ready(list(ready), at, payload if notify.permitted(payload, using=using) else None, using=using)
+        queue = queues.pop() if len(queues) == 1 else notify.ANYWHERE
+        _make_ready(list(ready), at, *notify.payloads_for(queue, using=using), using=using)
 
 
 @compiled.once
@@ -199,9 +199,11 @@ def _children(ids: Collection[UUID], *, using: str) -> Statement:
 
 
 @compiled.once
-def _make_ready(ids: Collection[UUID], at: Expression, payload: str | None, *, using: str) -> Statement:
-    """Make locked jobs ready, due from now on at the earliest. With a ``payload`` it wakes workers."""
-    due_at = Greatest("due_at", at if payload is None else notify.NotifyingInstant(payload, at))
+def _make_ready(
+    ids: Collection[UUID], at: Expression, queue: str | None, details: str | None, *, using: str
+) -> Statement:
+    """Make locked jobs ready, due from now on at the earliest. With payloads it wakes workers."""
+    due_at = Greatest("due_at", at if queue is None else notify.NotifyingInstant(queue, details, at))
     return updating(rows.jobs(ids, using), state=READY, due_at=due_at)
 
 

@@ -1,0 +1,81 @@
+"""A worker believes a notification that says that none is left out, and looks for itself after any other."""
+
+import pytest
+
+from django_backwave.core.driver.dispatch import lanes_of
+from django_backwave.core.driver.scan_timer import EAGER
+from django_backwave.core.outcome import Snoozed
+from django_backwave.core.protocol import Claim, Scan, Start
+from tests.core.bench import of_kind
+from tests.core.test_streams import Arrivals
+
+POLL = 60.0
+
+
+@pytest.fixture
+def worker():
+    """A worker that has been idle for long, and whose next scan is far away."""
+    made = Arrivals()
+    made.run(3 * POLL)
+    while made.bench.driver._scan_timer.next_at < made.bench.now + POLL / 2:
+        made.run(1.0)
+    made.sent.clear()
+    return made
+
+
+def run_one(worker, *, outcome=None, **news):
+    worker.bench.woken("mail", **news)
+    [start] = of_kind(worker.bench.claimed(1), Start)
+    worker.bench.finished(start.job, outcome=outcome)
+    worker.run(4 * EAGER)
+
+
+def test_jobs_that_come_one_by_one_cost_no_scan(worker):
+    worker.come(20, every=1.0)
+    worker.run(21.0)
+
+    assert (len(worker.waits), worker.sent[Claim], worker.sent[Scan]) == (20, 20, 0)
+
+
+def test_a_worker_that_loses_the_job_to_another_does_not_scan(worker):
+    worker.bench.woken("mail", more=False)
+    worker.run(5.0)
+
+    assert (worker.sent[Claim], worker.sent[Scan]) == (1, 0)
+
+
+def test_polls_go_on_and_find_what_nobody_has_announced(worker):
+    run_one(worker, more=False)
+    worker.notifies = False
+    worker.come(1, every=1.0)
+    worker.run(1.25 * POLL)
+
+    assert len(worker.waits) == 1
+    assert not worker.bench.driver._scan_timer.is_told
+
+
+@pytest.mark.parametrize("news", [{"more": True}, {"more": False, "outcome": Snoozed(0.1)}], ids=str)
+def test_it_scans_soon_if_jobs_may_come_unannounced(worker, news):
+    run_one(worker, **news)
+
+    assert worker.sent[Scan]
+
+
+def test_one_queues_calm_does_not_hide_anothers_burst(worker):
+    worker.bench.woken("mail", more=True)
+    worker.bench.woken("reports", more=False)
+    worker.run(4 * EAGER)
+
+    assert worker.sent[Scan]
+
+
+def test_a_limited_job_is_claimed_from_its_lane_at_once(worker):
+    [claim] = worker.bench.woken("mail", "smtp/", more=False)
+
+    assert (claim.queue, claim.more_queues) == (lanes_of("mail"), ())
+
+
+def test_a_paused_queues_lanes_are_left_alone(worker):
+    worker.bench.paused("mail")
+
+    assert not of_kind(worker.bench.woken("mail", "smtp/", more=False), Claim)
