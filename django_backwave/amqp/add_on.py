@@ -9,12 +9,15 @@ from django_backwave.amqp import links, sequences
 from django_backwave.amqp.store import inbox
 from django_backwave.core.bridge import MESSAGES
 from django_backwave.worker import clock
-from django_backwave.worker.add_on import AddOn
+from django_backwave.worker.add_on import AddOn, Swept
 from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.runtime import Runtime
 
 #: Seconds for which a drain waits for RabbitMQ at its start. Without the link it sends no messages.
 LINK_WITHIN = 10.0
+
+#: Seconds between two searches for sequences that have lost their flush. Their messages wait meanwhile.
+REVIVE_EVERY = 60.0
 
 
 class Messages(AddOn):
@@ -25,6 +28,7 @@ class Messages(AddOn):
         self._link = links.from_settings(runtime.heartbeat_timer.beat_now)
         self._keep_received = conf.seconds_or_none("KEEP_RECEIVED")
         self._sequence = ""  # how far the search for sequences without a flush has come
+        self._revive_at = clock.monotonic() + REVIVE_EVERY * clock.random()
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -37,11 +41,16 @@ class Messages(AddOn):
         if self.runtime.options.serves(MESSAGES):
             self._link.open(wait=LINK_WITHIN if self.runtime.options.drain else 0.0)
 
+    def sweep(self) -> Swept:
+        """Give a flush to the sequences that have lost theirs, if that is due."""
+        if clock.monotonic() >= self._revive_at:
+            self._revive_at = clock.monotonic() + REVIVE_EVERY
+            self._sequence = sequences.revive(after=self._sequence, using=self.runtime.using)
+        return Swept()
+
     def prune(self) -> bool:
-        """Forget old messages, and give a flush to the sequences that have lost theirs."""
-        received = inbox.prune(keep=self._keep_received, using=self.runtime.using)
-        self._sequence = sequences.revive(after=self._sequence, using=self.runtime.using)
-        return received >= inbox.SLICE
+        """Forget old messages."""
+        return inbox.prune(keep=self._keep_received, using=self.runtime.using) >= inbox.SLICE
 
     def closed_queues(self) -> set[str]:
         """Return the queue of messages while RabbitMQ is away, because each would take a slot in vain."""

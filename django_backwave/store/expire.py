@@ -9,7 +9,7 @@ from enum import Enum
 from typing import Any
 from uuid import UUID
 
-from django.db.models import Q
+from django.db.models import Expression, Q, QuerySet
 
 from django_backwave.core.outcome import Abandoned, Decision, Numbers, Released, decide, under_cancel
 from django_backwave.core.states import GIVEN_UP, READY, WAITING, AttemptOutcome, JobState
@@ -44,6 +44,21 @@ class ExpiredLease:
     counted_as: Kind | None = field(default=None, compare=False)
 
 
+def lapsed(at: Expression, using: str) -> list[QuerySet[Any]]:
+    """Return the query for what ``expire`` has to do."""
+    # ORDER BY forces the index. Without it, PostgreSQL may read the whole table to find nothing.
+    return [Lease.objects.using(using).expired(at).order_by("lease_expires_at")]
+
+
+def not_started_in_time(at: Expression, using: str) -> list[QuerySet[Any]]:
+    """Return the queries for what ``expire_waiting`` has to do."""
+    # Asked for WAITING alone, PostgreSQL may read all lanes. Elsewhere the index is ordered within one state.
+    return [
+        Job.objects.using(using).filter(state__in=states, expires_at__lte=at).order_by("expires_at")
+        for states in ([(WAITING, READY)] if is_postgres(using) else [(READY,), (WAITING,)])
+    ]
+
+
 @quarantining_unreadable
 def expire(
     *, jitter: Callable[[], float], limit: int = SLICE, using: str, now: datetime | None = None
@@ -55,14 +70,13 @@ def expire(
     ``jitter`` draws a random number in [0, 1).
     """
     # Usually no lease has lapsed, so check before opening a transaction, which takes SQLite's write lock.
-    # ORDER BY forces the index. Without it, PostgreSQL may read the whole table to find nothing.
-    found = Lease.objects.using(using).expired(clock.statement(using, now)).order_by("lease_expires_at")
+    [found] = lapsed(clock.statement(using, now), using)
     if not found.values_list("pk", flat=True)[:1]:
         return []
     with writing(using):
         at = clock.read(using, now)
-        lapsed = Lease.objects.using(using).expired(at).order_by("lease_expires_at")[:limit]
-        return _dispose(lapsed, _End.LAPSED, at=at, jitter=jitter, using=using)
+        over = Lease.objects.using(using).expired(at).order_by("lease_expires_at")[:limit]
+        return _dispose(over, _End.LAPSED, at=at, jitter=jitter, using=using)
 
 
 def expire_dead(
@@ -145,17 +159,14 @@ def expire_waiting(*, limit: int = SLICE, using: str, now: datetime | None = Non
     Claims cancel what they come across; this is for jobs that no claim reaches yet, or ever.
     """
     expired: list[ExpiredJob] = []
-    # Asked for WAITING alone, PostgreSQL may read all lanes. Elsewhere the index is ordered within one state.
-    for states in [(WAITING, READY)] if is_postgres(using) else [(READY,), (WAITING,)]:
-        rows = Job.objects.using(using).filter(state__in=states, expires_at__lte=clock.statement(using, now))
-        # ORDER BY forces the index, as in ``expire``.
-        ids = list(rows.order_by("expires_at").values_list("pk", flat=True)[: limit - len(expired)])
+    for rows in not_started_in_time(clock.statement(using, now), using):
+        ids = list(rows.values_list("pk", flat=True)[: limit - len(expired)])
         if not ids:  # the usual case, which needs no transaction
             continue
         with writing(using):
             # By primary key alone: MySQL would lock all rows of the index range that it walks.
             free = skip_locked(Job.objects.using(using).filter(pk__in=ids).order_by("pk"), using=using)
-            still = [job_id for job_id, now_in in free.values_list("pk", "state") if now_in in states]
+            still = [job_id for job_id, state in free.values_list("pk", "state") if state in (READY, WAITING)]
             expired += cancel_expired(still, at=clock.read(using, now), using=using)
     return expired
 

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
+from django_backwave.store.sweeps import Finder
 from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.watched import Watched
@@ -24,6 +25,8 @@ class AddOn:
         self.runtime = runtime
         #: The worker runs each in a thread of its own, and ends if one returns before ``runtime.exited``.
         self.threads: list[Watched] = []
+        #: If set, ``sweep`` is only called when this finds a row. The worker asks for all in one statement.
+        self.sweeps_for: Finder | None = None
 
     # In the main thread.
 
@@ -55,7 +58,7 @@ class AddOn:
         return Swept()
 
     def prune(self) -> bool:
-        """Delete old rows, about once a minute. Return whether there may be more."""
+        """Delete old rows, every few minutes. Return whether there may be more."""
         return False
 
     # In the heartbeat's thread.

@@ -3,18 +3,15 @@
 import logging
 import math
 from collections.abc import Callable, Sequence
-from datetime import datetime
-from functools import partial
 
 from django_backwave.core.driver.chores import PRUNE, SWEEP
 from django_backwave.core.protocol import Chore, Event, Woken
-from django_backwave.core.states import JobState
-from django_backwave.store import expire, retention, rewind
+from django_backwave.store import expire, rewind, sweeps
 from django_backwave.store.latches import stranded
-from django_backwave.store.latches.sweep import Sweeper
-from django_backwave.store.limits import gates
+from django_backwave.store.latches.sweep import Sweeper, Swept, unswept
 from django_backwave.worker import clock
 from django_backwave.worker.add_on import AddOn
+from django_backwave.worker.pruner import Pruner
 from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.watched import Watched
 from django_backwave.worker.writers import WritersWatch
@@ -36,7 +33,10 @@ class Chores:
         self._walk, self._walk_at = stranded.Walk(), -math.inf
         self._rewinding, self._rewind_at = rewind.Walk(runtime.options.lease), -math.inf
         self._writers = WritersWatch(runtime.using, log=runtime.reporter.log)
-        self._pruned: dict[JobState, datetime] = {}  # how far earlier prunes have come
+        self._pruner = Pruner(runtime, poller)
+        self._finders: list[sweeps.Finder] = [expire.lapsed, expire.not_started_in_time, unswept]
+        self._finders += [each.sweeps_for for each in add_ons if each.sweeps_for]
+        self._was_cut_short = False  # the last sweep stopped in the middle of a pass
 
     def do(self, chore: Chore) -> bool:
         """Do one slice of a chore, and return whether there may be more."""
@@ -50,22 +50,25 @@ class Chores:
     def _sweep(self) -> bool:
         """End expired leases, cancel expired jobs, unblock children, and let each add-on sweep."""
         runtime = self._runtime
-        leases = expire.expire(jitter=clock.random, using=runtime.using)
+        due = self._finders if self._was_cut_short else sweeps.with_work(self._finders, using=runtime.using)
+        leases = expire.expire(jitter=clock.random, using=runtime.using) if expire.lapsed in due else []
         runtime.reporter.leases_expired(leases)
         runtime.tally_writer.leases_expired(leases)
         if leases:  # their jobs are due now, and nothing else wakes an idle worker
             runtime.wake(None)
-        expired = expire.expire_waiting(using=runtime.using)
+        expired = expire.expire_waiting(using=runtime.using) if expire.not_started_in_time in due else []
         runtime.reporter.jobs_expired(expired)
         freed = self._free_stranded()  # first, as it may cancel jobs that have children
-        swept = self._latches.sweep(using=runtime.using)
-        others = [each.sweep() for each in self._add_ons]
+        # The answer still holds: a parent that has ended just now was flagged, or had a fresh latch.
+        swept = self._latches.sweep(using=runtime.using) if unswept in due or freed else Swept(False, False)
+        others = [each.sweep() for each in self._add_ons if each.sweeps_for in (None, *due)]
+        self._was_cut_short = swept.more or any(each.more for each in others)
         rewound = self._rewind()
         if freed or swept.unblocked or rewound or any(each.woke for each in others):
             self._feed(Woken(clock.monotonic(), None))  # not queued, or a drain could exit first
         self._writers.look_if_due()
-        more = any(each.more for each in others) or (runtime.options.drain and self._rewinding.is_under_way)
-        return swept.more or more or expire.SLICE in (len(leases), len(expired))
+        more = self._was_cut_short or (runtime.options.drain and self._rewinding.is_under_way)
+        return more or expire.SLICE in (len(leases), len(expired))
 
     def _rewind(self) -> bool:
         """Correct a slice of what a clock that was ahead has written, if that is due; return whether any."""
@@ -108,19 +111,10 @@ class Chores:
         return any_freed
 
     def _prune(self) -> bool:
-        """Delete old rows. Operations go first, because a job is kept while its operation is."""
-        runtime, counts = self._runtime, []
-        jobs = partial(
-            retention.prune,
-            keep_done=runtime.keep_done,
-            keep_dead=runtime.keep_dead,
-            past=self._pruned,
-            looks=retention.LOOKS,
-        )
-        for part in (retention.prune_operations, jobs, retention.forget, gates.prune):
-            counts.append(part(using=runtime.using))
-            self._poller.round_at = clock.monotonic()  # or the watchdog would take a long prune for a hang
-        retention.prune_workers(using=runtime.using)
-        more = [each.prune() for each in self._add_ons]
-        # Half a slice counts as full, because locked rows were skipped.
-        return max(counts) > retention.SLICE // 2 or any(more)
+        """Delete old rows, those of the add-ons last."""
+        more = [self._pruner.prune(), *(each.prune() for each in self._add_ons)]
+        return any(more)
+
+    def close(self) -> None:
+        """Wait a moment for work that is under way in another thread."""
+        self._pruner.close()

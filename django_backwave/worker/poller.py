@@ -91,6 +91,7 @@ class Poller(Watched):
                 self._check_drain()
         finally:
             drop_connection(runtime.using)
+            self._chores.close()
 
     def _check_drain(self) -> None:
         """Ask the database, because another process may have run or handed back the same jobs."""

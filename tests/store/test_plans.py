@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from itertools import islice
 
@@ -19,7 +20,9 @@ from django_backwave.store.heartbeat import renew
 from django_backwave.store.postgres import plans
 from django_backwave.store.release import release_unknown
 from django_backwave.store.retention import prune
+from django_backwave.store.sweeps import with_work
 from tests.factories import NOW, WORKER, after, claim, lapsed, ready, report, send
+from tests.worker.test_chores import FINDERS
 
 pytestmark = pytest.mark.django_db
 
@@ -168,6 +171,15 @@ class TestPostgres:
         assert not [node for node in nodes(root) if node["Node Type"].endswith("Sort")]
         assert buffers(root) < 100
 
+    def test_the_question_before_a_sweep(self):
+        """It reads the first entry of each small index."""
+        [statement] = statements(with_work, FINDERS)
+
+        root = plan(*statement)
+
+        assert_indexed(root, "backwave_lease", "backwave_expiry", "backwave_latching")
+        assert buffers(root) < 100
+
     def test_sweep_of_expired_jobs(self):
         """The sweep reads what has expired and not started, first come first; the history costs nothing."""
         assert Job.objects.filter(state=JobState.READY, expires_at__isnull=False).count() == 1_000
@@ -269,3 +281,19 @@ class TestSqlite:
         for step in steps:
             assert not step.startswith(f"SCAN {TABLE}") or "USING" in step
             assert "TEMP B-TREE" not in step
+
+
+@pytest.mark.only_on("sqlite", "mysql")
+def test_the_question_before_a_sweep_uses_an_index_for_each_part():
+    for _ in range(100):
+        ready(state=JobState.SUCCEEDED, finished_at=NOW, expires_at=NOW)
+    [(sql, params)] = statements(with_work, FINDERS)
+
+    with connection.cursor() as cursor:
+        cursor.execute(f"EXPLAIN {'QUERY PLAN' * (connection.vendor == 'sqlite')} {sql}", params)
+        steps = [" ".join(map(str, step)) for step in cursor.fetchall()]
+
+    of_jobs = [step for step in steps if TABLE in step]
+    assert len(of_jobs) == 4
+    assert all(re.search("backwave_(lease|expiry|latching)", step) for step in of_jobs), steps
+    assert not [step for step in steps if re.search("TEMP B-TREE|filesort| ALL ", step)]

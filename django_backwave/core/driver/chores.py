@@ -8,19 +8,22 @@ from django_backwave.core.work import AttemptKey
 
 
 class Timing(NamedTuple):
-    """When a chore is due: about ``every`` so many seconds, or after ``again`` seconds if work was left."""
+    """When a chore is due: about ``every`` so many seconds, or after ``again`` seconds if work was left.
+
+    It is first due within ``first`` seconds of the worker's start.
+    """
 
     every: float
     again: float
-    at_start: bool
+    first: float
 
 
 SWEEP, PRUNE = Chore("Sweep"), Chore("Prune")
 
 #: Every worker does these. ``worker/chores.py`` has the work of each.
 CHORES = {
-    SWEEP: Timing(every=4.0, again=0.0, at_start=True),
-    PRUNE: Timing(every=60.0, again=1.0, at_start=False),
+    SWEEP: Timing(every=4.0, again=0.0, first=0.0),
+    PRUNE: Timing(every=300.0, again=1.0, first=60.0),
 }
 
 #: Seconds before a locked row is tried again.
@@ -34,9 +37,7 @@ class Upkeep:
         """``random`` draws a number in [0, 1)."""
         self._random = random
         self._under_way: set[Chore] = set()
-        self._due = {
-            chore: now if its.at_start else now + its.every * random() for chore, its in CHORES.items()
-        }
+        self._due = {chore: now + its.first * random() if its.first else now for chore, its in CHORES.items()}
         self.releasing = False
         self._doubt_until = now
         self._release_wanted = False

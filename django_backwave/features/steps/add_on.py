@@ -1,6 +1,6 @@
 """Makes a worker's sweep wake the jobs whose events have come."""
 
-from django_backwave.features.steps.store.events import Sweeper
+from django_backwave.features.steps.store.events import Sweeper, unswept
 from django_backwave.worker.add_on import AddOn, Swept
 from django_backwave.worker.attempts import Attempts
 from django_backwave.worker.runtime import Runtime
@@ -12,6 +12,7 @@ class Events(AddOn):
     def __init__(self, runtime: Runtime, attempts: Attempts) -> None:
         super().__init__(runtime, attempts)
         self._sweeper = Sweeper()
+        self.sweeps_for = unswept
 
     def sweep(self) -> Swept:
         """Look at one slice of events."""

@@ -9,11 +9,12 @@ from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from django.db.models import QuerySet
+from django.db.models import Expression, QuerySet
 
 from django_backwave.core.latches import BLOCKING, HOLD, MUST_UNBLOCK, IfFailed
 from django_backwave.core.states import CANCELLED, TERMINAL
 from django_backwave.models import Job, Latch
+from django_backwave.models.readable import Readable
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import skip_locked, writing
 from django_backwave.store.latches import rows, unblock
@@ -42,6 +43,17 @@ class Pager:
         return page
 
 
+def unswept(at: Expression, using: str) -> list[QuerySet[Any]]:
+    """Return the queries for the fresh latches and the parents, at which a ``Sweeper`` looks."""
+    jobs = Job.objects.using(using)
+    parents = jobs.filter(latching__in=[BLOCKING, MUST_UNBLOCK]).order_by("latching")
+    return [_fresh(using).order_by("pk"), parents]
+
+
+def _fresh(using: str) -> Readable[Latch]:
+    return Latch.objects.using(using).filter(fresh__in=[True])  # a bare boolean finds no index
+
+
 class Sweeper:
     """One worker's sweeps. With nothing to do, a sweep is three reads of small indexes."""
 
@@ -60,8 +72,7 @@ class Sweeper:
         """Flag the parents of a slice of fresh latches, or unblock a slice of children, or both."""
         jobs, unblocked = Job.objects.using(using), unblock.Unblocked()
         if self._to_unblock.last_id is None:
-            fresh = Latch.objects.using(using).filter(fresh__in=[True])  # a bare boolean finds no index
-            fresh = fresh.only("parent_id").readable()
+            fresh = _fresh(using).only("parent_id").readable()
             unblocked = announce(self._fresh.next(fresh, "parent_id"), using=using, now=now)
             self._again |= bool(unblocked.latches)
             if self._fresh.last_id is not None:

@@ -11,10 +11,11 @@ from collections.abc import Collection
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
+from typing import Any
 from uuid import UUID
 
 from django.db import DatabaseError, InterfaceError, transaction
-from django.db.models import Exists, OuterRef
+from django.db.models import Exists, Expression, OuterRef, QuerySet
 
 from django_backwave.core.states import READY, RUNNING
 from django_backwave.core.steps import Kind
@@ -108,6 +109,15 @@ def wake(job_ids: Collection[UUID], *, using: str, now: datetime | None = None) 
         return bool(count)
 
 
+def unswept(at: Expression, using: str) -> list[QuerySet[Any]]:
+    """Return the query for the events at which a ``Sweeper`` looks."""
+    return [_fresh(using).order_by("pk")]
+
+
+def _fresh(using: str) -> Readable[Event]:
+    return Event.objects.using(using).filter(fresh__in=[True])  # a bare boolean finds no index
+
+
 class Sweeper:
     """One worker's sweeps. With nothing to do, a sweep is one read of an empty index."""
 
@@ -116,8 +126,7 @@ class Sweeper:
 
     def sweep(self, *, using: str, now: datetime | None = None) -> tuple[bool, bool]:
         """Wake the jobs of a slice of fresh events. Return whether any woke, and whether there are more."""
-        fresh = Event.objects.using(using).filter(fresh__in=[True])  # a bare boolean finds no index
-        found = self._fresh.next(fresh.only("job_id").readable(), "job_id")
+        found = self._fresh.next(_fresh(using).only("job_id").readable(), "job_id")
         states = rows.states(set(found.values()), using)
         for event_id, job_id in found.items():
             if job_id not in states:  # the job was pruned before the sender's commit

@@ -1,0 +1,28 @@
+"""One read that tells a sweep which of its parts have anything to do. Usually none has."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from django.db.models import Expression, QuerySet
+
+from django_backwave.store.database import clock, compiled
+from django_backwave.store.database.compiled import Statement, selecting
+
+#: Takes the database's time and an alias, and returns the queries whose rows are a part's work. They are
+#: compiled once, so they must depend on nothing else.
+type Finder = Callable[[Expression, str], Sequence[QuerySet[Any]]]
+
+
+def with_work(finders: Sequence[Finder], *, using: str) -> set[Finder]:
+    """Return the finders that have a row."""
+    [found] = _firsts(clock.statement(using), finders=tuple(finders), using=using)
+    return {finder for finder, has_row in zip(finders, found, strict=True) if has_row}
+
+
+@compiled.once
+def _firsts(at: Expression, *, finders: tuple[Finder, ...], using: str) -> Statement:
+    # Not EXISTS, which drops the ORDER BY that makes each query use its index.
+    firsts = [[selecting(rows.values_list("pk")[:1]) for rows in finder(at, using)] for finder in finders]
+    columns = (" OR ".join(f"({each.sql}) IS NOT NULL" for each in its) for its in firsts)
+    params = [param for its in firsts for each in its for param in each.params]
+    return Statement(f"SELECT {', '.join(columns)}", params, columns=())

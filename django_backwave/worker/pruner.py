@@ -1,0 +1,83 @@
+"""Deletes the kernel's old rows, and keeps a backlog of them out of the way of claims."""
+
+import threading
+from datetime import datetime
+from functools import partial
+
+from django_backwave.core.states import JobState
+from django_backwave.store import retention
+from django_backwave.store.database.locking import has_row_locks
+from django_backwave.store.limits import gates
+from django_backwave.worker import clock
+from django_backwave.worker.database import patience
+from django_backwave.worker.database.connections import drop_connection
+from django_backwave.worker.database.sessions import own_connection
+from django_backwave.worker.runtime import Runtime
+from django_backwave.worker.untraced import own_thread
+from django_backwave.worker.watched import Watched
+
+#: Seconds after which the poller no longer waits for a slice in another thread, and at the worker's end.
+HUNG_AFTER, AT_THE_END = 300.0, 2.0
+
+
+class Pruner:
+    """The poller does the first slice. While slices are full, each further one gets a thread of its own.
+
+    A full slice takes a tenth of a second, for which the poller could neither claim nor settle. If such a
+    thread fails, perhaps for lack of a connection, the poller does the rest of that backlog and logs errors.
+    """
+
+    def __init__(self, runtime: Runtime, poller: Watched) -> None:
+        self._runtime, self._poller = runtime, poller
+        self._past: dict[JobState, datetime] = {}  # how far earlier prunes have come
+        self._more = self._has_failed = False
+        self._thread: threading.Thread | None = None
+        self._started_at = 0.0
+
+    def prune(self) -> bool:
+        """Do or start a slice, and return whether there may be more."""
+        is_busy = self._thread is not None and self._thread.is_alive()
+        if is_busy and clock.monotonic() < self._started_at + HUNG_AFTER:
+            return True
+        # On SQLite a second writer would hold up the claims just as much.
+        if self._more and not (is_busy or self._has_failed) and has_row_locks(self._runtime.using):
+            self._thread, self._started_at = own_thread("pruner", self._aside), clock.monotonic()
+            self._thread.start()
+            return True
+        self._more = self._slice(self._poller)
+        self._has_failed &= self._more
+        return self._more
+
+    def close(self) -> None:
+        """Give a slice that is under way a moment to commit."""
+        if self._thread is not None:
+            self._thread.join(AT_THE_END)
+
+    def _aside(self) -> None:
+        runtime = self._runtime
+        try:
+            own_connection(runtime.using, lease=runtime.options.lease)
+            with patience.of(patience.NONE):  # jobs need connections more
+                self._more = self._slice(None)
+        except Exception:
+            self._has_failed = True
+        finally:
+            drop_connection(runtime.using)
+
+    def _slice(self, watched: Watched | None) -> bool:
+        """Operations go first, because a job is kept while its operation is."""
+        runtime, counts = self._runtime, []
+        jobs = partial(
+            retention.prune,
+            keep_done=runtime.keep_done,
+            keep_dead=runtime.keep_dead,
+            past=self._past,
+            looks=retention.LOOKS,
+        )
+        for part in (retention.prune_operations, jobs, retention.forget, gates.prune):
+            counts.append(part(using=runtime.using))
+            if watched is not None:
+                watched.round_at = clock.monotonic()  # or the watchdog would take a long prune for a hang
+        retention.prune_workers(using=runtime.using)
+        # Half a slice counts as full, because locked rows were skipped.
+        return max(counts) > retention.SLICE // 2
