@@ -1,14 +1,19 @@
 """Addresses of the admin's pages, without a request that would name the host."""
 
+from __future__ import annotations
+
 import re
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from django.conf import settings
 from django.urls import NoReverseMatch, get_resolver, reverse, set_script_prefix
 
 from django_backwave import conf
 from django_backwave.models import Job
-from django_backwave.monitoring.findings import Concern
+
+if TYPE_CHECKING:  # a system check asks for the origin, and needs none of monitoring's reads
+    from django_backwave.monitoring.findings import Concern
 
 _DOMAIN = re.compile(r"([\w-]+\.)+(?!(localhost|local|internal)$)[a-z][\w-]*", re.IGNORECASE)
 

@@ -1,27 +1,35 @@
 """System checks of settings, handlers and databases.
 
 Each has an id, a hint, and a heading of the same name in docs/checks.md.
+A check's module loads when the check first runs, which in a web process is never.
 """
 
-from django_backwave.checks.alerts import check_alerts
-from django_backwave.checks.celery import check_celery
-from django_backwave.checks.databases import check_databases, check_row_locks
-from django_backwave.checks.deployment import check_deployment
-from django_backwave.checks.handlers import check_handlers
-from django_backwave.checks.rabbitmq import check_rabbitmq
-from django_backwave.checks.runners import check_runners
-from django_backwave.checks.settings import check_options, check_sentry, check_settings
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any
 
-__all__ = [
-    "check_alerts",
-    "check_celery",
-    "check_databases",
-    "check_deployment",
-    "check_handlers",
-    "check_options",
-    "check_rabbitmq",
-    "check_row_locks",
-    "check_runners",
-    "check_sentry",
-    "check_settings",
-]
+from django.core.checks import CheckMessage, Tags, register
+
+
+def _registered(
+    name: str, module: str, *tags: str, deploy: bool = False
+) -> Callable[..., list[CheckMessage]]:
+    def check(*args: Any, **options: Any) -> list[CheckMessage]:
+        return list(getattr(import_module(f"{__name__}.{module}"), name)(*args, **options))
+
+    check.__name__ = check.__qualname__ = name
+    register(check, *tags, deploy=deploy)
+    return check
+
+
+check_alerts = _registered("check_alerts", "alerts")
+check_celery = _registered("check_celery", "celery")
+check_databases = _registered("check_databases", "databases")
+check_deployment = _registered("check_deployment", "deployment", deploy=True)
+check_handlers = _registered("check_handlers", "handlers")
+check_options = _registered("check_options", "settings")
+check_rabbitmq = _registered("check_rabbitmq", "rabbitmq")
+check_row_locks = _registered("check_row_locks", "databases", Tags.database)
+check_runners = _registered("check_runners", "runners")
+check_sentry = _registered("check_sentry", "settings")
+check_settings = _registered("check_settings", "settings")

@@ -5,7 +5,7 @@ from typing import Any
 
 from django.apps import apps
 from django.conf import settings
-from django.core.checks import CheckMessage, Warning, register
+from django.core.checks import CheckMessage, Warning
 
 from django_backwave import conf
 from django_backwave.alerts.links import origin
@@ -13,7 +13,6 @@ from django_backwave.alerts.links import origin
 _UNSENT = tuple(f"django.core.mail.backends.{each}." for each in ("console", "dummy", "filebased"))
 
 
-@register()
 def check_alerts(**_: Any) -> list[CheckMessage]:
     """Report mails that would reach nobody (W040), and links without a host (W041)."""
     return list(_doubts()) if conf.is_set("ALERT") and conf.value("ALERT") else []

@@ -7,14 +7,13 @@ from importlib.util import find_spec
 from typing import Any
 
 from django.conf import settings
-from django.core.checks import CheckMessage, Error, register
+from django.core.checks import CheckMessage, Error
 from django.urls import get_resolver
 
 from django_backwave import conf
 from django_backwave.client import discovery
 
 
-@register()
 def check_celery(**_: Any) -> list[CheckMessage]:
     """Report a set-up that can't work as errors, and the differences from Celery as warnings."""
     if not conf.has_celery():

@@ -3,7 +3,7 @@
 from typing import Any
 
 from django.conf import settings
-from django.core.checks import CheckMessage, Warning, register
+from django.core.checks import CheckMessage, Warning
 
 from django_backwave import conf
 from django_backwave.compat import TASKS_PACKAGE, task_backends
@@ -15,7 +15,6 @@ FORGETFUL = {
 }
 
 
-@register(deploy=True)
 def check_deployment(**_: Any) -> list[CheckMessage]:
     """Report a forgotten ImmediateBackend or DummyBackend (W005), and DEBUG (W006)."""
     messages: list[CheckMessage] = [

@@ -11,27 +11,23 @@ from typing import Any
 from django.apps import apps
 from django.conf import settings
 from django.contrib.admin.apps import AdminConfig
-from django.core.checks import CheckMessage, Error, Warning, register
+from django.core.checks import CheckMessage, Error, Warning
 from django.urls import get_resolver
 from django.utils import autoreload
 
 from django_backwave import conf
-from django_backwave.amqp import receivers
 from django_backwave.base.task_receivers import SET_TASKS
-from django_backwave.checks import sources
+from django_backwave.checks import declared, sources
 from django_backwave.checks.annotations import hidden_classes
 from django_backwave.checks.imports import imports_of
 from django_backwave.checks.rabbitmq import misfits
-from django_backwave.checks.schedule_times import doubtful_times
 from django_backwave.checks.settings import is_names
 from django_backwave.client import discovery, lanes, limits, registry
 from django_backwave.client.lookup import OURS, is_ours
 from django_backwave.compat import TASKS_PACKAGE, InvalidTaskBackend, task_backends
 from django_backwave.exceptions import DuplicateJobName, InvalidJob
-from django_backwave.features.schedules.declared import declaring_modules
 
 
-@register()
 def check_handlers(**_: Any) -> list[CheckMessage]:
     """Report duplicate names (E003), failing modules (E004), and code that no worker runs (W001, W005, W009).
 
@@ -42,7 +38,7 @@ def check_handlers(**_: Any) -> list[CheckMessage]:
         return []  # check_settings says so
     before = _modules_with_jobs()
     try:
-        found = discovery.discover()
+        found = discovery.discover(builtin=False)
     except ImportError as error:
         # runserver watches only imported modules and this private list, so it would miss the mend.
         getattr(autoreload, "_error_files", []).extend(discovery.files_at_fault(error.__cause__ or error))
@@ -59,7 +55,7 @@ def check_handlers(**_: Any) -> list[CheckMessage]:
         *_run_at_once(with_tasks),
         *_accepted_twice(),
         *_doubtful_limits(),
-        *doubtful_times(),
+        *_doubtful_times(),
         *misfits(),
         *hidden_classes(),
     ]
@@ -115,7 +111,7 @@ def _out_of_reach(found: list[str]) -> Iterator[CheckMessage]:
                 hint=how_to_reach(module),
                 id="django_backwave.W001",
             )
-    for name, module in declaring_modules().items():
+    for name, module in declared.modules_of_schedules().items():
         if module in missed:
             yield Warning(
                 f"No worker finds the schedule {name!r}: discovery does not import the module {module!r}.",
@@ -178,6 +174,13 @@ def _doubtful_limits() -> Iterator[CheckMessage]:
                 )
 
 
+def _doubtful_times() -> Iterator[CheckMessage]:
+    if declared.may_have_schedules():
+        from django_backwave.checks.schedule_times import doubtful_times  # which imports the add-on
+
+        yield from doubtful_times()
+
+
 def _schema(name: str | None) -> str:
     return "None, jobs without a schema" if name is None else f"the schema {name!r}"
 
@@ -189,12 +192,12 @@ def _defined() -> Iterator[tuple[str, str]]:
         for task in registry.tasks()
         if not task.is_celery
     )
-    for queue, receiver in receivers.declared().items():
+    for queue, receiver in declared.receivers().items():
         yield f"the handler of the broker queue {queue!r}", receiver.handler.__module__
 
 
 def _modules_with_jobs() -> set[str]:
-    return {module for _, module in _defined()} | set(declaring_modules().values())
+    return {module for _, module in _defined()} | set(declared.modules_of_schedules().values())
 
 
 def _packages(modules: Iterable[str]) -> set[str]:

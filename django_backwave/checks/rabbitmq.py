@@ -5,18 +5,17 @@ from contextlib import suppress
 from importlib.util import find_spec
 from typing import Any
 
-from django.core.checks import CheckMessage, Error, Warning, register
+from django.core.checks import CheckMessage, Error, Warning
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS
 
 from django_backwave import conf
 from django_backwave.amqp.broker import configured, empty_keys
-from django_backwave.amqp.receivers import declared
+from django_backwave.checks import declared
 from django_backwave.client import registry
 from django_backwave.core.bridge import MESSAGES
 
 
-@register()
 def check_rabbitmq(**_: Any) -> list[CheckMessage]:
     """Report a setting that can't be used (E009) or has empty values (W014), and a missing pika (E010)."""
     with suppress(ImproperlyConfigured):  # check_settings reports a BACKWAVE that is no dict
@@ -53,7 +52,7 @@ def misfits() -> Iterator[CheckMessage]:
             hint="Give it another queue_name.",
             id="django_backwave.W011",
         )
-    for queue, receiver in declared().items():
+    for queue, receiver in declared.receivers().items():
         if not has_broker:
             yield Warning(
                 f"The broker queue {queue!r} has a handler, but BACKWAVE['RABBITMQ'] is not set.",

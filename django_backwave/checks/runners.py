@@ -4,12 +4,11 @@ import sys
 from contextlib import suppress
 from typing import Any
 
-from django.core.checks import CheckMessage, Warning, register
+from django.core.checks import CheckMessage, Warning
 
 from django_backwave.client import discovery, registry
 
 
-@register()
 def check_runners(**_: Any) -> list[CheckMessage]:
     """Report a ``max_memory`` that this system can't enforce (W021)."""
     if _measures_memory():

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from django.conf import settings
-from django.core.checks import CheckMessage, Error, Warning, register
+from django.core.checks import CheckMessage, Error, Warning
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 from django.utils.module_loading import import_string
@@ -24,7 +24,6 @@ from django_backwave.store import reactions
 SECRET = {"METRICS_TOKEN"}
 
 
-@register()
 def check_settings(**_: Any) -> list[CheckMessage]:
     """Report unknown keys of ``BACKWAVE`` (E001), unusable values (E002) and doubtful ones (W008, W013)."""
     given = getattr(settings, "BACKWAVE", {})
@@ -39,7 +38,6 @@ def check_settings(**_: Any) -> list[CheckMessage]:
     return [*_unknown_keys(given), *_wrong_values(given), *_short_histories(given), *_misread_numbers(given)]
 
 
-@register()
 def check_sentry(**_: Any) -> list[CheckMessage]:
     """Report an SDK that is too old for Sentry's hooks (W015)."""
     given = getattr(settings, "BACKWAVE", {})
@@ -59,7 +57,6 @@ def check_sentry(**_: Any) -> list[CheckMessage]:
     ]
 
 
-@register()
 def check_options(**_: Any) -> list[CheckMessage]:
     """Report OPTIONS of our backend in ``TASKS`` that are unknown or cannot be used (E005)."""
     return [

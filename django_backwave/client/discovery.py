@@ -34,14 +34,15 @@ _lock = threading.RLock()
 _done_for: list[str] | None = None  # the modules that ``discover_once`` has been through
 
 
-def discover() -> list[str]:
+def discover(*, builtin: bool = True) -> list[str]:
     """Import every module that may define handlers, and return their names.
 
     A module that an app does not have is skipped. Raises ImportError, which names the module, if
     one fails while it is imported, or if one of ``BACKWAVE["MODULES"]`` does not exist.
+    ``builtin=False`` leaves out the package's own jobs, which import most of the store.
     """
     names = module_names()
-    for name in (*BUILTIN, *names):
+    for name in (*BUILTIN, *names) if builtin else names:
         _load(name)
     return names
 

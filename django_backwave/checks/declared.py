@@ -1,0 +1,31 @@
+"""What the project has declared with add-ons, without importing an add-on that it doesn't use.
+
+To declare something, the project must have imported the add-on's module.
+"""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from django_backwave.amqp.receivers import Receiver
+
+_RECEIVERS = "django_backwave.amqp.receivers"
+_SCHEDULES = "django_backwave.features.schedules.declared"
+
+
+def receivers() -> dict[str, Receiver]:
+    """Return the receivers of messages by their broker queues."""
+    return import_module(_RECEIVERS).declared() if _RECEIVERS in sys.modules else {}
+
+
+def may_have_schedules() -> bool:
+    """Whether any schedule can have been declared."""
+    return _SCHEDULES in sys.modules
+
+
+def modules_of_schedules() -> dict[str, str]:
+    """Return the module of each schedule by name, except for those that Django's start-up declares."""
+    return import_module(_SCHEDULES).declaring_modules() if may_have_schedules() else {}
