@@ -9,8 +9,8 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin import display, page
 from django_backwave.admin.base import ListedAdmin
+from django_backwave.admin.later import display, page
 from django_backwave.admin.links import address, linked
 from django_backwave.base.durations import NOTHING
 from django_backwave.models import Action

@@ -9,7 +9,6 @@ from django.contrib import messages
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
-from django.urls import URLPattern, path
 from django.utils.translation import gettext as _
 
 from django_backwave import shards
@@ -37,14 +36,8 @@ from django_backwave.store.reads import monitor
 ENQUEUE = "django_backwave.enqueue_job"
 
 
-def urls(jobs: ReadOnlyAdmin) -> list[URLPattern]:
-    """Return the addresses of the empty form, and of the one that a job fills in."""
-    view = jobs.admin_site.admin_view(lambda request, **key: _view(jobs, request, **key))
-    name = "django_backwave_job_enqueue"
-    return [path("enqueue/", view, name=name), path("<path:object_id>/enqueue/", view, name=name)]
-
-
-def _view(jobs: ReadOnlyAdmin, request: HttpRequest, object_id: str | None = None) -> HttpResponse:
+def view(jobs: ReadOnlyAdmin, request: HttpRequest, object_id: str | None = None) -> HttpResponse:
+    """Show the empty form, or the one that a job fills in, and enqueue what it says."""
     source = None if object_id is None else jobs.get_object(request, unquote(object_id))
     needed = [ENQUEUE] if object_id is None else [ENQUEUE, VIEW_PAYLOAD]
     if not (request.user.has_perms(needed) and jobs.has_view_permission(request, source)):

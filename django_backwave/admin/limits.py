@@ -1,5 +1,7 @@
 """The pages of limits: who holds places, who waits, and the operators' numbers."""
 
+from __future__ import annotations
+
 from collections import Counter
 from datetime import datetime
 from typing import Any
@@ -13,27 +15,30 @@ from django.http import HttpRequest, HttpResponseRedirect
 from django.utils.html import format_html_join
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin import databases, display
-from django_backwave.admin.base import ReadOnlyAdmin
+from django_backwave.admin.base import OPERATE, ReadOnlyAdmin
+from django_backwave.admin.later import (
+    client_limits,
+    core_limits,
+    databases,
+    display,
+    limit_gates,
+    limit_names,
+    limit_reads,
+    limit_store,
+    operations,
+    pending,
+)
 from django_backwave.admin.links import address, job_link, linked
 from django_backwave.admin.numbers import FractionField, WholeField
-from django_backwave.admin.operations import OPERATE, actor_of
 from django_backwave.admin.table import TEXT, Table
 from django_backwave.base.durations import NOTHING, duration
 from django_backwave.base.instants import for_users
-from django_backwave.client.limits import checked_numbers
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import TENANT_LENGTH
-from django_backwave.core.limits import Gate, Numbers, lane_of, limit_of, tenant_of
 from django_backwave.core.user_input import cleaned
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Limit
-from django_backwave.monitoring.reads import limits
-from django_backwave.operations import limit_names
 from django_backwave.store.database import clock
-from django_backwave.store.limits.gates import under
-from django_backwave.store.operate import limits as store
-from django_backwave.store.pending import in_lane
 
 #: The rows of each table on a limit's page.
 SHOWN = 20
@@ -50,9 +55,9 @@ class NumbersForm(forms.Form):
 
     def clean(self) -> None:
         """Check them as ``operations.set_limit`` does."""
-        at_once, starts, per = map(self.cleaned_data.get, Numbers._fields)
+        at_once, starts, per = map(self.cleaned_data.get, core_limits.Numbers._fields)
         try:
-            self.numbers = checked_numbers(at_once, starts, per, "This limit", fewest=0)
+            self.numbers = client_limits.checked_numbers(at_once, starts, per, "This limit", fewest=0)
         except InvalidJob as error:
             raise ValidationError(str(error).replace("of This", "of this")) from None
 
@@ -66,11 +71,13 @@ class LimitAdmin(ReadOnlyAdmin):
         if not self.has_view_permission(request):
             raise PermissionDenied
         using = jobs_database()
-        at, rules = clock.read(using), {rule.key: rule for rule in limits.rules(using=using)}
-        lanes = limits.waiting_by_limit(at, using=using)
+        at, rules = clock.read(using), {rule.key: rule for rule in limit_reads.rules(using=using)}
+        lanes = limit_reads.waiting_by_limit(at, using=using)
         waiting = Counter({name: sum(count for *_names, count in its) for name, its in lanes.items()})
-        gates = limits.gates(rules, at, using=using)
-        running = Counter(map(limit_of, limits.held(using=using).values_list("gate", flat=True)))
+        gates = limit_reads.gates(rules, at, using=using)
+        running = Counter(
+            map(core_limits.limit_of, limit_reads.held(using=using).values_list("gate", flat=True))
+        )
         rows: list[Any] = [
             (self._link(name), *_cells(gate, running[name]), f"{waiting[name]:,}", _set_by(rules[name]))
             for name, gate in gates.items()
@@ -97,12 +104,12 @@ class LimitAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         key, using = unquote(object_id), jobs_database()
         usable = "\0" not in key and len(key.partition("/")[2]) <= TENANT_LENGTH
-        gate = limits.gates([key], clock.read(using), using=using).get(key) if usable else None
+        gate = limit_reads.gates([key], clock.read(using), using=using).get(key) if usable else None
         if gate is None:
             return self._get_obj_does_not_exist_redirect(request, self.opts, object_id)  # type: ignore[attr-defined]
         if cleaned(tenant := request.GET.get("tenant", "")):
-            return HttpResponseRedirect(self._url(_found(request, limit_of(key), tenant) or key))
-        initial = {name: getattr(gate.row, f"set_{name}") for name in Numbers._fields}
+            return HttpResponseRedirect(self._url(_found(request, core_limits.limit_of(key), tenant) or key))
+        initial = {name: getattr(gate.row, f"set_{name}") for name in core_limits.Numbers._fields}
         form = NumbersForm(request.POST if posted else None, initial=initial)
         if posted and (changed := _operate(request, gate.row.key, form)) is not None:
             if changed:
@@ -115,25 +122,31 @@ class LimitAdmin(ReadOnlyAdmin):
             request, "limit", gate.row.key, form=form, gate=gate, **self._contents(request, gate)
         )
 
-    def _contents(self, request: HttpRequest, gate: Gate) -> dict[str, Any]:
+    def _contents(self, request: HttpRequest, gate: core_limits.Gate) -> dict[str, Any]:
         key, using = gate.row.key, jobs_database()
-        rows = Limit.objects.using(using).readable().in_bulk([key, limit_of(key)])
-        rule = rows[limit_of(key)]
-        lanes = limits.waiting_by_limit(gate.at, using=using).get(rule.key, [])
-        lanes = [each for each in lanes if key in (rule.key, lane_of(rule.key, tenant_of(each[0])))]
-        places = limits.held(using=using).filter(under(key, "gate") if key == rule.key else Q(gate=key))
+        rows = Limit.objects.using(using).readable().in_bulk([key, core_limits.limit_of(key)])
+        rule = rows[core_limits.limit_of(key)]
+        lanes = limit_reads.waiting_by_limit(gate.at, using=using).get(rule.key, [])
+        lanes = [
+            each
+            for each in lanes
+            if key in (rule.key, core_limits.lane_of(rule.key, core_limits.tenant_of(each[0])))
+        ]
+        places = limit_reads.held(using=using).filter(
+            limit_gates.under(key, "gate") if key == rule.key else Q(gate=key)
+        )
         values = (*_cells(gate, places.count()), f"{sum(count for *_names, count in lanes):,}")
         facts = [
             *zip(_GATE, values, strict=True),
             (_("Numbers"), _set_by(rows.get(key), rule)),
-            (_("Code says"), _in_words(Numbers(rule.at_once, rule.starts, rule.per))),
+            (_("Code says"), _in_words(core_limits.Numbers(rule.at_once, rule.starts, rule.per))),
         ]
         facts += self._together_with(gate)
         tables = [self._tenants(gate, lanes)] if gate.row.each else []
         if request.user.has_perm("django_backwave.view_job"):
             share = max(1, SHOWN // max(1, len(lanes)))
             heads = (
-                in_lane(queue, lane, using).values_list("pk", flat=True)[:share]
+                pending.in_lane(queue, lane, using).values_list("pk", flat=True)[:share]
                 for lane, queue, _count in lanes[:SHOWN]
             )
             tables += [
@@ -151,34 +164,40 @@ class LimitAdmin(ReadOnlyAdmin):
             "facts": facts,
             "tables": [table for table in tables if table.rows],
             "doubts": [doubt.text for doubt in limit_names.if_unused(key, using)],
-            "is_closed": store.closings(key, gate.at, using=using).exists(),
+            "is_closed": limit_store.closings(key, gate.at, using=using).exists(),
         }
 
-    def _together_with(self, gate: Gate) -> list[tuple[Any, Any]]:
+    def _together_with(self, gate: core_limits.Gate) -> list[tuple[Any, Any]]:
         """Return a fact with the other limits of its jobs, which may be what holds them."""
-        using, name = jobs_database(), limit_of(gate.row.key)
-        names = {each for its in limits.limits_of_jobs(using=using).values() if name in its for each in its}
-        others = limits.gates(sorted(names - {name}), gate.at, using=using)
+        using, name = jobs_database(), core_limits.limit_of(gate.row.key)
+        names = {
+            each for its in limit_reads.limits_of_jobs(using=using).values() if name in its for each in its
+        }
+        others = limit_reads.gates(sorted(names - {name}), gate.at, using=using)
         shown = (
             (self._link(each), "" if its.row.each or its.room(1) else display.badge(_("shut now"), "warn"))
             for each, its in others.items()
         )
         return [(_("Together with"), format_html_join(", ", "{} {}", shown))] if others else []
 
-    def _tenants(self, gate: Gate, lanes: list[tuple[str, str, int]]) -> Table:
+    def _tenants(self, gate: core_limits.Gate, lanes: list[tuple[str, str, int]]) -> Table:
         """Return the tenants with the most waiting jobs, and those that are closed or have own numbers."""
         using, waiting = jobs_database(), Counter[str]()
         for lane, _queue, count in lanes:
-            waiting[lane_of(gate.row.key, tenant_of(lane))] += count
+            waiting[core_limits.lane_of(gate.row.key, core_limits.tenant_of(lane))] += count
         special = Q(set_at_once__isnull=False) | Q(set_starts__isnull=False) | Q(closed_until__gt=gate.at)
-        own = Limit.objects.using(using).filter(under(gate.row.key, "key"), special).exclude(pk=gate.row.key)
+        own = (
+            Limit.objects.using(using)
+            .filter(limit_gates.under(gate.row.key, "key"), special)
+            .exclude(pk=gate.row.key)
+        )
         keys = [
             *dict(waiting.most_common(SHOWN)),
             *own.order_by("pk").values_list("pk", flat=True)[: 10 * SHOWN],
         ]
         rows = [
             (self._link(lane), *_cells(its, its.held), f"{waiting[lane]:,}")
-            for lane, its in limits.gates(keys, gate.at, using=using).items()
+            for lane, its in limit_reads.gates(keys, gate.at, using=using).items()
         ]
         return Table(_("Tenants"), dict.fromkeys((_("Lane"), *_GATE), TEXT), rows)
 
@@ -230,23 +249,23 @@ def _warn(request: HttpRequest, key: str) -> None:
 
 def _operate(request: HttpRequest, key: str, form: NumbersForm) -> bool | None:
     """Return whether the button changed anything, or None if the form has errors."""
-    actor, using = actor_of(request), jobs_database()
+    actor, using = operations.actor_of(request), jobs_database()
     if "_open" in request.POST:
-        return store.reopen(key, actor=actor, using=using)
+        return limit_store.reopen(key, actor=actor, using=using)
     if "_reset" in request.POST:
-        return store.set_numbers(key, Numbers(), keep=False, actor=actor, using=using)
+        return limit_store.set_numbers(key, core_limits.Numbers(), keep=False, actor=actor, using=using)
     if not form.is_valid():
         return None
     try:
-        if form.numbers != Numbers():
+        if form.numbers != core_limits.Numbers():
             _warn(request, key)
     except InvalidJob as error:
         form.add_error(None, str(error))
         return None
-    return store.set_numbers(key, form.numbers, keep=False, actor=actor, using=using)
+    return limit_store.set_numbers(key, form.numbers, keep=False, actor=actor, using=using)
 
 
-def _cells(gate: Gate, running: int) -> tuple[Any, Any, Any]:
+def _cells(gate: core_limits.Gate, running: int) -> tuple[Any, Any, Any]:
     at_once, until = gate.numbers.at_once, gate.row.closed_until
     text = _("%(running)s; each may run %(most)s") if gate.row.each else _("%(running)s of %(most)s")
     places: Any = NOTHING if at_once is None else text % {"running": running, "most": at_once}
@@ -260,7 +279,7 @@ def _cells(gate: Gate, running: int) -> tuple[Any, Any, Any]:
     )
 
 
-def _pace(numbers: Numbers) -> str:
+def _pace(numbers: core_limits.Numbers) -> str:
     return (
         _("%(starts)s starts in %(per)s") % {"starts": numbers.starts, "per": duration(numbers.per)}
         if numbers.starts
@@ -268,7 +287,7 @@ def _pace(numbers: Numbers) -> str:
     )
 
 
-def _in_words(numbers: Numbers) -> Any:
+def _in_words(numbers: core_limits.Numbers) -> Any:
     at_once = _("%(most)s at once") % {"most": numbers.at_once} if numbers.at_once else ""
     return ", ".join(filter(None, [at_once, _pace(numbers)])) or _("no numbers")
 

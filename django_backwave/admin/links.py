@@ -11,7 +11,7 @@ from django.utils.html import format_html
 from django.utils.http import url_has_allowed_host_and_scheme
 from django.utils.safestring import SafeString
 
-from django_backwave.admin.display import short_id
+from django_backwave.admin.later import display
 
 
 def address(page: str, *keys: Any, site: str, query: QueryDict | Mapping[str, Any] | None = None) -> str:
@@ -30,7 +30,7 @@ def linked(url: str, text: Any) -> SafeString:
 
 def job_link(job_id: UUID, site: str) -> SafeString:
     """Return a job's short id, which leads to its page."""
-    return linked(address("job_change", job_id, site=site), short_id(job_id))
+    return linked(address("job_change", job_id, site=site), display.short_id(job_id))
 
 
 def back_or(request: HttpRequest, default: str) -> str:

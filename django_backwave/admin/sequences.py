@@ -10,14 +10,11 @@ from django.utils.safestring import SafeString
 from django.utils.text import Truncator
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin import display
 from django_backwave.admin.base import VIEW_PAYLOAD, ListedAdmin
 from django_backwave.admin.filters import TypedFilter
+from django_backwave.admin.later import display, operations, sequence_store, sequences
 from django_backwave.admin.links import address
-from django_backwave.admin.operations import actor_of
 from django_backwave.admin.paging import Walk
-from django_backwave.amqp.sequences import flush_of
-from django_backwave.amqp.store import sequences as outgoing
 from django_backwave.base.durations import NOTHING
 from django_backwave.conf import jobs_database
 from django_backwave.core.bridge import SEQUENCE_LENGTH
@@ -69,12 +66,16 @@ class OutgoingAdmin(ListedAdmin):
 
     def delete_model(self, request: HttpRequest, obj: Outgoing) -> None:
         """Discard one message."""
-        outgoing.discard([obj.pk], flush_of, actor=actor_of(request), using=jobs_database())
+        sequence_store.discard(
+            [obj.pk], sequences.flush_of, actor=operations.actor_of(request), using=jobs_database()
+        )
 
     def delete_queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> None:
         """Discard the ticked messages."""
         numbers = list(queryset.values_list("pk", flat=True))
-        outgoing.discard(numbers, flush_of, actor=actor_of(request), using=jobs_database())
+        sequence_store.discard(
+            numbers, sequences.flush_of, actor=operations.actor_of(request), using=jobs_database()
+        )
 
     @admin.display(description=_("sequence"))
     def sequence_column(self, row: Outgoing) -> SafeString:

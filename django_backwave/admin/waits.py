@@ -8,16 +8,13 @@ from django.db.models import Q, QuerySet
 from django.utils.translation import gettext_lazy as _
 
 from django_backwave.admin.filters import MOST_SUGGESTIONS, TypedFilter
+from django_backwave.admin.later import core_limits, latch_reads, latch_rows, limit_reads, listed
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import LANE_LENGTH
-from django_backwave.core.limits import limit_of
 from django_backwave.core.states import READY, WAITING
 from django_backwave.core.user_input import cleaned
 from django_backwave.models import Limit
-from django_backwave.monitoring.reads import latches, limits
-from django_backwave.monitoring.reads.listed import of_lane
 from django_backwave.store.database import clock
-from django_backwave.store.latches.rows import AFTER_OTHERS
 
 WAITS = {
     "due": _("a worker"),
@@ -59,8 +56,8 @@ def waiting_for(waits: str) -> Q:
         case "limited":
             return Q(state=WAITING, lane__isnull=False)
         case "after":
-            return AFTER_OTHERS
-    return Q(pk__in=latches.held_by_failures(using=using).values("pk"))
+            return latch_rows.AFTER_OTHERS
+    return Q(pk__in=latch_reads.held_by_failures(using=using).values("pk"))
 
 
 class LaneFilter(TypedFilter):
@@ -78,12 +75,12 @@ class LaneFilter(TypedFilter):
     @cached_property
     def known(self) -> Collection[str]:
         """The limits. Their tenants may be millions."""
-        return set(limits.rules(using=jobs_database()).values_list("pk", flat=True)[:MOST_SUGGESTIONS])
+        return set(limit_reads.rules(using=jobs_database()).values_list("pk", flat=True)[:MOST_SUGGESTIONS])
 
     def condition(self, value: str) -> Q:
         """Keep the jobs of that lane or limit."""
-        return of_lane(value)
+        return listed.of_lane(value)
 
     def hint(self, value: str, visible: QuerySet[Any]) -> str:
         """Check the limit only: the nearest tenant would be another customer."""
-        return super().hint(limit_of(value), visible)
+        return super().hint(core_limits.limit_of(value), visible)

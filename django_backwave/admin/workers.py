@@ -9,14 +9,13 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from django_backwave.admin import display
 from django_backwave.admin.base import ReadOnlyAdmin
+from django_backwave.admin.later import display, monitor
 from django_backwave.admin.links import address, linked
 from django_backwave.admin.paging import Walk
 from django_backwave.base.durations import seconds_between
 from django_backwave.core.user_input import without_lists
 from django_backwave.models import Worker
-from django_backwave.store.reads.monitor import SILENCE
 
 
 @admin.register(Worker)
@@ -66,7 +65,7 @@ class WorkerAdmin(ReadOnlyAdmin):
     @admin.display(description=gettext_lazy("seen"))
     def life(self, worker: Any) -> SafeString:
         """Whether it is alive, and when it was last heard of."""
-        alive = seconds_between(worker.seen_at, worker.read_at) < SILENCE
+        alive = seconds_between(worker.seen_at, worker.read_at) < monitor.SILENCE
         state = display.badge(_("alive"), "good") if alive else display.badge(_("silent"), "bad")
         return display.two_lines(state, display.relative(worker.seen_at, worker.read_at))
 

@@ -11,7 +11,7 @@ from django.utils.text import format_lazy
 from django.utils.translation import gettext_lazy as _
 
 from django_backwave.admin.base import ReadOnlyAdmin
-from django_backwave.admin.overview.viewer import Viewer
+from django_backwave.admin.later import viewer
 from django_backwave.models import Overview
 
 # The admin sorts its menu by these names. A page doesn't show the space, and it sorts before every letter.
@@ -29,7 +29,7 @@ class OverviewAdmin(ReadOnlyAdmin):
 
     def has_view_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
         """Offer the entry to those who would find the overview there."""
-        return Viewer.of(request, site_name=self.admin_site.name) is not None
+        return viewer.Viewer.of(request, site_name=self.admin_site.name) is not None
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> Any:
         """Lead to the overview."""

@@ -1,5 +1,7 @@
 """Lists schedules, shows one, and carries out its forms and buttons."""
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -13,27 +15,32 @@ from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import path
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave import schedules, shards
-from django_backwave.admin import display, page
-from django_backwave.admin.base import VIEW_PAYLOAD, ReadOnlyAdmin
+from django_backwave import shards
+from django_backwave.admin.base import OPERATE, VIEW_PAYLOAD, ReadOnlyAdmin
+from django_backwave.admin.later import (
+    crontab,
+    declarations,
+    display,
+    generations,
+    last_jobs,
+    monitor,
+    operations,
+    page,
+    schedule_display,
+    schedule_forms,
+    schedule_reads,
+    schedule_store,
+    schedules,
+    scheduling,
+)
 from django_backwave.admin.links import address, back_or
-from django_backwave.admin.operations import OPERATE, actor_of
-from django_backwave.admin.schedules import last_jobs
-from django_backwave.admin.schedules.display import Shown, time_cells
-from django_backwave.admin.schedules.forms import StoredForm, TimeForm
 from django_backwave.base.durations import NOTHING
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import NAME_LENGTH
 from django_backwave.core.user_input import cleaned
 from django_backwave.exceptions import InvalidJob, ScheduleNotFound
-from django_backwave.features.schedules.crontab import doubts, zone_names
-from django_backwave.features.schedules.declared import declared, declared_rules, find
-from django_backwave.features.schedules.reads import Status, Survey
-from django_backwave.features.schedules.schedule import next_times
-from django_backwave.features.schedules.store import operate as store
 from django_backwave.models import Schedule
 from django_backwave.store.database.transactions import committing
-from django_backwave.store.reads import generations, monitor
 
 #: Whoever has it can run every job with any arguments, so no other permission includes it.
 STORE = "django_backwave.store_schedule"
@@ -41,12 +48,12 @@ STORE = "django_backwave.store_schedule"
 #: Each button's function, and its messages for "changed" and "nothing changed".
 _BUTTONS: dict[str, tuple[Callable[..., bool], Any, Any]] = {
     "pause": (
-        schedules.pause,
+        lambda name, actor: schedules.pause(name, actor=actor),
         _("The schedule %(name)s is paused. Jobs that it has made go on."),
         _("Nothing was changed: the schedule %(name)s was already paused."),
     ),
     "resume": (
-        schedules.resume,
+        lambda name, actor: schedules.resume(name, actor=actor),
         _("The schedule %(name)s goes on at its next time."),
         _("Nothing was changed: the schedule %(name)s was not paused."),
     ),
@@ -56,7 +63,7 @@ _BUTTONS: dict[str, tuple[Callable[..., bool], Any, Any]] = {
         _("The schedule %(name)s made no new job, because another job has its key. See its last job."),
     ),
     "take_back": (
-        schedules.take_back,
+        lambda name, actor: schedules.take_back(name, actor=actor),
         _("The schedule %(name)s is back at its own time."),
         _("Nothing was changed: the time of the schedule %(name)s was not overridden."),
     ),
@@ -104,7 +111,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         try:
             with _beside_the_request(request):
-                return view(request, find(unquote(object_id))) if object_id else view(request)
+                return view(request, declarations.find(unquote(object_id))) if object_id else view(request)
         except (InvalidJob, ScheduleNotFound) as error:
             # The text of a key function's error may quote the arguments.
             secret = isinstance(error, InvalidJob) and not request.user.has_perm(VIEW_PAYLOAD)
@@ -114,13 +121,16 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
     def _list(self, request: HttpRequest) -> HttpResponse:
         after, typed = (request.GET.get(name, "")[:NAME_LENGTH].replace("\0", "") for name in ("after", "q"))
-        survey, size = Survey(declared_rules(), using=jobs_database()), self.list_per_page
+        survey, size = (
+            schedule_reads.Survey(declarations.declared_rules(), using=jobs_database()),
+            self.list_per_page,
+        )
         found = survey.page(after=after, search=cleaned(typed), size=size + 1)
         more = found[size - 1].row.id if len(found) > size else ""
         shown = self._shown(request, found[:size])
         return self.render(request, "schedules", _("Schedules"), schedules=shown, q=typed, more=more)
 
-    def _show(self, request: HttpRequest, status: Status) -> HttpResponse:
+    def _show(self, request: HttpRequest, status: schedule_reads.Status) -> HttpResponse:
         [shown], row = self._shown(request, [status]), status.row
         arguments: Any = display.hidden(VIEW_PAYLOAD)
         if request.user.has_perm(VIEW_PAYLOAD):
@@ -134,31 +144,41 @@ class ScheduleAdmin(ReadOnlyAdmin):
             arguments=arguments,
             reasons=page.for_user(schedules.why(row.id).reasons, may_operate=request.user.has_perm(OPERATE)),
             last_jobs=last_jobs.table(request, shown, self.admin_site),
-            times=list(map(time_cells, status.upcoming(5))),
-            doubts=doubts(status.rule) if status.rule else [],
+            times=list(map(schedule_display.time_cells, status.upcoming(5))),
+            doubts=crontab.doubts(status.rule) if status.rule else [],
             actions=[
                 (display.instant(each.at), each.actor or NOTHING, page.verb(each), page.result(each))
                 for each in monitor.actions_on_schedule(row.id, using=jobs_database())
             ],
         )
 
-    def _change_time(self, request: HttpRequest, status: Status) -> HttpResponse:
+    def _change_time(self, request: HttpRequest, status: schedule_reads.Status) -> HttpResponse:
         title = _("Change the time of %(name)s") % {"name": status.row.name}
-        return self._form(request, TimeForm(request.POST or None, status.row), title, status)
+        return self._form(request, schedule_forms.TimeForm(request.POST or None, status.row), title, status)
 
-    def _edit(self, request: HttpRequest, status: Status | None = None) -> HttpResponse:
+    def _edit(self, request: HttpRequest, status: schedule_reads.Status | None = None) -> HttpResponse:
         row = status.row if status else None
         if row and not row.is_stored:
             raise PermissionDenied
         title = _("Change %(name)s") % {"name": row.name} if row else _("Add a schedule")
-        return self._form(request, StoredForm(request.POST or None, row), title, status)
+        return self._form(request, schedule_forms.StoredForm(request.POST or None, row), title, status)
 
-    def _form(self, request: HttpRequest, form: TimeForm, title: Any, status: Status | None) -> HttpResponse:
+    def _form(
+        self,
+        request: HttpRequest,
+        form: schedule_forms.TimeForm,
+        title: Any,
+        status: schedule_reads.Status | None,
+    ) -> HttpResponse:
         """Show a form, and with valid input the next times. Only the button below those saves.
 
         That button sends the rule whose times stand above it, so no other rule is saved unseen.
         """
-        times = list(map(time_cells, next_times(form.rule, 5))) if form.is_valid() else []
+        times = (
+            list(map(schedule_display.time_cells, scheduling.next_times(form.rule, 5)))
+            if form.is_valid()
+            else []
+        )
         saving = times and "_save" in request.POST
         if saving and request.POST["_save"] != form.rule.text:
             messages.warning(
@@ -166,7 +186,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             )
         elif saving:
             try:
-                schedule_id = form.write(actor_of(request))
+                schedule_id = form.write(operations.actor_of(request))
             except ValidationError as error:
                 form.add_error(None, error)
             else:
@@ -181,39 +201,43 @@ class ScheduleAdmin(ReadOnlyAdmin):
             title,
             form=form,
             times=times,
-            doubts=doubts(form.rule) if times else [],
+            doubts=crontab.doubts(form.rule) if times else [],
             schedule=shown,
-            zones=zone_names(),
+            zones=crontab.zone_names(),
         )
 
-    def _delete(self, request: HttpRequest, status: Status) -> HttpResponse:
+    def _delete(self, request: HttpRequest, status: schedule_reads.Status) -> HttpResponse:
         row = status.row
         if request.method != "POST":
             title = _("Delete %(name)s?") % {"name": row.name}
             return self.render(request, "schedule_delete", title, row=row)
-        store.remove(row.id, actor=actor_of(request), using=jobs_database())
+        schedule_store.remove(row.id, actor=operations.actor_of(request), using=jobs_database())
         messages.success(request, _("The schedule %(name)s is deleted.") % {"name": row.name})
         return HttpResponseRedirect(self._url())
 
-    def _press(self, request: HttpRequest, status: Status, verb: str) -> HttpResponse:
+    def _press(self, request: HttpRequest, status: schedule_reads.Status, verb: str) -> HttpResponse:
         """Act on POST. A GET, as after a new login, only shows the schedule."""
         if request.method == "POST":
             act, changed, unchanged = _BUTTONS[verb]
             with shards.in_database(shards.known(jobs_database())):  # named, as for the other operations
-                has_changed = act(status.row.id, actor=actor_of(request))
+                has_changed = act(status.row.id, actor=operations.actor_of(request))
             if has_changed:
                 messages.success(request, changed % {"name": status.row.name})
             else:
                 messages.warning(request, unchanged % {"name": status.row.name})
         return HttpResponseRedirect(back_or(request, self._url(status.row.id)))
 
-    def _shown(self, request: HttpRequest, statuses: list[Status]) -> list[Shown]:
+    def _shown(
+        self, request: HttpRequest, statuses: list[schedule_reads.Status]
+    ) -> list[schedule_display.Shown]:
         jobs: Any = generations.states_of(
             filter(None, (each.row.job_id for each in statuses)), using=jobs_database()
         )
-        code, may_view_jobs = declared(), request.user.has_perm("django_backwave.view_job")
+        code, may_view_jobs = declarations.declared(), request.user.has_perm("django_backwave.view_job")
         return [
-            Shown(each, code.get(each.row.id), jobs.get(each.row.job_id), may_view_jobs, self.admin_site.name)
+            schedule_display.Shown(
+                each, code.get(each.row.id), jobs.get(each.row.job_id), may_view_jobs, self.admin_site.name
+            )
             for each in statuses
         ]
 
