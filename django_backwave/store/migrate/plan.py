@@ -8,8 +8,9 @@ from functools import partial
 
 from django.db import connections
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
-from django.db.migrations import Migration
+from django.db.migrations import CreateModel, Migration
 from django.db.migrations.executor import MigrationExecutor
+from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
 
@@ -26,13 +27,36 @@ def adapt(plan: Iterable[tuple[Migration, bool]], *, using: str, report: Callabl
     block nobody; and inside a transaction, which would keep each lock while it waits for the next.
     """
     ours = [one for one, backwards in plan if one.app_label == "django_backwave" and not backwards]
-    if any(one.initial for one in ours) or not has_row_locks(using) or needs_commit(connections[using]):
+    if not has_row_locks(using) or needs_commit(connections[using]):
+        return
+    if any(one.initial and not _was_begun(one, using) for one in ours):
         return
     for migration in ours:
         sender = Sender(str(migration), using=using, timeout=conf.seconds("MIGRATE_TIMEOUT"), report=report)
         # Each statement commits by itself, so that no table stays locked while the next one is awaited.
         migration.atomic = False  # type: ignore[misc]
         migration.apply = partial(_apply, migration, sender)  # type: ignore[method-assign]
+
+
+def _was_begun(first: Migration, using: str) -> bool:
+    """Whether an interrupted run left tables of the first migration, as it does on MariaDB and MySQL.
+
+    Tables with other columns are not its work. To skip them would record a schema that isn't there.
+    """
+    connection = connections[using]
+    if connection.features.can_rollback_ddl:
+        return False
+    made = {f"{first.app_label}_{one.name_lower}" for one in first.operations if isinstance(one, CreateModel)}
+    if not (there := made.intersection(connection.introspection.table_names())):
+        return False
+    models = first.mutate_state(ProjectState()).apps.get_models()
+    with connection.cursor() as cursor:
+        describe = partial(connection.introspection.get_table_description, cursor)
+        return all(
+            {column.name for column in describe(options.db_table)} == {one.column for one in options.fields}
+            for options in (model._meta for model in models)
+            if options.db_table in there
+        )
 
 
 def apply_first(plan: Iterable[tuple[Migration, bool]], *, using: str) -> None:
@@ -45,7 +69,8 @@ def apply_first(plan: Iterable[tuple[Migration, bool]], *, using: str) -> None:
     if not ours or not any(map(_may_enqueue, forwards[: forwards.index(ours[-1])])):
         return
     executor = MigrationExecutor(connections[using])
-    state = executor.loader.project_state(list(ours[0].dependencies))  # ours depend on no other app's
+    # Ours depend on no other app's, but may name one that the executor has replaced with the squashed one.
+    state = MigrationLoader(None, replace_migrations=False).project_state(list(ours[0].dependencies))
     for migration in ours:
         state = executor.apply_migration(state, migration)
         migration.apply = partial(_pass_over, migration)  # type: ignore[method-assign]
@@ -57,8 +82,9 @@ def _may_enqueue(migration: Migration) -> bool:
 
 
 def _pass_over(migration: Migration, state: ProjectState, editor: BaseDatabaseSchemaEditor) -> ProjectState:
-    """Stand in for a migration that is applied already. Django records it once more."""
-    MigrationRecorder(editor.connection).record_unapplied(migration.app_label, migration.name)
+    """Stand in for a migration that is applied already. Django records it, and what it replaces, again."""
+    for app_label, name in [(migration.app_label, migration.name), *migration.replaces]:
+        MigrationRecorder(editor.connection).record_unapplied(app_label, name)
     return migration.mutate_state(state, preserve=False)
 
 

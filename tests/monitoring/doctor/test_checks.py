@@ -543,7 +543,7 @@ def serve(queues, *, names=(NAME,), now=NOW):
 
 def test_a_migration_that_is_not_applied():
     applied = MigrationRecorder(connection).migration_qs.filter(app="django_backwave")
-    last = applied.order_by("name").last()
+    last = applied.exclude(name__startswith="squashed").order_by("name").last()
     last.delete()
 
     assert found() == {"migrations": (Severity.ERROR, f"1 migration not applied: {last.name}.")}

@@ -5,13 +5,15 @@ from __future__ import annotations
 import io
 import pkgutil
 from contextlib import contextmanager
+from tempfile import TemporaryDirectory
 
 from django.core.management import call_command
 from django.db import connection, connections
 
 from django_backwave import migrations
 
-NAMES = sorted(module.name for module in pkgutil.iter_modules(migrations.__path__))
+SQUASHED = "squashed_0001_to_0030"
+NAMES = sorted({module.name for module in pkgutil.iter_modules(migrations.__path__)} - {SQUASHED})
 OLD = "old"
 
 
@@ -30,6 +32,11 @@ def alias(name, like, **changes):
 @contextmanager
 def database_at(migration):
     """Give the alias `OLD` for a new database that has been migrated that far."""
+    if connection.vendor == "sqlite":
+        with TemporaryDirectory() as folder, alias(OLD, "default", NAME=f"{folder}/old"):
+            migrate(migration)
+            yield f"{folder}/old"
+        return
     name = f"{connection.settings_dict['NAME']}_old"
     ask("default", f"DROP DATABASE IF EXISTS {name}")
     ask("default", f"CREATE DATABASE {name} {'CHARACTER SET utf8mb4' * (connection.vendor == 'mysql')}")

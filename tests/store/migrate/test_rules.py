@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from importlib import import_module
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -27,6 +28,13 @@ def test_a_new_migration_comes_with_a_new_version():
     version = django_backwave.__version__
 
     assert RELEASES.get(version, NAMES[-1]) == NAMES[-1], f"{version} is released: raise the version"
+
+
+def test_each_migration_depends_on_the_numbered_one_before_it():
+    """Going back to a release would skip a migration that depends on the squashed one."""
+    for before, name in pairwise(NAMES):
+        dependencies = import_module(f"django_backwave.migrations.{name}").Migration.dependencies
+        assert dependencies == [("django_backwave", before)]
 
 
 def is_harmless(operation, new_models):

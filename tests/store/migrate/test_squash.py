@@ -1,0 +1,233 @@
+"""A new database takes the squashed migration, and can't be told from one that took them one by one."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import re
+import sys
+
+import pytest
+from django.core.management import call_command
+from django.db import DatabaseError, connection, connections, migrations
+from django.db.migrations.executor import MigrationExecutor
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.recorder import MigrationRecorder
+
+from django_backwave.store.migrate.plan import apply_first
+from tests.store.migrate.support import NAMES, OLD, SQUASHED, ask, database_at, migrate
+
+APP = "django_backwave"
+REPLACED = NAMES[:30]
+
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
+
+#: What each server says about a table. Django's introspection leaves out conditions and settings.
+QUESTIONS = {
+    "sqlite": ["SELECT sql FROM sqlite_master WHERE tbl_name = '{}' ORDER BY name"],
+    "mysql": ["SHOW CREATE TABLE {}"],
+    "postgresql": [
+        "SELECT reloptions FROM pg_class WHERE relname = '{}'",
+        """SELECT column_name, data_type, character_maximum_length, is_nullable, column_default,
+                  collation_name, is_identity
+             FROM information_schema.columns WHERE table_name = '{}' ORDER BY ordinal_position""",
+        """SELECT pg_get_indexdef(indexrelid), indisvalid FROM pg_index
+            WHERE indrelid = '{}'::regclass ORDER BY 1""",
+        """SELECT conname, pg_get_constraintdef(oid) FROM pg_constraint
+            WHERE conrelid = '{}'::regclass ORDER BY 1""",
+    ],
+}
+
+
+def schema():
+    found = {}
+    with connections[OLD].cursor() as cursor:
+        for table in connections[OLD].introspection.table_names(cursor):
+            for question in QUESTIONS[connection.vendor] if table.startswith(APP) else []:
+                cursor.execute(question.format(table))
+                found.setdefault(table, []).extend(map(str, cursor.fetchall()))
+    return found
+
+
+def recorded():
+    rows = MigrationRecorder(connections[OLD]).migration_qs.filter(app=APP)
+    return sorted(rows.values_list("name", flat=True))
+
+
+def applied(printed):
+    return re.findall(rf"Applying {APP}\.(\w+)", printed)
+
+
+@pytest.fixture
+def project(settings, tmp_path, monkeypatch):
+    """Give a function that writes the one migration of the tests' app, which depends on one of ours."""
+
+    def write(dependency):
+        (tmp_path / "shop_migrations").mkdir()
+        (tmp_path / "shop_migrations/__init__.py").touch()
+        (tmp_path / "shop_migrations/0001_initial.py").write_text(
+            "from django.db import migrations\n"
+            f"class Migration(migrations.Migration): dependencies = [{(APP, dependency)}]"
+        )
+        monkeypatch.syspath_prepend(tmp_path)
+        settings.MIGRATION_MODULES = {"app": "shop_migrations"}
+
+    yield write
+    for name in ("shop_migrations", "shop_migrations.0001_initial"):
+        sys.modules.pop(name, None)
+
+
+def test_both_ways_make_one_schema():
+    with database_at("0001"):
+        assert applied(migrate()) == NAMES[1:]
+        one_by_one = schema()
+        # An earlier release knows only the old names, and wants each of them.
+        assert recorded() == [*NAMES, SQUASHED]
+    with database_at("zero"):
+        assert applied(migrate()) == [SQUASHED, *NAMES[30:]]
+
+        assert schema() == one_by_one
+        assert recorded() == [*NAMES, SQUASHED]
+
+    jobs = " ".join(one_by_one["django_backwave_job"])
+    assert "backwave_unfinished_key" in jobs
+    assert ("WHERE" in jobs) == (connection.vendor != "mysql")
+    assert ("fillfactor" in jobs) == ("autovacuum" in jobs) == (connection.vendor == "postgresql")
+
+
+@pytest.mark.only_on("sqlite")
+def test_both_ways_make_the_same_models():
+    loader = MigrationLoader(None, replace_migrations=False)
+
+    assert loader.get_migration(APP, SQUASHED).replaces == [(APP, name) for name in REPLACED]
+    assert loader.project_state((APP, SQUASHED)) == loader.project_state((APP, REPLACED[-1]))
+
+
+@pytest.mark.extra_on("postgres", "mysql")
+def test_a_new_database_goes_back_to_each_release_and_forth_again():
+    schemas = {"zero": {}}
+    with database_at("zero"):
+        for target in ("0009", "0016", "0024"):
+            migrate(target)
+            schemas[target] = schema()
+    with database_at(NAMES[-1]):
+        newest = schema()
+        for target in reversed(schemas):
+            migrate(target)
+            assert schema() == schemas[target]
+        # Django has left the record of the squashed migration, which must mislead neither way.
+        migrate("0009")
+        assert schema() == schemas["0009"]
+        migrate("zero")
+        migrate()
+        assert schema() == newest
+
+        assert f"Unapplying {APP}.{SQUASHED}" in migrate("zero")
+        assert (schema(), recorded()) == ({}, [])
+
+
+@pytest.mark.only_on("sqlite")
+def test_each_number_names_one_migration():
+    loader = MigrationLoader(None)
+
+    assert [loader.get_migration_by_prefix(APP, name[:4]).name for name in NAMES] == NAMES
+    assert loader.graph.leaf_nodes(APP) == [(APP, NAMES[-1])]  # what `makemigrations` depends on
+
+
+@pytest.mark.parametrize("name", ["0001", "0013", "squashed"])
+def test_sqlmigrate_shows_the_indexes(name):
+    assert "CREATE INDEX" in call_command("sqlmigrate", APP, name, stdout=io.StringIO())
+
+
+@pytest.mark.only_on("sqlite")
+@pytest.mark.parametrize("start", ["zero", "0016"])
+@pytest.mark.parametrize("dependency", ["__first__", "0009_unfinished_key_index"])
+def test_a_projects_migration_may_depend_on_an_old_name(project, dependency, start):
+    project(dependency)
+    with database_at(start):
+        call_command("migrate", "app", database=OLD, verbosity=0, skip_checks=True)
+        assert (SQUASHED in recorded()) == (start == "zero")
+        migrate()
+
+        assert recorded() == [*NAMES, SQUASHED]
+
+
+@pytest.mark.only_on("sqlite")
+def test_going_back_takes_along_a_migration_that_a_project_makes_today(project):
+    project(MigrationLoader(None).graph.leaf_nodes(APP)[0][1])
+    with database_at("zero"):
+        call_command("migrate", "app", database=OLD, verbosity=0, skip_checks=True)
+
+        assert "Unapplying app.0001_initial" in migrate("0024")
+        assert applied(migrate()) == NAMES[24:]
+
+
+@pytest.mark.extra_on("postgres", "mysql")
+@pytest.mark.parametrize("start", ["zero", "0024", "0030"])
+def test_ours_can_be_applied_before_a_projects_data_migration(start):
+    data = type("Migration", (migrations.Migration,), {"operations": [migrations.RunPython(print)]})
+    with database_at(start):
+        executor = MigrationExecutor(connections[OLD])
+        targets = executor.loader.graph.leaf_nodes(APP)
+        plan = executor.migration_plan(targets)
+
+        apply_first([(data("0001_send", "accounts"), False), *plan], using=OLD)
+        assert set(recorded()) >= set(NAMES)
+        executor.migrate(targets, plan)
+
+        assert recorded() == [*NAMES, SQUASHED]
+
+
+def interrupted(after):
+    """Migrate, with Ctrl-C after the first statement for which `after` is true. Say whether there was one."""
+
+    def interrupt(execute, sql, params, *others):
+        result = execute(sql, params, *others)
+        if after(f"{sql} {params}"):
+            raise KeyboardInterrupt
+        return result
+
+    with contextlib.suppress(KeyboardInterrupt), connections[OLD].execute_wrapper(interrupt):
+        migrate()
+        return False
+    return True
+
+
+@pytest.mark.parametrize("statement", ["CREATE TABLE .*_tag", "INDEX .backwave_key. ", "INSERT.*0004_"])
+def test_an_interrupted_installation_goes_on(statement):
+    with database_at(NAMES[-1]):
+        whole = schema()
+    with database_at("zero"):
+        assert interrupted(re.compile(statement).search)
+        migrate()
+
+        assert schema() == whole
+        assert recorded() == [*NAMES, SQUASHED]
+
+
+@pytest.mark.extra
+@pytest.mark.only_on("mysql")
+def test_an_installation_can_be_interrupted_after_any_statement():
+    sent = []
+
+    def is_new(sql):
+        return sql.startswith(("CREATE", "ALTER")) and sql not in sent and not sent.append(sql)
+
+    with database_at(NAMES[-1]):
+        whole = schema()
+    with database_at("zero"):
+        while interrupted(is_new):
+            assert len(sent) < 200
+
+        assert len(sent) > 40
+        assert schema() == whole
+
+
+@pytest.mark.only_on("mysql")
+def test_tables_with_other_columns_do_not_pass_for_an_interrupted_installation():
+    with database_at("0024"):
+        ask(OLD, "DELETE FROM django_migrations")
+
+        with pytest.raises(DatabaseError, match="already exists"):
+            migrate()
+        assert recorded() == []
