@@ -17,6 +17,7 @@ from benchmarks import environment, options, report, server
 from benchmarks.contestants import ALL, BACKWAVE, Contestant
 from benchmarks.measures import (
     arrival,
+    arrivals,
     celery,
     drain,
     enqueue,
@@ -30,6 +31,7 @@ from benchmarks.measures import (
     runners,
     shards,
     sqlite,
+    startup,
     steps,
 )
 from benchmarks.paths import ROOT
@@ -37,6 +39,17 @@ from benchmarks.processes import SOURCE
 from benchmarks.site import Site
 
 type Measure = Callable[[Site, Sequence[Contestant], argparse.Namespace], list[dict[str, Any]]]
+
+
+def of_arrivals(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+    """Measure django_backwave, pgqueuer and procrastinate, as far as they were chosen."""
+    sizes = arrivals.Sizes(given.round_seconds, given.starts, given.prunable, given.rounds)
+    return arrivals.measure(site, chosen, sizes)
+
+
+def of_startup(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
+    """Measure django_backwave."""
+    return startup.measure(site, rounds=given.startup_rounds)
 
 
 def of_drain(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
@@ -101,7 +114,7 @@ def of_steps(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> 
 def of_arrival(site: Site, chosen: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
     """Measure django_backwave and pgqueuer, as far as they were chosen."""
     return arrival.measure(
-        site, chosen, per_second=given.arrivals, seconds=given.arrival_seconds, rounds=given.rounds
+        site, chosen, per_second=given.arrival_rate, seconds=given.arrival_seconds, rounds=given.rounds
     )
 
 
@@ -151,6 +164,8 @@ def of_recovery(site: Site, _: Sequence[Contestant], given: argparse.Namespace) 
 
 
 MEASURES: Mapping[str, Measure] = {
+    "arrivals": of_arrivals,
+    "startup": of_startup,
     "drain": of_drain,
     "enqueue": of_enqueue,
     "pickup": of_pickup,
@@ -171,6 +186,7 @@ MEASURES: Mapping[str, Measure] = {
 }
 #: Who can take part in the measures that compare contestants; the others are about django_backwave alone.
 FIELDS: Mapping[str, Sequence[Contestant]] = {
+    "arrivals": arrivals.CONTESTANTS,
     "drain": ALL,
     "enqueue": ALL,
     "pickup": ALL,

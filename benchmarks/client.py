@@ -9,6 +9,10 @@ spaced N FIRST MIN MAX  enqueue the jobs from FIRST on, with random pauses of MI
                         prints, for each, the instants before and after the call
 steadily N FIRST RATE   enqueue the jobs from FIRST on, RATE in a second, and together those that are overdue;
                         prints, for each, the instant after the call
+randomly FIRST RATE SECONDS FROM TO SHIFT
+                        wait at the gate, and enqueue the jobs from FIRST on as `everyday.moments` says for
+                        the rounds FROM to TO; prints, for each, the instant after the call
+again N                 enqueue job 0 so many times
 clean                   remove what a broker keeps
 sleepers N SECONDS      enqueue N jobs that sleep
 """
@@ -25,6 +29,9 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from importlib import import_module
 from types import ModuleType
 from typing import Any
+
+from benchmarks import everyday
+from benchmarks.stamps import record
 
 #: Jobs of one call of `enqueue_many`.
 BULK = 10_000
@@ -124,6 +131,25 @@ class Client:
             instants += [time.monotonic_ns()] * len(numbers)
         await self._pause(0.1, 0.1)  # as in `spaced`
         return instants
+
+    async def randomly(
+        self, first: float, rate: float, seconds: float, start: float, stop: float, shift: float
+    ) -> list[int]:
+        """Enqueue jobs one by one at random instants, from the opening of the gate on."""
+        moments = everyday.moments(int(rate), int(seconds), range(int(start), int(stop)), shift)
+        record(0)
+        begin, instants = time.monotonic(), []
+        for number, moment in enumerate(moments, int(first)):
+            time.sleep(max(0.0, begin + moment - time.monotonic()))
+            await self._call("enqueue", number)
+            instants.append(time.monotonic_ns())
+        await self._pause(0.1, 0.1)  # as in `spaced`
+        return instants
+
+    async def again(self, count: float) -> None:
+        """Enqueue jobs that all have the number 0, and so use up no stamps."""
+        for _ in range(int(count)):
+            await self._call("enqueue", 0)
 
     async def _pause(self, least: float, most: float) -> None:
         pause = random.uniform(least, most)

@@ -10,6 +10,8 @@ from benchmarks import contestants
 
 #: Each measure, and what its flag says.
 MEASURES = {
+    "arrivals": "what workers cost when jobs come one by one or not at all, with 1 ms to PostgreSQL",
+    "startup": "what the app costs a project that has merely installed it",
     "drain": "how fast jobs that were enqueued beforehand are finished, with one and two workers",
     "enqueue": "how fast jobs are enqueued, one by one and in bulk",
     "pickup": "how long a job waits for an idle worker; all idle side by side, and each gets a few in turn",
@@ -32,6 +34,10 @@ MEASURES = {
 SIZES = {
     "jobs": (10_000, 1_000, "jobs of a drain; the slow contestants get fewer"),
     "rounds": (3, 1, "rounds, in turn, of which the median counts"),
+    "round-seconds": (15, 3, "seconds for which jobs come in each round of --arrivals"),
+    "starts": (11, 3, "plain and limited jobs whose start is followed, for --arrivals"),
+    "prunable": (1_000_000, 50_000, "finished jobs beside which others wait, for --arrivals"),
+    "startup-rounds": (7, 1, "rounds of --startup"),
     "singly": (2_000, 200, "jobs enqueued one by one"),
     "bulk": (10_000, 2_000, "jobs enqueued in bulk"),
     "waits": (800, 20, "jobs whose pick-up is timed"),
@@ -47,7 +53,7 @@ SIZES = {
     "wakings": (50, 10, "jobs that are woken, for --steps"),
     "sleepers": (10_000, 200, "jobs that sleep, for --steps"),
     "idle-seconds": (15, 2, "seconds for which the idle worker is watched"),
-    "arrivals": (1_000, 200, "jobs that come in a second, for --arrival"),
+    "arrival-rate": (1_000, 200, "jobs that come in a second, for --arrival"),
     "arrival-seconds": (6, 2, "seconds for which they come"),
     "mariadb-jobs": (800, 100, "limited and atomic jobs, for --mariadb"),
     "shard-jobs": (2_000, 200, "jobs in each shard, for --shards"),
@@ -62,6 +68,8 @@ SIZES = {
 }
 #: The sizes that each measure depends on.
 SIZES_OF = {
+    "arrivals": ("concurrency", "round-seconds", "starts", "prunable", "rounds"),
+    "startup": ("startup-rounds",),
     "drain": ("concurrency", "jobs", "rounds"),
     "enqueue": ("singly", "bulk", "rounds"),
     "pickup": ("concurrency", "waits"),
@@ -72,7 +80,7 @@ SIZES_OF = {
     "celery": ("tasks", "rounds"),
     "forks": ("fork-tasks", "rounds"),
     "steps": ("step-jobs", "wakings", "sleepers", "idle-seconds", "rounds"),
-    "arrival": ("concurrency", "arrivals", "arrival-seconds", "rounds"),
+    "arrival": ("concurrency", "arrival-rate", "arrival-seconds", "rounds"),
     "mariadb": ("concurrency", "empty-jobs", "mariadb-jobs", "rounds"),
     "shards": ("concurrency", "shard-jobs", "rounds"),
     "flat": ("concurrency", "flat-jobs", "ready", "finished", "future", "seconds", "rounds"),

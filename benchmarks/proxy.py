@@ -23,6 +23,7 @@ class Tally:
 
     def __init__(self) -> None:
         self.statements = 0
+        self.instants: list[int] = []  # when each statement came, in ns of the monotonic clock
         self.encrypted = False
         self._unread = bytearray()
 
@@ -32,6 +33,7 @@ class Tally:
         while not self.encrypted and (size := self._size(self._unread)) and size <= len(self._unread):
             self._read(self._unread[:size])
             del self._unread[:size]
+        self.instants += [time.monotonic_ns()] * (self.statements - len(self.instants))
 
     def _size(self, unread: bytearray) -> int | None:
         """Return the length of the next message; None if that cannot be told yet."""
@@ -92,6 +94,7 @@ class Proxy:
         self.port: int = self._listener.getsockname()[1]
         user, at, _ = parts.netloc.rpartition("@")
         self.url = parts._replace(netloc=f"{user}{at}{HOST}:{self.port}").geturl()
+        self.ports: list[int] = []  # by which the server knows our connections
         self._tallies: list[Tally] = []
         self._sockets: list[socket.socket] = []
         self._threads: list[threading.Thread] = []
@@ -117,6 +120,10 @@ class Proxy:
             raise RuntimeError("Statements cannot be counted on an encrypted connection.")
         return sum(tally.statements for tally in self._tallies)
 
+    def instants(self) -> list[int]:
+        """Return when each statement came, in order, in nanoseconds of the monotonic clock."""
+        return sorted(instant for tally in self._tallies for instant in tally.instants)
+
     def _accept(self) -> None:
         with suppress(OSError):  # the listener was shut down
             while True:
@@ -127,6 +134,7 @@ class Proxy:
                 except OSError:
                     _hang_up(client)
                     continue
+                self.ports.append(server.getsockname()[1])
                 self._tallies.append(tally := self._tally())
                 for way in ((client, server, tally), (server, client, None)):
                     self._threads.append(

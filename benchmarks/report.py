@@ -16,6 +16,7 @@ from benchmarks.contestants import BY_NAME
 from benchmarks.figures import table
 from benchmarks.measures import (
     arrival,
+    arrivals,
     celery,
     drain,
     enqueue,
@@ -29,6 +30,7 @@ from benchmarks.measures import (
     runners,
     shards,
     sqlite,
+    startup,
     steps,
 )
 from benchmarks.merge import merged
@@ -37,6 +39,8 @@ from benchmarks.paths import BUILD, RESULTS, ROOT
 from benchmarks.pictures import ALTERNATIVES
 
 MODULES: dict[str, ModuleType] = {
+    "arrivals": arrivals,
+    "startup": startup,
     "drain": drain,
     "enqueue": enqueue,
     "pickup": pickup,
@@ -63,6 +67,8 @@ PAGE, PICTURES = ROOT / "docs" / "benchmarks.md", ROOT / "docs" / "pictures"
 BEGIN, END = "<!-- begin of what `make bench` measured -->", "<!-- end of what `make bench` measured -->"
 
 TITLES = {name: name.capitalize() for name in MEASURES} | {
+    "arrivals": "Jobs one by one",
+    "startup": "Start-up",
     "pickup": "Pick-up",
     "celery": "Celery tasks",
     "sqlite": "SQLite",

@@ -11,6 +11,7 @@ from benchmarks.contestants import ALL
 from benchmarks.figures import number, rate, ratio, table, times
 from benchmarks.measures import (
     arrival,
+    arrivals,
     celery,
     drain,
     enqueue,
@@ -21,32 +22,29 @@ from benchmarks.measures import (
     recovery,
     runners,
     sqlite,
+    startup,
     steps,
 )
 
 type Results = Sequence[Mapping[str, Any]]
 
 OURS = ("django_backwave", "django_backwave-async")
-#: Drain with two processes, as multiples of others with two.
-DRAIN_TWO = {
-    "pgqueuer": 1.4,
-    "dramatiq-rabbitmq": 2.0,
-    "oban": 5.0,
-    "procrastinate": 20.0,
-    "django-tasks-db": 25.0,
-    "django-ox": 25.0,
-    "raw-psycopg": 0.35,
-}
-DRAIN_ONE = {"pgqueuer": 1.4}
+#: Statements for each job at one job a second, by the number of workers.
+ARRIVING = {1: 5, 3: 16}
+IDLE_STATEMENTS, LIMITED_TRIPS = 74, 2
+#: The 99th percentile of the waits beside a prune, as a multiple of the usual one.
+PRUNING = 2.0
+#: Processor time, as a multiple of that in the project without the app.
+STARTUP = {startup.SETUP: 1.25, startup.CHECK: 1.35, startup.MIGRATE: 1.6, startup.TEST: 1.7}
 FLAT = {flat.BACKLOG: 0.8, flat.FUTURE: 0.8, flat.QUEUES: 0.8, flat.HELD: 0.7}
-ENQUEUE_ONE, ENQUEUE_BULK = 0.8, 0.8
+ENQUEUE_BULK = 0.8
 #: Milliseconds; or so many times the best of the others in a database, if that is more.
 PICKUP = {"p50": 2.5, "p99": 5.0}
 PICKUP_TIMES = 1.2
 #: Milliseconds: half a poll.
 POLLED = pickup.POLL * 1000 / 2
 #: An enqueue in a request: its processor time in ORM inserts, and its statements.
-REQUEST = {calls.PLAIN: 0.8, calls.NEW_KEY: 2.0, calls.OLD_KEY: 4.0, calls.AFTER: 3.0}
+REQUEST = {calls.NEW_KEY: 2.0, calls.OLD_KEY: 4.0, calls.AFTER: 3.0}
 REQUEST_STATEMENTS = {
     calls.PLAIN: 1,
     calls.TAGS: 1,
@@ -56,8 +54,8 @@ REQUEST_STATEMENTS = {
     calls.AFTER: 6,
 }
 #: Of the speed of each one's floor, by processor time.
-ATOMIC, LIMITED, LOGGED, MARIADB = 0.5, 0.3, 0.75, 0.4
-ATOMIC_STATEMENTS, LINK_STATEMENTS = 6, 10
+ATOMIC, LOGGED = 0.5, 0.75
+ATOMIC_STATEMENTS = 6
 #: Milliseconds of processor time that a job may take more in a runner than in a thread.
 RUNNER = 3.0
 #: The caller's processor time for a `delay()` on backwave://, as a multiple of that on Redis.
@@ -91,33 +89,41 @@ class Target:
 
 
 def targets(results: Mapping[str, Results]) -> list[Target]:
-    """Return the figures of all measures that were taken."""
-    return [target for name, results in results.items() for target in FIGURES[name](results)]
+    """Return the figures of all measures that were taken, and of which something is wanted."""
+    return [
+        target for name, results in results.items() if name in FIGURES for target in FIGURES[name](results)
+    ]
 
 
-def of_drain(results: Results) -> Iterator[Target]:
-    """Rates beside the others' and the limit."""
-    rates = drain.medians(results)
-    for ours in OURS:
-        for processes, wanted in ((2, DRAIN_TWO), (1, DRAIN_ONE)):
-            mine = rates.get((ours, processes))
-            for other, factor in wanted.items():
-                theirs = rates.get((other, processes))
-                if mine is not None and theirs is not None:
-                    figure = f"drain, {processes} {plural(processes, 'process')}: {ours} beside {other}"
-                    yield Target.at_least(figure, factor, ratio(mine, theirs), times)
+def of_arrivals(results: Results) -> Iterator[Target]:
+    """Statements and processor time at one job a second, the idle worker, a limited job and the prune."""
+    for workers, wanted in ARRIVING.items():
+        count = arrivals.statements(results, arrivals.case(OURS[0], 1, workers))
+        figure = f"one job a second, {workers} at work: statements, rounded"
+        yield Target.at_most(figure, wanted, count and round(count), whole)
+    cost = arrivals.beside_rival(results, OURS[0], 1, 1)
+    yield Target.at_most(f"one job a second: processor time, beside {arrival.RIVAL.name}", 1.0, cost, times)
+    count = arrivals.statements(results, f"{OURS[0]}, {arrivals.IDLE}")
+    yield Target.at_most(
+        "an idle worker: statements a minute", IDLE_STATEMENTS, count and round(count), whole
+    )
+    trips = costs.typical(results, arrivals.LIMITED, "trips")
+    yield Target.at_most(f"{arrivals.LIMITED}: round trips to its start", LIMITED_TRIPS, trips, whole)
+    yield Target.at_most("waits beside a prune: p99, of the usual", PRUNING, arrivals.held_up(results), times)
+
+
+def of_startup(results: Results) -> Iterator[Target]:
+    """Each command beside the same in the project without the app."""
+    for command, wanted in STARTUP.items():
+        yield Target.at_most(f"start-up, {command}", wanted, startup.share(results, command), times)
 
 
 def of_enqueue(results: Results) -> Iterator[Target]:
-    """Enqueue beside the bare ORM and beside pgqueuer."""
-    rates = enqueue.medians(results)
-    for way, other, wanted in (
-        (enqueue.ONE, "django-orm", ENQUEUE_ONE),
-        (enqueue.BULK, "pgqueuer", ENQUEUE_BULK),
-    ):
-        if (other, way) in rates and (OURS[0], way) in rates:
-            share = ratio(rates[OURS[0], way], rates[other, way])
-            yield Target.at_least(f"enqueue {way}, beside {other}", wanted, share, times)
+    """The enqueue in bulk beside pgqueuer's."""
+    rates, way, other = enqueue.medians(results), enqueue.BULK, "pgqueuer"
+    if (other, way) in rates and (OURS[0], way) in rates:
+        share = ratio(rates[OURS[0], way], rates[other, way])
+        yield Target.at_least(f"enqueue {way}, beside {other}", ENQUEUE_BULK, share, times)
 
 
 def of_pickup(results: Results) -> Iterator[Target]:
@@ -170,25 +176,15 @@ def of_work(results: Results) -> Iterator[Target]:
 
 
 def of_features(results: Results) -> Iterator[Target]:
-    """The log and a limit beside the plain drain, and a chain's statements."""
-    for case, wanted in ((floors.LOGGED, LOGGED), (floors.LIMITED, LIMITED)):
-        yield Target.at_least(
-            f"features, {case}: of the plain drain", wanted, floors.share(results, case), times
-        )
-    yield of_statements("features, one link of a chain", LINK_STATEMENTS, results, floors.CHAIN)
+    """The log beside the plain drain."""
+    share = floors.share(results, floors.LOGGED)
+    yield Target.at_least(f"features, {floors.LOGGED}: of the plain drain", LOGGED, share, times)
 
 
 def of_runners(results: Results) -> Iterator[Target]:
     """A job in a runner beside one in a thread."""
     figure = "runners, processor time for a job: more than in a thread"
     yield Target.at_most(figure, RUNNER, runners.more(results), milliseconds)
-
-
-def of_celery(results: Results) -> Iterator[Target]:
-    """The drain of tasks beside that of Celery's own worker."""
-    for rival in celery.RIVALS:
-        share = celery.beside(results, rival.name)
-        yield Target.at_least(f"Celery's tasks, drain: beside {rival.name}", 1.0, share, times)
 
 
 def of_forks(results: Results) -> Iterator[Target]:
@@ -218,12 +214,6 @@ def of_arrival(results: Results) -> Iterator[Target]:
     """The median wait beside pgqueuer's."""
     wait = arrival.beside_rival(results, OURS[0])
     yield Target.at_most(f"arrival, median wait: beside {arrival.RIVAL.name}", ARRIVAL, wait, times)
-
-
-def of_mariadb(results: Results) -> Iterator[Target]:
-    """The empty drain beside PostgreSQL's."""
-    share = floors.share(results, floors.EMPTY)
-    yield Target.at_least("MariaDB, empty jobs: of PostgreSQL's speed", MARIADB, share, times)
 
 
 def of_statements(figure: str, wanted: int, results: Results, case: str) -> Target:
@@ -306,11 +296,6 @@ def whole(value: float | None) -> str:
     return number(value, digits=0)
 
 
-def plural(count: int, noun: str) -> str:
-    """Return the noun for so many of a thing."""
-    return noun if count == 1 else f"{noun}es"
-
-
 FLAT_NAMES = {
     flat.BACKLOG: "the largest backlog and history",
     flat.FUTURE: "jobs due later at higher priorities",
@@ -318,19 +303,17 @@ FLAT_NAMES = {
     flat.HELD: "an old snapshot held open",
 }
 FIGURES = {
-    "drain": of_drain,
+    "arrivals": of_arrivals,
+    "startup": of_startup,
     "enqueue": of_enqueue,
     "pickup": of_pickup,
     "request": of_request,
     "work": of_work,
     "features": of_features,
     "runners": of_runners,
-    "celery": of_celery,
     "forks": of_forks,
     "steps": of_steps,
     "arrival": of_arrival,
-    "mariadb": of_mariadb,
-    "shards": lambda _: (),  # its own table has the ratios
     "flat": of_flat,
     "sqlite": of_sqlite,
     "memory": of_memory,

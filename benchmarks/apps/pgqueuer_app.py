@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 
 import asyncpg
@@ -12,8 +13,11 @@ from pgqueuer.db import AsyncpgDriver
 from pgqueuer.models import Job
 from pgqueuer.queries import Queries
 
+from benchmarks import everyday
 from benchmarks.apps import BATCH, database_url
 from benchmarks.stamps import record
+
+EVERYDAY = everyday.VARIABLE in os.environ
 
 queries: Queries | None = None
 connection: asyncpg.Connection | None = None
@@ -55,9 +59,11 @@ async def work() -> None:
     @queuer.entrypoint("noop")
     async def noop(job: Job) -> None:
         record(int(job.payload))
+        if EVERYDAY:
+            await asyncio.sleep(everyday.duration(int(job.payload)))
 
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, queuer.qm.shutdown.set)
-    await queuer.qm.run(batch_size=BATCH)
+    await (queuer.qm.run() if EVERYDAY else queuer.qm.run(batch_size=BATCH))
 
 
 if __name__ == "__main__":

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
+
 from procrastinate import App, PsycopgConnector
 
+from benchmarks import everyday
 from benchmarks.apps import database_url
 from benchmarks.stamps import record
+
+EVERYDAY = everyday.VARIABLE in os.environ
 
 app = App(connector=PsycopgConnector(conninfo=database_url()))
 
@@ -14,6 +20,8 @@ app = App(connector=PsycopgConnector(conninfo=database_url()))
 async def noop(number: int) -> None:
     """Run."""
     record(number)
+    if EVERYDAY:
+        await asyncio.sleep(everyday.duration(number))
 
 
 async def connect() -> None:

@@ -69,6 +69,8 @@ if APP == "steady_queue":
 
 if "BENCH_BACKWAVE_NOTIFY" in os.environ:
     BACKWAVE = {"NOTIFY": os.environ["BENCH_BACKWAVE_NOTIFY"] == "1"}
+if os.environ.get("BENCH_KEEP_DONE"):
+    BACKWAVE = {"KEEP_DONE": timedelta(hours=int(os.environ["BENCH_KEEP_DONE"]))}
 if "BENCH_CELERY_APP" in os.environ:
     BACKWAVE = {"CELERY_APP": os.environ["BENCH_CELERY_APP"]}
 if "BENCH_SHARDS" in os.environ:  # the URLs; the first is the usual database

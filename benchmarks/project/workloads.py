@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import time
 from datetime import timedelta
 
+from benchmarks import everyday
 from benchmarks.project.models import pay
 from benchmarks.stamps import record
 from django_backwave import JobContext, Limit, job
@@ -17,6 +19,13 @@ STEPS = int(os.environ.get("BENCH_STEPS", "0"))
 def empty(number: int) -> None:
     """Do nothing."""
     record(number)
+
+
+@job
+def busy(number: int) -> None:
+    """Wait some milliseconds, as for another service."""
+    record(number)
+    time.sleep(everyday.duration(number))
 
 
 @job(process=True)

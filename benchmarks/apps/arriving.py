@@ -1,0 +1,32 @@
+"""django_backwave with the jobs of `--arrivals`; as a program, a worker that prunes from its start."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from django.core.management import execute_from_command_line
+
+from benchmarks.apps.django_tasks import connect, prepare
+from benchmarks.project import workloads
+from django_backwave.core.driver.chores import CHORES, PRUNE
+
+__all__ = ["connect", "enqueue", "prepare"]
+
+
+def enqueue(number: int) -> None:
+    """Enqueue one job, and not as a batch of one: a batch tells the workers less."""
+    if os.environ["BENCH_JOB"] == "limited":
+        workloads.limited.enqueue(number, number % workloads.TENANTS)
+    else:
+        workloads.busy.enqueue(number)
+
+
+def work() -> None:
+    """Run the usual worker, without the random wait for its first prune, which can outlast the whole run."""
+    CHORES[PRUNE] = CHORES[PRUNE]._replace(at_start=True)
+    execute_from_command_line(["django", "backwave_worker", *sys.argv[1:]])
+
+
+if __name__ == "__main__":
+    work()

@@ -1,0 +1,126 @@
+"""`--startup`: what django_backwave costs a project that has merely installed it.
+
+The project is what `django-admin startproject` makes, with the admin and SQLite, and has one empty
+`TestCase`. SQLite has the options that we ask for, and a second settings module adds the app and its
+backend. Each command runs with both in turn, in a new process, and its processor time is that of the whole
+process, with Python's start. A first round is not counted: it writes the .pyc files, into a folder of the
+run's own.
+"""
+
+from __future__ import annotations
+
+import resource
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from benchmarks import costs, processes
+from benchmarks.environment import say
+from benchmarks.figures import number, table, times
+from benchmarks.site import PREPARE, Site
+
+SETUP, CHECK = "`django.setup()`", "`manage.py check`"
+MIGRATE, TEST = "`migrate` of a new database", "one empty `TestCase`"
+COMMANDS = {
+    SETUP: ("-c", "import sys, django; django.setup(); print(len(sys.modules))"),
+    CHECK: ("-m", "django", "check"),
+    MIGRATE: ("-m", "django", "migrate"),
+    TEST: ("-m", "django", "test", "shop.tests"),
+}
+WITHOUT, WITH = "without", "with"
+SETTINGS = {WITHOUT: "shop.settings_without", WITH: "shop.settings_with"}
+FILES = {
+    "settings_without.py": """\
+from benchmarks.project.settings import database
+from shop.settings import *
+
+DATABASES = {"default": database(f"sqlite://{BASE_DIR / 'db.sqlite3'}")}
+""",
+    "settings_with.py": """\
+from shop.settings_without import *
+
+INSTALLED_APPS = [*INSTALLED_APPS, "django_backwave"]
+TASKS = {"default": {"BACKEND": "django_backwave.BackWaveBackend"}}
+""",
+    "tests.py": """\
+from django.test import TestCase
+
+
+class Empty(TestCase):
+    def test_nothing(self):
+        pass
+""",
+}
+
+METHOD = """\
+The project is that of `startproject`, with the admin and SQLite.
+Each figure is the processor time of a whole process, with warm `.pyc` files."""
+MEANING = "You pay this on each start of a web process, command or test run, even if it enqueues nothing."
+
+
+def measure(site: Site, *, rounds: int) -> list[dict[str, Any]]:
+    """Run each command without the app and with it, so many rounds; a failure is noted, and ends them."""
+    results = []
+    with tempfile.TemporaryDirectory(dir=site.folder) as name:
+        folder = Path(name)
+        try:
+            create(folder)
+            for turn in range(-1, rounds):
+                found = [run(folder, command, side) for command in COMMANDS for side in SETTINGS]
+                if turn >= 0:
+                    results += [{**result, "round": turn} for result in found]
+                    say(f"  round {turn + 1}: {SETUP}: {times(share(results[-len(found) :], SETUP))}")
+        except Exception as error:
+            site.note(f"start-up failed: {str(error).strip()[-600:]}")
+    return results
+
+
+def create(folder: Path) -> None:
+    """Write the project."""
+    line = ["-m", "django", "startproject", "shop", str(folder)]
+    processes.run(line, {"DJANGO_SETTINGS_MODULE": ""}, timeout=PREPARE)
+    for name, text in FILES.items():
+        (folder / "shop" / name).write_text(text)
+
+
+def run(folder: Path, command: str, side: str) -> dict[str, Any]:
+    """Run one command in the project, which has no database yet."""
+    for file in folder.glob("db.sqlite3*"):
+        file.unlink()
+    environment = {
+        "PYTHONPATH": f"{processes.full({})['PYTHONPATH']}:{folder}",
+        "DJANGO_SETTINGS_MODULE": SETTINGS[side],
+        "PYTHONPYCACHEPREFIX": str(folder / "pyc"),
+        "PYTHONDONTWRITEBYTECODE": "",  # containers often set it, and every run would compile the package
+    }
+    before = of_ended_children()
+    said = processes.run(COMMANDS[command], environment, timeout=PREPARE)
+    result = {"case": f"{command} {side}", "ms": (of_ended_children() - before) * 1000}
+    return result | ({"modules": int(said)} if command == SETUP else {})
+
+
+def of_ended_children() -> float:
+    """Return the processor time of our children that have ended, more exactly than /proc has it."""
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
+def share(results: Sequence[costs.Result], command: str, key: str = "ms") -> float | None:
+    """Return a command's figure with the app, as a multiple of that without it."""
+    return costs.beside(results, f"{command} {WITH}", f"{command} {WITHOUT}", lambda result: result[key])
+
+
+def section(results: Sequence[costs.Result]) -> str:
+    """Return the method, the table, and what it means."""
+    figures = [(f"{command}, ms", command, "ms") for command in COMMANDS]
+    figures.insert(1, ("… modules loaded", SETUP, "modules"))
+    rows = [
+        (
+            name,
+            *(number(costs.typical(results, f"{command} {side}", key), digits=0) for side in SETTINGS),
+            times(share(results, command, key)),
+        )
+        for name, command, key in figures
+    ]
+    return f"{METHOD}\n\n{table(('a new process', 'without the app', 'with it', 'ratio'), rows)}\n\n{MEANING}"
