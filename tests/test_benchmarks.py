@@ -17,10 +17,35 @@ from typing import TYPE_CHECKING, cast
 import pytest
 
 from benchmarks import __main__ as benchmarks
-from benchmarks import apps, calls, contestants, costs, cpu, environment, figures, options, report, targets
+from benchmarks import (
+    apps,
+    calls,
+    contestants,
+    costs,
+    cpu,
+    environment,
+    everyday,
+    figures,
+    options,
+    processes,
+    report,
+    targets,
+)
 from benchmarks.__main__ import MEASURES
 from benchmarks.client import Client, finish
-from benchmarks.measures import arrival, drain, enqueue, flat, floors, memory, pickup, shards, steps
+from benchmarks.measures import (
+    arrival,
+    arrivals,
+    drain,
+    enqueue,
+    flat,
+    floors,
+    memory,
+    pickup,
+    shards,
+    startup,
+    steps,
+)
 from benchmarks.merge import merged, parts
 from benchmarks.paths import HERE, REQUIREMENTS
 from benchmarks.proxy import HOST, MysqlTally, PostgresTally, Proxy, Tally
@@ -97,20 +122,10 @@ def test_the_gate_waits_for_as_many_processes_as_a_contestant_forks(
     assert awaited == [2 * 3, 2]
 
 
-def test_targets_compare_with_the_same_number_of_processes() -> None:
-    results = [
-        drained("django_backwave", 1, 1500.0),
-        drained("django_backwave", 2, 1000.0),
-        drained("pgqueuer", 1, 1000.0),
-        drained("pgqueuer", 2, 2000.0),
-    ]
+def test_nothing_is_wanted_of_the_measures_that_are_at_their_floor() -> None:
+    results = [drained("django_backwave", 2, 1000.0), drained("pgqueuer", 2, 2000.0)]
 
-    found = {target.figure: target for target in targets.targets({"drain": results})}
-
-    assert found["drain, 1 process: django_backwave beside pgqueuer"].reached is True
-    assert found["drain, 2 processes: django_backwave beside pgqueuer"].reached is False
-    assert found["drain, 2 processes: django_backwave beside pgqueuer"].measured == "0.50 ×"
-    assert len(found) == 2
+    assert targets.targets({"drain": results, "celery": [], "mariadb": []}) == []
 
 
 def test_a_pickup_may_be_as_slow_as_the_best_other_database_allows() -> None:
@@ -259,7 +274,7 @@ def test_a_figure_that_could_not_be_taken_is_no_success() -> None:
     assert "not measured" in targets.section(found)
 
 
-def test_enqueue_is_compared_with_the_bare_orm_and_the_bulk_with_pgqueuer() -> None:
+def test_of_the_enqueues_only_the_bulk_has_a_target() -> None:
     results = [
         {"contestant": "django_backwave", "way": enqueue.ONE, "rate": 90.0},
         {"contestant": "django_backwave", "way": enqueue.BULK, "rate": 70.0},
@@ -267,7 +282,7 @@ def test_enqueue_is_compared_with_the_bare_orm_and_the_bulk_with_pgqueuer() -> N
         {"contestant": "pgqueuer", "way": enqueue.BULK, "rate": 100.0},
     ]
 
-    assert [target.reached for target in targets.targets({"enqueue": results})] == [True, False]
+    assert [target.reached for target in targets.targets({"enqueue": results})] == [False]
 
 
 def test_the_backlog_counts_at_its_largest() -> None:
@@ -340,10 +355,9 @@ def test_the_others_may_take_as_many_jobs_at_once_as_we_do() -> None:
     assert apps.BATCH == driver.BATCH
 
 
-def test_targets_name_only_contestants_that_exist() -> None:
-    named = {*targets.OURS, *targets.DRAIN_ONE, *targets.DRAIN_TWO, drain.LIMIT}
-
-    assert named <= set(contestants.BY_NAME)
+def test_targets_name_only_contestants_and_measures_that_exist() -> None:
+    assert {*targets.OURS, drain.LIMIT} <= set(contestants.BY_NAME)
+    assert set(targets.FIGURES) <= set(options.MEASURES)
 
 
 def test_what_is_installed_comes_from_the_ordinary_index_and_only_django_absurd_is_pinned() -> None:
@@ -504,10 +518,10 @@ def test_a_ratio_is_the_median_of_those_within_each_round_of_client_and_server_t
 
 
 def test_an_enqueue_is_told_in_orm_inserts_and_not_at_all_without_the_servers_time() -> None:
-    results = [timed(calls.ORM, 0, 60.0, 40.0), timed(calls.PLAIN, 0, 100.0, 30.0)]
+    results = [timed(calls.ORM, 0, 60.0, 40.0), timed(calls.NEW_KEY, 0, 200.0, 30.0)]
     first, *others = targets.of_request(results)
 
-    assert (first.measured, first.reached) == ("1.30 ×", False)
+    assert (first.measured, first.reached) == ("2.30 ×", False)
     assert {each.reached for each in others} == {None}
     assert costs.beside([results[0], timed(calls.PLAIN, 0, 100.0, None)], calls.PLAIN, calls.ORM) is None
 
@@ -615,6 +629,113 @@ def test_a_client_that_falls_behind_enqueues_each_overdue_job_once() -> None:
     assert all(instant >= began + position * 1_000_000 for position, instant in enumerate(instants))
 
 
+def test_everybody_gets_as_many_jobs_in_each_round_at_other_instants() -> None:
+    first, second = (everyday.moments(2, 5, range(3), shift) for shift in (0.0, 0.5))
+
+    for moments in (first, second):
+        assert moments == sorted(moments)
+        assert [int(moment // 5) for moment in moments] == [0] * 10 + [1] * 10 + [2] * 10
+    assert set(first).isdisjoint(second)
+    assert first == everyday.moments(2, 5, range(3))
+
+
+def test_jobs_take_from_5_to_50_ms() -> None:
+    durations = [everyday.duration(number) for number in range(100)]
+
+    assert (min(durations), max(durations)) == pytest.approx((0.005, 0.05), abs=0.001)
+
+
+def test_arriving_jobs_meet_workers_with_their_default_log() -> None:
+    ours, _, procrastinate = map(arrivals.with_defaults, arrivals.CONTESTANTS)
+
+    assert drain.DEFAULT_LOG in ours.environment
+    assert {"--log-level", "warning"}.isdisjoint(procrastinate.worker)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "server"),
+    [({7: 1.0}, {7: 2.0, 8: 1.0}, 500_000.0), ({7: 1.0}, {8: 3.0}, None), ({}, {}, None)],
+    ids=["a new connection", "one that has ended", "a server elsewhere"],
+)
+def test_the_servers_time_is_told_only_if_all_of_it_is_known(
+    before: dict[int, float], after: dict[int, float], server: float | None
+) -> None:
+    used = arrivals.used(arrivals.Reading(0.0, 10, 1.0, before), arrivals.Reading(9.0, 30, 2.0, after), 4)
+
+    assert used == {"statements": 5.0, "client": 250_000.0, "server": server}
+
+
+def test_a_poll_between_enqueue_and_start_is_not_among_the_round_trips() -> None:
+    sent = [5, 11, 12, 25, 111, 112, 113, 125, 211, 212, 225]
+
+    assert arrivals.round_trips([10, 110, 210], [20, 120, 220], sent) == 2
+
+
+def test_arrivals_are_told_over_all_rounds_and_beside_pgqueuer() -> None:
+    ours, theirs = (arrivals.case(name, 1, 1) for name in ("django_backwave", "pgqueuer"))
+    results = [
+        *(timed(ours, turn, 60.0, 20.0) | {"statements": count} for turn, count in enumerate((4, 4, 10))),
+        *(timed(theirs, turn, 50.0, 50.0) | {"statements": 10} for turn in range(3)),
+        {"case": f"django_backwave, {arrivals.IDLE}", "statements": 74.3},
+        {"case": arrivals.LIMITED, "trips": 2, "p50": 4.0},
+        {"case": arrivals.USUAL, "waits": [4.0] * 100, "pruned": 0.0},
+        {"case": arrivals.PRUNING, "waits": [4.0] * 98, "pruned": 500.0},
+        {"case": arrivals.PRUNING, "waits": [12.0, 90.0], "pruned": 500.0},
+    ]
+
+    section = arrivals.section(results)
+
+    assert "| jobs | django_backwave | pgqueuer |" in section
+    assert "| 1 a second, one worker: statements a job | 6.0 | 10.0 |" in section
+    assert "| … of the usual p99 | 3.00 × | – |" in section
+    assert [(each.measured, each.reached) for each in targets.of_arrivals(results)] == [
+        *(("6", False), ("–", None), ("0.80 ×", True)),
+        *(("74", True), ("2", True), ("3.00 ×", False)),
+    ]
+
+
+def test_a_part_of_arrivals_that_fails_is_noted_and_stops_no_other(tmp_path: Path) -> None:
+    site = Resort(tmp_path, {})  # it has no place for anybody
+
+    results = arrivals.measure(cast("Site", site), arrivals.CONTESTANTS, arrivals.Sizes(1, 1, 1, 1))
+
+    assert [note.split(", ")[1] for note in site.notes] == ["costs", "starts", "prune"]
+    assert arrivals.section(results) == ""
+    assert {each.reached for each in targets.of_arrivals(results)} == {None}
+
+
+def test_start_up_is_told_beside_the_project_without_the_app() -> None:
+    results = [
+        {"case": f"{startup.SETUP} {side}", "round": 0, "ms": ms, "modules": modules}
+        for side, ms, modules in ((startup.WITHOUT, 200.0, 500), (startup.WITH, 240.0, 550))
+    ]
+
+    assert "| `django.setup()`, ms | 200 | 240 | 1.20 × |" in startup.section(results)
+    assert "| … modules loaded | 500 | 550 | 1.10 × |" in startup.section(results)
+    assert [each.reached for each in targets.of_startup(results)] == [True, None, None, None]
+
+
+def test_start_up_takes_the_app_from_the_source_and_keeps_its_pyc_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Stand-ins, as the real ones would take seconds to compile.
+    (tmp_path / "django.py").write_text("def setup(): import django_backwave")
+    (tmp_path / "django_backwave.py").write_text("")
+    monkeypatch.setattr(processes, "PYTHON", sys.executable)
+    monkeypatch.setenv(processes.SOURCE, str(tmp_path))
+    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
+
+    result = startup.run(tmp_path, startup.SETUP, startup.WITH)
+
+    assert result["ms"] > 0
+    assert result["modules"] > 0
+    assert len(list((tmp_path / "pyc").rglob("django_backwave.*.pyc"))) == 1
+
+
+def test_the_page_begins_with_jobs_one_by_one_and_start_up() -> None:
+    assert list(parts(report.PAGE.read_text())[1])[:2] == ["Jobs one by one", "Start-up"]
+
+
 BURNER = """
 import os, sys, threading, time
 def burn():
@@ -698,6 +819,8 @@ def test_the_proxy_holds_for_half_of_its_delay_each_way_and_counts_only_the_clie
             assert time.monotonic() - began >= 0.02
 
         assert proxy.statements() == 1
+        assert [instant < began * 1e9 for instant in proxy.instants()] == [True]
+        assert proxy.ports == [server.getpeername()[1]]
         assert proxy.url == f"postgres://me:word@{HOST}:{proxy.port}/shop"
 
 
@@ -719,7 +842,7 @@ def test_mariadb_without_a_server_is_left_out_with_a_note(tmp_path: Path) -> Non
     results = MEASURES["mariadb"](site, [], options.parse([]))
 
     assert site.notes == ["left out, for no server was given with `--mysql-url`"]
-    assert [target.reached for target in targets.targets({"mariadb": results})] == [None]
+    assert results == []
 
 
 def reported(version: str, **results: list[dict[str, object]]) -> str:

@@ -63,7 +63,10 @@ async def work() -> None:
             await asyncio.sleep(everyday.duration(int(job.payload)))
 
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, queuer.qm.shutdown.set)
-    await (queuer.qm.run() if EVERYDAY else queuer.qm.run(batch_size=BATCH))
+    if EVERYDAY:  # all that `pgq run` starts: with the scheduler, which looks once a second
+        await queuer.run()
+    else:
+        await queuer.qm.run(batch_size=BATCH)
 
 
 if __name__ == "__main__":
