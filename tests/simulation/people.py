@@ -79,9 +79,13 @@ class Client(Person):
         """Enqueue it, in a transaction that may be rolled back."""
         oracles, regret = self._world.oracles, self._world.faults.happens("rollback", spec.number)
 
+        lane = ""
+
         def work(_: Call) -> None:
+            nonlocal lane
             with transaction.atomic(using=ALIAS):
                 job = self._world.limits.in_lane(self._world.graph.with_parents(spec), spec.number)
+                lane = job.lane or ""
                 try:
                     if job.after:
                         enqueue.insert_children([job], using=ALIAS)
@@ -96,7 +100,7 @@ class Client(Person):
             job = spec.job.id.hex
             if ended.error is None:
                 oracles.accepted.add(job)
-                self.woken(spec.job.queue, spec.job.lane or "")
+                self.woken(spec.job.queue, lane)
             elif isinstance(ended.error, RolledBack):
                 oracles.rolled_back.add(job)
                 self._world.saw("enqueue rolled back")

@@ -45,7 +45,6 @@ SITUATIONS = frozenset(
         "lease swept",
         "notification doubled",
         "notification lost",
-        "notification named a lane",
         "operator: cancel",
         "operator: change",
         "operator: discard",

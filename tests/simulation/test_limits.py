@@ -23,6 +23,7 @@ def test_no_limit_is_passed_and_no_place_lost(database):
         edges, seen = edges + Counter(result.edges), seen | result.situations.keys()
 
     assert {(WAITING, RUNNING), (READY, WAITING), (RUNNING, WAITING)} <= edges.keys()
+    assert "notification named a lane" in seen
     assert {
         f"limit {each.name} full" for release in RELEASES for its in release.values() for each in its
     } <= seen
