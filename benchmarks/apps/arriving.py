@@ -24,7 +24,7 @@ def enqueue(number: int) -> None:
 
 def work() -> None:
     """Run the usual worker, without the random wait for its first prune, which can outlast the whole run."""
-    CHORES[PRUNE] = CHORES[PRUNE]._replace(at_start=True)
+    CHORES[PRUNE] = CHORES[PRUNE]._replace(first=0.0)
     execute_from_command_line(["django", "backwave_worker", *sys.argv[1:]])
 
 
