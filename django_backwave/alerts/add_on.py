@@ -43,4 +43,4 @@ class Alerts(AddOn):
             look(rest=0.9 * EVERY)
             wait = EVERY
         if self.runtime.options.drain:  # no other worker may come to report its dead letters
-            look(rest=0.0)
+            look(after_drain=True)

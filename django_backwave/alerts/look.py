@@ -44,13 +44,14 @@ STATEMENT = 5.0
 UNWATCHED_AFTER = 150.0
 
 
-def look(*, rest: float = 0.0) -> bool:
+def look(*, rest: float = 0.0, after_drain: bool = False) -> bool:
     """Look, unless another process does, or did within ``rest`` seconds. Return False after a failure.
 
-    A caller without ``rest`` may not come back for hours.
+    A caller without ``rest`` may not come back for hours. ``after_drain``: the caller is a worker that has
+    just ended as it should, so it is no news that none is alive.
     """
     try:
-        _within(store.TURN, "alert-look", partial(_look, rest))
+        _within(store.TURN, "alert-look", partial(_look, rest, after_drain))
     except (Exception, SystemExit, CancelledError) as error:
         # In an outage each worker comes here each minute, and an ERROR might be mailed.
         level = logging.WARNING if is_of_database(error) else logging.ERROR
@@ -82,14 +83,14 @@ def _within(seconds: float, name: str, function: Callable[[], object]) -> None:
         raise error
 
 
-def _look(rest: float) -> None:
+def _look(rest: float, after_drain: bool) -> None:
     with ExitStack() as stack:
         errors: dict[str, Exception] = {}
         if not (rows := _take_turn(stack, rest, errors)):
             return
         newest = max(rows.values(), key=lambda row: row.version)
         now = clock.read(next(iter(rows))).timestamp()
-        seen, unread = _findings(now, errors)
+        seen, unread = _findings(now, errors, after_drain)
         is_unwatched = newest.looked_at is None or abs(now - newest.looked_at.timestamp()) > UNWATCHED_AFTER
         kept = store.findings_of(newest)
         findings = decide.merged(kept, seen, now, unread=unread, at_once=is_unwatched and not rest)
@@ -132,7 +133,7 @@ def _release(row: Alert, using: str) -> None:
         store.release(row, using=using)
 
 
-def _findings(now: float, errors: dict[str, Exception]) -> tuple[Findings, Unread]:
+def _findings(now: float, errors: dict[str, Exception], after_drain: bool) -> tuple[Findings, Unread]:
     """Return what needs attention, and what may be missing."""
     seen: dict[str, Finding] = {}
     aliases, unread = watched(), Unread(set(), set())
@@ -141,7 +142,7 @@ def _findings(now: float, errors: dict[str, Exception]) -> tuple[Findings, Unrea
         # The project's own connection to a server that is away may wait for longer than our turn lasts.
         figures.failed = isinstance(errors.get(using), OperationalError) and has_row_locks(using)
         if not figures.failed:
-            figures.read(partial(_judge, figures, found))
+            figures.read(partial(_judge, figures, found, after_drain))
         if figures.failed:
             unread.databases.add(using)
             found.append((Concern(_("The database does not answer, or not in time."), ""), 0.0, False))
@@ -158,12 +159,13 @@ def _findings(now: float, errors: dict[str, Exception]) -> tuple[Findings, Unrea
     return seen, unread
 
 
-def _judge(figures: Figures, found: list[tuple[Concern, float, bool]]) -> None:
+def _judge(figures: Figures, found: list[tuple[Concern, float, bool]], after_drain: bool) -> None:
     """Add each concern, when its newest dead letter ended, and whether the overview leaves it out."""
     newest = {ids[0]: group for group, ids in figures.given_up.items()}
     ends = Job.objects.using(figures.using).filter(pk__in=newest).values_list("pk", "finished_at")
     deaths = {newest[job_id]: end.timestamp() for job_id, end in ends if end}
-    found.extend((each, deaths.get(each.subject, 0.0), False) for each in attention.concerns(figures))
+    shown = (each for each in attention.concerns(figures) if not (after_drain and each.rule == "no-worker"))
+    found.extend((each, deaths.get(each.subject, 0.0), False) for each in shown)
     found.extend((each, 0.0, True) for each in attention.judged(figures))  # or they would count as resolved
 
 

@@ -7,6 +7,7 @@ import pytest
 
 from django_backwave import JobState
 from django_backwave.alerts.add_on import Alerts
+from django_backwave.alerts.look import look
 from django_backwave.models import Alert, Job
 from tests import processes
 from tests.contrib.celery.conftest import folder, tasks  # noqa: F401
@@ -78,6 +79,18 @@ def test_a_celery_task_is_not_mailed_by_its_runner(mails, tasks):  # noqa: F811
     [mail] = journal(mails)
     assert mail.startswith("BackWave: 1 job of add")
     assert "celery.app.trace" in journal(f"{mails}.tracked")
+
+
+@pytest.mark.parametrize(("after_drain", "told"), [(True, []), (False, ["BackWave: No worker is alive."])])
+def test_a_drain_does_not_report_its_own_end(settings, after_drain, told):
+    """Its row may be gone before it looks."""
+    subjects = []
+    settings.BACKWAVE = {"ALERT": "django_backwave.alerts.mail_admins"}
+
+    with mock.patch("django_backwave.alerts.mail_admins", lambda digest: subjects.append(digest.subject)):
+        assert look(after_drain=after_drain)
+
+    assert subjects == told
 
 
 def test_a_function_that_hangs_holds_up_no_job(mails):
