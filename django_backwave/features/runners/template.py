@@ -160,8 +160,8 @@ class Template:
         self._is_ready = process.receive() is not None
         seconds = clock.monotonic() - self._began
         if self._is_ready:
-            logger.info("action=template_started pid=%s seconds=%.3f", process.pid, seconds)
             self._loaded()
+            logger.info("action=template_started pid=%s seconds=%.3f", process.pid, seconds)
         elif process.is_gone or seconds >= LOAD_WITHIN:
             raise NotLoaded(self._discard(process, f"was not ready after {LOAD_WITHIN:g} s"))
         return self._is_ready
