@@ -10,6 +10,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, Protocol
 
 from django.db import OperationalError
+from django.db.transaction import TransactionManagementError
 
 from django_backwave.store.atomic import DatabaseBusy, LeaseGone
 from tests.simulation.clock import SECOND, Clock
@@ -373,7 +374,9 @@ class World:
 
     def _over(self, call: Call, ended: Ended) -> None:
         error = ended.error
-        if error is not None and not _is_ours(error):
+        # If the connection breaks while Django rolls back to a savepoint, the next statement tells of it.
+        is_broken = call.over and isinstance(error, TransactionManagementError)
+        if error is not None and not (_is_ours(error) or is_broken):
             self.violates("error", f"{call.kind} of {call.owner.name} raised {type(error).__name__}: {error}")
         self.oracles.ended(call, ended)
         if not isinstance(error, Died) and not call.given_up:

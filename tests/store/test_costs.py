@@ -133,9 +133,10 @@ def run_atomic(claimed):
 
 def test_an_atomic_job_with_one_read_and_one_write():
     Entry.objects.create(key="balance")
+    run_atomic(start(one()))  # which prepares the statement
     claimed = start(result := one())
 
-    with costs(postgres=6, mysql=9, sqlite=7):
+    with costs(postgres=5, mysql=9, sqlite=7):
         run_atomic(claimed)
 
     assert states(result) == "succeeded"
