@@ -277,7 +277,7 @@ class World(RuleBasedStateMachine):
     @rule(share=st.sampled_from([0.0, 0.01]))
     def jobs_trickle_in_while_the_slots_are_taken(self, share: float) -> None:
         for _ in range(4):
-            self.a_wake_up_comes("mail")
+            self.a_wake_up_comes("mail", more=False)
             if self.of(Scan):
                 self.scan_is_answered({"mail": 0.0})
             if self.of(Claim):
