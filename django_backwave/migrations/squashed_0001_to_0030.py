@@ -7,10 +7,14 @@ The last migration stays outside, because ``makemigrations`` makes each new one 
 would leave one that depends on this file applied when it goes back to 0024, and then refuse that history.
 """
 
+import pkgutil
+from collections.abc import Iterator
 from importlib import import_module
 
+from django.apps import apps
 from django.db import migrations, models
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
@@ -46,6 +50,20 @@ class FinishTables(Operation):
     def describe(self) -> str:
         """Return the line for ``migrate --plan`` and ``sqlmigrate``."""
         return "Tune the storage of jobs"
+
+
+def _named_in_run_before() -> Iterator[tuple[str, ...]]:
+    """Yield what the installed apps' migrations must run before. Django imports the same modules."""
+    for app in apps.get_app_configs():
+        package, _ = MigrationLoader.migrations_module(app.label)
+        try:
+            folders = import_module(package).__path__ if package else []
+        except (ImportError, AttributeError):  # the app has no migrations, or Django reports the error
+            continue
+        for _, name, is_package in pkgutil.iter_modules(folders):
+            if not is_package and name[0] not in "_~":
+                migration = getattr(import_module(f"{package}.{name}"), "Migration", None)
+                yield from map(tuple, getattr(migration, "run_before", ()))
 
 
 class Migration(migrations.Migration):
@@ -755,3 +773,15 @@ class Migration(migrations.Migration):
         ),
         FinishTables(),
     ]
+
+    def __init__(self, name: str, app_label: str) -> None:
+        """Stand for the last of the thirty alone, if a project's migration has to run between two of them."""
+        super().__init__(name, app_label)
+        if not set(self.replaces[1:]).isdisjoint(_named_in_run_before()):
+            last = import_module("django_backwave.migrations.0030_alerts").Migration
+            vars(self).update(
+                initial=False,
+                replaces=self.replaces[-1:],
+                dependencies=list(last.dependencies),
+                operations=list(last.operations),
+            )

@@ -62,12 +62,14 @@ def applied(printed):
 def project(settings, tmp_path, monkeypatch):
     """Give a function that writes the one migration of the tests' app, which depends on one of ours."""
 
-    def write(dependency):
+    def write(dependency, run_before=()):
         (tmp_path / "shop_migrations").mkdir()
         (tmp_path / "shop_migrations/__init__.py").touch()
         (tmp_path / "shop_migrations/0001_initial.py").write_text(
             "from django.db import migrations\n"
-            f"class Migration(migrations.Migration): dependencies = [{(APP, dependency)}]"
+            "class Migration(migrations.Migration):\n"
+            f"    dependencies = [{(APP, dependency)}]\n"
+            f"    run_before = {[(APP, name) for name in run_before]}\n"
         )
         monkeypatch.syspath_prepend(tmp_path)
         settings.MIGRATION_MODULES = {"app": "shop_migrations"}
@@ -150,6 +152,20 @@ def test_a_projects_migration_may_depend_on_an_old_name(project, dependency, sta
         migrate()
 
         assert recorded() == [*NAMES, SQUASHED]
+
+
+@pytest.mark.only_on("sqlite")
+def test_a_projects_migration_may_run_between_two_replaced_ones(project):
+    with database_at(NAMES[-1]):
+        whole = schema()
+    project("0009_unfinished_key_index", run_before=["0010_excluded_queues"])
+    with database_at("zero"):
+        output = migrate()
+
+        assert re.search(r"0009_\w+\.\.\. OK\s+Applying app.0001_initial... OK\s+Applying \S+0010_", output)
+        assert schema() == whole
+        assert recorded() == [*NAMES, SQUASHED]
+        assert applied(migrate()) == []
 
 
 @pytest.mark.only_on("sqlite")
