@@ -217,7 +217,7 @@ def _begin(arguments: list[str], environment: dict[str, str] | None, stderr: int
         django_backwave._EARLY_ENVIRONMENT.clear()
         django_backwave._EARLY_ENVIRONMENT.update(environment)
         # /proc has the environment of the base.
-        import_module("django_backwave.worker.processes.environment")._FILE = Path(os.devnull)
+        import_module("django_backwave.system.posix")._ENVIRONMENT = Path(os.devnull)
     os.dup2(stderr, 2)
     os.close(stderr)
     sys.argv = [str(MANAGE), *arguments]

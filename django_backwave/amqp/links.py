@@ -1,9 +1,9 @@
 """The link: the one way from this process to RabbitMQ. A worker sets it, and ``run_jobs()`` replaces it."""
 
-import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
+from django_backwave import system
 from django_backwave.amqp.broker import configured
 from django_backwave.core.bridge import Outbound
 from django_backwave.exceptions import BrokerUnavailable
@@ -80,5 +80,4 @@ def _forget() -> None:
     _link = None
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget)
+system.at_fork(after_in_child=_forget)

@@ -6,6 +6,8 @@ import time
 import uuid
 from datetime import UTC, datetime, timedelta
 
+from django_backwave import system
+
 
 class IdSource:
     """Makes UUIDv7 (RFC 9562, section 5.7) that rise strictly, also within one millisecond.
@@ -66,5 +68,4 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 # A forked child must not repeat its parent's ids.
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_source.reset)
+system.at_fork(after_in_child=_source.reset)

@@ -1,17 +1,17 @@
 """Checks of jobs with ``process=True``."""
 
-import sys
 from contextlib import suppress
 from typing import Any
 
 from django.core.checks import CheckMessage, Warning
 
+from django_backwave import system
 from django_backwave.client import discovery, registry
 
 
 def check_runners(**_: Any) -> list[CheckMessage]:
     """Report a ``max_memory`` that this system can't enforce (W021)."""
-    if _measures_memory():
+    if system.MEASURES_OTHERS:
         return []
     with suppress(Exception):  # other checks report it
         discovery.discover_once()
@@ -20,13 +20,9 @@ def check_runners(**_: Any) -> list[CheckMessage]:
         return []
     return [
         Warning(
-            f"max_memory works only on Linux, so here it doesn't limit {', '.join(names)}.",
+            f"max_memory works only on Linux and Windows, so here it doesn't limit {', '.join(names)}.",
             hint="Run the workers on Linux. If they do, and this is a machine for development, add this "
             "check to SILENCED_SYSTEM_CHECKS.",
             id="django_backwave.W021",
         )
     ]
-
-
-def _measures_memory() -> bool:
-    return sys.platform == "linux"

@@ -17,6 +17,7 @@ from django.core.management.base import CommandError
 from django.template.loaders import base, cached
 from django.utils import autoreload
 
+from django_backwave import system
 from django_backwave.client.discovery import files_at_fault
 from django_backwave.management.project_files import modules_in, own_folders
 from django_backwave.worker.processes import signals
@@ -82,7 +83,7 @@ def _run_until_changed(run: Callable[[], None], stop: Callable[[], None]) -> Non
             sys.exit(0)
 
     def take_signals(**_: Any) -> None:
-        for number in (signal.SIGINT, signal.SIGTERM):
+        for number in system.STOP_SIGNALS:
             signal.signal(number, end)
 
     autoreload.autoreload_started.connect(take_signals)  # not earlier: Django sets a handler of its own
@@ -113,7 +114,7 @@ def _restart_until_stopped(companions: Companions) -> int:
         companions.start()
         while True:
             started = time.time()
-            process = subprocess.Popen(arguments, env=environment, close_fds=False)  # noqa: S603
+            process = system.start(arguments, environment, close_fds=False)
             while (status := process.poll()) is None and not is_over():
                 time.sleep(LOOK_EVERY)
             if status == 1:
@@ -127,7 +128,7 @@ def _restart_until_stopped(companions: Companions) -> int:
 
 def _stop(process: subprocess.Popen[bytes], companions: Companions, *, asked: bool) -> None:
     """Stop all and wait, so that the shell's prompt comes last."""
-    process.terminate()
+    system.pass_on_stop(process, was_signalled=asked)
     companions.stop(asked=asked)
     while companions.are_running:
         time.sleep(LOOK_EVERY)

@@ -4,6 +4,7 @@ from pathlib import Path
 
 from django.core.management.base import CommandError
 
+from django_backwave import system
 from django_backwave.worker.processes import memory
 
 #: A bound that only a slip of the hand exceeds.
@@ -23,7 +24,7 @@ def enough_memory(megabytes: int | None) -> int | None:
     """Return the limit in bytes; CommandError if the process has reached it already."""
     if megabytes is None:
         return None
-    now = memory.resident() / memory.MEGABYTE
+    now = system.resident() / memory.MEGABYTE
     if now >= megabytes:
         raise CommandError(
             f"--max-memory {megabytes} is too little: this process has {now:.0f} MB before its first job. "

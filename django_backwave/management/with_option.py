@@ -2,7 +2,6 @@
 
 import os
 import re
-import shlex
 import shutil
 import sys
 import sysconfig
@@ -10,7 +9,7 @@ import sysconfig
 from django.core.management import get_commands
 from django.core.management.base import CommandError
 
-from django_backwave import mistakes
+from django_backwave import mistakes, system
 from django_backwave.worker.processes.child import own_command_line
 from django_backwave.worker.processes.companions import Companion
 
@@ -40,13 +39,13 @@ def companion(text: str, *, pythonpath: str | None, reloads: bool) -> Companion:
 
 def _words(text: str) -> list[str]:
     try:
-        words = shlex.split(text)
+        words = system.split_command(text)
     except ValueError as error:
         raise _refusal(text, f"{str(error).lower()}. Quote its words as for a shell") from None
     if not words:
         raise _refusal(text, "it names no program. Write one, such as runserver")
     if found := _FOR_A_SHELL.search(_QUOTED.sub("", text)):
-        remedy = f"Give each program a --with of its own, or write: sh -c {shlex.quote(text)}"
+        remedy = f"Give each program a --with of its own, or write: {system.in_shell(text)}"
         raise _refusal(text, f"{found[0]} needs a shell, and there is none. {remedy}")
     return words
 

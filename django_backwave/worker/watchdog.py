@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Callable, Sequence
 
+from django_backwave import system
 from django_backwave.core.protocol import StopRequested
 from django_backwave.logs import get_logger
 from django_backwave.store.database.locking import has_row_locks
@@ -117,7 +118,7 @@ class Watchdog:
         if self._max_memory is None or self.too_large or now - self._memory_checked_at < CHECK_MEMORY_EVERY:
             return
         self._memory_checked_at = now
-        resident = memory.resident()
+        resident = system.resident()
         if resident > self._max_memory:
             self.too_large = True
             # If no job has run yet, a fresh worker would be just as large.

@@ -4,7 +4,6 @@ The main thread watches them.
 """
 
 import math
-import os
 import signal
 import threading
 from collections.abc import Callable, Mapping
@@ -13,6 +12,7 @@ from pathlib import Path
 
 from django.db import connections
 
+from django_backwave import system
 from django_backwave.amqp.broker import Broker
 from django_backwave.amqp.consuming.applier import Applier
 from django_backwave.amqp.consuming.presence import Doing, Presence
@@ -109,13 +109,13 @@ class Consumer:
         )
 
     def _reason_to_stop(self) -> str | None:
-        if self._parent is not None and os.getppid() != self._parent:
+        if self._parent is not None and system.is_orphan(self._parent):
             self.stop()
         if self._signals.first:
             return self._signals.first.name
         # Memory counts only after the first batch. Otherwise too low a limit would restart the consumer for
         # ever, without any work done.
-        if self._max_memory and self._has_applied and (resident := memory.resident()) > self._max_memory:
+        if self._max_memory and self._has_applied and (resident := system.resident()) > self._max_memory:
             line = (
                 "action=memory_reached megabytes=%s limit=%s: the consumer applies what it holds, and exits"
             )

@@ -24,12 +24,13 @@ FOLLOWER_LENGTH = 10_000
 def run(slots: Slots, first: WatchingExecution, runner: Runner, most: float) -> Report:
     """Run an attempt and at most so many followers. Return one report, and give the others to ``slots``."""
     followers: list[WatchingExecution] = []
-    if first.can_batch:
-        followers = slots.reserve(runner.permits, most=most, fits=partial(_may_follow, first, runner))
+    permits = runner.permits
+    if permits is not None and first.can_batch:
+        followers = slots.reserve(permits, most=most, fits=partial(_may_follow, first, runner))
     death = first.send(runner, followers)
-    if followers:
-        runner.permits.wait(0.0 if death else WITHIN)
-        followers = slots.end_reservation(runner.permits)
+    if permits is not None and followers:
+        permits.wait(0.0 if death else WITHIN)
+        followers = slots.end_reservation(permits)
     current = first
     while followers and not (death := death or current.read_end(runner)):
         slots.finished(current.report_of_end())

@@ -5,9 +5,7 @@ Each class in a pickle costs an import on both sides, so ``Run`` and the usual `
 types.
 """
 
-import os
 import pickle
-import select
 import socket
 import struct
 import threading
@@ -16,6 +14,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from django_backwave import system
 from django_backwave.core.outcome import NOTHING, Outcome, Succeeded
 from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.worker.database.sessions import Route
@@ -141,8 +140,7 @@ class Channel:
 
     def __init__(self, end: socket.socket) -> None:
         self.end = end
-        self._readable = select.poll()  # select() fails for a descriptor above 1,023
-        self._readable.register(end, select.POLLIN)
+        self._readable = system.waiter(end)
         self._received = bytearray()
         self._sending = threading.RLock()  # a signal handler may log
         self.closed = False  # the other side will send nothing more
@@ -152,20 +150,16 @@ class Channel:
         data = pickle.dumps(_packed(message))
         data = _LENGTH.pack(len(data)) + data
         with self._sending:
-            try:  # os.write is quicker: a socket with a time-out would first poll for room
-                sent = os.write(self.end.fileno(), data)
-            except BlockingIOError:
-                sent = 0
-            if sent < len(data):
+            if (sent := system.write_at_once(self.end, data)) < len(data):
                 self.end.sendall(memoryview(data)[sent:])
 
     def receive(self, timeout: float | None) -> Message | None:
         """Return the next message; None if the socket is closed, or silent for ``timeout`` seconds."""
         while (message := self._take()) is None:
-            if self.closed or not self._readable.poll(None if timeout is None else timeout * 1000):
+            if self.closed or not self._readable(timeout):
                 break
             try:
-                data = os.read(self.end.fileno(), _CHUNK)
+                data = system.read(self.end, _CHUNK)
             except ConnectionError:  # the other side has died, with a message unread
                 data = b""
             self._received += data

@@ -9,13 +9,13 @@ from functools import partial
 from typing import NamedTuple
 from uuid import UUID
 
-from django_backwave import conf
+from django_backwave import conf, system
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.core.outcome import NO_RUNNER_CAUSE
 from django_backwave.core.policy import Backoff
 from django_backwave.features.runners.deploys import LoadedCode
 from django_backwave.features.runners.runner import LOAD_WITHIN, START_WITHIN, Launch, Runner
-from django_backwave.features.runners.template import ForkedRunner, NotLoaded, Template, can_fork
+from django_backwave.features.runners.template import ForkedRunner, NotLoaded, Template
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
 from django_backwave.worker.database import outages
@@ -94,7 +94,9 @@ class RunnerPool:
         start = conf.value("RUNNER_START")
         self._forks_all, self._forks_celery = start == "fork", celery_forks and start != "fresh"
         self._check_code = LoadedCode().warn_if_changed
-        self._template = Template(launch, self._check_code) if launch is not None and can_fork() else None
+        self._template = (
+            Template(launch, self._check_code) if launch is not None and system.can_fork() else None
+        )
         self._keeps_template = False
         self._trial_forks = False  # a trial starts the kind of runner that has failed
         self._launch = launch

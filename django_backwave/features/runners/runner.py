@@ -2,28 +2,24 @@
 
 A runner is a fresh interpreter with the worker's command line; ``processes/child.py`` says why it is no fork
 of the worker. ``template.py`` has the other kind, a fork of such an interpreter.
-It leads a session of its own, so that its children can be killed with it, and Ctrl-C reaches only the worker.
+It is started apart, so that its children can be killed with it, and Ctrl-C reaches only the worker.
 """
 
 import os
-import signal
-import socket
 import subprocess
 import sys
-import tempfile
 import time
-from contextlib import ExitStack, suppress
-from typing import IO, Any, NamedTuple, Self
+from contextlib import ExitStack, closing, suppress
+from typing import Any, NamedTuple, Self
 
-from django_backwave import __version__
-from django_backwave.features.runners import programs, shared
+from django_backwave import __version__, system
+from django_backwave.features.runners import shared
 from django_backwave.features.runners.messages import Channel, Connected, Disconnect, Message
 from django_backwave.features.runners.permits import Permits
 from django_backwave.worker import clock
 from django_backwave.worker.database import own_first, shortage
-from django_backwave.worker.processes import child, memory
+from django_backwave.worker.processes import child
 from django_backwave.worker.processes.environment import starting_environment
-from django_backwave.worker.processes.signals import signal_when_cut
 
 #: The environment variable that makes a process a runner. It holds the ``Inheritance``.
 VARIABLE = "BACKWAVE_RUNNER"
@@ -48,12 +44,7 @@ BEGIN_WITHIN = 30.0
 #: Seconds in which a runner must have read a job.
 SEND_WITHIN = 10.0
 
-#: At this signal a runner writes its stack and dies. A handler that caught it would go on, so we take a
-#: real-time signal, which programs hardly use, where the system has one.
-STACK_SIGNAL: int = signal.SIGRTMIN + 9 if sys.platform == "linux" else signal.SIGUSR2
-
-#: At this signal it raises ``Stopped`` in its handler, which then has so many seconds. Only on Linux.
-UNWIND_SIGNAL: int | None = signal.SIGRTMIN + 10 if sys.platform == "linux" else None
+#: Seconds that a handler has for its ``finally`` blocks before a kill.
 UNWIND_WITHIN = 0.5
 
 #: Stands for the exit code of a runner whose template could not tell it.
@@ -85,7 +76,7 @@ class Launch(NamedTuple):
 
 
 class Inheritance(NamedTuple):
-    """What a runner gets from its worker: the package's version, a process id, and file descriptors."""
+    """What a runner gets from its worker: the package's version, a process id, and files."""
 
     version: str
     worker: int
@@ -93,7 +84,7 @@ class Inheritance(NamedTuple):
     page: int
     stack: int
     tether: int
-    permits: int
+    permits: int  # -1 where runners get no batches
     number: int = 0  # the runner's index
     is_template: int = 0
 
@@ -117,13 +108,15 @@ class Inheritance(NamedTuple):
                 "multiprocessing. Start manage.py backwave_worker, with --processes for several."
             )
         for descriptor in inheritance.descriptors:
-            os.set_inheritable(descriptor, False)
-        return inheritance
+            system.keep_from_children(descriptor)
+        page, stack = map(system.descriptor_of, (inheritance.page, inheritance.stack))
+        return inheritance._replace(page=page, stack=stack)
 
     @property
     def descriptors(self) -> tuple[int, ...]:
         """The files that stay open in the runner."""
-        return self.channel, self.page, self.stack, self.tether, self.permits
+        files = self.channel, self.page, self.stack, self.tether, self.permits
+        return tuple(each for each in files if each >= 0)
 
 
 class Runner:
@@ -134,25 +127,24 @@ class Runner:
     def __init__(self, launch: Launch) -> None:
         """Start the process. Raises OSError."""
         with ExitStack() as theirs, ExitStack() as ours:
-            near, far = socket.socketpair()
-            ours.enter_context(near).settimeout(SEND_WITHIN)
-            theirs.enter_context(far)
-            self.channel = Channel(near)
-            page = theirs.enter_context(_nameless_file())
+            pair = system.SocketPair(ours, theirs)
+            pair.near.settimeout(SEND_WITHIN)
+            self.channel = Channel(pair.near)
+            page = theirs.enter_context(system.nameless_file())
             page.truncate(shared.SIZE)
             self.page = shared.SharedPage(page.fileno())
             ours.callback(self.page.close)
-            self._stack = ours.enter_context(_nameless_file())
+            self._stack = ours.enter_context(system.nameless_file())
             tether, held = os.pipe()
             theirs.callback(os.close, tether)
             ours.callback(os.close, held)
-            self.permits = Permits(near)
-            ours.callback(self.permits.close)
-            files = far.fileno(), page.fileno(), self._stack.fileno(), tether, self.permits.descriptor
-            self._process = self._spawn(launch, files, ours)
+            self.permits = ours.enter_context(closing(Permits(pair.near))) if system.CAN_BATCH else None
+            files = map(system.handle_of, (page.fileno(), self._stack.fileno(), tether))
+            permits = -1 if self.permits is None else self.permits.descriptor
+            self._process = self._spawn(launch, (pair.handle, *files, permits), ours)
             self.pid: int = self._process.pid
-            # The runner's ``Guard`` does that too, but not while the handler keeps the interpreter lock.
-            signal_when_cut(tether, -self.pid, signal.SIGKILL)
+            self.programs = ours.enter_context(closing(system.Programs(self.pid, tether)))
+            pair.hand_over(self.pid)
             self._files = ours.pop_all()
         self.fresh_size = 0  # its ``size`` before the first job
         self.jobs = 0  # how many jobs it was sent
@@ -161,19 +153,19 @@ class Runner:
     def _spawn(self, launch: Launch, files: tuple[int, ...], ours: ExitStack) -> Any:
         """Start the process, and return its ``Popen``. ``ours`` takes what is to be closed with it."""
         given = Inheritance._make((__version__, os.getpid(), *files, launch.number, int(launch.is_template)))
-        return subprocess.Popen(  # noqa: S603 - our own command line
+        return system.start(
             launch.command,
-            env={**launch.environment, VARIABLE: " ".join(map(str, given))},
+            {**launch.environment, VARIABLE: " ".join(map(str, given))},
+            handles=given.descriptors,
+            apart=True,
             cwd=launch.directory,
             stdin=subprocess.DEVNULL,
-            pass_fds=given.descriptors,
-            start_new_session=True,
         )
 
     @property
     def size(self) -> int:
-        """Its resident bytes; 0 except on Linux."""
-        return memory.resident_of(self.pid)
+        """Its resident bytes; 0 on macOS."""
+        return system.resident_of(self.pid)
 
     @property
     def has_ended(self) -> bool:
@@ -212,11 +204,7 @@ class Runner:
             return "closed its socket to the worker, and was killed"
         if code == UNKNOWN_CODE:
             return "ended, and its template could not tell how"
-        if code >= 0:
-            return f"exited with code {code}"
-        names = {each.value: each.name for each in signal.Signals}  # not all numbers have one
-        hint = ", perhaps because the system ran out of memory" if -code == signal.SIGKILL else ""
-        return f"died of signal {names.get(-code, -code)}{hint}"
+        return system.describe_exit(code)
 
     def ask_to_end(self) -> None:
         """Make an idle runner send ``runner_stopping``, run its ``atexit`` functions, and exit."""
@@ -224,16 +212,14 @@ class Runner:
             self.channel.finish()
 
     def ask_for_stack(self) -> None:
-        """Before a kill, make the runner write its stack, and wait for that. It needs no interpreter lock."""
+        """Before a kill, make the runner write its stack, and wait for that."""
         self.page.doom()
         before = last = self._stack_size()
-        if programs.freeze(self.pid):
-            self._process.send_signal(STACK_SIGNAL)
-        else:  # STACK_SIGNAL ends the runner, and its end would wake the stopped programs
-            self._process.send_signal(signal.SIGSTOP)  # the handler must not see its programs end
-            programs.kill(self.pid)
-            self._process.send_signal(STACK_SIGNAL)
-            self._process.send_signal(signal.SIGCONT)
+        if system.STACK_SIGNAL is None:  # its guard writes the stack, in the time that ``unwind`` has left
+            with suppress(subprocess.TimeoutExpired):
+                self._process.wait(UNWIND_WITHIN + STACK_WITHIN)
+            return
+        self.programs.signal_runner(system.STACK_SIGNAL, self._process.send_signal)
         end = clock.monotonic() + STACK_WITHIN
         while clock.monotonic() < end and not self.has_ended:
             time.sleep(0.01)
@@ -243,17 +229,14 @@ class Runner:
 
     def unwind(self) -> bool:
         """Before a kill, let the handler's ``finally`` blocks run. Return whether the runner has ended."""
-        if UNWIND_SIGNAL is None:
+        if (number := system.UNWIND_SIGNAL) is None:
             return False
         self.page.doom()
-        self._process.send_signal(signal.SIGSTOP)
-        programs.kill(self.pid)  # first, because one that saw its pipe close would take half for all
-        self._process.send_signal(UNWIND_SIGNAL)
-        self._process.send_signal(signal.SIGCONT)
+        self.programs.signal_runner(number, self._process.send_signal)
         end = clock.monotonic() + UNWIND_WITHIN
         while clock.monotonic() < end and not self.has_ended:
             time.sleep(0.02)
-            self._process.send_signal(UNWIND_SIGNAL)  # after a stop, any thread may have taken the first
+            self._process.send_signal(number)  # after a stop, any thread may have taken the first
         return self.has_ended
 
     def show_stack(self) -> None:
@@ -266,21 +249,11 @@ class Runner:
     def stack(self) -> str:
         """Return the stack that it wrote when asked, or when it crashed."""
         start = max(0, self._stack_size() - STACK_LENGTH)
-        return os.pread(self._stack.fileno(), STACK_LENGTH, start).decode(errors="replace")
+        return system.read_at(self._stack.fileno(), STACK_LENGTH, start).decode(errors="replace")
 
     def kill(self) -> None:
         """Kill it and its programs, and wait for its end. Its messages stay readable."""
-        programs.signal_group(self.pid, signal.SIGSTOP)  # the handler must not see its programs end
-        programs.kill(self.pid)
-        programs.signal_group(self.pid, signal.SIGKILL)
-        programs.kill(self.pid)  # the programs that it has started meanwhile
-        self._process.wait()
-        end = clock.monotonic() + 1.0
-        # Only a worker that is PID 1 inherits the programs, and must reap them.
-        with suppress(ChildProcessError):
-            while clock.monotonic() < end:
-                if not os.waitpid(-self.pid, os.WNOHANG)[0]:
-                    time.sleep(0.005)
+        self.programs.kill_with_runner(self._process.wait)
 
     def close(self) -> None:
         """Close the worker's files for a runner that was killed."""
@@ -289,9 +262,3 @@ class Runner:
 
     def _stack_size(self) -> int:
         return os.fstat(self._stack.fileno()).st_size
-
-
-def _nameless_file() -> IO[bytes]:
-    if hasattr(os, "memfd_create"):  # a container may have no folder to write to
-        return open(os.memfd_create("backwave"), "r+b", buffering=0)
-    return tempfile.TemporaryFile(buffering=0)

@@ -4,15 +4,14 @@ import faulthandler
 import io
 import os
 import signal
-import socket
 import sys
 from contextlib import suppress
-from pathlib import Path
 from typing import NoReturn
 
 from django.db import connections
 from django.db.backends.signals import connection_created
 
+from django_backwave import system
 from django_backwave.client import hooks
 from django_backwave.client.backend import BackWaveBackend
 from django_backwave.core.protocol import StopReason
@@ -20,9 +19,9 @@ from django_backwave.exceptions import Stopped
 from django_backwave.features.runners import forking, messages, permits
 from django_backwave.features.runners.guard import Guard
 from django_backwave.features.runners.inside import InsideExecution, LogToWorker
-from django_backwave.features.runners.runner import STACK_SIGNAL, UNWIND_SIGNAL, Inheritance
+from django_backwave.features.runners.runner import Inheritance
 from django_backwave.features.runners.shared import SharedPage
-from django_backwave.features.runners.signal_state import SignalState, die_with_stack
+from django_backwave.features.runners.signal_state import SignalState
 from django_backwave.signals import runner_started, runner_stopping
 from django_backwave.store.database.timeouts import end_statements_with_client
 from django_backwave.worker import clock
@@ -45,8 +44,8 @@ def reach_worker(inheritance: Inheritance) -> messages.Channel:
 
 
 def _connect(inheritance: Inheritance) -> messages.Channel:
-    die_with_stack(inheritance.stack)  # before the imports, which may hang
-    end = socket.socket(fileno=inheritance.channel)
+    system.die_with_stack(inheritance.stack)  # before the imports, which may hang
+    end = system.inherited_socket(inheritance.channel)
     end.setblocking(True)  # whatever socket.setdefaulttimeout() says
     channel = messages.Channel(end)
     shortage.report_to(channel.send)
@@ -78,7 +77,8 @@ def _run(inheritance: Inheritance, channel: messages.Channel, loggers: Loggers, 
     # A service manager may signal all processes, but only the worker decides when a runner stops. The signals
     # are caught and not ignored, because a handler's programs would inherit SIG_IGN.
     with signals.caught(lambda *_: None):
-        guard = Guard(inheritance.worker, is_fork=is_fork)
+        system.become_runner()
+        guard = Guard(inheritance, is_fork=is_fork)
         guard.start()
         around = hooks.around()  # loaded here, so a wrong path stops the runner and fails no job
         _prepare()
@@ -93,8 +93,6 @@ def _run(inheritance: Inheritance, channel: messages.Channel, loggers: Loggers, 
 
 
 def _prepare() -> None:
-    with suppress(OSError):  # short of memory, Linux should kill this process and not the worker
-        Path("/proc/self/oom_score_adj").write_text("1000")
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # a kill flushes nothing
     connections.close_all()
@@ -121,8 +119,8 @@ class _Loop:
         self._stack = inheritance.stack
         self._execution: InsideExecution | None = None
         self._unwinds = False
-        if UNWIND_SIGNAL is not None:
-            signal.signal(UNWIND_SIGNAL, self._unwind)
+        if system.UNWIND_SIGNAL is not None:
+            signal.signal(system.UNWIND_SIGNAL, self._unwind)
         self._signals = SignalState(inheritance.stack)
         self._permits = inheritance.permits
         self._clean_up = CleanUp(self._restore_process)
@@ -179,7 +177,8 @@ class _Loop:
             return
         execution, self._unwinds = self._execution, True
         if execution is None or not execution.may_be_interrupted:
-            signal.raise_signal(STACK_SIGNAL)
+            assert system.STACK_SIGNAL is not None  # noqa: S101 - where there is a signal to unwind
+            signal.raise_signal(system.STACK_SIGNAL)
             return
         faulthandler.dump_traceback(self._stack, all_threads=False)
         raise Stopped(execution.switch.reason or StopReason.TIMEOUT)

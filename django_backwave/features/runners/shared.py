@@ -8,11 +8,11 @@ A message for the start would wake the worker once more for each job.
 import json
 import mmap
 import os
-import signal
 import struct
 import zlib
 from itertools import compress
 
+from django_backwave import system
 from django_backwave.client.context import StopSwitch
 from django_backwave.client.notes import Progress
 from django_backwave.core.protocol import StopReason
@@ -136,7 +136,7 @@ class MirroredSwitch(StopSwitch):
         one.
         """
         if (page := self._page) is not None and page.is_doomed:
-            os.kill(os.getpid(), signal.SIGKILL)
+            system.kill(os.getpid())
 
     @property
     def safe(self) -> bool:

@@ -10,15 +10,14 @@ import select
 import socket
 import struct
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 
-from django_backwave.features.runners.life import Life
 from django_backwave.features.runners.runner import LOAD_WITHIN, LOOK_EVERY, UNKNOWN_CODE, Launch, Runner
 from django_backwave.logs import get_logger
+from django_backwave.system.linux import Life
 from django_backwave.worker import clock
 
 logger = get_logger("worker")
@@ -28,11 +27,6 @@ FORK_WITHIN = 10.0
 
 #: Each of its answers, and the index that comes with a request.
 ANSWER = struct.Struct("i")
-
-
-def can_fork() -> bool:
-    """Whether this system bears a fork without an exec, and shows the worker processes of others."""
-    return sys.platform == "linux" and os.path.exists("/proc/self/stat")
 
 
 def _answer(pipe: int, *, within: float) -> int | None:

@@ -24,7 +24,8 @@ from django_backwave.core.outcome import (
 from django_backwave.core.protocol import Report, StopReason
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import FailedInProcess, ProcessDied, Stopped
-from django_backwave.features.runners import messages, programs
+from django_backwave.features.runners import messages
+from django_backwave.features.runners.meter import Meter
 from django_backwave.features.runners.pool import NoRunner, RunnerPool
 from django_backwave.features.runners.runner import BEGIN_WITHIN, KILL_AFTER, START_WITHIN, Runner
 from django_backwave.logs import get_logger
@@ -85,7 +86,7 @@ class WatchingExecution(Execution):
         self._waited = 0.0  # seconds, once that wait is over
         self._sent_at: float | None = None
         self._turn = ExitStack()
-        self._meter = None if task.count_programs is False else programs.Meter()
+        self._meter = None if task.count_programs is False else Meter()
         self.forks = pool.forks(task)
 
     @property
@@ -253,7 +254,7 @@ class WatchingExecution(Execution):
         # A handler that stops on request leaves its programs running, and they would overlap the retry.
         stopped = self.switch.reason is not None or self._has_left_programs(runner)
         if stopped:
-            programs.kill(runner.pid)
+            runner.programs.kill()
         (self._pool.dismiss if stopped or self._end.spoiled else self._pool.give_back)(runner)
         return self.report_of_end()
 
@@ -261,7 +262,7 @@ class WatchingExecution(Execution):
         """Whether a failed try has. Its runner goes with them, because it may keep one for later jobs."""
         if self._task.is_celery or self._end is None or not isinstance(self._end.outcome, Failed):
             return False
-        return programs.any_younger(runner.pid, than=clock.monotonic() - (self._sent_at or 0.0))
+        return runner.programs.any_younger(than=clock.monotonic() - (self._sent_at or 0.0))
 
     def _watch(self, runner: Runner) -> Death | None:
         """Follow the attempt. Return None at its end, or else why the runner has to go."""
@@ -346,7 +347,7 @@ class WatchingExecution(Execution):
     def _size(self, runner: Runner, limit: int) -> int:
         """Return the bytes that count against ``max_memory``, and warn if those of programs would matter."""
         own = runner.size
-        whole = own + (0 if self._meter is None else self._meter.read(runner.pid, room=limit - own))
+        whole = own + (0 if self._meter is None else self._meter.read(runner.programs, room=limit - own))
         if self._task.count_programs:
             return whole
         if own <= limit < whole:

@@ -1,6 +1,5 @@
 """``manage.py backwave_consume``: applies messages from RabbitMQ until told to stop."""
 
-import os
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -8,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from django.core.management.base import CommandError, CommandParser
 from django.db import connections
 
+from django_backwave import system
 from django_backwave.amqp.broker import Broker, configured
 from django_backwave.amqp.links import logger
 from django_backwave.amqp.receivers import Receiver, declared
@@ -141,7 +141,8 @@ class Command(ShardSafeCommand):
             raise CommandError(problem)
         if problem:
             self.stderr.write(problem)
-        if parent == os.getppid():  # the reloader ends this process, unless nobody has asked it to
+        # The reloader ends this process, unless nobody has asked it to.
+        if parent is not None and not system.is_orphan(parent):
             if problem or recycled:
                 end_process(1 if problem else START_AGAIN)
         elif self._ends_process:

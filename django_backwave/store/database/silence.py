@@ -121,7 +121,7 @@ def socket_of(connection: Any) -> socket.socket | None:
     if connection.vendor != "postgresql":
         return None
     try:
-        twin = socket.socket(fileno=os.dup(connection.connection.fileno()))
+        twin = socket.socket(fileno=socket.dup(connection.connection.fileno()))
     except Exception:  # it is closed, and the driver says so in its own words
         return None
     if twin.family in (socket.AF_INET, socket.AF_INET6):

@@ -15,7 +15,6 @@ another thread. The connection becomes a *spare*, which the next connect of any 
 """
 
 import math
-import os
 import threading
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -27,6 +26,7 @@ from weakref import WeakKeyDictionary
 from django.db import OperationalError, connections
 from django.db.utils import load_backend
 
+from django_backwave import system
 from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import is_full, one_line
 from django_backwave.worker import clock
@@ -123,7 +123,7 @@ def install() -> None:
 
     Django has no hook before a connect, so this wraps the method by which each backend opens a connection.
     """
-    os.register_at_fork(after_in_child=_forget_parent)
+    system.at_fork(after_in_child=_forget_parent)
     for engine in {settings["ENGINE"] for settings in connections.settings.values()}:
         backend = load_backend(engine).DatabaseWrapper
         if backend.vendor in ("postgresql", "mysql"):

@@ -22,10 +22,10 @@ import contextlib
 import os
 import signal
 import socket
-import subprocess
 import sys
 from enum import Enum
 
+from django_backwave import system
 from django_backwave.worker import clock
 from django_backwave.worker.processes.environment import starting_environment
 
@@ -53,7 +53,7 @@ class Line:
         No program that a handler starts should believe that it is one.
         """
         number = os.environ.pop(VARIABLE, None)
-        return None if number is None else cls(socket.socket(fileno=int(number)))
+        return None if number is None else cls(system.inherited_socket(int(number)))
 
     def __init__(self, end: socket.socket) -> None:
         end.set_inheritable(False)
@@ -104,18 +104,15 @@ class Child:
     """The supervisor's side: a process and its messages."""
 
     def __init__(self, command: list[str], shard: str | None = None) -> None:
-        self._line, theirs = socket.socketpair()
-        self._line.setblocking(False)
-        environment = starting_environment() | {VARIABLE: str(theirs.fileno())}
-        environment |= {SHARD: shard} if shard else {}
-        try:
-            with theirs:
-                self._process = subprocess.Popen(  # noqa: S603 - our own command line
-                    command, env=environment, pass_fds=[theirs.fileno()]
-                )
-        except BaseException:
-            self._line.close()
-            raise
+        with contextlib.ExitStack() as theirs, contextlib.ExitStack() as ours:
+            pair = system.SocketPair(ours, theirs)
+            self._line = pair.near
+            self._line.setblocking(False)
+            environment = starting_environment() | {VARIABLE: str(pair.handle)}
+            environment |= {SHARD: shard} if shard else {}
+            self._process = system.start(command, environment, handles=[pair.handle])
+            pair.hand_over(self._process.pid)
+            self._files = ours.pop_all()
         self._heard = b""
         self.pid = self._process.pid
         self.started_at = clock.monotonic()
@@ -157,7 +154,7 @@ class Child:
 
     def close(self) -> None:
         """Give up the line of a child that has ended."""
-        self._line.close()
+        self._files.close()
 
 
 def how_ended(code: int) -> str:

@@ -6,20 +6,16 @@ in its turn.
 """
 
 import math
-import os
-import signal
 import subprocess
 from collections.abc import Sequence
-from contextlib import suppress
-from pathlib import Path
 from typing import NamedTuple
 
 from django.core.management.base import CommandError
 
+from django_backwave import system
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
 from django_backwave.worker.processes.child import how_ended
-from django_backwave.worker.processes.signals import signal_when_cut
 
 logger = get_logger("worker")
 
@@ -47,14 +43,11 @@ class Companions:
     def start(self) -> None:
         """Start them. Raises CommandError."""
         for name, command in self._companions:
-            tether, _ = os.pipe()  # the other end stays open for as long as we live
             try:
-                process = subprocess.Popen(command, pass_fds=[tether])  # noqa: S603 - the user's command line
+                process = system.start_tied(command)
             except OSError as error:
                 self.kill()
                 raise CommandError(f"--with can't start {name!r}: {error.strerror}.") from error
-            signal_when_cut(tether, process.pid, signal.SIGTERM)
-            os.close(tether)
             self._processes[process], self._living[process.pid] = name, set()
 
     @property
@@ -72,13 +65,13 @@ class Companions:
             logger.error("action=companion_killed: a program of --with had not ended in time after SIGTERM")
             self.kill()
         for pid in list(self._living):
-            children = _children(pid)  # first, because they get another parent at its end
+            children = system.children_of(pid)  # first, because they get another parent at its end
             if self._runs(pid):
                 self._living[pid] = children
                 continue
             for left in filter(self._runs, self._living.pop(pid)):
-                self._living[left] = _children(left)
-                _send(left, signal.SIGTERM)
+                self._living[left] = system.children_of(left)
+                system.terminate(left)
         return any(process.returncode is not None for process in self._processes)
 
     def stop(self, *, asked: bool, patience: float = 0.0) -> None:
@@ -87,33 +80,19 @@ class Companions:
         for process, name in self._processes.items():
             if (code := process.returncode) is not None and not asked:
                 logger.critical("action=companion_ended program=%s %s: all stops", name, how_ended(code))
-                self.code = self.code or max(code, 1)
-            process.terminate()
+                self.code = self.code or (code if 0 < code < 256 else 1)
+            system.pass_on_stop(process, was_signalled=asked)
 
     def kill(self) -> None:
         """Kill them with their descendants. Safe in a signal handler."""
         left = list(self._living)
         while left:
             pid = left.pop()
-            left += _children(pid)
-            _send(pid, signal.SIGKILL)
+            left += system.children_of(pid)
+            system.kill(pid)
 
     def _runs(self, pid: int) -> bool:
         for process in self._processes:
             if process.pid == pid:
                 return process.poll() is None
-        with suppress(OSError):
-            return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0] != b"Z"
-        return False
-
-
-def _children(pid: int) -> set[int]:
-    """Return the processes that the main thread of a process has started. Only Linux lists them."""
-    with suppress(OSError):
-        return set(map(int, Path(f"/proc/{pid}/task/{pid}/children").read_bytes().split()))
-    return set()
-
-
-def _send(pid: int, number: signal.Signals) -> None:
-    with suppress(ProcessLookupError, PermissionError):
-        os.kill(pid, number)
+        return system.is_running(pid)

@@ -12,6 +12,7 @@ import sys
 import threading
 from typing import NoReturn
 
+from django_backwave import system
 from django_backwave.worker.processes import signals
 
 #: Seconds that ``atexit`` functions, and the threads that Python waits for, have at the end.
@@ -42,7 +43,7 @@ def end_process(code: int, *, close_files: bool = False) -> NoReturn:
         names = [name for name in list(sys.modules) if name.partition(".")[0] not in sys.stdlib_module_names]
         modules += map(sys.modules.get, names)
         gc.unfreeze()  # for the files that are in cycles
-        for number in (signal.SIGTERM, signal.SIGINT):
+        for number in system.STOP_SIGNALS:
             signal.signal(number, signal.SIG_IGN)  # the exit removes handlers that are written in Python
     deadline = threading.Timer(EXIT_GRACE, lambda _: os._exit(code), [modules])
     deadline.daemon = True

@@ -2,13 +2,13 @@
 
 import os
 import signal
-import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import cache
 from typing import Any
 
+from django_backwave import system
 from django_backwave.worker import clock
 
 #: Signals within this many seconds count as one. systemd signals all processes by default, so a worker gets
@@ -47,26 +47,15 @@ def exit_on_sigterm_as_pid_1() -> None:
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
 
 
-def signal_when_cut(tether: int, pid: int, number: int) -> None:
-    """Make Linux signal a process, or the group ``-pid``, when a pipe's other end closes, as at our death."""
-    if sys.platform == "linux":
-        import fcntl
-
-        with suppress(OSError):  # a sandbox may not have it
-            fcntl.fcntl(tether, fcntl.F_SETOWN, pid)
-            fcntl.fcntl(tether, fcntl.F_SETSIG, number)
-            fcntl.fcntl(tether, fcntl.F_SETFL, os.O_ASYNC)
-
-
 @contextmanager
 def caught(handler: Callable[[int, Any], object]) -> Iterator[None]:
-    """Call a handler at SIGTERM and SIGINT within the block; in the main thread, because no other can."""
+    """Call a handler at each stop signal within the block; in the main thread, because no other can."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
     _watch_forks()
     outer = dict(_caught)
-    for number in (signal.SIGTERM, signal.SIGINT):
+    for number in system.STOP_SIGNALS:
         _caught[number] = signal.signal(number, handler)
     try:
         yield
@@ -85,15 +74,15 @@ def _let_go() -> None:
 def _watch_forks() -> None:
     # Python drops signals that reach a child right after the fork, and a parent that sent SIGTERM would wait
     # forever. So block them until the child is ready.
-    os.register_at_fork(before=_hold_up, after_in_parent=_let_through, after_in_child=_reset_in_child)
+    system.at_fork(before=_hold_up, after_in_parent=_let_through, after_in_child=_reset_in_child)
 
 
 def _hold_up() -> None:
-    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _caught)
+    _forking.mask = system.block_signals(_caught)
 
 
 def _let_through() -> None:
-    signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask)
+    system.set_signal_mask(_forking.mask)
 
 
 def _reset_in_child() -> None:

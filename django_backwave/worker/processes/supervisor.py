@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from django_backwave import system
 from django_backwave.core.driver.driver import FLUSH_GRACE, STOP_GRACE
 from django_backwave.core.policy import Backoff
 from django_backwave.logs import get_logger
@@ -146,7 +147,7 @@ class Supervisor:
     @property
     def orphaned(self) -> bool:
         """Whether the process that watches over this one is gone."""
-        return self._parent is not None and os.getppid() != self._parent
+        return self._parent is not None and system.is_orphan(self._parent)
 
     def _kill_all(self) -> None:
         for child in self._children():

@@ -48,7 +48,7 @@ def test_what_the_settings_remove_is_not_missed_and_what_they_add_is_not_doubled
 
 @pytest.mark.parametrize("content", [None, b"", b"celery: worker\0\0\0"], ids=["missing", "empty", "a title"])
 def test_without_proc_it_is_the_environment_at_the_import_of_the_package(tmp_path, monkeypatch, content):
-    monkeypatch.setattr(environment, "_FILE", tmp_path / "environ")
+    monkeypatch.setattr("django_backwave.system.posix._ENVIRONMENT", tmp_path / "environ")
     monkeypatch.setenv("BACKWAVE_TEST_LATER", "yes")
     if content is not None:
         (tmp_path / "environ").write_bytes(content)

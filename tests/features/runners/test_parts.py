@@ -111,7 +111,7 @@ def test_a_runner_refuses_a_worker_of_another_version(monkeypatch):
 
 @pytest.mark.parametrize("is_linux", [True, False])
 def test_max_memory_is_warned_of_except_on_linux(monkeypatch, is_linux):
-    monkeypatch.setattr(checks, "_measures_memory", lambda: is_linux)
+    monkeypatch.setattr("django_backwave.system.MEASURES_OTHERS", is_linux)
 
     found = [(each.id, own_pid.job_name in each.msg) for each in checks.check_runners()]
 

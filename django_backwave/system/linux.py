@@ -1,6 +1,7 @@
-"""Tells the state of a process that is not our child. Only for Linux."""
+"""What only Linux can do: tell the state of a process that is not our child, and signal one at our death."""
 
 import os
+import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, Self
@@ -51,3 +52,14 @@ class Life:
         if self._stat is not None:
             os.close(self._stat)
             self._stat = None
+
+
+def signal_when_cut(tether: int, pid: int, number: int) -> None:
+    """Make Linux signal a process, or the group ``-pid``, when a pipe's other end closes, as at our death."""
+    if sys.platform == "linux":
+        import fcntl
+
+        with suppress(OSError):  # a sandbox may not have it
+            fcntl.fcntl(tether, fcntl.F_SETOWN, pid)
+            fcntl.fcntl(tether, fcntl.F_SETSIG, number)
+            fcntl.fcntl(tether, fcntl.F_SETFL, os.O_ASYNC)
