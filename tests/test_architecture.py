@@ -326,6 +326,21 @@ def test_clocks_and_chance_have_their_places() -> None:
     assert listed(found) == []
 
 
+def test_only_the_system_package_asks_which_system_this_is() -> None:
+    asks = re.compile(r"sys\.platform|os\.name\b|platform\.system|(has|get)attr\((os|signal|socket|select),")
+    files = (file for file in modules() if not file.startswith("system/"))
+
+    assert [file for file in files if asks.search((PACKAGE / file).read_text())] == []
+
+
+def test_both_systems_export_the_same_names() -> None:
+    def exported(file):
+        [names] = [node.value for node in modules()[file].body if ast.unparse(node).startswith("__all__")]
+        return ast.literal_eval(names)
+
+    assert exported("system/windows.py") == exported("system/posix.py") != []
+
+
 def test_django_tasks_is_imported_in_one_place() -> None:
     found = []
     for file, tree in modules().items():

@@ -3,4 +3,9 @@
 ``posix.py`` and ``windows.py`` export the same names, and the first documents them.
 """
 
-from django_backwave.system.posix import *  # noqa: F403
+import sys
+
+if sys.platform == "win32":
+    from django_backwave.system.windows import *  # noqa: F403
+else:
+    from django_backwave.system.posix import *  # noqa: F403
