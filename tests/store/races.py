@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from threading import Barrier, Event
+from threading import Barrier, BrokenBarrierError, Event
+from time import monotonic
 from typing import Any
 
 import pytest
@@ -36,7 +37,7 @@ def together(*calls: Callable[[], Any]) -> list[Any]:
 def race(rounds: int, *calls: Callable[[int], Any]) -> list[list[Any]]:
     """Make all calls at one instant with 0, then with 1 …; return a list of results for each call.
 
-    Each has its own thread and so its own connection.
+    Each has its own thread and so its own connection. If one fails, the race ends with that error.
     """
     barrier = Barrier(len(calls))
 
@@ -45,7 +46,9 @@ def race(rounds: int, *calls: Callable[[int], Any]) -> list[list[Any]]:
             results = []
             for number in range(rounds):
                 barrier.wait(PATIENCE)
+                began = monotonic()
                 results.append(call(number))
+                assert monotonic() - began < PATIENCE, f"{call} hung in round {number}"
             return results
         except BaseException:
             barrier.abort()
@@ -55,7 +58,10 @@ def race(rounds: int, *calls: Callable[[int], Any]) -> list[list[Any]]:
 
     with ThreadPoolExecutor(len(calls)) as pool:
         futures = [pool.submit(run, call) for call in calls]
-        return [future.result(PATIENCE) for future in futures]
+    # A broken barrier only says that another thread has failed.
+    for future in sorted(futures, key=lambda each: isinstance(each.exception(), BrokenBarrierError)):
+        future.result()
+    return [future.result() for future in futures]
 
 
 @contextmanager
