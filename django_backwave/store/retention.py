@@ -18,9 +18,10 @@ from django_backwave.models import Consumer, Job, Key, Latch, Operation, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.models.readable import Readable
 from django_backwave.store.database import clock
-from django_backwave.store.database.errors import lock_timed_out
+from django_backwave.store.database.errors import lock_timed_out, lost_deadlock
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import has_row_locks, patience, skip_locked, writing
+from django_backwave.store.database.open_transactions import needs_commit
 from django_backwave.store.ends import DISCARDED
 from django_backwave.store.keys import remember_outcomes
 from django_backwave.store.latches.pins import refuse_pinned
@@ -79,7 +80,7 @@ class PruneFailures:
 
     def note(self, error: Exception, tried: list[UUID], using: str) -> None:
         """Record an error, and of the jobs that were tried, the oldest first."""
-        if lock_timed_out(error):
+        if lock_timed_out(error) or lost_deadlock(error):
             self.waits += 1
         else:
             self.refusals += 1
@@ -271,7 +272,10 @@ def _delete_ended(
             with patience(PATIENCE, using) if has_row_locks(using) else nullcontext():
                 return ids, _delete_these(old, leaving, using)
     except (IntegrityError, OperationalError) as error:
-        if not (isinstance(error, IntegrityError) or lock_timed_out(error)):
+        # InnoDB finds a deadlock before any time-out. Two prunes can have one: a DELETE may walk a small
+        # table, and wait for the other's rows. A caller's transaction is lost then, and must be told.
+        gave_way = lock_timed_out(error) or (lost_deadlock(error) and not needs_commit(connections[using]))
+        if not (isinstance(error, IntegrityError) or gave_way):
             raise
         failures.note(error, ids, using)
         size = PART if len(ids) > PART else 1

@@ -5,13 +5,14 @@ from __future__ import annotations
 from contextlib import ExitStack, contextmanager
 
 import pytest
-from django.db import connection, transaction
+from django.db import OperationalError, connection, transaction
 from django.db.models import RestrictedError
 from django.db.models.signals import post_delete, pre_delete
 
 from django_backwave.core.states import TERMINAL, JobState
 from django_backwave.models import Attempt, Job, Worker
 from django_backwave.store import retention
+from django_backwave.store.database import failpoint
 from django_backwave.store.database.locking import patience
 from django_backwave.store.retention import WORKER_SILENCE, prunable, prune_workers
 from tests.app.models import Export, Invoice
@@ -280,6 +281,37 @@ def test_a_prune_ends_where_much_is_locked(monkeypatch):
 
     assert len(tries) == 2
     assert prune() == 5
+
+
+def lose_deadlocks(monkeypatch: pytest.MonkeyPatch, times: int) -> None:
+    """Let so many deletes end as InnoDB ends the loser of a deadlock."""
+    errors = [OperationalError(1213, "Deadlock found when trying to get lock") for _ in range(times)]
+
+    def lose() -> None:
+        if errors:
+            raise errors.pop()
+
+    monkeypatch.setitem(failpoint._armed, "prune: jobs deleted", lose)
+
+
+@committing
+@pytest.mark.parametrize(("times", "deleted"), [(1, 8), (retention.MOST_WAITS, 0)])
+def test_a_lost_deadlock_counts_as_a_lock_time_out(monkeypatch, times, deleted):
+    for _ in range(8):
+        ended(JobState.SUCCEEDED, 101)
+    lose_deadlocks(monkeypatch, times)
+
+    assert prune() == deleted
+    assert len(left()) == Attempt.objects.count() == 8 - deleted
+
+
+@committing
+def test_a_caller_whose_transaction_has_lost_a_deadlock_is_told(monkeypatch):
+    ended(JobState.SUCCEEDED, 101)
+    lose_deadlocks(monkeypatch, 1)
+
+    with pytest.raises(OperationalError, match="Deadlock"), transaction.atomic():
+        prune()
 
 
 @committing
