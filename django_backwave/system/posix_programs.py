@@ -42,13 +42,15 @@ class Programs:
         """Return their ids, with those of descendants that have left the session."""
         return _with_descendants(_session(self._runner)) - {self._runner}
 
-    def any_younger(self, *, than: float) -> bool:
-        """Whether one of them has been running for less than so many seconds."""
+    def any_started(self, *, since: float) -> bool:
+        """Whether one of them has started since an instant of ``time.monotonic``."""
         for pid in _session(self._runner) - {self._runner}:
             with suppress(OSError):
                 stat = Stat.of(pid)
                 born = (stat.started + 1) / os.sysconf("SC_CLK_TCK")
-                if not stat.is_dead and time.clock_gettime(time.CLOCK_BOOTTIME) - born <= than:
+                # The clocks are read in this order so that a pause between them can't hide a program.
+                ahead = time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic()
+                if not stat.is_dead and born >= since + ahead:
                     return True
         return False
 

@@ -19,7 +19,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import cache
 from typing import IO, Any
 
-from django_backwave.system.windows_programs import Life, Memory, Programs, kill
+from django_backwave.system.windows_programs import TICK, Life, Memory, Programs, kill
 
 __all__ = [
     "CAN_BATCH",
@@ -76,9 +76,6 @@ UNWIND_SIGNAL: int | None = None
 CAN_BATCH: bool = False
 MEASURES_OTHERS: bool = True
 TCP_USER_TIMEOUT: int | None = None
-
-#: Seconds by which a timer may fire early.
-TICK = 0.02
 
 #: From this exit code on, a process has died of an exception of the system.
 _CRASHED = 0xC0000000

@@ -22,8 +22,11 @@ _TERMINATE, _SET_QUOTA, _QUERY, _SYNCHRONIZE = 0x1, 0x100, 0x1000, 0x100000
 _PROCESS_IDS, _EXTENDED_LIMITS = 3, 9
 _BREAKAWAY_OK, _KILL_ON_CLOSE = 0x800, 0x2000
 
+#: Seconds by which the times of processes, and timers, may be early.
+TICK = 0.02
+
 #: Windows counts the times of processes in these units of a second.
-_TICKS = 10_000_000
+_UNITS = 10_000_000
 
 _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
 _kernel.OpenProcess.restype = _kernel.CreateJobObjectW.restype = wintypes.HANDLE
@@ -106,14 +109,15 @@ class Programs:
             _kernel.QueryInformationJobObject(self._job, _PROCESS_IDS, ctypes.byref(found), size, None)
         return set(found.pids[: found.listed]) - {self._runner}
 
-    def any_younger(self, *, than: float) -> bool:
-        """Whether one of them has been running for less than so many seconds."""
+    def any_started(self, *, since: float) -> bool:
+        """Whether one of them has started since an instant of ``time.monotonic``."""
         now, born, other = c_uint64(), c_uint64(), c_uint64()
         _kernel.GetSystemTimeAsFileTime(ctypes.byref(now))
+        ahead = now.value / _UNITS - time.monotonic()
         for pid in self.pids():
             with suppress(OSError), _opened(pid, _QUERY) as process:
                 _checked(_kernel.GetProcessTimes(process, *map(ctypes.byref, (born, other, other, other))))
-                if (now.value - born.value) / _TICKS <= than:
+                if born.value / _UNITS + TICK >= since + ahead:
                     return True
         return False
 

@@ -262,7 +262,7 @@ class WatchingExecution(Execution):
         """Whether a failed try has. Its runner goes with them, because it may keep one for later jobs."""
         if self._task.is_celery or self._end is None or not isinstance(self._end.outcome, Failed):
             return False
-        return runner.programs.any_younger(than=clock.monotonic() - (self._sent_at or 0.0))
+        return runner.programs.any_started(since=self._sent_at or 0.0)
 
     def _watch(self, runner: Runner) -> Death | None:
         """Follow the attempt. Return None at its end, or else why the runner has to go."""
