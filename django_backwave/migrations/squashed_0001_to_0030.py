@@ -69,7 +69,8 @@ def _named_in_run_before() -> Iterator[tuple[str, ...]]:
 class Migration(migrations.Migration):
     """Creates each table at once, with its columns and indexes in the order in which they were added."""
 
-    initial = True
+    # Or ``--fake-initial`` would take an interrupted installation for a whole one, and leave out its indexes.
+    initial = False
 
     replaces = [
         ("django_backwave", "0001_initial"),
@@ -780,7 +781,6 @@ class Migration(migrations.Migration):
         if not set(self.replaces[1:]).isdisjoint(_named_in_run_before()):
             last = import_module("django_backwave.migrations.0030_alerts").Migration
             vars(self).update(
-                initial=False,
                 replaces=self.replaces[-1:],
                 dependencies=list(last.dependencies),
                 operations=list(last.operations),

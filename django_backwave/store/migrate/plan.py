@@ -29,7 +29,7 @@ def adapt(plan: Iterable[tuple[Migration, bool]], *, using: str, report: Callabl
     ours = [one for one, backwards in plan if one.app_label == "django_backwave" and not backwards]
     if not has_row_locks(using) or needs_commit(connections[using]):
         return
-    if any(one.initial and not _was_begun(one, using) for one in ours):
+    if any(not one.dependencies and not _was_begun(one, using) for one in ours):
         return
     for migration in ours:
         sender = Sender(str(migration), using=using, timeout=conf.seconds("MIGRATE_TIMEOUT"), report=report)

@@ -221,6 +221,17 @@ def test_an_interrupted_installation_goes_on(statement):
         assert recorded() == [*NAMES, SQUASHED]
 
 
+@pytest.mark.only_on("mysql")
+def test_fake_initial_does_not_take_an_interrupted_installation_for_a_whole_one():
+    with database_at(NAMES[-1]):
+        whole = schema()
+    with database_at("zero"):
+        assert interrupted(re.compile("INDEX .backwave_key. ").search)
+        call_command("migrate", APP, database=OLD, fake_initial=True, verbosity=0, skip_checks=True)
+
+        assert schema() == whole
+
+
 @pytest.mark.extra
 @pytest.mark.only_on("mysql")
 def test_an_installation_can_be_interrupted_after_any_statement():
