@@ -196,7 +196,7 @@ class Subscription:
         return {payload for _, _, payload in self._received()}
 
     def news(self) -> list[News]:
-        """Return what has come in for workers, those with ``more`` last. It waits and raises as ``heard``."""
+        """Return what has come in for workers, those with ``more`` last. It raises as ``heard`` does."""
         received = self._received()
         told = {(sender, News.read(text)) for channel, sender, text in received if channel == DETAILS}
         named = {(sender, text) for channel, sender, text in received if channel == CHANNEL}

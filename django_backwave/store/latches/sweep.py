@@ -55,7 +55,7 @@ def _fresh(using: str) -> Readable[Latch]:
 
 
 class Sweeper:
-    """One worker's sweeps. With nothing to do, a sweep is three reads of small indexes."""
+    """One worker's sweeps. It remembers how far each of their three searches has come."""
 
     def __init__(self) -> None:
         self._fresh, self._blocking, self._to_unblock = (

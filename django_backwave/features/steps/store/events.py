@@ -119,7 +119,7 @@ def _fresh(using: str) -> Readable[Event]:
 
 
 class Sweeper:
-    """One worker's sweeps. With nothing to do, a sweep is one read of an empty index."""
+    """One worker's sweeps. It remembers how far they have come among the fresh events."""
 
     def __init__(self) -> None:
         self._fresh = Pager(rows.BATCH)
