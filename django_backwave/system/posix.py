@@ -14,6 +14,7 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from datetime import datetime
 from pathlib import Path
 from typing import IO, Any
 
@@ -51,6 +52,7 @@ __all__ = [
     "pass_on_stop",
     "pending_signals",
     "private_of",
+    "quoted",
     "read",
     "read_at",
     "resident",
@@ -60,6 +62,7 @@ __all__ = [
     "start",
     "start_tied",
     "stop_timers",
+    "strftime",
     "terminate",
     "unused_timers",
     "waiter",
@@ -98,6 +101,11 @@ def can_fork() -> bool:
     return sys.platform == "linux" and os.path.exists("/proc/self/stat")
 
 
+def strftime(at: datetime, pattern: str) -> str:
+    """Format a time by a user's pattern, which may drop zeros with ``%-d``. Raises ValueError."""
+    return at.strftime(pattern)
+
+
 # Starting processes.
 
 
@@ -113,6 +121,11 @@ def environment_at_start() -> dict[str, str] | None:
 def split_command(text: str) -> list[str]:
     """Return the words of a command line. Raises ValueError."""
     return shlex.split(text)
+
+
+def quoted(word: str) -> str:
+    """Return a word as one types it in this system's shells."""
+    return shlex.quote(word)
 
 
 def in_shell(text: str) -> str:

@@ -7,6 +7,7 @@ assert sys.platform == "win32"  # noqa: S101 - elsewhere, type checkers skip the
 
 import msvcrt
 import os
+import re
 import select
 import shlex
 import signal
@@ -16,6 +17,7 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
+from datetime import datetime
 from functools import cache
 from typing import IO, Any
 
@@ -52,6 +54,7 @@ __all__ = [
     "pass_on_stop",
     "pending_signals",
     "private_of",
+    "quoted",
     "read",
     "read_at",
     "resident",
@@ -61,6 +64,7 @@ __all__ = [
     "start",
     "start_tied",
     "stop_timers",
+    "strftime",
     "terminate",
     "unused_timers",
     "waiter",
@@ -106,6 +110,11 @@ def can_fork() -> bool:
     return False
 
 
+def strftime(at: datetime, pattern: str) -> str:
+    """Windows writes ``%#d`` for ``%-d``."""
+    return at.strftime(re.sub(r"%[%-]", lambda found: found[0].replace("-", "#"), pattern))
+
+
 # Starting processes.
 
 
@@ -119,6 +128,11 @@ def split_command(text: str) -> list[str]:
     words = shlex.shlex(text, posix=True)
     words.whitespace_split, words.commenters, words.escape = True, "", ""
     return list(words)
+
+
+def quoted(word: str) -> str:
+    """``cmd`` knows only double quotes."""
+    return word if re.fullmatch(r"[\w.-]+", word) else f'"{word}"'
 
 
 def in_shell(text: str) -> str:
