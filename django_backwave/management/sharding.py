@@ -6,11 +6,12 @@ from contextlib import suppress
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 from django.db import DatabaseError, InterfaceError
 
 from django_backwave import conf, shards
 from django_backwave.core.user_input import cleaned
+from django_backwave.management.output import EscapingCommand
 from django_backwave.store.database.errors import one_line
 
 
@@ -55,7 +56,7 @@ def checked_databases() -> list[str] | None:
     return None
 
 
-class ShardSafeCommand(BaseCommand):
+class ShardSafeCommand(EscapingCommand):
     """Starts although a shard is away."""
 
     def check(self, *args: Any, **kwargs: Any) -> None:

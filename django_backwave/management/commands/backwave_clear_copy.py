@@ -5,7 +5,7 @@ from functools import partial
 from itertools import batched
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 from django.db import DatabaseError, connections, router
 from django.db.models import QuerySet
 
@@ -20,6 +20,7 @@ from django_backwave.features.schedules.declared import declared_rules
 from django_backwave.features.schedules.reads import Survey
 from django_backwave.features.schedules.store.operate import set_paused
 from django_backwave.management.database import usable_database
+from django_backwave.management.output import EscapingCommand
 from django_backwave.models import Job, Lease, Outgoing
 from django_backwave.store.database import clock
 from django_backwave.store.database.aliases import VENDORS, address_of, watched
@@ -34,7 +35,7 @@ from django_backwave.store.reads import monitor
 ACTOR = "backwave_clear_copy"
 
 
-class Command(BaseCommand):
+class Command(EscapingCommand):
     """Looks at all databases before it changes the first."""
 
     help = "In a restored copy of production: discard all jobs that could run, and pause all schedules."

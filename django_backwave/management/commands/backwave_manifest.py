@@ -6,10 +6,11 @@ import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from django_backwave.client.discovery import discover
 from django_backwave.management import manifest
+from django_backwave.management.output import EscapingCommand
 
 if TYPE_CHECKING:
     from django_backwave.management.manifest import Manifest
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
 _WRITE = "manage.py backwave_manifest --write"
 
 
-class Command(BaseCommand):
+class Command(EscapingCommand):
     """Prints the manifest of this code, writes it to a file, or compares it with one. Needs no database."""
 
     help = (
@@ -48,7 +49,7 @@ class Command(BaseCommand):
         elif options["check"] is not None:
             self._check(code, options["check"])
         else:
-            self.stdout.write(manifest.dumps(code), ending="")
+            self.stdout.write(manifest.dumps(code, only_ascii=not self.prints_utf8), ending="")
 
     def _write(self, code: Manifest, file: Path) -> None:
         try:

@@ -1,0 +1,55 @@
+"""The base of all our commands: no text makes one fail, whatever its output's encoding.
+
+On Windows a pipe or a file has a code page, such as cp1252, and elsewhere an old locale has the same effect.
+"""
+
+import codecs
+import io
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from django.core.management.base import BaseCommand
+
+_ESCAPE = "backslashreplace"
+
+
+class EscapingCommand(BaseCommand):
+    """Prints an escape for each character that its output lacks, as Python does on standard error."""
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        """Escape until the process ends, so also in ``--help`` and in what handlers print."""
+        _set_errors(sys.stdout, _ESCAPE)
+        super().run_from_argv(argv)
+
+    def print_help(self, prog_name: str, subcommand: str) -> None:
+        """Answer ``manage.py help``."""
+        with _escaping(sys.stdout):
+            super().print_help(prog_name, subcommand)
+
+    def execute(self, *args: Any, **options: Any) -> str | None:
+        """Escape under ``call_command`` too, but leave the caller's files as they were."""
+        with _escaping(options.get("stdout") or sys.stdout), _escaping(options.get("stderr")):
+            return super().execute(*args, **options)
+
+    @property
+    def prints_utf8(self) -> bool:
+        """Whether JSON may have other characters than ASCII."""
+        return codecs.lookup(getattr(self.stdout, "encoding", None) or "utf-8").name == "utf-8"
+
+
+@contextmanager
+def _escaping(stream: object) -> Iterator[None]:
+    before = getattr(stream, "errors", None)
+    _set_errors(stream, _ESCAPE)
+    try:
+        yield
+    finally:
+        _set_errors(stream, before)
+
+
+def _set_errors(stream: object, errors: str | None) -> None:
+    if isinstance(stream, io.TextIOWrapper) and stream.errors != errors:
+        with suppress(OSError, ValueError):  # it is closed, or has been read from
+            stream.reconfigure(errors=errors)

@@ -1,0 +1,87 @@
+"""No text makes a command fail on an output that isn't UTF-8, such as a pipe on Windows."""
+
+import io
+import json
+import sys
+from contextlib import suppress
+
+import pytest
+from django.core.management import call_command, get_commands, load_command_class
+
+from django_backwave import job
+from django_backwave.client import registry
+from django_backwave.management.output import EscapingCommand
+
+pytestmark = pytest.mark.not_on("postgres", "mysql")
+
+NAME = "Łódź 東京 é … 🙂"
+OURS = sorted(name for name, app in get_commands().items() if app == "django_backwave")
+
+
+def handler(): ...
+
+
+class Saying(EscapingCommand):
+    help = NAME
+    requires_system_checks = ()
+
+    def handle(self, **_):
+        self.stdout.write(NAME)
+
+
+@pytest.fixture(params=["cp1252", "cp437", "ascii"])
+def pipe(request):
+    with io.TextIOWrapper(io.BytesIO(), encoding=request.param, write_through=True) as stream:
+        yield stream
+
+
+@pytest.fixture
+def named(monkeypatch):
+    monkeypatch.setattr(registry._registry, "_tasks", {})
+    monkeypatch.setattr("django_backwave.management.commands.backwave_manifest.discover", list)
+    return job(name=NAME)(handler)
+
+
+@pytest.mark.parametrize("name", OURS)
+def test_every_command_escapes(name):
+    assert isinstance(load_command_class("django_backwave", name), EscapingCommand)
+
+
+@pytest.mark.parametrize(
+    "run",
+    [
+        lambda: Saying().run_from_argv(["manage.py", "say"]),
+        lambda: Saying().run_from_argv(["manage.py", "say", "--help"]),
+        lambda: Saying().print_help("manage.py", "say"),
+        lambda: call_command(Saying()),
+    ],
+    ids=["command line", "--help", "help", "call_command"],
+)
+def test_what_the_output_lacks_is_escaped(run, pipe, monkeypatch):
+    monkeypatch.setattr(sys, "stdout", pipe)
+    monkeypatch.setattr("django.db.connections.close_all", list)
+
+    with suppress(SystemExit):
+        run()
+
+    assert rb"\u6771\u4eac" in pipe.buffer.getvalue()
+
+
+@pytest.mark.django_db
+def test_a_job_name_is_escaped_and_the_callers_file_stays_strict(named, pipe):
+    named.enqueue()
+
+    with suppress(SystemExit):
+        call_command("backwave_status", stdout=pipe)
+
+    assert rb"\u6771\u4eac" in pipe.buffer.getvalue()
+    assert pipe.errors == "strict"
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("command", ["backwave_manifest", "backwave_status --json", "backwave_why --json {}"])
+def test_json_stays_valid(command, named, pipe):
+    with suppress(SystemExit):
+        call_command(*command.format(named.enqueue().id).split(), stdout=pipe)
+
+    assert NAME in json.dumps(json.loads(pipe.buffer.getvalue()), ensure_ascii=False)
