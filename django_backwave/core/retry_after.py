@@ -41,11 +41,11 @@ class Wait(NamedTuple):
 
 
 def read_retry_after(given: RetryAfter) -> Wait:
-    """Return how long to wait. No header raises an error."""
+    """Return how long to wait. No header raises an error. A datetime must be aware."""
     if given is None:
         return Wait()
     if isinstance(given, datetime):
-        return Wait(until=given if given.tzinfo else given.astimezone())  # Django makes TIME_ZONE local
+        return Wait(until=given)
     if isinstance(given, str | bytes):
         return _read_text((given.decode("latin-1") if isinstance(given, bytes) else given).strip()[:100])
     if isinstance(given, int | float) and (until := _as_unix_time(given)):

@@ -104,11 +104,9 @@ def test_what_a_delay_counts_as(given, seconds, doubted):
 @given(st.integers(10**9, 2**32))
 def test_each_form_of_an_instant_is_read(unix):
     at = datetime.fromtimestamp(unix, UTC)
-    naive = at.astimezone().replace(tzinfo=None)
     forms = (unix, float(unix), unix * 1000, f" {unix}", f"{unix}.0", b"%d" % unix, f"{unix}000", at)
 
     assert {read_retry_after(each)[1] for each in forms} == {at}
-    assert read_retry_after(naive)[1].replace(tzinfo=None) == naive
 
 
 @pytest.mark.parametrize(("strict", "queues"), [(False, {"low", "high"}), (True, {"high"})])

@@ -5,12 +5,11 @@ transaction for each. A message that fails by itself is handed over to a job.
 """
 
 from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
 from functools import partial
 from itertools import groupby
 from typing import NamedTuple, Protocol
 from uuid import UUID
-
-from django.utils import timezone
 
 from django_backwave.amqp import copies
 from django_backwave.amqp.consuming.calls import call
@@ -18,7 +17,6 @@ from django_backwave.amqp.incoming import Message
 from django_backwave.amqp.links import logger
 from django_backwave.amqp.receivers import Receiver
 from django_backwave.amqp.store import inbox
-from django_backwave.base.instants import to_utc
 from django_backwave.client import hooks
 from django_backwave.core import retry_after
 from django_backwave.exceptions import GiveUp, Retry, SlowDown, Snooze, TimedOut
@@ -306,5 +304,5 @@ def _firsts[Delivery](run: Sequence[_Known[Delivery]]) -> list[_Known[Delivery]]
 def _delay(word: object) -> float | None:
     """Return the seconds that a handler has asked for."""
     if isinstance(word, SlowDown) and word.until is not None:
-        return retry_after.bounded((word.until - to_utc(timezone.now())).total_seconds())
+        return retry_after.bounded((word.until - datetime.now(UTC)).total_seconds())
     return word.seconds if isinstance(word, Snooze | Retry) else None

@@ -2,14 +2,12 @@
 
 import math
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from typing import NoReturn
-
-from django.utils import timezone
 
 from django_backwave import shards
 from django_backwave.amqp.incoming import Message
 from django_backwave.amqp.receivers import Receiver, headers_of
-from django_backwave.base.instants import to_utc
 from django_backwave.client.builtin import new_job
 from django_backwave.client.context import JobContext, StopSwitch
 from django_backwave.client.hooks import Hook
@@ -41,7 +39,7 @@ def call(receiver: Receiver, message: Message, id: str, around: Sequence[Hook]) 
 def _context(receiver: Receiver, message: Message, id: str) -> JobContext:
     """Return the context of attempt 0: the job that the message would become has no row yet."""
     job = new_job(receiver.task, message.stored(), headers=encode_json(headers_of(message)))
-    now = to_utc(timezone.now())
+    now = datetime.now(UTC)
     claimed = Claimed(
         job_id=receiver.received_id(id),
         name=job.name,
