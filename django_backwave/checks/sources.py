@@ -36,7 +36,7 @@ def app_sources() -> Iterator[tuple[str, str]]:
                 parts = path.relative_to(root).with_suffix("").parts
                 if not is_test(module := ".".join([roots[root], *parts]).removesuffix(".__init__")):
                     with suppress(OSError):
-                        yield module, path.read_text(errors="replace")
+                        yield module, path.read_text(encoding="utf-8", errors="replace")
 
 
 def decorated(texts: Mapping[str, str], package: str, decorator: str) -> list[str]:

@@ -78,5 +78,5 @@ def _app_texts(*installed: str) -> list[str]:
 def _own_text(file: str | None) -> str:
     with suppress(OSError):
         if file and file.endswith(".py") and sources.is_own(Path(file)):
-            return Path(file).read_text(errors="replace")
+            return Path(file).read_text(encoding="utf-8", errors="replace")
     return ""
