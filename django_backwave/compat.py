@@ -64,7 +64,7 @@ else:
         )
         raise (SystemExit if by_command else ImproperlyConfigured)(
             f"On Django {django.get_version()}, install django-backwave with its extra [django52], or run "
-            f"pip install 'django-tasks>=0.12' ({error})."
+            f'pip install "django-tasks>=0.12" ({error}).'
         ) from error
     import django_tasks.checks  # noqa: F401 - all that an entry in INSTALLED_APPS would add
     from django_tasks.backends.base import BaseTaskBackend

@@ -1,6 +1,5 @@
 """The page that takes the place of a server error when the database is away or locked."""
 
-import shlex
 from collections.abc import Callable
 from functools import wraps
 from typing import Any
@@ -11,6 +10,7 @@ from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.utils.translation import gettext as _
 
+from django_backwave import system
 from django_backwave.conf import jobs_database
 from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import lock_timed_out, one_line
@@ -33,7 +33,7 @@ def page(request: HttpRequest, site: AdminSite, alias: str, error: Exception) ->
     context = site.each_context(request) | {
         "title": title % {"database": alias},
         "database": alias,
-        "argument": shlex.quote(alias),
+        "argument": system.quoted(alias),
         "is_locked": is_locked,
     }
     return TemplateResponse(request, "admin/django_backwave/unavailable.html", context, status=503).render()

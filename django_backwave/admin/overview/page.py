@@ -1,6 +1,5 @@
 """Puts the overview together, the most urgent part first: a time-out leaves out only what follows it."""
 
-import shlex
 from collections import Counter
 from collections.abc import Iterable
 from functools import partial
@@ -12,7 +11,7 @@ from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave import conf
+from django_backwave import conf, system
 from django_backwave.admin import databases, display
 from django_backwave.admin.overview import names, tables, work
 from django_backwave.admin.overview.choices import Part, address_with
@@ -103,7 +102,7 @@ def _line(concern: Concern, figures: Figures, viewer: Viewer, site: str | None, 
         text = _("Database %(database)s: %(text)s") % {"database": figures.using, "text": text}
     if site is None:  # no page reads this database
         command = f"backwave_why {job_id}" if job_id else "backwave_status"
-        argument = shlex.quote(figures.using)
+        argument = system.quoted(figures.using)
         return line(text, format_html("<code>manage.py {} --database {}</code>", command, argument))
     if not concern.model:  # no page says more
         return line(f"{text} {concern.remedy}", "")

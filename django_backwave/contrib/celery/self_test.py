@@ -142,7 +142,7 @@ def _run_once() -> None:
     except Exception as error:
         raise CommandError(
             f"Celery {celery.__version__} failed the worker's self-test in its {part} ({error!r}), so tasks "
-            f"could end wrongly. Upgrade django-backwave, or run pip install '{TESTED}'. If you have such a "
+            f'could end wrongly. Upgrade django-backwave, or run pip install "{TESTED}". If you have such a '
             "version, look for code that patches Celery."
         ) from error
     finally:
