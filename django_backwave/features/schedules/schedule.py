@@ -13,7 +13,7 @@ from typing import Any
 from django.db import DEFAULT_DB_ALIAS
 from django.db.models import Model
 
-from django_backwave import conf, mistakes
+from django_backwave import conf, mistakes, system
 from django_backwave.base.ids import new_id
 from django_backwave.client import discovery, hooks, keys, lanes, registry, shard_choice
 from django_backwave.client.arguments.reading import rebuilt, rows_in
@@ -142,7 +142,7 @@ class Schedule:
             return self.kwargs
         parameter, _, pattern = self.occurrence.partition(":")
         local = self.rule.as_named(occurrence)
-        return {**self.kwargs, parameter: local.strftime(pattern) if pattern else local.isoformat()}
+        return {**self.kwargs, parameter: system.strftime(local, pattern) if pattern else local.isoformat()}
 
     @property
     def call(self) -> Call:
@@ -301,7 +301,15 @@ def _check_occurrence(schedule: Schedule) -> None:
             'occurrence must name a parameter, as in "at", or a parameter and a strftime format, as in '
             f'"day:%Y-%m-%d"; got {shown(given)}.'
         )
-    if (parameter := given.partition(":")[0]) in schedule.kwargs:
+    parameter, _, pattern = given.partition(":")
+    try:
+        system.strftime(datetime(2000, 1, 1, tzinfo=UTC), pattern)
+    except ValueError:
+        raise InvalidSchedule(
+            f"This system's strftime doesn't know the format {shown(pattern)}. Use the codes that Python "
+            'documents, as in "day:%Y-%m-%d".'
+        ) from None
+    if parameter in schedule.kwargs:
         raise InvalidSchedule(f"The parameter {parameter!r} gets the occurrence. Take it out of kwargs.")
 
 
