@@ -7,7 +7,7 @@ from typing import Any
 
 from django.conf import settings
 
-from shop import journal
+from shop import journal, system
 
 #: The carrier takes an order for this item, and then doesn't answer for so many seconds.
 BULKY, HANG = "chair", 60.0
@@ -19,7 +19,7 @@ class Recalled(Exception):
 
 def ship(*, key: str, order: int, item: str) -> str:
     """Ship an order, once for each key, and return the number of the parcel."""
-    with journal.exclusive(settings.CARRIER_FILE) as file:
+    with system.locked(settings.CARRIER_FILE) as file:
         before = journal.read(file)
         if {"order": order, "recalled": True} in before:
             raise Recalled(f"order {order} has been recalled")
@@ -33,7 +33,7 @@ def ship(*, key: str, order: int, item: str) -> str:
 
 def recall(order: int) -> None:
     """Stop an order's parcel if there is one, and refuse any call for it that is still on its way."""
-    with journal.exclusive(settings.CARRIER_FILE) as file:
+    with system.locked(settings.CARRIER_FILE) as file:
         journal.append(file, {"order": order, "recalled": True})
 
 

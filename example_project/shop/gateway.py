@@ -15,7 +15,7 @@ from typing import Any
 
 from django.conf import settings
 
-from shop import journal
+from shop import journal, system
 
 #: The longest time, in seconds, for which ``hold`` keeps an answer back.
 LONGEST_HOLD = 120.0
@@ -32,7 +32,7 @@ def charge(*, key: str, order: int, amount: int, attempt: int) -> str:
     """Charge an amount, once for each key, and return the number of the receipt."""
     if amount > CARD_LIMIT:
         raise CardDeclined(f"the card for order {order} pays {CARD_LIMIT // 100:,} € at most")
-    with journal.exclusive(settings.GATEWAY_FILE) as file:
+    with system.locked(settings.GATEWAY_FILE) as file:
         before = journal.read(file)
         earlier = next((call for call in before if call["key"] == key), None)
         receipt = earlier["receipt"] if earlier else f"R-{len(before) + 1:04d}"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import re
-import signal
 import time
 from datetime import date, timedelta
 from typing import Any
@@ -14,7 +13,7 @@ from django.db import transaction
 from django.db.models import Count, F, Sum
 
 from django_backwave import Backoff, GiveUp, JobContext, Limit, Snooze, Step, StepFailed, job, schedule
-from shop import carrier, gateway, middle
+from shop import carrier, gateway, middle, system
 from shop.models import Entry, Order, Stock
 
 logger = logging.getLogger(__name__)
@@ -207,7 +206,7 @@ def print_label(order_id: int) -> None:
     No handler can report that. The lease lapses, which counts as a failure; after ``max_attempts``
     of them the job is dead-lettered and kills no more workers.
     """
-    os.kill(os.getpid(), signal.SIGKILL)
+    os.kill(os.getpid(), system.KILL)
 
 
 @job(queue_name="prices")

@@ -21,8 +21,10 @@ from django.db import DatabaseError, connection
 from django.test.utils import setup_test_environment, teardown_test_environment
 
 from django_backwave import schedules
+from django_backwave.system import start, why_no_workers
 from shop.demo.show import DemoFailed, wait_until
 from shop.jobs import nightly
+from shop.system import HAS_SIGNALS
 
 MANAGE = Path(__file__).resolve().parents[2] / "manage.py"
 
@@ -37,8 +39,10 @@ class WorkerProcess:
         self.label = label
         self.log_file = folder / f"worker-{label}.log"
         with self.log_file.open("w") as log:
-            self._process = subprocess.Popen(
+            # Unlike Popen, it gives the worker's own process on Windows, and not a launcher's.
+            self._process = start(
                 [sys.executable, str(MANAGE), "backwave_worker", *options],
+                os.environ,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
@@ -102,7 +106,10 @@ class WorkerProcess:
             )
 
     def stop(self) -> None:
-        """Ask it to stop in order, as a deploy does, and expect exit code 0."""
+        """Ask it to stop in order, as a deploy does, and expect exit code 0. Windows can only kill it."""
+        if not HAS_SIGNALS:
+            self.kill()
+            return
         self._process.send_signal(signal.SIGTERM)
         self._process.wait(timeout=30)
         self.check_stopped()
@@ -162,6 +169,8 @@ def own_surroundings(folder: Path | None = None) -> Iterator[Path]:
     The database is migrated. On PostgreSQL it stands beside the one in DATABASE_URL, and is dropped
     at the end, as the folder is unless one was given.
     """
+    if refusal := why_no_workers():
+        raise DemoFailed(refusal)
     setup_test_environment()  # for Django's test client, which plays the customers
     logging.getLogger("django.request").setLevel(logging.ERROR)  # an order is to be answered 409
     try:
@@ -170,7 +179,7 @@ def own_surroundings(folder: Path | None = None) -> Iterator[Path]:
             with _database(folder):
                 yield folder
         else:
-            made = tempfile.TemporaryDirectory(prefix="backwave-demo-")
+            made = tempfile.TemporaryDirectory(prefix="backwave-demo-", ignore_cleanup_errors=True)
             with made as name, _database(Path(name)):
                 yield Path(name)
     finally:

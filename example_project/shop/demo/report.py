@@ -89,8 +89,11 @@ def _count(number: int, what: str) -> str:
     return f"{number} {what}{'' if number == 1 else 's'}"
 
 
-def print_sums(placed: int, rolled_back: int) -> None:
-    """Add up, and raise DemoFailed if a sum is not what was promised."""
+def print_sums(placed: int, rolled_back: int, interrupted: int = 2) -> None:
+    """Add up, and raise DemoFailed if a sum is not what was promised.
+
+    ``interrupted``: how many attempts were stopped after their charge, which the next one had to repeat.
+    """
     orders = list(Order.objects.all())
     succeeded = set(Job.objects.filter(state=JobState.SUCCEEDED).values_list("pk", flat=True))
     calls = gateway.calls()
@@ -113,7 +116,7 @@ def print_sums(placed: int, rolled_back: int) -> None:
     _require(not uncharged, f"these orders were not charged: {uncharged}")
     _require(charged == len(orders), "an order that does not exist was charged")
     _require(not charged_twice, f"these orders were charged twice: {charged_twice}")
-    _require(repeats >= 2, "the gateway saw no repeats, so the demo has shown nothing")
+    _require(repeats >= interrupted, "the gateway saw no repeats, so the demo has shown nothing")
     _require(not _recorded_twice(), f"recorded as succeeded twice: {_recorded_twice()}")
 
 

@@ -41,7 +41,7 @@ def wait_until(
     condition: Callable[[], bool],
     *,
     check: Callable[[], None] = lambda: None,
-    within: float = 30.0,
+    within: float = 90.0,
 ) -> None:
     """Say what is waited for, wait, and say how long it took.
 

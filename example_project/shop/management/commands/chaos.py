@@ -11,6 +11,7 @@ from shop.chaos import HITS, WORKERS, Chaos, Tally
 from shop.demo.processes import own_surroundings
 from shop.demo.show import DemoFailed
 from shop.jobs import take_once, take_twice
+from shop.system import HAS_SIGNALS
 
 COLUMNS = {
     "atomic": 8,
@@ -35,6 +36,8 @@ class Command(BaseCommand):
         parser.add_argument("--seed", type=int, default=1, help="What chance begins with.")
 
     def handle(self, *, orders: int, hits: int, seed: int, **_: Any) -> None:
+        if not HAS_SIGNALS:
+            raise CommandError("The chaos run freezes workers, so it needs Linux or macOS. Try the demo.")
         print(f"{WORKERS} workers on {connection.display_name}, seed {seed}.\n")
         print("".join(f"{name:>{width}}" for name, width in COLUMNS.items()), flush=True)
         try:

@@ -8,8 +8,6 @@ and never for luck; at its end it checks its own sums.
 from __future__ import annotations
 
 import os
-import shlex
-import signal
 import sys
 import time
 from collections import defaultdict
@@ -17,16 +15,17 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 from django.db import connection
 from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
 
 from django_backwave import JobState
+from django_backwave.management.output import EscapingCommand
 from django_backwave.models import Job, Lease
 from django_backwave.models import Worker as WorkerRow
-from shop import gateway, middle
+from shop import gateway, middle, system
 from shop.demo.processes import WorkerProcess, Workers, own_surroundings
 from shop.demo.report import customer, print_sums, print_table
 from shop.demo.show import DemoFailed, say, scene
@@ -40,6 +39,9 @@ ITEMS = ("book", "lamp", "chair")
 KILLED, FROZEN, ROLLED_BACK, CANCELLED, POISON = 7, 12, 13, 3, 5
 CARELESS, ATOMIC = 9, 10
 
+# The orders whose attempts are stopped after the charge.
+INTERRUPTED = (KILLED, FROZEN) if system.HAS_SIGNALS else (KILLED,)
+
 # What the stock has of each item.
 PIECES = 100
 
@@ -51,7 +53,7 @@ OPTIONS = (
 )
 
 
-class Command(BaseCommand):
+class Command(EscapingCommand):
     help = "Put the shop through crashes and freezes, and show what became of each job."
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -89,15 +91,22 @@ class Demo:
             f"lease of {LEASE} s, so that nobody has to wait for the usual minute.",
             indent=0,
         )
+        if not system.HAS_SIGNALS:
+            say(
+                "Windows has no signal that freezes a worker or asks it to stop. So scenes 3 and 5 are left "
+                "out, and workers that have done their part are killed.",
+                indent=0,
+            )
         try:
             self.orders_come_in()
             self.a_worker_is_killed()
-            frozen = self.a_worker_freezes()
+            frozen = self.a_worker_freezes() if system.HAS_SIGNALS else None
             working = self.another_takes_over()
-            self.the_frozen_one_wakes_up(frozen)
+            if frozen:
+                self.the_frozen_one_wakes_up(frozen)
             self.a_running_job_is_cancelled()
             self.a_poison_job_kills_its_workers()
-            self.workers.stop(frozen, working)
+            self.workers.stop(*filter(None, [frozen, working]))
             self.workers_are_killed_between_writes_and_success()
         finally:
             self.workers.clear_away()
@@ -116,8 +125,8 @@ class Demo:
             f"{Order.objects.count()} orders and {Job.objects.count()} jobs are in the database: "
             f"order {ROLLED_BACK} was rolled back, and its job with it."
         )
-        # Two of them meet a gateway that charges at once and answers late.
-        gateway.hold(order(KILLED).pk, order(FROZEN).pk)
+        # These meet a gateway that charges at once and answers late.
+        gateway.hold(*(order(n).pk for n in INTERRUPTED))
 
     def a_worker_is_killed(self) -> None:
         scene(2, "A worker is killed in the middle of a job (G2, G6)")
@@ -125,7 +134,7 @@ class Demo:
         say("Worker A takes the orders one by one.")
         self.wait_for_charge(KILLED, by=worker)
         worker.kill()
-        say(f"SIGKILL. Order {KILLED} is charged, and nobody has recorded that.")
+        say(f"{system.KILLED}. Order {KILLED} is charged, and nobody has recorded that.")
         self.notes[receipt_job(KILLED)] += ["A was killed after the charge;", "the same key charged no more"]
 
     def a_worker_freezes(self) -> WorkerProcess:
@@ -142,7 +151,8 @@ class Demo:
     def another_takes_over(self) -> WorkerProcess:
         scene(4, "Another worker takes over (G2)")
         worker = self.workers.start("C", *OPTIONS)
-        say("Worker C records both attempts as abandoned, runs both jobs again, and all that is left.")
+        attempts, jobs = ("both attempts", "both jobs") if system.HAS_SIGNALS else ("A's attempt", "its job")
+        say(f"Worker C records {attempts} as abandoned, runs {jobs} again, and all that is left.")
         self.workers.wait_until(
             "every order has its receipt",
             lambda: Job.objects.exclude(state=JobState.SUCCEEDED).count() == 0,
@@ -194,7 +204,7 @@ class Demo:
             if worker.exit_code is None:
                 self.workers.stop(worker)
                 break
-            if worker.exit_code != -signal.SIGKILL:
+            if abs(worker.exit_code) != system.KILL:
                 raise DemoFailed(f"{worker.label} ended otherwise: {worker.log()}")
             self.wait_for_lapse(job, "its lease is over")
         say("Three failures are used up. The job stays where an operator can look at it.")
@@ -223,7 +233,7 @@ class Demo:
                 lambda worker=worker: bool(middle.there(middle_folder, worker.pid)),  # type: ignore[misc]
             )
             worker.kill()
-            say("SIGKILL.")
+            say(f"{system.KILLED}.")
         for job in jobs:
             self.wait_for_lapse(job, "its lease is over")
         hold.unlink()
@@ -245,7 +255,7 @@ class Demo:
         scene(9, "What became of each order and job, and why")
         print_table(PLACED, self.notes, self.workers)
         print()
-        print_sums(PLACED, rolled_back=1)
+        print_sums(PLACED, rolled_back=1, interrupted=len(INTERRUPTED))
         expected = {order(CANCELLED).parcel_job: JobState.CANCELLED}
         for job in Job.objects.exclude(state=JobState.SUCCEEDED):
             if job.job_state is not expected.get(job.pk, JobState.DEAD_LETTERED):
@@ -293,14 +303,14 @@ def row(job: UUID) -> list[Any]:
 
 def how_to_go_on(seconds: float) -> None:
     """Say what to read and what to try next."""
-    command = "  " + shlex.join([_short(sys.executable), _short(sys.argv[0])])
+    command = "  " + system.as_typed([_short(sys.executable), _short(sys.argv[0])])
     print(f"""
 All of this holds. It took {seconds:.0f} s.
 
 Read
   example_project/shop/views.py      place_order: an order and its job in one transaction
   example_project/shop/jobs.py       handlers that may run twice, and one that stops when told
-  django_backwave/store/fence.py     the fence that refused worker B
+  django_backwave/store/fence.py     the fence that refuses a late report
   docs/guarantees.md                 what is promised (G1 to G12), and the tests that hold it
 
 Try
@@ -308,10 +318,9 @@ Try
 
   The shop is then on http://localhost:8000/, with a worker. All of this on PostgreSQL:
 
-  DATABASE_URL=postgres://user:password@localhost:5432/name make demo""")
+  {system.ON_POSTGRES}""")
 
 
 def _short(path: str) -> str:
     """Return a path as one would type it here."""
-    relative = os.path.relpath(path)
-    return path if relative.startswith("..") else relative
+    return os.path.relpath(path) if Path(os.path.abspath(path)).is_relative_to(Path.cwd()) else path

@@ -12,11 +12,13 @@ from typing import Any
 from django.conf import settings
 from django.contrib.auth import get_user_model
 from django.core.management import call_command
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 from django.db import connection
 
 from django_backwave.management.arguments import whole
-from shop import made_up
+from django_backwave.management.output import EscapingCommand
+from django_backwave.system import why_no_workers
+from shop import made_up, system
 from shop.jobs import UNSERVED
 
 HOST = "127.0.0.1"
@@ -27,7 +29,7 @@ MANAGE = Path(__file__).resolve().parents[3] / "manage.py"
 SHUTDOWN = "2"
 
 
-class Command(BaseCommand):
+class Command(EscapingCommand):
     help = "Run the shop: a web server and one worker, on a database that stays for the next time."
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -41,6 +43,8 @@ class Command(BaseCommand):
         parser.add_argument("--empty", action="store_true", help="Give a new database no made-up work.")
 
     def handle(self, **options: Any) -> None:
+        if refusal := why_no_workers():
+            raise CommandError(refusal)
         port = options["port"]
         _require_free(port)
         self._say("Preparing the database ...")
@@ -55,7 +59,7 @@ class Command(BaseCommand):
         if "RABBITMQ" in settings.BACKWAVE:
             worker += ["--with", f"backwave_consume --declare --shutdown-timeout {SHUTDOWN}"]
         os.environ["DJANGO_RUNSERVER_HIDE_WARNING"] = "true"
-        os.execv(sys.executable, [sys.executable, str(MANAGE), *worker])  # noqa: S606
+        system.become([sys.executable, str(MANAGE), *worker])
 
     def _say(self, text: str) -> None:
         self.stdout.write(text)
@@ -74,14 +78,13 @@ def _new_password() -> str:
 
 
 def _require_free(port: int) -> None:
-    with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((HOST, port))
-        except OSError as error:
-            raise CommandError(
-                f"Port {port} cannot be used: {error.strerror}. Choose another one: make shop PORT=8001"
-            ) from error
+    try:
+        socket.create_server((HOST, port)).close()
+    except OSError as error:
+        why = str(error.strerror).partition(" (while")[0].rstrip(".")
+        raise CommandError(
+            f"Port {port} cannot be used: {why}. Choose another one: {system.OTHER_PORT}"
+        ) from error
 
 
 def _welcome(port: int, password: str) -> str:

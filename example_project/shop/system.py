@@ -1,0 +1,84 @@
+"""What the shop does differently on Windows."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NoReturn
+
+#: Whether one process can freeze another, or ask it to stop.
+HAS_SIGNALS = sys.platform != "win32"
+
+#: With this number ``os.kill`` ends a process at once. It is SIGKILL, and on Windows the exit code.
+KILL = 9
+
+if sys.platform == "win32":
+    import msvcrt
+
+    KILLED = "Killed"
+    OTHER_PORT = "--port 8001"
+    ON_POSTGRES = "Set DATABASE_URL to postgres://user:password@localhost:5432/name, and run the demo again."
+
+    @contextmanager
+    def locked(path: Path) -> Iterator[int]:
+        """Open a file for appending, and keep every other process out of it."""
+        file = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_BINARY, 0o600)
+        try:
+            while not _lock(file):
+                time.sleep(0.005)
+            try:
+                yield file
+            finally:
+                os.lseek(file, 0, os.SEEK_SET)
+                msvcrt.locking(file, msvcrt.LK_UNLCK, 1)
+        finally:
+            os.close(file)
+
+    def _lock(file: int) -> bool:
+        try:
+            msvcrt.locking(file, msvcrt.LK_NBLCK, 1)  # the kind that waits tries only once a second
+        except PermissionError:
+            return False
+        return True
+
+    def become(command: list[str]) -> NoReturn:
+        """Run a program and end with it. Here ``exec`` would give the prompt back while the program runs."""
+        for number in (signal.SIGINT, signal.SIGBREAK):
+            signal.signal(number, lambda *_: None)  # the console tells the program too
+        sys.exit(subprocess.call(command, stdout=sys.stdout, stderr=sys.stderr))
+
+    def as_typed(words: list[str]) -> str:
+        """Return a command line."""
+        return subprocess.list2cmdline(words)
+
+else:
+    import fcntl
+
+    KILLED = "SIGKILL"
+    OTHER_PORT = "make shop PORT=8001"
+    ON_POSTGRES = "DATABASE_URL=postgres://user:password@localhost:5432/name make demo"
+
+    @contextmanager
+    def locked(path: Path) -> Iterator[int]:
+        """Open a file for appending, and keep every other process out of it."""
+        file = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            yield file
+        finally:
+            os.close(file)  # which gives up the lock as well
+
+    def become(command: list[str]) -> NoReturn:
+        """Replace this process with a program."""
+        os.execv(command[0], command)  # noqa: S606
+
+    def as_typed(words: list[str]) -> str:
+        """Return a command line."""
+        return shlex.join(words)
