@@ -61,6 +61,7 @@ WRITING_EXCEPTIONS: dict[str, tuple[set[str], str]] = {
     "management/answering.py": ({"execute"}, "a command's `execute`, and no cursor's"),
     "management/commands/backwave_consume.py": ({"execute"}, "a command's `execute`, and no cursor's"),
     "management/commands/backwave_worker.py": ({"execute"}, "a command's `execute`, and no cursor's"),
+    "management/output.py": ({"execute"}, "a command's `execute`, and no cursor's"),
     "testing/autocommit.py": ({"cursor", "execute"}, "savepoints of a test, in the place of transactions"),
 }
 
