@@ -14,6 +14,7 @@ from typing import Any
 from benchmarks import processes, targets
 from benchmarks.contestants import BY_NAME
 from benchmarks.figures import table
+from benchmarks.meanings import MEANINGS
 from benchmarks.measures import (
     arrival,
     arrivals,
@@ -168,14 +169,14 @@ def facts(known: Mapping[str, Any], measures: Mapping[str, Any]) -> str:
 
 
 def body(name: str, measure: Mapping[str, Any]) -> str:
-    """Return a measure's sizes, its table and charts, and what was noted while it was taken."""
+    """Return a measure's sizes, its table and charts, what was noted while it was taken, and its meaning."""
     sizes = ", ".join(f"{size} {value:,}" for size, value in measure["sizes"].items())
     parts = [f"Sizes: {sizes}.", MODULES[name].section(measure["results"])]
     if name == "flat":
         shown = [(file, text) for file, text in ALTERNATIVES.items() if (CHARTS / file).exists()]
         parts += [f"![{text}](pictures/{file})" for file, text in shown]
     parts += [f"Noted: {' '.join(note.split())}" for note in measure["notes"]]
-    return "\n\n".join(filter(None, parts))
+    return "\n\n".join(filter(None, [*parts, MEANINGS[name]]))
 
 
 def tuned(names: Sequence[str]) -> str:

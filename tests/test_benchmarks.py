@@ -732,6 +732,14 @@ def test_start_up_takes_the_app_from_the_source_and_keeps_its_pyc_files(
     assert len(list((tmp_path / "pyc").rglob("django_backwave.*.pyc"))) == 1
 
 
+def test_each_published_measure_ends_with_what_it_means() -> None:
+    sections = parts(report.PAGE.read_text())[1]
+
+    assert {
+        name: sections[title].splitlines()[-1] for name, title in report.TITLES.items()
+    } == report.MEANINGS
+
+
 def test_the_page_begins_with_jobs_one_by_one_and_start_up() -> None:
     assert list(parts(report.PAGE.read_text())[1])[:2] == ["Jobs one by one", "Start-up"]
 

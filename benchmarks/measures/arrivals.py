@@ -53,10 +53,6 @@ METHOD = """\
 Workers have their default settings and log, and jobs come at random instants and take 5 to 50 ms.
 The contestants run side by side.
 Statements and processor time are the workers' own, with polls and chores, and without the enqueue."""
-MEANING = (
-    "With a few jobs a second or none, this is the load that a queue puts on your database, "
-    "and the drain's rate says nothing about it."
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -348,7 +344,7 @@ def section(results: Results) -> str:
     rows.append(("an idle worker: statements a minute", *idle))
     if BACKWAVE.name in names:
         rows += [(*row, *["–"] * (len(names) - 1)) for row in of_ours(results)]
-    return f"{METHOD}\n\n{table(('jobs', *names), rows)}\n\n{MEANING}" if names else ""
+    return f"{METHOD}\n\n{table(('jobs', *names), rows)}" if names else ""
 
 
 def of_ours(results: Results) -> Iterator[tuple[str, str]]:

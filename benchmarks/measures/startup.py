@@ -56,7 +56,6 @@ class Empty(TestCase):
 METHOD = """\
 The project is that of `startproject`, with the admin and SQLite.
 Each figure is the processor time of a whole process, with warm `.pyc` files."""
-MEANING = "You pay this on each start of a web process, command or test run, even if it enqueues nothing."
 
 
 def measure(site: Site, *, rounds: int) -> list[dict[str, Any]]:
@@ -123,4 +122,4 @@ def section(results: Sequence[costs.Result]) -> str:
         )
         for name, command, key in figures
     ]
-    return f"{METHOD}\n\n{table(('a new process', 'without the app', 'with it', 'ratio'), rows)}\n\n{MEANING}"
+    return f"{METHOD}\n\n{table(('a new process', 'without the app', 'with it', 'ratio'), rows)}"
