@@ -2,29 +2,48 @@
 
 from __future__ import annotations
 
-import runpy
+import re
 import xml.etree.ElementTree as ET
+from itertools import product
 from pathlib import Path
 
 import pytest
 
-from tests.docs.blocks import DOCS
+from django_backwave.core.states import MOVES, JobState
+from tests.docs.blocks import DOCS, blocks
 
 PICTURES = sorted((DOCS / "pictures").glob("*.svg"))
 
 
-def test_the_picture_of_states_is_drawn_from_the_table_of_moves() -> None:
-    script = runpy.run_path(str(DOCS / "pictures" / "states.py"))
+def diagram_of(page: str) -> str:
+    [diagram] = (block.code for block in blocks(DOCS / f"{page}.md") if block.language == "mermaid")
+    return diagram
 
-    assert (DOCS / "pictures" / "states.svg").read_text() == script["render"]()
+
+def moves_in(diagram: str) -> set[tuple[str, str]]:
+    """Return the moves of a state diagram, in which an arrow at a group stands for one at each member."""
+    groups = {
+        name: set(re.findall(r"\w+", body)) & set(JobState.__members__)
+        for name, body in re.findall(r" as (\w+) \{(.*?)\}", diagram, re.DOTALL)
+    }
+    return {
+        move
+        for one, other in re.findall(r"(\w+) --> (\w+)", diagram)
+        for move in product(groups.get(one, {one}), groups.get(other, {other}))
+    }
 
 
-def test_a_move_that_is_not_drawn_is_an_error() -> None:
-    script = runpy.run_path(str(DOCS / "pictures" / "states.py"))
-    script["LINES"].popitem()
+def test_the_diagram_of_states_has_exactly_the_legal_moves() -> None:
+    legal = {(one.name, other.name) for one, others in MOVES.items() for other in others}
 
-    with pytest.raises(ValueError, match="not drawn"):
-        script["render"]()
+    assert moves_in(diagram_of("lifecycle")) == legal
+
+
+@pytest.mark.parametrize("page", ["fence", "lifecycle", "steps"])
+def test_a_diagram_has_a_title_and_a_description(page: str) -> None:
+    diagram = diagram_of(page)
+
+    assert re.findall(r"^ *(accTitle|accDescr): \S", diagram, re.MULTILINE) == ["accTitle", "accDescr"]
 
 
 @pytest.mark.parametrize("picture", PICTURES, ids=lambda picture: picture.name)

@@ -1,4 +1,4 @@
-"""The order and the newsletter on the page about steps are run as they stand there."""
+"""The examples on the page about steps are run as they stand there."""
 
 from datetime import timedelta
 from types import SimpleNamespace
@@ -14,7 +14,13 @@ from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry
 from tests.docs.blocks import DOCS, blocks
 
-ORDER, NEWSLETTER, STATUS, ITS_TEST = (block.code for block in blocks(DOCS / "steps.md"))
+
+def example(text):
+    [code] = (block.code for block in blocks(DOCS / "steps.md") if text in block.code)
+    return code
+
+
+ORDER, NEWSLETTER, STATUS, ITS_TEST = map(example, ["def fulfil", "def send_news", ".steps()", "def test_"])
 WEEK = timedelta(days=8)
 
 pytestmark = [pytest.mark.django_db, pytest.mark.not_on("postgres", "mysql")]
@@ -112,3 +118,15 @@ def test_the_newsletter_reaches_each_member_once_although_a_mail_fails(shop):
     end()
 
     assert sent == list("abcdef")
+
+
+def test_the_first_example_sends_each_mail_once_and_three_days_apart(shop, monkeypatch):
+    sent = []
+    monkeypatch.setattr(User, "email_user", lambda user, subject, message: sent.append(subject))
+    exec(example("def onboard"), shop.names)  # noqa: S102
+    shop.names["onboard"].enqueue(User.objects.create(username="bo", email="bo@example.com"))
+
+    end(timedelta(days=2))
+    assert sent == ["Welcome"]
+    end(timedelta(days=2))
+    assert sent == ["Welcome", "Three tips"]

@@ -90,7 +90,8 @@ manual: dict[str, Any] = {
         recall=lambda order: troubled(carrier.recall, order.pk),
     ),
 }
-exec(next(blocks(DOCS / "steps.md")).code, manual)  # noqa: S102
+[order_example] = (block.code for block in blocks(DOCS / "steps.md") if "def fulfil" in block.code)
+exec(order_example, manual)  # noqa: S102
 fulfil = manual["fulfil"]
 
 manual["timedelta"] = lambda days: TO_ANSWER
