@@ -311,7 +311,7 @@ Read
   example_project/shop/views.py      place_order: an order and its job in one transaction
   example_project/shop/jobs.py       handlers that may run twice, and one that stops when told
   django_backwave/store/fence.py     the fence that refuses a late report
-  docs/guarantees.md                 what is promised (G1 to G12), and the tests that hold it
+  docs/guarantees.md                 what is promised, and the tests that hold it
 
 Try
 {command} shop
