@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import importlib.util
 import os
-import pwd
 import random
 import secrets
 import shutil
@@ -51,6 +50,8 @@ class PostgresServer:
     """One server of one's own; use it as a context manager, or call `start` and `remove`."""
 
     def __init__(self, configuration: str = CONFIGURATION) -> None:
+        import pwd  # Windows has none, and imports this module without starting a server
+
         self._configuration = configuration
         as_root = os.geteuid() == 0
         self._user = pwd.getpwnam(UNPRIVILEGED) if as_root else None
