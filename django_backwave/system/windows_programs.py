@@ -45,14 +45,15 @@ class _Members(ctypes.Structure):
 
 
 class Memory(ctypes.Structure):
-    """PROCESS_MEMORY_COUNTERS_EX."""
+    """PROCESS_MEMORY_COUNTERS. The longer form repeats ``private``, and Wine leaves it 0 there."""
 
     _fields_ = (
         ("head", c_uint64),
         ("peak", c_size_t),
         ("resident", c_size_t),
-        ("others", c_size_t * 6),
+        ("pools", c_size_t * 4),
         ("private", c_size_t),
+        ("peak_private", c_size_t),
     )
 
     @classmethod
