@@ -89,6 +89,7 @@ def _run_until_changed(run: Callable[[], None], stop: Callable[[], None]) -> Non
     autoreload.autoreload_started.connect(take_signals)  # not earlier: Django sets a handler of its own
     autoreload.autoreload_started.connect(_watch_all_modules)
     autoreload.file_changed.connect(_restart_for_translations)
+    system.hear_stop()
     try:
         autoreload.run_with_reloader(watched)
     finally:

@@ -41,6 +41,7 @@ __all__ = [
     "die_with_stack",
     "environment_at_start",
     "handle_of",
+    "hear_stop",
     "in_shell",
     "inherited_socket",
     "interrupting",
@@ -187,6 +188,10 @@ def children_of(pid: int) -> set[int]:
 def pass_on_stop(process: subprocess.Popen[bytes], *, was_signalled: bool) -> None:
     """Make a child stop with us. ``was_signalled``: whether one of the ``STOP_SIGNALS`` is why we stop."""
     process.terminate()
+
+
+def hear_stop() -> None:
+    """In a child: let ``pass_on_stop`` arrive as SIGTERM, as it does here anyway."""
 
 
 def terminate(pid: int) -> None:

@@ -21,7 +21,7 @@ from datetime import datetime
 from functools import cache
 from typing import IO, Any
 
-from django_backwave.system.windows_programs import TICK, Life, Memory, Programs, kill
+from django_backwave.system.windows_programs import TICK, Life, Memory, Programs, StopEvent, kill
 
 __all__ = [
     "CAN_BATCH",
@@ -43,6 +43,7 @@ __all__ = [
     "die_with_stack",
     "environment_at_start",
     "handle_of",
+    "hear_stop",
     "in_shell",
     "inherited_socket",
     "interrupting",
@@ -208,9 +209,21 @@ def children_of(pid: int) -> set[int]:
 
 
 def pass_on_stop(process: subprocess.Popen[bytes], *, was_signalled: bool) -> None:
-    """Ctrl-C has reached the whole console. There is no other way to ask a child, so else it is killed."""
-    if not was_signalled:
+    """Ctrl-C has reached the whole console. Else a child is killed, unless it has called ``hear_stop``."""
+    is_asked = process.poll() is None and StopEvent.set_for(process.pid)
+    if not (is_asked or was_signalled):
         process.kill()
+
+
+def hear_stop() -> None:
+    """No process can signal a single other one, so a thread waits for an event."""
+    event = StopEvent()
+
+    def wait() -> None:
+        event.wait()
+        signal.raise_signal(signal.SIGTERM)
+
+    threading.Thread(target=wait, name="backwave-stop", daemon=True).start()
 
 
 terminate = kill

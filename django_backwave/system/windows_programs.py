@@ -6,6 +6,7 @@ import sys
 assert sys.platform == "win32"  # noqa: S101 - elsewhere, type checkers skip the rest
 
 import ctypes
+import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -22,6 +23,9 @@ _TERMINATE, _SET_QUOTA, _QUERY, _SYNCHRONIZE = 0x1, 0x100, 0x1000, 0x100000
 _PROCESS_IDS, _EXTENDED_LIMITS = 3, 9
 _BREAKAWAY_OK, _KILL_ON_CLOSE = 0x800, 0x2000
 
+# The event that asks a process to stop, the right to set it, and a wait without end.
+_STOP_EVENT, _SET_EVENT, _FOREVER = r"Local\django-backwave-stop-{pid}", 0x2, wintypes.DWORD(0xFFFFFFFF)
+
 #: Seconds by which the times of processes, and timers, may be early.
 TICK = 0.02
 
@@ -30,6 +34,7 @@ _UNITS = 10_000_000
 
 _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
 _kernel.OpenProcess.restype = _kernel.CreateJobObjectW.restype = wintypes.HANDLE
+_kernel.OpenEventW.restype = _kernel.CreateEventW.restype = wintypes.HANDLE
 
 
 class _Limits(ctypes.Structure):
@@ -145,6 +150,29 @@ class Programs:
         if self._job is not None:
             _kernel.CloseHandle(self._job)
             self._job = None
+
+
+class StopEvent:
+    """A named event, by which another process asks this one to stop. It lives as long as this process."""
+
+    def __init__(self) -> None:
+        """Make the event. Raises OSError."""
+        name = _STOP_EVENT.format(pid=os.getpid())
+        self._event = wintypes.HANDLE(_checked(_kernel.CreateEventW(None, True, False, name)))
+
+    def wait(self) -> None:
+        """Wait until it is set."""
+        _kernel.WaitForSingleObject(self._event, _FOREVER)
+
+    @staticmethod
+    def set_for(pid: int) -> bool:
+        """Set that of another process, and return whether it has one."""
+        event = wintypes.HANDLE(_kernel.OpenEventW(_SET_EVENT, False, _STOP_EVENT.format(pid=pid)))
+        if event.value is None:
+            return False
+        _kernel.SetEvent(event)
+        _kernel.CloseHandle(event)
+        return True
 
 
 def kill(pid: int) -> None:
