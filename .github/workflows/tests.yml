@@ -42,3 +42,33 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - run: make test-matrix NOX="-s celery"
+
+  systems:
+    name: ${{ matrix.system }}
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { system: windows-latest, python: .venv/Scripts/python }
+          - { system: macos-latest, python: .venv/bin/python }
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      # In a virtual environment, as users have it: on Windows its python.exe is only a launcher.
+      - run: python -m venv .venv
+      - run: ${{ matrix.python }} -m pip install --editable '.[test]'
+      - name: The tests of `make quick` on SQLite # Windows has no make.
+        run: |
+          shopt -s extglob
+          ${{ matrix.python }} -m pytest -q -n 2 -m 'not slow' tests/core tests/checks tests/operations \
+            tests/client/test_!(outbox*).py tests/store/test_{claim,fence,settle}.py
+      - name: Real workers
+        if: ${{ !cancelled() }}
+        run: ${{ matrix.python }} -m pytest -v tests/systems
