@@ -152,23 +152,29 @@ def test_the_socket_of_a_connection_is_found(db):
         assert found.getpeername()[1] == connection.connection.info.port
 
 
-@pytest.mark.skipif(not RABBITMQ_PORT, reason="needs a RabbitMQ at 127.0.0.1, in BACKWAVE_TEST_RABBITMQ_PORT")
-def test_the_consumer_takes_each_message_once(project):
-    broker, queue = {"HOST": "127.0.0.1", "PORT": RABBITMQ_PORT}, "backwave-tests-orders"
+@pytest.fixture
+def channel():
+    """A channel to the RabbitMQ at 127.0.0.1 whose port the environment names."""
+    if not RABBITMQ_PORT:
+        pytest.skip("needs the port of a RabbitMQ at 127.0.0.1 in BACKWAVE_TEST_RABBITMQ_PORT")
+    with pika.Connection(pika.ConnectionParameters("127.0.0.1", RABBITMQ_PORT)) as link:
+        channel = link.channel()
+        yield channel
+        channel.queue_delete(jobs.QUEUE)
+    link._connection.ioloop.close()  # pika leaves its sockets open
+
+
+def test_the_consumer_takes_each_message_once(channel, project):
+    broker = {"HOST": "127.0.0.1", "PORT": RABBITMQ_PORT}
     consumer = project.start("backwave_consume", "--declare", RABBITMQ=broker)
     consumer.wait_for("action=consuming")
 
-    with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", RABBITMQ_PORT)) as link:
-        channel = link.channel()
-        try:
-            for what in "aab":
-                properties = pika.BasicProperties(message_id=what, content_type="application/json")
-                channel.basic_publish("", queue, json.dumps({"what": what}), properties)
-            wait_until(lambda: {*booked()} == {"a", "b"})
-            consumer.stop()
-        finally:
-            channel.queue_delete(queue)
+    for what in "aab":
+        properties = pika.BasicProperties(message_id=what, content_type="application/json")
+        channel.basic_publish("", jobs.QUEUE, json.dumps({"what": what}), properties)
+    wait_until(lambda: {*booked()} == {"a", "b"})
 
+    consumer.stop()
     assert booked() == ["a", "b"]
 
 

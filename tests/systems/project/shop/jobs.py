@@ -20,6 +20,8 @@ logger = logging.getLogger(__name__)
 
 VERSION = 1
 
+QUEUE = "backwave-tests-orders"
+
 #: No code page of Windows has all of these letters.
 PLACES = "Łódź 東京"
 
@@ -134,6 +136,6 @@ def feed_a_program():
 
 if "RABBITMQ" in getattr(settings, "BACKWAVE", {}):
 
-    @on_message("backwave-tests-orders")
+    @on_message(QUEUE)
     def hear(message):
         Entry.objects.create(what=message.body["what"])
