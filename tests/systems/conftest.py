@@ -8,7 +8,7 @@ from tests.systems.support import Project
 
 
 @pytest.fixture(scope="session")
-def django_db_modify_db_settings(tmp_path_factory):
+def django_db_modify_db_settings(django_db_modify_db_settings, tmp_path_factory):
     """Give SQLite's file such a folder too."""
     if chosen() == "sqlite":
         folder = tmp_path_factory.mktemp("données à part")
