@@ -1,0 +1,120 @@
+"""The tutorial works: it is followed from top to bottom, with two terminals and the admin.
+
+A block with a caption is a file, and a console has commands. A block of text is what the worker's terminal
+shows next, and a quotation is what a page of the admin shows.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import django
+import pytest
+
+from tests.docs import test_quickstart as quickstart
+from tests.docs.blocks import DOCS, ROOT, Block, blocks
+from tests.docs.terminal import Terminal, pattern
+
+PAGE = DOCS / "tutorial.md"
+TEXT = PAGE.read_text()
+BLOCKS = list(blocks(PAGE))
+
+
+class Reader:
+    """Does what the page says, and knows how far it has come."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.user = quickstart.environment(Path(sys.executable).parent) | {
+            "PYTHONPATH": str(ROOT),
+            "HOME": str(folder),  # gunicorn keeps a socket there
+        }
+        self.worker: Terminal | None = None
+        self.position = 0
+
+    def do_the_quickstart(self) -> None:
+        """Leave what the quickstart leaves, without its commands that only look."""
+        needed = re.compile(r"startproject|startapp|migrat|first@|--drain")
+        for block in quickstart.BLOCKS:
+            if block.caption or needed.search(block.code):
+                self._follow(block)
+
+    def read_up_to(self, words: str) -> None:
+        """Follow all blocks before the next place with these words."""
+        end = TEXT.index(words, self.position)
+        first, last = (TEXT[:place].count("```") // 2 for place in (self.position, end))
+        for block in BLOCKS[first:last]:
+            self._follow(block)
+        self.position = end + len(words)
+
+    def visit(self, *labels: str) -> None:
+        """Click through the admin, and compare the last page with the quotation that follows, if one does."""
+        quoted = re.match(r".*\n(?:.+\n)*\n((?:>.*\n)*)", TEXT[self.position :])
+        assert quoted
+        command = shlex.join(["python", "-m", "tests.docs.visitor", *labels])
+        user = self.user | {"DJANGO_SETTINGS_MODULE": "mysite.settings"}
+        visitor = Terminal(command, self.folder, user)
+        shown = re.sub(r"(?m)^>|[*`]", "", quoted[1])
+        assert visitor.wait() == 0, visitor.printed
+        assert re.search(pattern(shown), visitor.printed), f"{visitor.printed}\nThe page shows:\n{shown}"
+
+    def press_ctrl_c(self) -> None:
+        assert self.worker
+        assert self.worker.press_ctrl_c() == 0, self.worker.printed
+
+    def _follow(self, block: Block) -> None:
+        if block.caption:
+            if "before Django 6.1" not in block.caption or django.VERSION < (6, 1):
+                quickstart.write(block, self.folder)
+        elif block.language == "text":
+            assert self.worker
+            self.worker.wait_for(block.code)
+        elif block.language == "console":
+            for command, shown in quickstart.commands(block.code):
+                self._enter(command, shown)
+
+    def _enter(self, command: str, shown: str) -> None:
+        if command.endswith("createsuperuser"):
+            command += " --noinput --username ada --email ada@example.com"
+        if "--with" in command:
+            self.worker = quickstart.serve(command, shown, self.folder, self.user)
+        elif command != "python -m pip install gunicorn":  # the tests' environment has it
+            quickstart.enter(command, shown, self.folder, self.user)
+
+
+@pytest.fixture
+def reader(tmp_path: Path) -> Iterator[Reader]:
+    reader = Reader(tmp_path)
+    yield reader
+    if reader.worker:
+        reader.worker.press_ctrl_c()
+
+
+@pytest.mark.process
+@pytest.mark.only_on("sqlite")
+def test_every_step_does_what_the_page_says(reader: Reader) -> None:
+    reader.do_the_quickstart()
+
+    reader.read_up_to("choose *Schedules*, and press *Run now*")
+    reader.visit("Schedules", "Run now")
+    reader.read_up_to("Choose *Overview*")
+    reader.visit("Overview")
+    reader.read_up_to("Choose *Jobs*, and open the dead-lettered job")
+    reader.visit("Jobs", "dead-lettered")
+    reader.read_up_to("press *Requeue job*")
+    reader.visit("Jobs", "dead-lettered", "Requeue job")
+    for _ in range(2):
+        reader.read_up_to("Press Ctrl-C")
+        reader.press_ctrl_c()
+    reader.read_up_to("## Where to go next")
+
+
+@pytest.mark.rest
+def test_the_service_runs_the_command_that_was_rehearsed() -> None:
+    [started] = re.findall(r"^ExecStart=\S+/(python .*)", TEXT, re.MULTILINE)
+
+    assert f"$ {started}\n" in TEXT
