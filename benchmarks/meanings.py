@@ -3,34 +3,34 @@
 MEANINGS = {
     "arrivals": "If you have a few jobs a second or fewer, this is the load that the queue puts on your "
     "database.",
-    "startup": "You pay this on each start of a web process, command or test run, even if it enqueues "
+    "startup": "Each start of a web process, command or test run takes this extra time, even if it enqueues "
     "nothing.",
-    "drain": "This matters when you have a backlog of very short jobs, because it is the most that the queue "
-    "itself can finish.",
+    "drain": "These rates are the most that each queue can finish, so they matter only for a backlog of "
+    "very short jobs.",
     "enqueue": "To enqueue thousands of jobs, use `enqueue_many()`, which is many times faster than a loop.",
     "pickup": "With PostgreSQL's notifications a job starts within milliseconds, and without them it waits "
     "for the worker's next poll.",
-    "request": "A plain enqueue slows your view about as much as saving one more row, and a key or `after=` "
-    "as much as a few rows.",
-    "work": "Once a handler queries the database, the queue adds little to a plain job, while an atomic job "
-    "pays for a commit of its own.",
-    "features": "A limit or a chain slows only very short jobs noticeably, because such jobs can't be "
-    "claimed in large batches.",
+    "request": "A plain enqueue slows your view about as much as saving one more row, and an enqueue with a "
+    "key or `after=` as much as saving a few rows.",
+    "work": "If a handler queries the database, the queue adds little to its cost, unless the job is atomic "
+    "and so needs a commit of its own.",
+    "features": "Workers can't take the jobs of a limit or a chain in large batches, but you notice the "
+    "extra cost only if the jobs are very short.",
     "runners": "`process=True` adds well under a millisecond to a job, and each runner needs the memory and "
     "start-up time of a Django process.",
-    "celery": "Your Celery tasks run at about the rate that they had, even though each start is committed to "
-    "the database.",
+    "celery": "Your Celery tasks run about as fast as on Celery's own worker, even though each task's start "
+    "is committed to the database.",
     "forks": "If you set `worker_max_tasks_per_child` to a low number, moving from Celery costs you neither "
     "time nor memory.",
     "steps": "A step costs about as much as a query, a job with many steps takes longer to wake, and "
     "sleeping jobs cost almost nothing.",
-    "arrival": "Under a steady, heavy stream of jobs, the wait for a start stays in the milliseconds.",
+    "arrival": "Even in a steady, heavy stream of jobs, a job waits only milliseconds before it starts.",
     "mariadb": "The same jobs need more statements on MariaDB, so choose PostgreSQL if you have thousands of "
     "jobs a second.",
     "shards": "A job costs about the same with many shards as with one, so each further database server adds "
     "its full capacity.",
     "flat": "Millions of finished or future jobs don't slow the workers, but a transaction that stays open "
-    "for long does.",
+    "for a long time does slow them.",
     "sqlite": "With the quickstart's options, several workers and web processes can share one SQLite file "
     "without lock errors.",
     "memory": "The worker's own memory doesn't grow with the number of jobs that it has run.",

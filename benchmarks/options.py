@@ -10,24 +10,36 @@ from benchmarks import contestants
 
 #: Each measure, and what its flag says.
 MEASURES = {
-    "arrivals": "what workers cost when jobs come one by one or not at all, with 1 ms to PostgreSQL",
+    "arrivals": "what workers cost when jobs come one by one or not at all, with a network delay of 1 ms to "
+    "PostgreSQL",
     "startup": "what the app costs a project that has merely installed it",
     "drain": "how fast jobs that were enqueued beforehand are finished, with one and two workers",
     "enqueue": "how fast jobs are enqueued, one by one and in bulk",
-    "pickup": "how long a job waits for an idle worker; all idle side by side, and each gets a few in turn",
-    "request": "what one enqueue costs in an open transaction, beside an ORM insert and Celery's delay()",
-    "work": "what a job with one read and one write costs, plain and atomic, beside a bare loop",
-    "features": "what the default log, a limit and a chain cost, beside empty jobs without them",
-    "runners": "what a job costs in a runner, beside one in a thread; a runner's start and memory",
-    "celery": "how fast Celery's empty tasks are drained, beside its own worker on Redis and on RabbitMQ",
-    "forks": "a new process for each Celery task, and the memory of four slots, beside Celery's own worker",
-    "steps": "what a step costs, beside one of django-absurd; a waking; an idle worker with sleepers",
-    "arrival": "how long jobs wait that come steadily, with 1 ms to the database, beside pgqueuer",
+    "pickup": "how long a new job waits until an idle worker starts it, with the contestants taking turns",
+    "request": "what one enqueue costs in an open transaction, compared with an ORM insert and Celery's "
+    "delay()",
+    "work": "what a plain or atomic job with one read and one write costs, compared with the same queries "
+    "in a loop without a queue",
+    "features": "what the default logging, a limit and a chain of jobs cost, compared with empty jobs "
+    "without them",
+    "runners": "what a job costs in a child process (a runner) and in a thread, and how much start-up time "
+    "and memory a runner needs",
+    "celery": "how fast a backlog of empty Celery tasks is finished, compared with Celery's own worker on "
+    "Redis and on RabbitMQ",
+    "forks": "how much time and memory a worker needs if each Celery task gets a new process, compared with "
+    "Celery's own worker",
+    "steps": "what a step costs here and in django-absurd, what it costs to wake a job, and what sleeping "
+    "jobs cost an idle worker",
+    "arrival": "how long jobs wait when they arrive in a steady stream, compared with pgqueuer, with a "
+    "network delay of 1 ms to the database",
     "mariadb": "what empty, limited and atomic jobs cost on MariaDB with mysqlclient",
-    "shards": "what a job costs from its enqueue to its prune, without shards and with 1, 4 and 16",
-    "flat": "drain over millions of rows, 500 queues and an old snapshot (django_backwave alone)",
-    "sqlite": "drain and locks on SQLite (django_backwave alone)",
-    "memory": "peak and growth of a worker's memory (django_backwave alone)",
+    "shards": "what a job costs from its enqueue until it is pruned, without shards and with 1, 4 and 16 "
+    "shards",
+    "flat": "whether workers keep their speed with millions of rows, with 500 queues, or while an old "
+    "transaction holds a snapshot (django_backwave alone)",
+    "sqlite": "how fast a backlog is finished on SQLite, and whether lock errors occur (django_backwave "
+    "alone)",
+    "memory": "how much memory a worker needs at most, and whether that amount grows (django_backwave alone)",
     "recovery": "what becomes of a killed worker's jobs (django_backwave alone)",
 }
 #: How much of everything, as a rule and with --quick.

@@ -52,7 +52,7 @@ APART = (0.7, 1.3)
 METHOD = """\
 Workers have their default settings and log, and jobs come at random instants and take 5 to 50 ms.
 The contestants run side by side.
-Statements and processor time are the workers' own, with polls and chores, and without the enqueue."""
+The statements and processor time include the workers' polling and clean-ups, but not the enqueue."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -190,7 +190,7 @@ def arithmetic(results: Sequence[costs.Result]) -> str:
     return (
         "**Arithmetic, not measured:** the figures of one shard, multiplied.\n"
         f"It assumes that a shard's server takes {CORES} cores at {LOAD:.0%} load or {MEGABYTES} MB of WAL a "
-        f"second, whichever binds, and that a worker process has one core at {LOAD:.0%} load.\n"
+        f"second, whichever comes first, and that a worker process has one core at {LOAD:.0%} load.\n"
         "Your handlers' work and connections, the enqueuing clients, vacuum and checkpoints come on top.\n\n"
         + table(("jobs a second", *found[RATES[0]]), rows)
     )
