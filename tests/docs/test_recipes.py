@@ -1,25 +1,28 @@
 """Each recipe is run as the page shows it, and does what its text says."""
 
+import csv
 import re
 import subprocess
 import sys
 from datetime import UTC, date, datetime, timedelta
+from itertools import count
 from types import SimpleNamespace
 from unittest.mock import Mock, call
 
 import pytest
 from django.contrib.auth.models import User
 from django.core.mail import send_mail
-from django.db import transaction
+from django.db import OperationalError, connection, models, transaction
 from django.db.models import F
 from django.http import HttpResponse
 from django.template import Context, Template
+from django.test.utils import isolate_apps
 from django.utils import timezone
 from django.views.decorators.csrf import csrf_exempt
 
-from django_backwave import JobState, schedules
-from django_backwave.testing import run_jobs, run_schedules, virtual_clock
-from tests.app.models import Account
+from django_backwave import JobState, operations, schedules
+from django_backwave.testing import enqueued_jobs, run_jobs, run_schedules, virtual_clock
+from tests.app.models import Account, Entry
 from tests.docs.blocks import DOCS, ROOT, blocks
 from tests.docs.test_quickstart import environment, run
 
@@ -33,8 +36,9 @@ class CardDeclined(Exception):
 
 
 #: What the page leaves out: Django's names, and the project's own.
-GIVEN = (User, Account, CardDeclined, F, HttpResponse, csrf_exempt, date, send_mail, timedelta)
-CLIENTS = ("exports", "gateway", "payments", "reports", "requests", "save_row", "search", "verified_event")
+GIVEN = (User, Account, CardDeclined, Entry, F, HttpResponse, csrf_exempt, csv, date, send_mail, timedelta)
+CLIENTS = ("exports", "gateway", "payments", "reports", "requests", "search", "verified_event")
+HELPERS = ("read_rows", "save_rows", "send_reminder")
 
 # The test project runs on Djangos with and without the setting MAILERS.
 pytestmark = [
@@ -47,9 +51,9 @@ pytestmark = [
 
 @pytest.fixture
 def recipe(empty_registries):
-    def exec_module(title):  # by this name `schedule()` knows an import
-        names = {"__name__": "shop.jobs", "transaction": transaction, "timezone": timezone}
-        names |= {each.__name__: each for each in GIVEN} | {name: Mock() for name in CLIENTS}
+    def exec_module(title, **given):  # by this name `schedule()` knows an import
+        names = {"__name__": "shop.jobs", "transaction": transaction, "timezone": timezone, **given}
+        names |= {each.__name__: each for each in GIVEN} | {name: Mock() for name in CLIENTS + HELPERS}
         exec(IMPORTS + RECIPES[title], names)  # noqa: S102
         return SimpleNamespace(**names)
 
@@ -169,10 +173,21 @@ def test_debounce(recipe, monkeypatch):
     assert shop.search.update.call_args_list == [call(7), call(7)]
 
 
+def test_debounce_does_not_replace_a_job_that_waits_for_a_retry(recipe):
+    shop = recipe("Debounce")
+    shop.search.update.side_effect = [ConnectionError, None, None]
+    shop.reindex.enqueue(7)
+    run_jobs(raise_errors=False)
+
+    shop.product_changed(7)
+
+    assert [each.outcome for each in run_jobs(until=timedelta(hours=1))] == ["succeeded"] * 2
+
+
 def test_a_progress_bar(recipe):
     shop = recipe("A progress bar")
     [template] = (block.code for block in blocks(PAGE) if block.language == "django")
-    result = shop.import_rows.enqueue(["a", "b"])
+    result = shop.import_rows.enqueue([["a", "1"], ["b", "2"]])
 
     def shown():
         return Template(template).render(Context({"result": result}))
@@ -181,7 +196,148 @@ def test_a_progress_bar(recipe):
     run_jobs()
     result.refresh()
     assert 'data-state="succeeded"' in shown()
-    assert shop.save_row.call_args_list == [call("a"), call("b")]
+    assert dict(Entry.objects.values_list("key", "value")) == {"a": "1", "b": "2"}
+    assert (result.progress.done, result.progress.total) == (2, 2)
+
+
+@pytest.fixture
+def after_third_row():
+    """Return a mock that is called once, when the third row has been saved."""
+    then, saved = Mock(), count(1)
+
+    def receiver(sender, **_):
+        if sender in (Account, Entry) and next(saved) == 3:
+            then()
+
+    models.signals.post_save.connect(receiver)
+    yield then
+    models.signals.post_save.disconnect(receiver)
+
+
+def run_with_a_cancel(result, moment):
+    with virtual_clock() as clock:
+        moment.side_effect = lambda: (result.cancel(), clock.advance(seconds=6))
+        return [each.outcome for each in run_jobs()]
+
+
+def run_with_a_failure(moment):
+    moment.side_effect = OperationalError
+    return [each.outcome for each in run_jobs(until=timedelta(hours=1), raise_errors=False)]
+
+
+def test_a_retry_under_the_progress_bar_repeats_no_row(recipe, after_third_row):
+    recipe("A progress bar").import_rows.enqueue([[key, ""] for key in "abcde"])
+
+    assert (run_with_a_failure(after_third_row), Entry.objects.count()) == (["failed", "succeeded"], 5)
+
+
+def test_a_cancel_stops_the_progress_bar(recipe, after_third_row):
+    result = recipe("A progress bar").import_rows.enqueue([[key, ""] for key in "abcde"])
+
+    assert (run_with_a_cancel(result, after_third_row), Entry.objects.count()) == (["cancelled"], 3)
+
+
+@pytest.fixture
+def importer(recipe):
+    def save_rows(rows):
+        for row in rows:
+            Account.objects.create(cents=row)
+
+    shop = recipe("A long import")
+    shop.read_rows.return_value = [1, 2, 3, 4, 5]
+    shop.save_rows.side_effect = save_rows
+    return shop
+
+
+def imported():
+    return sorted(Account.objects.values_list("cents", flat=True))
+
+
+def test_a_long_import(importer, after_third_row):
+    result = importer.import_file.enqueue(7, chunk_size=2)
+
+    assert (run_with_a_failure(after_third_row), imported()) == (["failed", "succeeded"], [1, 2, 3, 4, 5])
+    result.refresh()
+    assert (result.progress.done, result.progress.total) == (5, 5)
+
+
+def test_a_cancelled_import_keeps_its_finished_chunks(importer, after_third_row):
+    result = importer.import_file.enqueue(7, chunk_size=2)
+
+    assert (run_with_a_cancel(result, after_third_row), imported()) == (["cancelled"], [1, 2, 3, 4])
+
+
+@pytest.mark.parametrize("read", [UnicodeError, csv.Error, [1] * 2001], ids=["encoding", "syntax", "size"])
+def test_a_bad_file_is_neither_imported_nor_retried(importer, read):
+    importer.read_rows.side_effect = [read]
+    importer.import_file.enqueue(7, chunk_size=2)
+
+    [only] = run_jobs(until=timedelta(hours=1))
+
+    assert (only.result.state, imported()) == (JobState.DEAD_LETTERED, [])
+
+
+@pytest.fixture
+def meeting(recipe, monkeypatch):
+    """Return the recipe with the meeting 7, which begins in ten days; ``day(n)`` is n days from now."""
+    with isolate_apps("tests.app"):
+
+        class Meeting(models.Model):  # noqa: DJ008
+            begins_at = models.DateTimeField()
+            remind_at = models.DateTimeField(null=True)
+
+            class Meta:
+                app_label = Account._meta.app_label
+
+    with connection.schema_editor() as editor:
+        editor.create_model(Meeting)
+    start = datetime(2027, 3, 1, 12, 0, 0, 123456, tzinfo=UTC)
+    with virtual_clock(start) as clock:
+        monkeypatch.setattr(timezone, "now", lambda: clock.now)
+        shop = recipe("A reminder at a date", Meeting=Meeting, day=lambda n: start + timedelta(days=n))
+        Meeting.objects.create(pk=7, begins_at=shop.day(10))
+        yield shop
+    with connection.schema_editor() as editor:
+        editor.delete_model(Meeting)
+
+
+@pytest.mark.parametrize("days", [[5], [3, 5], [8, 5], [5, 3, 5]], ids=["set", "later", "earlier", "back"])
+def test_a_reminder_at_a_date(meeting, days):
+    for day in days:
+        meeting.set_reminder(7, meeting.day(day))
+
+    for until, calls in ((4.99, []), (5, [call(7)]), (20, [call(7)])):
+        run_jobs(until=meeting.day(until))
+        assert meeting.send_reminder.call_args_list == calls
+
+
+def test_a_dropped_reminder_is_not_sent(meeting):
+    meeting.set_reminder(7, meeting.day(5))
+    meeting.set_reminder(7, None)
+
+    run_jobs(until=meeting.day(20))
+
+    meeting.send_reminder.assert_not_called()
+
+
+def test_a_retry_does_not_repeat_a_reminder(meeting):
+    meeting.send_reminder.side_effect = TimeoutError
+    meeting.set_reminder(7, meeting.day(5))
+
+    run_jobs(until=meeting.day(20), raise_errors=False)
+
+    meeting.send_reminder.assert_called_once()
+
+
+def test_a_reminder_is_not_sent_after_the_meeting_has_begun(meeting):
+    meeting.set_reminder(7, meeting.day(5))
+    [waiting] = enqueued_jobs()
+    waiting.cancel()
+    run_jobs(until=meeting.day(11))
+    operations.requeue([waiting.id])
+
+    assert [each.outcome for each in run_jobs()] == ["succeeded"]
+    meeting.send_reminder.assert_not_called()
 
 
 def test_a_webhook_that_comes_twice(recipe, rf):
