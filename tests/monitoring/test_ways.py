@@ -113,12 +113,13 @@ class Way(NamedTuple):
 
 
 QUIET = (
-    "A job is due later, sleeps, awaits an event, follows a pace, runs with a time-out or progress, "
-    "or comes after one that does"
+    "A job waits as planned: for its due time, a sleep, an event, a rate limit or a healthy parent job. "
+    "Or a job is running, and has a time-out or reports progress"
 )
-PAUSED, STOPPED = "A queue or a name is paused", "A schedule is paused, or a limit stopped"
-HUNG = "A job runs without a time-out or progress"
-SLOT_KEPT = "A handler keeps a slot after its attempt, and no job is late"
+PAUSED = "A queue or a job name is paused"
+STOPPED = "A schedule is paused, or a limit is stopped with `at_once=0`"
+HUNG = "A running job has no time-out, and has reported no progress for hours"
+SLOT_KEPT = "A handler is still running after its attempt has ended, but no other job is late"
 KEPT = [Unleased("019b0000-0000-7000-8000-000000000001", "shop.ship", 6 * 3600)]
 
 
@@ -414,7 +415,9 @@ def cancel(job):
 WAYS = {
     "nothing": Way(lambda scene: scene.wait(), "", meant=QUIET),
     "no worker": Way(
-        lambda scene: scene.wait(none=True), "no-worker", meant="No worker is alive, and no job waits"
+        lambda scene: scene.wait(none=True),
+        "no-worker",
+        meant="No worker is alive, but no job is waiting either",
     ),
     # Ready.
     "due later": Way(
@@ -426,14 +429,14 @@ WAYS = {
     "woken, and not taken": Way(in_a_step("receive", event=True), "late", "not-known", clear=cancel),
     "held back for a step": Way(ended(Unroutable(f"{HELD_BACK_CAUSE}'x'")), "late unroutable", "no-route"),
     "retried, between many waits": Way(
-        failing_between_waits, "failing", "retry", "Many tries fail, and will be repeated"
+        failing_between_waits, "failing", "retry", "Many attempts fail, but their jobs will be retried"
     ),
-    "retried": Way(failing, "failing", "retry", "Many tries fail, and will be repeated"),
+    "retried": Way(failing, "failing", "retry", "Many attempts fail, but their jobs will be retried"),
     "due later, unserved": Way(
         lambda scene: scene.wait(one(run_after=time.read("default") + LATER), queues=["other"]),
         "",
         "later queue-unserved",
-        "A job is due later, and nobody serves its queue",
+        "A job is due later, and no worker serves its queue",
     ),
     "no free slot": Way(slots_busy, "late", "slots-busy behind late"),
     "a slot is kept": Way(lambda scene: scene.wait(unleased=KEPT), "slot-kept", meant=SLOT_KEPT),
@@ -475,7 +478,12 @@ WAYS = {
     "hung after some progress": Way(without_time_out(60), "no-progress", "running no-progress", HUNG),
     "running, with progress": Way(without_time_out(5 * 3600), "", "running", QUIET),
     "asked to stop": Way(running(cancel=True), "", "stopping", QUIET),
-    "silent": Way(silent, "silent", "worker-silent", "A worker is silent, and its leases last"),
+    "silent": Way(
+        silent,
+        "silent",
+        "worker-silent",
+        "A worker has stopped sending heartbeats, but its leases have not run out yet",
+    ),
     "lapsed": Way(running(lease=60, none=True), "lapsed no-worker", "lease-lapsed"),
     # Given up, and after others.
     "dead-lettered": Way(ended(FATAL), "given-up", "given-up", clear=discard_all),
@@ -508,7 +516,7 @@ WAYS = {
         in_lane(limited.single, "aa", lambda jobs: end(jobs[0], Snoozed(10**5, closes=True))),
         "limit-stopped",
         "limit-closed limit-turn",
-        "A limit is closed for over an hour",
+        "`SlowDown` has closed a limit for more than an hour",
     ),
     "undeclared": Way(
         lambda scene: scene.wait(lanes.many(limited.single, "a")[0]),
@@ -547,7 +555,10 @@ WAYS = {
         schedules.resume,
     ),
     "disputed schedule": Way(
-        disputed, "schedule-disputed", "schedule-disputed schedule-next", "Workers disagree about a schedule"
+        disputed,
+        "schedule-disputed",
+        "schedule-disputed schedule-next",
+        "Workers declare different times for the same schedule",
     ),
 }
 
