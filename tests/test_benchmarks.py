@@ -433,7 +433,7 @@ def test_a_report_says_when_where_and_with_what() -> None:
 
     assert "| measured on | 2026-11-30 |" in text
     assert "| versions | pgqueuer 1.6.0 |" in text
-    assert "Sizes: jobs 10,000." in text
+    assert "Measured with the options `--jobs 10000`." in text
     assert "Noted: a word" in text
     assert "## Drain" in text
 
