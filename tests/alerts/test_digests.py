@@ -253,10 +253,10 @@ def test_only_a_jobs_end_is_kept_from_a_mail_handler_behind_a_queue(inbox, setti
     handler.listener.start()
     handler.listener.stop()
 
-    assert sorted(each.subject.partition("ERROR: ")[2] for each in mailoutbox) == [
-        "action=worker_broken",
-        "of another backend",
-    ]
+    # On Django 5.2 that logger is the backport's, whose errors Django doesn't mail.
+    others = ["of another backend"] if tasks_logger.name.startswith("django.") else []
+    subjects = sorted(each.subject.partition("ERROR: ")[2] for each in mailoutbox)
+    assert subjects == ["action=worker_broken", *others]
 
 
 @pytest.mark.parametrize(
