@@ -173,7 +173,7 @@ def chromium(profile: Path) -> Iterator[Browser]:
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
     chrome = webdriver.Chrome(options=options, service=Service(driver))
     try:
-        chrome.set_page_load_timeout(60)
+        chrome.set_page_load_timeout(PATIENCE)
         browser = Browser(chrome)
         browser.resize(WIDE)
         yield browser

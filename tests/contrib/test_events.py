@@ -78,7 +78,10 @@ def test_a_runner_reports_the_real_exception_and_its_worker_a_crash():
     enqueue("apart", "raises", 2)
     raised, died = enqueue("apart", "raises"), enqueue("apart", "dies")
 
-    found = events(processes.run_command("backwave_worker", "--drain", "--concurrency", "1", **WITH_HOOK))
+    # Not with --drain: a worker that stops waits only a few seconds for what it has yet to report.
+    with processes.worker("--concurrency", "1", **WITH_HOOK) as process:
+        process.wait_for("action=attempt_ended", str(died.pk))
+        found = events(process)
 
     got = [(event["tags"]["backwave.job.id"], exception(event)) for event in found]
     assert got == [(str(raised.pk), "ValueError"), (str(died.pk), "ProcessDied")]
