@@ -1,5 +1,7 @@
 """The handlers of the kept databases. Stored rows name them, so keep their names and parameters."""
 
+from decimal import Decimal
+
 import django_backwave
 from django_backwave import GiveUp, job
 
@@ -41,3 +43,23 @@ if hasattr(django_backwave, "send_event"):  # since 0.3
     def process(context, label):
         context.step("charge", str, label)
         return context.receive("approved", timeout=1800)
+
+
+if hasattr(django_backwave, "Step"):  # since 0.4
+
+    @job(queue_name="billing", key="invoice:{number}", unique_for="unless_failed")
+    def invoice(label, number, *, works=True):
+        if not works:
+            raise GiveUp("no use")
+        return label
+
+    @job(queue_name="billing", key="bill:{payer}")
+    def bill(label, payer):
+        return label
+
+    @job(queue_name="billing", takes_context=True, steps=["price", "yes", "no", "filed"], types=[Decimal])
+    def quote(context, label):
+        price = context.step("price", Decimal, "1.50")
+        answer, by = context.receive_any("yes", "no", timeout=1800)
+        context.receive("filed", timeout=1800)
+        return [repr(price), answer, by]

@@ -8,6 +8,7 @@ from contextlib import suppress
 from datetime import timedelta
 from unittest import mock
 
+from django.contrib.auth.models import Group, User
 from django.db import transaction
 
 import django_backwave
@@ -37,6 +38,8 @@ def tell(clock):
             _tally(clock)
         if hasattr(django_backwave.models, "Log"):  # since 0.4
             _log_and_alert(clock)
+            _newer_keys()
+            _newer_steps()
         _a_worker_dies(clock, {"schedules": ["code:kept-hourly"], "limits": ["kept-crm"]} if newer else {})
 
 
@@ -47,6 +50,11 @@ def declare():
     origin = declarations.Origin(__name__, object(), at_startup=True)
     with mock.patch.object(declarations, "_origin", return_value=origin):
         django_backwave.schedule(step, "0 * * * *", name="kept-hourly", args=["hourly"])
+
+
+def payers():
+    """Make rows of two models with one primary key. A kept database lacks their tables."""
+    return User.objects.create(pk=7007, username="payer"), Group.objects.create(pk=7007, name="payers")
 
 
 def _jobs(clock):
@@ -74,6 +82,24 @@ def _steps():
     run_jobs()
     django_backwave.send_event(waiting[0], "paid", "too early")
     django_backwave.send_event(waiting[1], "approved", {"by": "anna"})
+
+
+def _newer_keys():
+    handlers.invoice.enqueue("replaced", 1, works=False)
+    by_hand = handlers.invoice.enqueue("done by hand", 2, works=False)
+    for label, payer in zip(("user's bill", "group's bill"), payers(), strict=True):
+        handlers.bill.enqueue(label, payer)
+    run_jobs(queue="billing", raise_errors=False)
+    handlers.invoice.enqueue("replacement", 1)
+    run_jobs(queue="billing")
+    operations.discard([by_hand.id], note="sent by post", done=True, actor="anna (id 7)")
+
+
+def _newer_steps():
+    """Leave one job in a wait for two events, and one past it. Both have a typed result."""
+    handlers.quote.enqueue("open quote")
+    django_backwave.send_event(handlers.quote.enqueue("refused quote"), "no", "anna")
+    run_jobs(queue="billing")
 
 
 def _schedules(clock):

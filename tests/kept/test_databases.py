@@ -10,6 +10,7 @@ from django.core.management import call_command
 from django.db import connection, transaction
 
 from django_backwave import JobState, first_time, operations, send_event, why
+from django_backwave.core.actions import RequeueResult
 from django_backwave.models import Job, Mark, Outgoing
 from django_backwave.models.readable import is_sound
 from django_backwave.monitoring.doctor import examine
@@ -17,16 +18,17 @@ from django_backwave.monitoring.doctor_checks import Limits, Severity
 from django_backwave.testing import run_jobs, run_schedules, virtual_clock
 from tests.docs.blocks import DOCS, blocks
 from tests.kept import rows, story
-from tests.kept.handlers import process, step
+from tests.kept.handlers import bill, invoice, process, quote, step
 
 #: The last migration of each release.
-SCHEMAS = {"0.1.0": "0009", "0.2.0": "0016", "0.3.0": "0024"}
+SCHEMAS = {"0.1.0": "0009", "0.2.0": "0016", "0.3.0": "0024", "0.4.0": "0031"}
 
 #: Just after the last rows of the story, and so before the lease of its running job is over.
 STOPPED = {
     "0.1.0": datetime(2026, 3, 1, 10, 20, 1, tzinfo=UTC),
     "0.2.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
     "0.3.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
+    "0.4.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
 }
 
 #: The jobs that do not succeed in the end, by label.
@@ -38,6 +40,8 @@ OTHER_ENDS = {
     "held child": JobState.WAITING,
     "doomed parent": JobState.DEAD_LETTERED,
     "doomed child": JobState.CANCELLED,
+    "replaced": JobState.DEAD_LETTERED,
+    "done by hand": JobState.CANCELLED,
 }
 
 
@@ -78,6 +82,9 @@ def test_a_released_database_is_migrated_and_its_work_goes_on(release):
                 assert not first_time("bank", "payment-7")
         if has_steps := release not in ("0.1.0", "0.2.0"):
             send_event(labelled()["waits"].pk, "approved", {"by": "ben"})
+        if release not in ("0.1.0", "0.2.0", "0.3.0"):
+            newer_keys_hold()
+            newer_steps_go_on()
 
         runs = run_jobs(until=story.HOUR * 0.6, raise_errors=False)
         assert labelled()["paused"].job_state is JobState.READY
@@ -112,6 +119,41 @@ def read_whole(release):
 def errors():
     found = examine(known=[], limits=Limits(), using="default")
     return [each.text for each in found if each.severity is Severity.ERROR]
+
+
+def newer_keys_hold():
+    jobs = labelled()
+    for number, label in ((1, "replacement"), (2, "done by hand")):
+        again = invoice.enqueue("twice", number)
+        assert (again.created, again.id) == (False, str(jobs[label].pk))
+    assert list(operations.requeue([jobs["replaced"].pk]).values()) == [RequeueResult.SUPERSEDED]
+    child = step.using(queue_name="billing", after=jobs["done by hand"].pk).enqueue("child of handwork")
+    assert [run.result.id for run in run_jobs(queue="billing")] == [child.id]
+
+    bills = [bill.enqueue("twice", payer) for payer in story.payers()]
+    assert [(each.created, each.key, each.output) for each in bills] == [
+        (False, "bill:7007", "user's bill"),
+        (False, "bill:7007|auth.Group", "group's bill"),
+    ]
+
+
+def newer_steps_go_on():
+    waiting, refused = (labelled()[label].pk for label in ("open quote", "refused quote"))
+    kinds = Mark.objects.filter(job_id=refused).values_list("name", "kind")
+    assert dict(kinds) == {"/price": "step+", "/yes": "receive+", "/filed": "receive"}
+
+    send_event(waiting, "no", "ben")  # not the event that names the step
+    run_jobs(queue="billing")
+    assert Mark.objects.get(job_id=waiting, name="/yes").done_at is not None
+    for job_id in (waiting, refused):
+        send_event(job_id, "filed")
+    run_jobs(queue="billing")
+
+    assert [quote.get_result(str(job_id)).output for job_id in (waiting, refused)] == [
+        ["Decimal('1.50')", "no", "ben"],
+        ["Decimal('1.50')", "no", "anna"],
+    ]
+    assert [mark.attempt for mark in Mark.objects.filter(name="/price")] == [1, 1]
 
 
 def newer_work_went_on(runs, clock):
