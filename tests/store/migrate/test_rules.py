@@ -14,7 +14,12 @@ import django_backwave
 from tests.store.migrate.support import NAMES
 
 #: The last migration of each release.
-RELEASES = {"0.1.0": "0009_unfinished_key_index", "0.2.0": "0016_bridge", "0.3.0": "0024_steps"}
+RELEASES = {
+    "0.1.0": "0009_unfinished_key_index",
+    "0.2.0": "0016_bridge",
+    "0.3.0": "0024_steps",
+    "0.4.0": "0031_enqueue_permission",
+}
 
 CHANGELOG = (Path(__file__).parents[3] / "CHANGELOG.md").read_text()
 
