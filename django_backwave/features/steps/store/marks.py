@@ -1,6 +1,7 @@
 """The marks of steps: how an attempt reads and writes them, and what operations change of them."""
 
 from collections.abc import Collection
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 from uuid import UUID
@@ -41,10 +42,15 @@ def load(key: AttemptKey, *, using: str) -> list[StepRecord] | None:
 
 
 def record_of(mark: Mark) -> StepRecord:
-    """Return the step in a mark, without its result."""
-    return _record(
-        mark.name, mark.kind, mark.begun_at, mark.done_at, None, mark.error, mark.until, mark.detail
-    )
+    """Return the step in a mark, without its result.
+
+    A ``detail`` that an edit by hand has spoilt is left out, so that one row stops no page and no sweep.
+    """
+    columns = mark.name, mark.kind, mark.begun_at, mark.done_at, None, mark.error, mark.until
+    with suppress(ValueError, TypeError, RecursionError):
+        if isinstance((step := _record(*columns, mark.detail)).detail, dict):
+            return step
+    return _record(*columns, None)
 
 
 def _record(name: str, kind: Any, begun_at: datetime, done_at: Any, *others: Any) -> StepRecord:
