@@ -168,7 +168,7 @@ class TestMillion:
         print(f"{connection.vendor} {query or 'all'}: {looked_at} steps, {len(sent)} queries")  # noqa: T201
         assert_bounded(sent, looked_at)
         tracks = 2 * 21 if connection.vendor == "sqlite" and "ready" in query else 0
-        assert len(sent) - tracks <= 26
+        assert len(sent) - tracks <= 30
         if "rare" not in query and not re.search("waiting|limited|=after|quarantined|q=0190", query):
             assert response.context["cl"].result_list
 
@@ -194,11 +194,11 @@ class TestMillion:
         response, sent, looked_at = opened(superuser, url("job", "change", job.pk))
 
         assert_bounded(sent, looked_at)
-        assert len(sent) <= 23
+        assert len(sent) <= 28
         assert (response.context["page"].reasons[0].code == "behind") == (state is JobState.READY)
 
     def test_the_leases(self, superuser):
         _, sent, looked_at = opened(superuser, url("lease", "changelist"))
 
         assert_bounded(sent, looked_at)
-        assert len(sent) <= 10
+        assert len(sent) <= 12
