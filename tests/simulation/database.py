@@ -8,6 +8,7 @@ has a thread with a connection of its own; one of them runs at a time, but for t
 
 from __future__ import annotations
 
+import json
 import os
 import queue
 import threading
@@ -54,6 +55,12 @@ class Row(NamedTuple):
     output: str | None
     lane: str | None
     whole: Any
+
+    def columns(self) -> dict[str, Any]:
+        """Return ``whole`` by column. It is JSON text on PostgreSQL, and a tuple on SQLite."""
+        if isinstance(self.whole, str):
+            return dict(json.loads(self.whole))
+        return dict(zip(_COLUMNS, self.whole, strict=True))
 
 
 class History(NamedTuple):

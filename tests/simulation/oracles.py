@@ -9,7 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from django_backwave.core.outcome import EXPIRED_CAUSE, Failed, Succeeded, Unroutable
+from django_backwave.core.latches import AFTER_CAUSE
+from django_backwave.core.outcome import CANCEL_CAUSE, EXPIRED_CAUSE, Failed, Succeeded, Unroutable
 from django_backwave.core.protocol import Verdict
 from django_backwave.core.states import FAILURES, MOVES, PENDING, TERMINAL, AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
@@ -26,7 +27,10 @@ ORACLES = {
     "one-live-lease": "a live lease is ended by its holder alone, and renewed by nobody else (G3)",
     "belief": "no two workers run a job while each believes that its lease is live (G3, G10)",
     "legal-moves": "every change of state is in the one table of moves, and made by who may make it",
-    "terminal": "nothing changes a job that has ended, but for a requeue, a discard and the pruning (G8)",
+    "terminal": (
+        "nothing changes a job that has ended, but for a requeue, a discard, the pruning, and the cancel of "
+        "one that its parent's end had cancelled (G8)"
+    ),
     "attempts": "the number rises by one with each claim, and never falls (G6)",
     "one-outcome": "each attempt ends once, with one row in the history, which nobody changes (G5)",
     "provenance": "what is written as an outcome was reported by who held the live lease (G4)",
@@ -142,7 +146,10 @@ class Oracles:
         self._number(job, old, new)
         if old.state in ENDS:
             discarded = call.kind == "discard" and old.state != CANCELLED and new.state == CANCELLED
-            if not (discarded or (call.kind == "requeue" and new.state in PENDING)):
+            requeued = call.kind == "requeue" and new.state in PENDING
+            if call.kind == "cancel" and _is_kept_from_returning(old, new):
+                self.world.saw("cancelled by a parent, and then by an operator")
+            elif not (discarded or requeued):
                 self.says("terminal", f"{call.kind} has changed {self._told(job, old)}")
         elif old.state == RUNNING:
             same = new.state == RUNNING and (old.worker, old.attempt) == (new.worker, new.attempt)
@@ -375,6 +382,15 @@ class Oracles:
         return (
             text + (f" of {row.worker}" if row.worker else "") + (" (cancel requested)" if row.cancel else "")
         )
+
+
+def _is_kept_from_returning(old: Row, new: Row) -> bool:
+    """Whether a job that a parent's end had cancelled now counts as cancelled on request, and that is all."""
+    before, after = old.columns(), new.columns()
+    changed = {column for column in before if before[column] != after[column]}
+    by_parent = old.state == CANCELLED and old.cause.startswith(AFTER_CAUSE)
+    on_request = new.cancel and new.cause == CANCEL_CAUSE
+    return by_parent and on_request and changed <= {"cause", "cancel_requested_at"}
 
 
 def _name(key: AttemptKey) -> str:
