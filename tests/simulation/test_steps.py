@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from django_backwave import add_ons
 from django_backwave.features.steps.store import events
 from django_backwave.features.steps.store import marks as steps
 from django_backwave.models import Event
@@ -66,8 +67,8 @@ def newest_first(job_id, using):
     return Event.objects.using(using).filter(job_id=job_id).order_by("-pk")
 
 
-def taken_at_once(job_id, name, *, using, real=events.oldest):
-    if event := real(job_id, name, using=using):
+def taken_at_once(job_id, names, *, using, real=events.oldest):
+    if event := real(job_id, names, using=using):
         events.remove(event[0], using=using)
     return event
 
@@ -85,20 +86,25 @@ SABOTAGES = {
         6,
     ),
     "a mark after the lease": ("mark", "store.marks.fence", SimpleNamespace(guard_of_one=without_expiry), 9),
-    "marks are not read": ("done", "store.steps.load", lambda *_, **__: [], 0),
-    "a requeue opens all steps": ("done", "store.steps.reopen_failed", reopen_all, 11),
+    "marks are not read": ("done", "features.steps.store.marks.load", lambda *_, **__: [], 0),
+    "a requeue opens all steps": ("done", "features.steps.store.marks.reopen_failed", reopen_all, 11),
     "a write commits without its mark": (
         "step-write",
-        "worker.running.step_marks.stepping",
+        "features.steps.marks.stepping",
         commits_anyway,
         6,
     ),
-    "an event stays": ("event", "store.events.remove", lambda *_, **__: None, 0),
-    "an event goes before its mark": ("event", "store.events.oldest", taken_at_once, 0),
-    "the newest event first": ("event", "store.events.of", newest_first, 0),
-    "an event is overlooked": ("event", "store.events.oldest", lambda *_, **__: None, 0),
-    "no sweep of events": ("asleep", "store.events.Sweeper.sweep", lambda *_, **__: (False, False), 1),
-    "a wait is short": ("early", "worker.running.steps.seconds_between", a_second_short, 0),
+    "an event stays": ("event", "features.steps.store.events.remove", lambda *_, **__: None, 0),
+    "an event goes before its mark": ("event", "features.steps.store.events.oldest", taken_at_once, 0),
+    "the newest event first": ("event", "features.steps.store.events.of", newest_first, 0),
+    "an event is overlooked": ("event", "features.steps.store.events.oldest", lambda *_, **__: None, 0),
+    "no sweep of events": (
+        "asleep",
+        "features.steps.store.events.Sweeper.sweep",
+        lambda *_, **__: (False, False),
+        1,
+    ),
+    "a wait is short": ("early", "features.steps.waits.seconds_between", a_second_short, 0),
 }
 
 
@@ -107,8 +113,9 @@ SABOTAGES = {
 @pytest.mark.parametrize(("oracle", "target", "broken", "first"), SABOTAGES.values(), ids=SABOTAGES)
 def test_an_oracle_notices(database, monkeypatch, request, oracle, target, broken, first):
     monkeypatch.setattr(f"django_backwave.{target}", broken)
-    marks._put_sql.cache_clear()
-    request.addfinalizer(marks._put_sql.cache_clear)
+    for cached in (marks._put_sql, add_ons.of):
+        cached.cache_clear()
+        request.addfinalizer(cached.cache_clear)
     plans = (Plan(seed, database.name, steps=True) for seed in range(first, first + 40))
     violations = (run(plan, database).violation for plan in plans)
 
