@@ -14,7 +14,14 @@ from unittest import mock
 from django.db import connections, transaction
 
 from django_backwave.client.notes import Notes
-from django_backwave.core.outcome import ErrorInfo, Failed, Released, Succeeded
+from django_backwave.core.outcome import (
+    BUSY_CAUSE,
+    NO_CONNECTION_CAUSE,
+    ErrorInfo,
+    Failed,
+    Released,
+    Succeeded,
+)
 from django_backwave.core.protocol import Recounted
 from django_backwave.exceptions import StepFailed, Stopped, Suspended
 from django_backwave.features.steps import marks as step_marks
@@ -145,7 +152,7 @@ class Handler:
             if self._steps.is_loaded:
                 self._next()
             else:
-                self._end(Released(1.0))
+                self._end(Released(1.0, NO_CONNECTION_CAUSE))
 
         self._call("steps", lambda _: self._steps.load(), loaded)
 
@@ -188,7 +195,10 @@ class Handler:
             return self._steps.sleep(line.name, line.seconds)
         if line.word in WORDS:
             return self._steps.receive([line.name], line.seconds)[1]
-        return self._steps.step(line.name, self._function, (line, call), {}, atomic=line.word == "atomic")
+        # The store call is another in each attempt, and the arguments of a step must stay the same.
+        return self._steps.step(
+            line.name, lambda: self._function(line, call), (), {}, atomic=line.word == "atomic"
+        )
 
     def _function(self, line, call):
         self._oracles.runs(self)
@@ -221,7 +231,7 @@ class Handler:
     def _worked(self, ended):
         ending = self._steps.ending
         if isinstance(ended.error, atomic.DatabaseBusy):
-            self._end(Released(1.0))
+            self._end(Released(1.0, BUSY_CAUSE))
         elif ended.error is not None:
             self._end(_failed(ended.error))
         elif ending is None:

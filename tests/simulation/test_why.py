@@ -3,6 +3,7 @@
 import pytest
 from django.db import transaction
 
+from django_backwave.core.states import READY
 from django_backwave.models import Job
 from django_backwave.monitoring.reads.why import explain
 from django_backwave.store import claim, expire
@@ -34,6 +35,9 @@ def cross_check(now):
         return {pk for pk, reason in said.items() if reason.code in codes}
 
     assert {late.job_id for late in expire.expire_waiting(**here)} == having("expiring")
+    # A job that was handed back has that reason both before and after it is due again.
+    due_again = Job.objects.using(ALIAS).filter(pk__in=having("handed-back"), state=READY, due_at__lte=now)
+    free = having(*FREE) | set(due_again.values_list("pk", flat=True))
     paused, taken = pauses(using=ALIAS), set()
     for queue in set(QUEUES) - paused.queues:
         order = ClaimRequest(queue, 100, 100, 60.0, skip_names=tuple(paused.names))
@@ -41,7 +45,7 @@ def cross_check(now):
             taken.add(job.job_id)
             if said[job.job_id].code in FREE:
                 assert said[job.job_id].values.get("count", 0) == place
-    assert taken - having("no-route") == having(*FREE), "claims disagree"
+    assert taken - having("no-route") == free, "claims disagree"
     assert {each.key.job_id for each in expire.expire(jitter=lambda: 0.0, **here)} == having("lease-lapsed")
     return {reason.code for reason in said.values()}
 

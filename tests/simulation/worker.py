@@ -15,6 +15,7 @@ from django_backwave.client.context import StopSwitch
 from django_backwave.core.driver.dispatch import is_lanes
 from django_backwave.core.driver.driver import Driver, WorkerOptions
 from django_backwave.core.outcome import (
+    BUSY_CAUSE,
     Cancelled,
     ErrorInfo,
     Failed,
@@ -375,7 +376,7 @@ class Process:
             self.world.saw("commit in doubt")
             self._end(execution, InDoubt(_info("the reply to COMMIT was lost")))
         elif isinstance(error, atomic.DatabaseBusy | Refused):
-            self._end(execution, Released(BUSY_DELAY))
+            self._end(execution, Released(BUSY_DELAY, BUSY_CAUSE))
         else:
             self._end(execution, self._raised(execution, error))
 
