@@ -118,7 +118,7 @@ def outputs():
         ("Sequence[Status]", ["open"], [Status.OPEN]),
         (Form, {"level": 3, "count": 3}, {"level": Level.HIGH, "count": 3}),
         (Tree, [["open"]], [[Status.OPEN]]),
-        (Entry | int, 7, 7),
+        pytest.param(Entry | int, 7, 7, id="a row or a number"),
         (Entry | Account, 7, 7),
         (Entry, "seven", "seven"),
         (Entry, 7.5, 7.5),
