@@ -2,12 +2,14 @@
 
 import pytest
 from asgiref.sync import async_to_sync
+from celery import VERSION
 from django.db import connection, transaction
 
 from django_backwave import job, on_shard, why
 from django_backwave.exceptions import ForeignTransaction, InvalidShard
 from django_backwave.testing import enqueued_jobs, run_jobs
 from tests.contrib.celery.conftest import folder, tasks  # noqa: F401
+from tests.report import NEEDS_NEW_CELERY
 from tests.shards.support import ALIASES, SHARDED
 
 pytestmark = [*SHARDED, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
@@ -32,6 +34,7 @@ def test_a_task_follows_the_transaction_and_its_chain_stays_in_that_shard(projec
     assert ([run.result.database for run in run_jobs()], chain.result) == (["us", "us"], 7)
 
 
+@pytest.mark.skipif(VERSION < (5, 4), reason=NEEDS_NEW_CELERY)  # for delay_on_commit()
 def test_a_block_around_the_transaction_names_the_shard_for_a_coroutine_and_a_callback(project):
     async def sends():
         project.add.delay(1, 1)
