@@ -2,6 +2,7 @@
 
 import json
 import signal
+from contextlib import contextmanager
 
 import pytest
 from django.db import connection
@@ -34,6 +35,15 @@ SHORT = "action=too_few_connections database=default"
 RESTING = "tests.worker.crowded tests.worker.resting"
 
 
+@contextmanager
+def settled_worker(*arguments, **environment):
+    """Run a worker until its scheduler has looked. A first look may take a slot's connection for itself."""
+    modules = environment.pop("BACKWAVE_TEST_MODULES", "") + " tests.worker.looking"
+    with worker(*arguments, BACKWAVE_TEST_MODULES=modules, **environment) as process:
+        process.wait_for("the scheduler has looked")
+        yield process
+
+
 def test_mixed_work_is_drained_with_five_connections(tmp_path):
     kinds, file = ("in_thread", "atomically", "on_loop", "in_runner"), tmp_path / "journal"
     keys = [f"{kind} {number}" for number in range(12) for kind in kinds]
@@ -58,7 +68,7 @@ def test_a_long_job_keeps_its_lease_while_the_server_is_full(tmp_path, modules):
     """With a short life, each of the worker's threads tries to replace its connection meanwhile."""
     with (
         rationed(50) as user,
-        worker("--poll", "0.1", BACKWAVE_TEST_MODULES=modules, **user.environment) as process,
+        settled_worker("--poll", "0.1", BACKWAVE_TEST_MODULES=modules, **user.environment) as process,
     ):
         long = started(tmp_path / "long")
         user.allow(1)
@@ -76,7 +86,7 @@ def test_a_long_job_keeps_its_lease_while_the_server_is_full(tmp_path, modules):
 
 
 def test_slots_share_the_one_connection_that_they_have_without_closing_it(tmp_path):
-    with rationed(50) as user, worker("--poll", "0.1", **user.environment) as process:
+    with rationed(50) as user, settled_worker("--poll", "0.1", **user.environment) as process:
         first = started(tmp_path / "first", "hold_a_connection")
         user.allow(1)
         jobs = [enqueue("look_up", "x", max_attempts=1) for _ in range(30)]
@@ -89,7 +99,7 @@ def test_slots_share_the_one_connection_that_they_have_without_closing_it(tmp_pa
 def test_a_handler_that_waits_for_a_connection_is_handed_back_at_a_stop(tmp_path):
     with (
         rationed(50) as user,
-        worker("--poll", "0.1", "--shutdown-timeout", "0", **user.environment) as process,
+        settled_worker("--poll", "0.1", "--shutdown-timeout", "0", **user.environment) as process,
     ):
         wait_for_state(enqueue("write", tmp_path / "journal", "up"), JobState.SUCCEEDED)
         user.allow(1)
@@ -102,7 +112,7 @@ def test_a_handler_that_waits_for_a_connection_is_handed_back_at_a_stop(tmp_path
 
 
 def test_a_job_that_gets_no_connection_is_late_although_it_is_put_off(tmp_path):
-    with rationed(50) as user, worker("--poll", "0.1", **user.environment):
+    with rationed(50) as user, settled_worker("--poll", "0.1", **user.environment):
         wait_for_state(enqueue("write", tmp_path / "journal", "up"), JobState.SUCCEEDED)
         user.allow(1)
         job = enqueue("write_and_enqueue", "x", due_in=-3600)
@@ -118,7 +128,7 @@ def test_a_job_that_gets_no_connection_is_late_although_it_is_put_off(tmp_path):
 
 def test_threads_that_back_off_go_on_when_the_database_is_back():
     """Their own waits would last longer than the test's deadline."""
-    with rationed(50) as user, worker(BACKWAVE_TEST_MODULES=RESTING, **user.environment) as process:
+    with rationed(50) as user, settled_worker(BACKWAVE_TEST_MODULES=RESTING, **user.environment) as process:
         wait_until(Job.objects.filter(name="counts", state=JobState.SUCCEEDED).exists)
         with user.locked_out():
             process.wait_for("action=schedules_unavailable")
@@ -132,7 +142,7 @@ def test_threads_that_back_off_go_on_when_the_database_is_back():
 
 
 def test_waiting_handlers_leave_the_workers_own_threads_the_connections_that_those_have_lost(tmp_path):
-    with rationed(50) as user, worker(BACKWAVE_TEST_BEAT_EVERY="5", **user.environment) as process:
+    with rationed(50) as user, settled_worker(BACKWAVE_TEST_BEAT_EVERY="5", **user.environment) as process:
         long = started(tmp_path / "long")
         user.allow(1)
         waiting = [Held(tmp_path / str(number), "hold_a_connection") for number in range(4)]
@@ -165,7 +175,10 @@ def test_a_handler_with_one_query_needs_one_connection_and_leaves_it_to_the_next
 
 
 def test_a_running_handler_keeps_its_session_in_asgirefs_thread(tmp_path):
-    with rationed(50) as user, worker(BACKWAVE_TEST_MODULES="tests.worker.crowded", **user.environment):
+    with (
+        rationed(50) as user,
+        settled_worker(BACKWAVE_TEST_MODULES="tests.worker.crowded", **user.environment),
+    ):
         payload = json.dumps({"args": [str(tmp_path)], "kwargs": {}})
         job = ready(now=None, name="keeps_session", payload=payload)
         wait_until(lambda: journal(tmp_path / "journal"))
@@ -183,7 +196,7 @@ def test_a_running_handler_keeps_its_session_in_asgirefs_thread(tmp_path):
 def test_receivers_and_a_first_atomic_job_use_the_spare_connection(tmp_path):
     with (
         rationed(50) as user,
-        worker(BACKWAVE_TEST_MODULES="tests.worker.receiving", **user.environment) as process,
+        settled_worker(BACKWAVE_TEST_MODULES="tests.worker.receiving", **user.environment) as process,
     ):
         first = started(tmp_path / "first", "hold_a_connection")
         user.allow(1)

@@ -1,0 +1,14 @@
+"""A worker that imports this says when its scheduler has looked for schedules."""
+
+from django_backwave.features.schedules.scheduler import Scheduler, logger
+
+_round = Scheduler._round
+
+
+def _round_and_say_so(scheduler, timetable):
+    rest = _round(scheduler, timetable)
+    logger.warning("the scheduler has looked")
+    return rest
+
+
+Scheduler._round = _round_and_say_so
