@@ -31,6 +31,8 @@ def for_job(task: AnyTask, job: NewJob) -> str:
     rows = rows_in(own, call_in(job.payload)) if has_rows(job) else []
     home = shard_of(rows)
     using = home if home and _may_go_to(home, own) else placement.for_enqueue(task)
+    if own.after and using == conf.usual_database() and not _shards_of(rows):
+        using = _follow_parents(own, using)
     for parent in own.after:
         if (there := _shard_of_parent(parent, using)) != using:
             raise InvalidJob(in_another_shard(job.name, parent.id, there, using))
@@ -70,7 +72,7 @@ def check_chosen(name: str, using: str) -> None:
     if using != conf.usual_database() or conf.named_database() or conf.routed_shard() or placement.implied():
         return
     # A transaction there is no choice: a bare atomic() has it, whichever tenant the block is for.
-    if conf.value("REQUIRE_SHARD") or _has_tenants(using, tuple(conf.shards()), *map(type, router.routers)):
+    if _needs_choice(using):
         _object(
             "no_shard",
             name,
@@ -78,6 +80,30 @@ def check_chosen(name: str, using: str) -> None:
             "Pass it an instance, or name its shard: using(database=...), or `with on_shard(...):`. Name "
             f"{using!r} in the same way if that is meant.",
         )
+
+
+def _follow_parents(task: BackWaveTask, usual: str) -> str:
+    """Return the shard of a job's parents, unless something holds the job in the usual database.
+
+    An instance may have sent a parent to its shard. In 0.3 both jobs went to the usual database, and ran.
+    """
+    there = next(filter(None, (_shard_of_parent(each, "") for each in task.after)), usual)
+    if there == usual or not _may_go_to(there, task):
+        return usual
+    if _needs_choice(usual):
+        _object(
+            "parents_shard",
+            task.job_name,
+            f"Nothing has named a shard for {task.job_name}, so it follows its after= to {there!r}. Its "
+            f"queries won't find the rows of {usual!r}. If that is meant, write using(database={there!r}).",
+        )
+    return there
+
+
+def _needs_choice(usual: str) -> bool:
+    """Whether a job without a shard may be meant for a tenant of the usual database, or for another."""
+    routers = map(type, router.routers)
+    return bool(conf.value("REQUIRE_SHARD")) or _has_tenants(usual, tuple(conf.shards()), *routers)
 
 
 def _object(kind: str, name: str, text: str) -> None:

@@ -32,6 +32,11 @@ class Basket:
     orders: list[Entry]
 
 
+class NoTenants(Router):
+    def allow_migrate(self, db, app_label, **hints):
+        return db != "default" or app_label != "app"
+
+
 @job
 def settle(order):
     Entry.objects.filter(pk=order.pk).update(key="paid")
@@ -157,10 +162,6 @@ def test_a_job_that_cannot_go_to_its_instances_shard_is_warned_of_or_refused(set
 
 
 def test_a_job_without_a_shard_is_warned_of_if_the_usual_database_has_tenants(settings):
-    class NoTenants(Router):
-        def allow_migrate(self, db, app_label, **hints):
-            return db != "default" or app_label != "app"
-
     with pytest.warns(LikelyMistake, match="Nothing has chosen a shard for tests.shards.jobs.tick"):
         assert tick.enqueue(7).database == "default"
     for block in (on_shard("default"), serving("default")):
@@ -193,6 +194,56 @@ def test_a_parent_in_another_shard_is_refused_at_the_enqueue(outbox):
 
     assert len(enqueued_jobs()) == 3
     assert where.using(outbox="asia", database="eu", after=[parent.id, coming.id]).enqueue().database == "eu"
+
+
+def test_a_job_without_a_shard_follows_the_parent_that_an_instance_has_sent_to_one(settings):
+    """0.3 took these enqueues, and ran all of the jobs in the usual database."""
+    settings.DATABASE_ROUTERS = [NoTenants()]
+    parent = look.enqueue(order_in("eu"))
+    child = where.using(after=parent)
+
+    found = [
+        child.enqueue(),
+        child.prepare().enqueue(),
+        asyncio.run(child.aenqueue()),
+        *enqueue_many(child, [((), {})]),
+        where.using(after=[look.enqueue(order_in("eu", 2)).id, parent.handle]).enqueue(),
+    ]
+    with serving("default"):
+        found.append(child.enqueue())
+
+    assert [each.database for each in found] == ["eu"] * 6
+    assert [run.result.status for run in run_jobs()] == ["SUCCESSFUL"] * 8
+
+
+def test_following_a_parent_warns_if_the_usual_database_has_tenants_too(settings):
+    child = where.using(after=look.enqueue(order_in("eu")))
+
+    with pytest.warns(LikelyMistake, match=r"follows its after= to 'eu'.*using\(database='eu'\)"):
+        assert child.enqueue().database == "eu"
+    settings.BACKWAVE = {"SHARDS": ALIASES, "REQUIRE_SHARD": True}
+    with pytest.raises(InvalidShard, match=r"REQUIRE_SHARD.*follows its after="):
+        child.enqueue()
+
+    assert len(enqueued_jobs()) == 2
+
+
+def test_a_job_that_belongs_elsewhere_does_not_follow_its_parent():
+    parent, other = look.enqueue(order_in("eu")), look.enqueue(order_in("us"))
+    child = look.using(after=parent)
+
+    for block in (on_shard("default"), transaction.atomic(), serving("us")):
+        with block, pytest.raises(InvalidJob, match="another shard, 'eu'"):
+            child.enqueue()
+    for call in (
+        lambda: child.enqueue(order_in("default")),
+        child.using(database="default").enqueue,
+        look.using(after=[parent, other]).enqueue,
+    ):
+        with pytest.raises(InvalidJob, match="another shard, 'eu'"):
+            call()
+
+    assert len(enqueued_jobs()) == 2
 
 
 def test_a_pickled_task_has_the_parents_that_the_last_release_knows():
