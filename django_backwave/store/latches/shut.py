@@ -9,6 +9,7 @@ from uuid import UUID
 from django.db.models import QuerySet
 
 from django_backwave import conf
+from django_backwave.core.bridge import DELIVER
 from django_backwave.core.latches import BLOCKING, BY_HAND, HOLD, IfFailed, Parent, cancels, opens
 from django_backwave.core.states import (
     CANCELLED,
@@ -102,7 +103,8 @@ def _latch_to_any(
 
 def _read_parents(name: str, parents: Sequence[Parent], using: str) -> tuple[dict[UUID, int], KeyIds]:
     """Return each parent's state in the order given, which the ids of the latches then keep, and its key."""
-    states, key_ids = _read([parent.id for parent in parents], using)
+    # A delivery has the id of its job, but succeeds before that runs. So only a delivery may wait for one.
+    states, key_ids = _read([parent.id for parent in parents], using, deliveries=name == DELIVER)
     states |= _remembered([parent for parent in parents if parent.id not in states], using)
     for parent in parents:
         if parent.id not in states:
@@ -116,15 +118,17 @@ def _read_parents(name: str, parents: Sequence[Parent], using: str) -> tuple[dic
     return {parent.id: states[parent.id] for parent in parents}, key_ids
 
 
-def _read(ids: Collection[UUID], using: str) -> tuple[dict[UUID, int], KeyIds]:
-    found = [row for batch in batched(ids, rows.BATCH) for row in _with_keys(batch, using=using)]
+def _read(ids: Collection[UUID], using: str, *, deliveries: bool = True) -> tuple[dict[UUID, int], KeyIds]:
+    named = (row for batch in batched(ids, rows.BATCH) for row in _with_keys(batch, using=using))
+    found = [row for name, *row in named if deliveries or name != DELIVER]
     key_ids = {id: Key.id_of(queue, key) for id, _, queue, key in found if key is not None}
     return {id: state for id, state, _, _ in found}, key_ids
 
 
 @compiled.once
 def _with_keys(ids: Collection[UUID], *, using: str) -> Statement:
-    return selecting(Job.objects.using(using).filter(pk__in=ids).values_list("pk", "state", "queue", "key"))
+    jobs = Job.objects.using(using).filter(pk__in=ids)
+    return selecting(jobs.values_list("name", "pk", "state", "queue", "key"))
 
 
 def _remembered(pruned: Sequence[Parent], using: str) -> dict[UUID, int]:
