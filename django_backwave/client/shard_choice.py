@@ -21,25 +21,54 @@ from django_backwave.core.latches import in_another_shard
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob, InvalidShard
 from django_backwave.store.database.open_transactions import caller_has_transaction
+from django_backwave.store.database.transactions import will_write
 
 
-def for_job(task: AnyTask, job: NewJob) -> str:
-    """Return the database of a job. Raises InvalidJob or ForeignTransaction."""
+def for_job(task: AnyTask, job: NewJob, parents_in: str | None = None) -> str:
+    """Return the database of a job. Raises InvalidJob or ForeignTransaction.
+
+    ``parents_in`` is what ``of_parents`` has returned, so that a batch looks for its parents only once.
+    """
     if not conf.shards():
         return placement.for_enqueue(task)
     own = adopt(task)
+    parents_in = of_parents(own) if parents_in is None else parents_in
     rows = rows_in(own, call_in(job.payload)) if has_rows(job) else []
     home = shard_of(rows)
-    using = home if home and _may_go_to(home, own) else placement.for_enqueue(task)
-    if own.after and using == conf.usual_database() and not _shards_of(rows):
-        using = _follow_parents(own, using)
+    if home and parents_in in (home, "") and _may_go_to(home, own):
+        using = home
+    else:
+        using = placement.for_enqueue(task)
+        if parents_in not in (using, "") and not _shards_of(rows) and _follows(own, parents_in, using):
+            using = parents_in
     for parent in own.after:
-        if (there := _shard_of_parent(parent, using)) != using:
+        if (there := _shard_of_parent(parent) or using) != using:
             raise InvalidJob(in_another_shard(job.name, parent.id, there, using))
     check_rows(own, rows, using)
     if not (own.database or own.after or _shards_of(rows)):
         check_chosen(job.name, using)
     return using
+
+
+def of_parents(task: BackWaveTask) -> str:
+    """Return the shard of a job's parents, or "" if it has none or their shard is not known.
+
+    Raises InvalidJob if they are in several. Bare ids are looked up only if the job is free to join them.
+    """
+    from django_backwave.store.latches import elsewhere  # this module may load before the models
+
+    told = sorted(set(map(_shard_of_parent, task.after)) - {""})
+    if len(told) > 1:
+        raise InvalidJob(
+            f"{task.job_name} can't come after jobs in several shards, here {told[0]!r} and {told[1]!r}. "
+            "Enqueue a job for each shard, or keep all of them in one with using(database=...)."
+        )
+    if told or not task.after or task.database or conf.chosen.get() or (_busy() and not task.outbox):
+        return next(iter(told), "")
+    if task.outbox:  # the jobs' database may be away, and only a delivery tells where its job will be
+        will_write(task.outbox)
+    found = elsewhere.find([task.after[0].id], [task.outbox] if task.outbox else placement.searched())
+    return next((there for _, there in found), "")
 
 
 def has_rows(job: NewJob) -> bool:
@@ -72,7 +101,7 @@ def check_chosen(name: str, using: str) -> None:
     if using != conf.usual_database() or conf.named_database() or conf.routed_shard() or placement.implied():
         return
     # A transaction there is no choice: a bare atomic() has it, whichever tenant the block is for.
-    if _needs_choice(using):
+    if conf.value("REQUIRE_SHARD") or _has_tenants(using, tuple(conf.shards()), *map(type, router.routers)):
         _object(
             "no_shard",
             name,
@@ -82,28 +111,21 @@ def check_chosen(name: str, using: str) -> None:
         )
 
 
-def _follow_parents(task: BackWaveTask, usual: str) -> str:
-    """Return the shard of a job's parents, unless something holds the job in the usual database.
+def _follows(task: BackWaveTask, there: str, using: str) -> bool:
+    """Whether a job goes to its parents' shard instead of the usual database. If so, warn or refuse.
 
-    An instance may have sent a parent to its shard. In 0.3 both jobs went to the usual database, and ran.
+    An instance may have sent a parent there. In 0.3 both jobs went to the usual database, and ran.
     """
-    there = next(filter(None, (_shard_of_parent(each, "") for each in task.after)), usual)
-    if there == usual or not _may_go_to(there, task):
-        return usual
-    if _needs_choice(usual):
-        _object(
-            "parents_shard",
-            task.job_name,
-            f"Nothing has named a shard for {task.job_name}, so it follows its after= to {there!r}. Its "
-            f"queries won't find the rows of {usual!r}. If that is meant, write using(database={there!r}).",
-        )
-    return there
-
-
-def _needs_choice(usual: str) -> bool:
-    """Whether a job without a shard may be meant for a tenant of the usual database, or for another."""
-    routers = map(type, router.routers)
-    return bool(conf.value("REQUIRE_SHARD")) or _has_tenants(usual, tuple(conf.shards()), *routers)
+    is_chosen = using in conf.shards() and (conf.served or conf.routed_shard() or placement.implied())
+    if using != conf.usual_database() or is_chosen or not _may_go_to(there, task):
+        return False
+    _object(
+        "parents_shard",
+        task.job_name,
+        f"Nothing has named a shard for {task.job_name}, so it follows its after= to {there!r}, and its "
+        f"queries find the rows of that shard. If that is meant, write using(database={there!r}).",
+    )
+    return True
 
 
 def _object(kind: str, name: str, text: str) -> None:
@@ -113,15 +135,19 @@ def _object(kind: str, name: str, text: str) -> None:
 
 
 def _may_go_to(home: str, task: BackWaveTask) -> bool:
-    """Whether no name, parent or transaction holds a job elsewhere. A router or a worker's shard doesn't."""
-    if task.database or conf.chosen.get() or any(_shard_of_parent(each, home) != home for each in task.after):
+    """Whether no name or transaction holds a job elsewhere. A router or a worker's shard doesn't."""
+    if task.database or conf.chosen.get():
         return False
-    busy = [each.alias for each in connections.all(initialized_only=True) if caller_has_transaction(each)]
+    busy = _busy()
     return bool(not busy or home in busy or task.outbox or conf.value("ALLOW_SEPARATE_TRANSACTION"))
 
 
-def _shard_of_parent(parent: object, default: str) -> str:
-    return getattr(parent, "database", None) or default
+def _busy() -> list[str]:
+    return [each.alias for each in connections.all(initialized_only=True) if caller_has_transaction(each)]
+
+
+def _shard_of_parent(parent: object) -> str:
+    return getattr(parent, "database", None) or ""
 
 
 def _shards_of(rows: Sequence[Model]) -> set[str]:

@@ -32,11 +32,6 @@ class Basket:
     orders: list[Entry]
 
 
-class NoTenants(Router):
-    def allow_migrate(self, db, app_label, **hints):
-        return db != "default" or app_label != "app"
-
-
 @job
 def settle(order):
     Entry.objects.filter(pk=order.pk).update(key="paid")
@@ -162,6 +157,10 @@ def test_a_job_that_cannot_go_to_its_instances_shard_is_warned_of_or_refused(set
 
 
 def test_a_job_without_a_shard_is_warned_of_if_the_usual_database_has_tenants(settings):
+    class NoTenants(Router):
+        def allow_migrate(self, db, app_label, **hints):
+            return db != "default" or app_label != "app"
+
     with pytest.warns(LikelyMistake, match="Nothing has chosen a shard for tests.shards.jobs.tick"):
         assert tick.enqueue(7).database == "default"
     for block in (on_shard("default"), serving("default")):
@@ -196,54 +195,82 @@ def test_a_parent_in_another_shard_is_refused_at_the_enqueue(outbox):
     assert where.using(outbox="asia", database="eu", after=[parent.id, coming.id]).enqueue().database == "eu"
 
 
-def test_a_job_without_a_shard_follows_the_parent_that_an_instance_has_sent_to_one(settings):
+@pytest.mark.parametrize("given", ["result", "handle", "id"])
+def test_a_job_without_a_shard_follows_the_parent_that_an_instance_has_sent_to_one(settings, given):
     """0.3 took these enqueues, and ran all of the jobs in the usual database."""
-    settings.DATABASE_ROUTERS = [NoTenants()]
     parent = look.enqueue(order_in("eu"))
-    child = where.using(after=parent)
+    child = where.using(after=getattr(parent, given, parent))
 
-    found = [
-        child.enqueue(),
-        child.prepare().enqueue(),
-        asyncio.run(child.aenqueue()),
-        *enqueue_many(child, [((), {})]),
-        where.using(after=[look.enqueue(order_in("eu", 2)).id, parent.handle]).enqueue(),
-    ]
-    with serving("default"):
-        found.append(child.enqueue())
+    def in_a_handler():
+        with serving("default"):
+            return child.enqueue()
 
-    assert [each.database for each in found] == ["eu"] * 6
-    assert [run.result.status for run in run_jobs()] == ["SUCCESSFUL"] * 8
-
-
-def test_following_a_parent_warns_if_the_usual_database_has_tenants_too(settings):
-    child = where.using(after=look.enqueue(order_in("eu")))
-
-    with pytest.warns(LikelyMistake, match=r"follows its after= to 'eu'.*using\(database='eu'\)"):
-        assert child.enqueue().database == "eu"
+    settings.BACKWAVE = {"SHARDS": ["eu", "us"]}
+    for call in (
+        child.enqueue,
+        in_a_handler,
+        lambda: child.prepare().enqueue(),
+        lambda: asyncio.run(child.aenqueue()),
+        lambda: enqueue_many(child, [((), {})])[0],
+    ):
+        with pytest.warns(LikelyMistake, match=r"follows its after= to 'eu'.*using\(database='eu'\)"):
+            assert call().database == "eu"
     settings.BACKWAVE = {"SHARDS": ALIASES, "REQUIRE_SHARD": True}
     with pytest.raises(InvalidShard, match=r"REQUIRE_SHARD.*follows its after="):
         child.enqueue()
 
-    assert len(enqueued_jobs()) == 2
+    assert [run.result.status for run in run_jobs()] == ["SUCCESSFUL"] * 6
 
 
-def test_a_job_that_belongs_elsewhere_does_not_follow_its_parent():
+def test_a_parents_id_holds_a_job_with_an_instance_as_its_result_does(django_assert_max_num_queries):
+    order, child = order_in("eu"), look.using(after=look.using(database="default").enqueue().id)
+
+    with pytest.warns(LikelyMistake, match="from the shard 'eu'"), django_assert_max_num_queries(20):
+        found = enqueue_many(child, [((order,), {})] * 40)
+
+    assert {each.database for each in found} == {"default"}
+
+
+def test_a_job_that_belongs_elsewhere_does_not_follow_its_parent(settings):
     parent, other = look.enqueue(order_in("eu")), look.enqueue(order_in("us"))
     child = look.using(after=parent)
 
     for block in (on_shard("default"), transaction.atomic(), serving("us")):
         with block, pytest.raises(InvalidJob, match="another shard, 'eu'"):
             child.enqueue()
-    for call in (
-        lambda: child.enqueue(order_in("default")),
-        child.using(database="default").enqueue,
-        look.using(after=[parent, other]).enqueue,
-    ):
+    for call in (lambda: child.enqueue(order_in("default")), child.using(database="default").enqueue):
         with pytest.raises(InvalidJob, match="another shard, 'eu'"):
             call()
+    with pytest.raises(InvalidJob, match="several shards, here 'eu' and 'us'"):
+        look.using(after=[parent, other]).enqueue()
+    settings.BACKWAVE = {"SHARDS": ALIASES, "DATABASE": "us"}
+    with serving("us"), pytest.raises(InvalidJob, match="another shard, 'eu'"):
+        child.enqueue()
 
     assert len(enqueued_jobs()) == 2
+
+
+@pytest.mark.parametrize("delivered", [False, True])
+def test_a_parents_delivery_is_not_taken_for_the_parent(delivered):
+    """Both have one id. The child would run as soon as its parent was delivered, whatever became of that."""
+    parent = where.using(outbox="default", database="eu").enqueue()
+    if delivered:
+        run_jobs()
+
+    with pytest.raises(InvalidJob, match="another shard, 'eu'" if delivered else "still in an outbox"):
+        where.using(database="default", after=parent.id).enqueue()
+
+
+def test_a_job_follows_the_id_of_a_parent_that_is_still_in_the_outbox():
+    order = order_in("eu")
+    with transaction.atomic():
+        parent = look.using(outbox="default").enqueue(order)
+        with pytest.warns(LikelyMistake, match="follows its after= to 'eu'"):
+            child = where.using(outbox="default", after=parent.id).enqueue()
+
+    ran = [run.result.id for run in run_jobs() if run.result.database == "eu"]
+
+    assert ran == [parent.id, child.id]
 
 
 def test_a_pickled_task_has_the_parents_that_the_last_release_knows():

@@ -1,6 +1,6 @@
-"""Looks for a child's parents in the other shards, so that its refusal can name the shard."""
+"""Looks for a child's parents in the shards, to follow them or to name their shard in a refusal."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import nullcontext
 from itertools import batched
 from uuid import UUID
@@ -21,18 +21,23 @@ from django_backwave.store.latches import rows
 def refuse(name: str, parent_ids: Collection[UUID], *, using: str) -> None:
     """Raise InvalidJob if a parent is in another shard, or on its way to one. One that is away is skipped."""
     others = [each for each in conf.job_databases() if each != using] if parent_ids and conf.shards() else []
-    for alias in others:
+    for id, there in find(parent_ids, others):
+        if there != using:
+            raise InvalidJob(in_another_shard(name, id, there, using))
+
+
+def find(ids: Collection[UUID], aliases: Iterable[str]) -> Iterator[tuple[UUID, str]]:
+    """Yield the jobs that these databases have or deliver, each with its shard. Skip one that is away."""
+    for alias in aliases:
         in_transaction = caller_has_transaction(connections[alias])
         try:
             with nullcontext() if in_transaction else unless_silent(alias):
-                found = dict(_homes(parent_ids, alias))
+                found = dict(_homes(ids, alias))
         except (DatabaseError, InterfaceError):
             if in_transaction:  # it is broken now, and its owner must know
                 raise
             continue
-        for id, there in found.items():
-            if there != using:
-                raise InvalidJob(in_another_shard(name, id, there, using))
+        yield from found.items()
 
 
 def _homes(ids: Collection[UUID], alias: str) -> Iterator[tuple[UUID, str]]:
