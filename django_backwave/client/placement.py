@@ -138,11 +138,21 @@ def in_view() -> list[str]:
 
 
 def of_job(job_id: UUID, remembered: object = None) -> str | None:
-    """Return the database that has a job, or None. ``remembered``: what its result or handle says."""
+    """Return the database that has a job or gets it from an outbox, or None.
+
+    ``remembered`` is what its result or handle says.
+    """
     if not conf.shards():
         return conf.jobs_database()
     told = shards.known(remembered) if isinstance(remembered, str) else None
-    return told or next(iter(of_jobs([job_id])), None)
+    return told or next(iter(of_jobs([job_id])), None) or _delivered_to(job_id)
+
+
+def _delivered_to(job_id: UUID) -> str | None:
+    """Without this, a caller would fall back on the usual database, and take a delivery there for the job."""
+    from django_backwave.store.latches import elsewhere  # this module may load before the models
+
+    return next((shards.known(there) for _, there in elsewhere.find([job_id], searched())), None)
 
 
 def of_jobs(job_ids: Collection[UUID]) -> dict[str, list[UUID]]:

@@ -8,7 +8,7 @@ import pytest
 from django.contrib.auth.models import User
 from django.db import OperationalError, connections, transaction
 
-from django_backwave import current_shard, enqueue_many, job, on_shard, schedules
+from django_backwave import current_shard, enqueue_many, job, on_shard, schedules, send_event, why
 from django_backwave.core.latches import Parent
 from django_backwave.exceptions import (
     DuplicateKey,
@@ -43,6 +43,11 @@ def look(*things): ...
 
 @job(key="order:{order.pk}", on_conflict="reject")
 def once(order): ...
+
+
+@job(takes_context=True, steps=["approved"])
+def approve(context):
+    return context.receive("approved", timeout=3600)
 
 
 def order_in(alias, pk=1):
@@ -271,6 +276,22 @@ def test_a_job_follows_the_id_of_a_parent_that_is_still_in_the_outbox():
     ran = [run.result.id for run in run_jobs() if run.result.database == "eu"]
 
     assert ran == [parent.id, child.id]
+
+
+@pytest.mark.parametrize("outbox", ["default", "us"])
+def test_an_id_means_the_job_and_not_its_delivery(outbox):
+    holder = approve.using(database="eu", key="k").enqueue()
+    id = approve.using(outbox=outbox, database="eu", key="k").enqueue().id
+
+    assert (why(id).database, why(id).reasons[0].code) == ("eu", "on-its-way")
+    assert send_event(id, "approved", "too early") is False
+    run_jobs(database=outbox)
+
+    assert "key was taken" in why(id).reasons[0].text
+    assert send_event(id, "approved", "ana") is True
+    run_jobs()
+    holder.refresh()
+    assert holder.return_value == "ana"
 
 
 def test_a_pickled_task_has_the_parents_that_the_last_release_knows():

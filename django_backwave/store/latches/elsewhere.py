@@ -1,4 +1,4 @@
-"""Looks for a child's parents in the shards, to follow them or to name their shard in a refusal."""
+"""Finds the shard of jobs that are known only by their ids, such as a child's parents."""
 
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import nullcontext
