@@ -83,6 +83,14 @@ def say(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
+def briefly(error: Exception) -> str:
+    """Return an error's first line for the report, and show the log that follows it only to who waits."""
+    first, _, log = str(error).strip().partition("\n")
+    if log:
+        say(log[-600:])
+    return first[:600]
+
+
 def _gigabytes(text: str) -> str:
     """Return "24684084 kB" as gigabytes."""
     return f"{int(text.split()[0]) / 1024**2:.0f} GB" if text else "unknown"

@@ -168,7 +168,7 @@ class Rest:
         count, first, *_ = map(int, arguments)
         self.calls.append(("turn", self.milliseconds))
         if self.milliseconds == BROKEN:
-            raise RuntimeError("it fell over")
+            raise RuntimeError("it fell over\nThe end of its log.")
         instants = []
         for position in range(first, first + count):
             after = time.monotonic_ns() - self.milliseconds * 1_000_000

@@ -20,7 +20,7 @@ import psycopg
 
 from benchmarks import costs
 from benchmarks.contestants import BACKWAVE, BY_NAME, Contestant
-from benchmarks.environment import say
+from benchmarks.environment import briefly, say
 from benchmarks.figures import median, number, percentile, rate, table, times
 from benchmarks.site import START, Site, wait_for
 
@@ -42,7 +42,7 @@ def measure(
             try:
                 found = run(site, contestant, per_second, seconds)
             except Exception as error:
-                site.note(f"{contestant.name} failed: {str(error).strip()[-600:]}")
+                site.note(f"{contestant.name} failed: {briefly(error)}")
                 found = {"error": f"failed: {type(error).__name__}"}
             results.append({"case": contestant.name, "round": turn, **found})
             say(f"  round {turn + 1}: {contestant.name}: p50 {number(found.get('p50'), ' ms')}")

@@ -28,7 +28,7 @@ from typing import Any
 
 from benchmarks import costs, cpu, everyday
 from benchmarks.contestants import BACKWAVE, BY_NAME, Contestant
-from benchmarks.environment import say
+from benchmarks.environment import briefly, say
 from benchmarks.figures import median, number, percentile, ratio, table, times
 from benchmarks.measures.arrival import DELAY, LATE, RIVAL
 from benchmarks.measures.drain import DEFAULT_LOG
@@ -136,7 +136,7 @@ def measure(site: Site, contestants: Sequence[Contestant], sizes: Sizes) -> list
             for result in part():
                 results.append(result)
         except Exception as error:
-            site.note(f"arrivals, {name}, failed: {str(error).strip()[-600:]}")
+            site.note(f"arrivals, {name}, failed: {briefly(error)}")
     return results
 
 

@@ -20,7 +20,7 @@ from typing import Any
 
 from benchmarks import cpu
 from benchmarks.contestants import Contestant
-from benchmarks.environment import say
+from benchmarks.environment import briefly, say
 from benchmarks.figures import median, number, rate, ratio, table, times
 from benchmarks.processes import Workers
 from benchmarks.site import LOOK, Place, Site, wait_at_gate, wait_for
@@ -70,7 +70,7 @@ def attempt(site: Site, contestant: Contestant, processes: int, jobs: int) -> di
     try:
         return asdict(run(site, contestant, processes, min(jobs, contestant.jobs or jobs)))
     except Exception as error:
-        site.note(f"{contestant.name} with {processes} process(es) failed: {str(error).strip()[-600:]}")
+        site.note(f"{contestant.name} with {processes} process(es) failed: {briefly(error)}")
         return {
             "contestant": contestant.name,
             "processes": processes,

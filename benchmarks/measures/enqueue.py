@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from benchmarks.contestants import Contestant
-from benchmarks.environment import say
+from benchmarks.environment import briefly, say
 from benchmarks.figures import median, rate, table
 from benchmarks.site import Site
 
@@ -39,7 +39,7 @@ def attempt(site: Site, contestant: Contestant, way: str, action: str, jobs: int
         with site.place(contestant) as place:
             seconds = place.client(action, jobs)
     except Exception as error:
-        site.note(f"{contestant.name}, enqueue {way}, failed: {str(error).strip()[-600:]}")
+        site.note(f"{contestant.name}, enqueue {way}, failed: {briefly(error)}")
     return {
         "contestant": contestant.name,
         "way": way,

@@ -23,7 +23,7 @@ from itertools import pairwise
 from typing import Any
 
 from benchmarks.contestants import BACKWAVE
-from benchmarks.environment import say
+from benchmarks.environment import briefly, say
 from benchmarks.figures import median, rate, ratio, table, times
 from benchmarks.measures.drain import PATIENCE, open_gate
 from benchmarks.rows import Rows
@@ -59,13 +59,13 @@ def measure(site: Site, sizes: Sizes, *, rounds: int) -> list[dict[str, Any]]:
             for result in case(site, sizes, rounds):
                 results += [result, empty(site, sizes)]
         except Exception as error:
-            site.note(f"flat, {case.__name__}, failed: {str(error).strip()[-600:]}")
+            site.note(f"flat, {case.__name__}, failed: {briefly(error)}")
     base = median(result["rate"] for result in results if result["case"] == EMPTY)
     for case in (FREE, HELD):
         try:
             results.append(over_time(site, sizes, case, base or 0))
         except Exception as error:
-            site.note(f"flat, {case}, failed: {str(error).strip()[-600:]}")
+            site.note(f"flat, {case}, failed: {briefly(error)}")
     return results
 
 

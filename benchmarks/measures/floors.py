@@ -19,7 +19,7 @@ from typing import Any
 
 from benchmarks import costs
 from benchmarks.contestants import WORKLOADS, Contestant, Service
-from benchmarks.environment import say
+from benchmarks.environment import briefly, say
 from benchmarks.figures import rate, table, times
 from benchmarks.measures import drain
 from benchmarks.site import Site
@@ -104,7 +104,7 @@ def attempt(site: Site, case: Case, *, counted: bool) -> dict[str, Any]:
     try:
         return asdict(drain.run(site, case.contestant, 1, case.jobs, counted=counted))
     except Exception as error:
-        site.note(f"{case.name} failed: {str(error).strip()[-600:]}")
+        site.note(f"{case.name} failed: {briefly(error)}")
         return {"error": f"failed: {type(error).__name__}"}
 
 

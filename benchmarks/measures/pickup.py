@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from benchmarks.contestants import BACKWAVE, Contestant
-from benchmarks.environment import say
+from benchmarks.environment import briefly, say
 from benchmarks.figures import number, percentile, table
 from benchmarks.processes import Workers
 from benchmarks.site import START, Place, Site, wait_for
@@ -146,7 +146,7 @@ def noting_failure(site: Site, idler: Idler) -> Iterator[None]:
         yield
     except Exception as error:
         idler.error = error
-        told = str(error).strip()[-600:]
+        told = briefly(error)
         site.note(f"{idler.contestant.name}, pick-up, {idler.case.name}, failed: {told}")
 
 

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from benchmarks.contestants import BACKWAVE
-from benchmarks.environment import say
+from benchmarks.environment import briefly, say
 from benchmarks.figures import number, table
 from benchmarks.site import START, Place, Site, wait_for
 
@@ -28,7 +28,7 @@ def measure(site: Site, *, lease: float) -> list[dict[str, Any]]:
         try:
             results.append(part(site, lease))
         except Exception as error:
-            site.note(f"recovery, {part.__name__}, failed: {str(error).strip()[-600:]}")
+            site.note(f"recovery, {part.__name__}, failed: {briefly(error)}")
     return results
 
 

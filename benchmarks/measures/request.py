@@ -17,6 +17,7 @@ from typing import Any
 from benchmarks import costs, cpu, processes
 from benchmarks.calls import ORM
 from benchmarks.contestants import BY_NAME, WORKLOADS, Contestant
+from benchmarks.environment import briefly
 from benchmarks.figures import rate, table, times
 from benchmarks.measures import celery
 from benchmarks.site import FILL, Site
@@ -39,7 +40,7 @@ def measure(site: Site, contestants: Sequence[Contestant], *, rounds: int) -> li
             line = ["-m", "benchmarks.apps.request", str(rounds)]
             return json.loads(processes.run(line, environment, timeout=FILL))
     except Exception as error:
-        site.note(f"the client failed: {str(error).strip()[-600:]}")
+        site.note(f"the client failed: {briefly(error)}")
         return []
 
 

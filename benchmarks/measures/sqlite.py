@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 from benchmarks.contestants import BACKWAVE
-from benchmarks.environment import say
+from benchmarks.environment import briefly, say
 from benchmarks.figures import rate, table
 from benchmarks.measures import drain
 from benchmarks.site import Place, Site, wait_for
@@ -34,7 +34,7 @@ def measure(site: Site, *, jobs: int, enqueued: int, rounds: int) -> list[dict[s
     try:
         results.append(together(site, enqueued))
     except Exception as error:
-        site.note(f"SQLite with {WORKERS} workers failed: {str(error).strip()[-600:]}")
+        site.note(f"SQLite with {WORKERS} workers failed: {briefly(error)}")
     return results
 
 

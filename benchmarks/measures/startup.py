@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import costs, processes
-from benchmarks.environment import say
+from benchmarks.environment import briefly, say
 from benchmarks.figures import number, table, times
 from benchmarks.site import PREPARE, Site
 
@@ -71,7 +71,7 @@ def measure(site: Site, *, rounds: int) -> list[dict[str, Any]]:
                     results += [{**result, "round": turn} for result in found]
                     say(f"  round {turn + 1}: {SETUP}: {times(share(results[-len(found) :], SETUP))}")
         except Exception as error:
-            site.note(f"start-up failed: {str(error).strip()[-600:]}")
+            site.note(f"start-up failed: {briefly(error)}")
     return results
 
 

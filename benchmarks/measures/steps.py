@@ -23,6 +23,7 @@ from typing import Any
 
 from benchmarks import costs, environment
 from benchmarks.contestants import Contestant
+from benchmarks.environment import briefly
 from benchmarks.figures import number, rate, table, times
 from benchmarks.measures import drain, floors
 from benchmarks.rows import ATTEMPT, JOB
@@ -88,7 +89,7 @@ def attempt(site: Site, case: str, run: Callable[..., dict[str, Any]], *argument
     try:
         return {"case": case, **run(*arguments)}
     except Exception as error:
-        site.note(f"{case} failed: {str(error).strip()[-600:]}")
+        site.note(f"{case} failed: {briefly(error)}")
         return {"case": case}
 
 
