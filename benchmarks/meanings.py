@@ -12,14 +12,14 @@ MEANINGS = {
     "for the worker's next poll.",
     "request": "A plain enqueue slows your view about as much as saving one more row, and an enqueue with a "
     "key or `after=` as much as saving a few rows.",
-    "work": "If a handler queries the database, the queue adds little to its cost, unless the job is atomic "
-    "and so needs a commit of its own.",
+    "work": "The queue adds less than a millisecond of processor time to a handler's queries, and an atomic "
+    "job costs more because it needs a commit of its own.",
     "features": "Workers can't take the jobs of a limit or a chain in large batches, but you notice the "
     "extra cost only if the jobs are very short.",
     "runners": "`process=True` adds well under a millisecond to a job, and each runner needs the memory and "
     "start-up time of a Django process.",
-    "celery": "Your Celery tasks run about as fast as on Celery's own worker, even though each task's start "
-    "is committed to the database.",
+    "celery": "Each task's start is committed to the database, but the three workers differ by less than a "
+    "millisecond a task, so you notice it only with very short tasks.",
     "forks": "If you set `worker_max_tasks_per_child` to a low number, moving from Celery costs you neither "
     "time nor memory.",
     "steps": "A step costs about as much as a query, a job with many steps takes longer to wake, and "
@@ -27,10 +27,10 @@ MEANINGS = {
     "arrival": "Even in a steady, heavy stream of jobs, a job waits only milliseconds before it starts.",
     "mariadb": "The same jobs need more statements on MariaDB, so choose PostgreSQL if you have thousands of "
     "jobs a second.",
-    "shards": "A job costs about the same with many shards as with one, so each further database server adds "
-    "its full capacity.",
+    "shards": "A job costs only somewhat more with many shards than with one, so each further database "
+    "server adds most of its capacity.",
     "flat": "Millions of finished or future jobs don't slow the workers, but a transaction that stays open "
-    "for a long time does slow them.",
+    "for a long time can slow them.",
     "sqlite": "With the quickstart's options, several workers and web processes can share one SQLite file "
     "without lock errors.",
     "memory": "The worker's own memory doesn't grow with the number of jobs that it has run.",
