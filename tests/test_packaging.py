@@ -16,9 +16,11 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 def test_the_changelog_begins_with_this_version() -> None:
     version = django_backwave.__version__
-    unreleased, newest, *_ = (ROOT / "CHANGELOG.md").read_text().split("\n## [")
+    first = (ROOT / "CHANGELOG.md").read_text().split("\n## [")[1]
 
-    assert f"`{version}`" in unreleased if ".dev" in version else newest.startswith(f"{version}]")
+    is_unreleased = ".dev" in version
+    assert first.startswith("Unreleased]" if is_unreleased else f"{version}]")
+    assert not is_unreleased or f"`{version}`" in first
 
 
 def test_the_sdist_has_all_that_make_needs_and_nothing_that_it_made() -> None:
