@@ -16,11 +16,11 @@ from django.db import Error, OperationalError, connections
 
 from django_backwave.core.operation import Disposition
 from django_backwave.core.protocol import Report
-from django_backwave.core.work import Claimed
+from django_backwave.core.work import AttemptKey, Claimed
 from django_backwave.exceptions import NotAtomic
 from django_backwave.models import Job
 from django_backwave.store import fence
-from django_backwave.store.database import clock
+from django_backwave.store.database import attempt_sessions, clock
 from django_backwave.store.database.errors import (
     is_unable,
     lock_timed_out,
@@ -29,6 +29,7 @@ from django_backwave.store.database.errors import (
     one_line,
 )
 from django_backwave.store.database.locking import is_postgres, waiting
+from django_backwave.store.database.open_transactions import begin_with
 from django_backwave.store.database.transactions import committing, when_committed
 from django_backwave.store.settle import complete
 
@@ -129,7 +130,7 @@ def completing(
     block raises rolls back, too. After any exception with ``completion.written`` set, only the job's history
     says whether COMMIT has landed.
     """
-    with _busy_at_commit(completion), handlers_transaction(using, waits):
+    with _busy_at_commit(completion), handlers_transaction(using, waits, of=job.key):
         if not _may_begin(job, worker, using, now):
             raise LeaseGone
         with kept_open(using):
@@ -152,7 +153,7 @@ def stepping(
 
     It raises as ``completing`` does. ``write`` gets the instant by which to judge the lease, or None for now.
     """
-    with handlers_transaction(using, waits):
+    with handlers_transaction(using, waits, of=job.key):
         # On SQLite the transaction blocks the heartbeat, but nobody can take the job over either.
         began = clock.read(using) if connections[using].vendor == "sqlite" else None
         if not _may_begin(job, worker, using, began):
@@ -185,11 +186,16 @@ def lock_job(job_id: UUID, *, using: str) -> None:
 
 
 @contextmanager
-def handlers_transaction(using: str, waits: Callable[[], object] = lambda: None) -> Iterator[None]:
-    """Open the outermost transaction, in READ COMMITTED. Raises DatabaseBusy if it cannot begin."""
+def handlers_transaction(
+    using: str, waits: Callable[[], object] = lambda: None, *, of: AttemptKey | None = None
+) -> Iterator[None]:
+    """Open the outermost transaction, in READ COMMITTED. Raises DatabaseBusy if it cannot begin.
+
+    ``of``: the attempt whose name it gets, if any.
+    """
     with ExitStack() as own_turn:
         own_turn.enter_context(_own_turn(using, waits))
-        with _begun(using):
+        with _begun(using, of):
             # An ``on_commit`` function that takes long must not hold up the other atomic jobs.
             when_committed(connections[using], own_turn.close)
             yield
@@ -222,7 +228,7 @@ def _own_turn(using: str, waits: Callable[[], object]) -> Iterator[None]:
 
 
 @contextmanager
-def _begun(using: str) -> Iterator[None]:
+def _begun(using: str, of: AttemptKey | None) -> Iterator[None]:
     connection = connections[using]
     with _busy_if_unreachable():
         if not connection.in_atomic_block and not connection.get_autocommit():
@@ -237,8 +243,10 @@ def _begun(using: str) -> Iterator[None]:
             stack.enter_context(committing(using, durable=True))
         if is_postgres(using):
             # In a stricter level the job's own heartbeat would make its completion fail, always.
+            first = "" if of is None else attempt_sessions.naming(of)
             with _busy_if_unreachable():
-                _read_committed(using)
+                if not begin_with(connection, first, level="READ COMMITTED"):
+                    _read_committed(using)
         yield
 
 
@@ -255,26 +263,8 @@ def _busy_if_unreachable() -> Iterator[None]:
 
 def _read_committed(using: str) -> None:
     """Set the level. This also finds a dead connection before the handler runs."""
-    connection = connections[using]
-    if not _begin_with_level(connection):
-        with connection.cursor() as cursor:
-            cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
-
-
-def _begin_with_level(connection: Any) -> bool:
-    """Save the round trip in which psycopg 3 would send a plain BEGIN. Return whether that has worked.
-
-    If not, the next statement raises the error in Django's way.
-    """
-    pgconn = getattr(connection.connection, "pgconn", None)
-    if pgconn is None:
-        return False
-    pq = connection.Database.pq
-    if pgconn.transaction_status != pq.TransactionStatus.IDLE:
-        return False
-    with connection.wrap_database_errors:
-        result = pgconn.exec_(b"BEGIN ISOLATION LEVEL READ COMMITTED")
-    return bool(result.status == pq.ExecStatus.COMMAND_OK)
+    with connections[using].cursor() as cursor:
+        cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
 
 
 def _may_begin(job: Claimed, worker: str, using: str, now: datetime | None) -> bool:

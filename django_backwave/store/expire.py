@@ -50,6 +50,12 @@ def lapsed(at: Expression, using: str) -> list[QuerySet[Any]]:
     return [Lease.objects.using(using).expired(at).order_by("lease_expires_at")]
 
 
+def lapsed_attempts(*, using: str) -> list[AttemptKey]:
+    """Return the attempts that ``expire`` comes to next, also those whose rows are locked."""
+    [found] = lapsed(clock.statement(using), using)
+    return [AttemptKey(*row) for row in found.values_list("pk", "attempt")[:SLICE]]
+
+
 def not_started_in_time(at: Expression, using: str) -> list[QuerySet[Any]]:
     """Return the queries for what ``expire_waiting`` has to do."""
     # Asked for WAITING alone, PostgreSQL may read all lanes. Elsewhere the index is ordered within one state.

@@ -4,9 +4,15 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 
+from django.db import DatabaseError
+
 from django_backwave.core.driver.chores import PRUNE, SWEEP
 from django_backwave.core.protocol import Chore, Event, Woken
+from django_backwave.core.work import AttemptKey
 from django_backwave.store import expire, rewind, sweeps
+from django_backwave.store.database import attempt_sessions
+from django_backwave.store.database.errors import one_line
+from django_backwave.store.database.locking import has_row_locks
 from django_backwave.store.latches import stranded
 from django_backwave.store.latches.sweep import Sweeper, Swept, unswept
 from django_backwave.worker import clock
@@ -19,6 +25,9 @@ from django_backwave.worker.writers import WritersWatch
 #: Seconds between two slices of a search for stranded children or for instants in the future, which is every
 #: second sweep, and between two searches. Both are rare, so an idle worker should pay little for them.
 NEXT_SLICE, NEXT_WALK = 6.0, 60.0
+
+#: Seconds in which a server usually ends a session. If it takes longer, the next sweep gets the job's row.
+ENDED_WITHIN = 0.1
 
 
 class Chores:
@@ -36,6 +45,7 @@ class Chores:
         self._pruner = Pruner(runtime, poller)
         self._finders: list[sweeps.Finder] = [expire.lapsed, expire.not_started_in_time, unswept]
         self._finders += [each.sweeps_for for each in add_ons if each.sweeps_for]
+        self._not_ended: list[AttemptKey] = []  # the attempts of the last refusal to end sessions
         self._was_cut_short = False  # the last sweep stopped in the middle of a pass
 
     def do(self, chore: Chore) -> bool:
@@ -51,7 +61,7 @@ class Chores:
         """End expired leases, cancel expired jobs, unblock children, and let each add-on sweep."""
         runtime = self._runtime
         due = self._finders if self._was_cut_short else sweeps.with_work(self._finders, using=runtime.using)
-        leases = expire.expire(jitter=clock.random, using=runtime.using) if expire.lapsed in due else []
+        leases = self._expire() if expire.lapsed in due else []
         runtime.reporter.leases_expired(leases)
         runtime.tally_writer.leases_expired(leases)
         if leases:  # their jobs are due now, and nothing else wakes an idle worker
@@ -69,6 +79,35 @@ class Chores:
         self._writers.look_if_due()
         more = self._was_cut_short or (runtime.options.drain and self._rewinding.is_under_way)
         return more or expire.SLICE in (len(leases), len(expired))
+
+    def _expire(self) -> list[expire.ExpiredLease]:
+        """End lapsed attempts. Their transactions go first, because one may hold its job's row."""
+        using = self._runtime.using
+        first = expire.lapsed_attempts(using=using) if has_row_locks(using) else []
+        if self._end_sessions(first):
+            self._runtime.exited.wait(ENDED_WITHIN)
+        leases = expire.expire(jitter=clock.random, using=using)
+        self._end_sessions([lease.key for lease in leases if lease.key not in first])
+        return leases
+
+    def _end_sessions(self, keys: list[AttemptKey]) -> bool:
+        """Return whether any was ended. The sweep must go on if the server refuses."""
+        log = self._runtime.reporter.log
+        try:
+            count = attempt_sessions.end(keys, using=self._runtime.using)
+        except DatabaseError as error:
+            if keys != self._not_ended:
+                log(
+                    logging.WARNING,
+                    "action=sessions_not_ended error=%s: a transaction of an abandoned attempt may keep its "
+                    "locks. Let all workers log in as one user, or let their users end each other's sessions",
+                    one_line(error),
+                )
+            self._not_ended = keys
+            return False
+        if count:
+            log(logging.INFO, "action=sessions_ended count=%s: their attempts' leases had run out", count)
+        return bool(count)
 
     def _rewind(self) -> bool:
         """Correct a slice of what a clock that was ahead has written, if that is due; return whether any."""

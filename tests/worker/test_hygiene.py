@@ -5,9 +5,7 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import logging
-import os
 import queue
-import socket
 import time
 
 import pytest
@@ -33,7 +31,6 @@ from tests.core.bench import claimed
 from tests.factories import second_connection
 from tests.postgres import free_port
 from tests.processes import PATIENCE
-from tests.report import NEEDS_LINUX
 from tests.worker.servers import ask
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -198,26 +195,6 @@ def test_a_connection_that_died_while_its_thread_was_idle_is_replaced(thread):
         thread.run(remember(seen, raw_connection))
 
     assert seen[0] is not seen[1]
-
-
-@pytest.mark.only_on("postgres")
-@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason=NEEDS_LINUX)
-def test_a_host_that_is_gone_holds_the_question_up_for_seconds_only(thread):
-    """No answer says that it is gone; the system would go on sending for a quarter of an hour."""
-    bounds = []
-
-    def bound():
-        with socket.socket(fileno=os.dup(connection.connection.fileno())) as twin:
-            return twin.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
-
-    thread.run(remember(bounds, lambda: Entry.objects.count() or bound()))
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(module, "ASK_AFTER", 0.0)
-        patch.setattr(type(connections["default"]), "is_usable", lambda self: bounds.append(bound()) or True)
-        thread.run(remember(bounds, bound))
-
-    assert bounds == [bounds[0], module.ASK_FOR * 1000, bounds[0]]
-    assert bounds[0] != bounds[1]
 
 
 @pytest.mark.only_on("postgres")

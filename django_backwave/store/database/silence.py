@@ -105,7 +105,7 @@ def cut(connection: Any) -> bool:
 
     For PostgreSQL, whose driver waits forever where the network is well and the server says nothing.
     """
-    twin = None if connection is None else socket_of(connection)
+    twin = socket_of(connection) if connection is not None and connection.vendor == "postgresql" else None
     if twin is None:
         return False
     with twin, contextlib.suppress(OSError):
@@ -114,17 +114,10 @@ def cut(connection: Any) -> bool:
 
 
 def socket_of(connection: Any) -> socket.socket | None:
-    """Return another handle for the TCP socket of a connection to PostgreSQL, None where there is none.
-
-    For no other: under ``setdefaulttimeout`` Python makes a socket non-blocking, as this driver's is anyway.
-    """
-    if connection.vendor != "postgresql":
-        return None
+    """Return another handle for the socket of a connection, or None if its driver gives none, as PyMySQL."""
+    # Without the flag, ``setdefaulttimeout`` would make Python switch the driver's socket to non-blocking.
+    kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
     try:
-        twin = socket.socket(fileno=socket.dup(connection.connection.fileno()))
-    except Exception:  # it is closed, and the driver says so in its own words
+        return socket.socket(type=kind, fileno=socket.dup(connection.connection.fileno()))
+    except Exception:  # or it is closed, and the driver says so in its own words
         return None
-    if twin.family in (socket.AF_INET, socket.AF_INET6):
-        return twin
-    twin.close()
-    return None

@@ -1,0 +1,220 @@
+"""Faults that close no socket: what a lapsed attempt holds comes free, and a dead connection is noticed."""
+
+import json
+import os
+import signal
+import socket
+import time
+from contextlib import closing, contextmanager
+from uuid import uuid4
+
+import pytest
+from django.db import connection, connections
+
+from django_backwave.core.states import JobState
+from django_backwave.core.work import AttemptKey
+from django_backwave.models import Job
+from django_backwave.store.database import attempt_sessions
+from django_backwave.store.database.silence import socket_of
+from django_backwave.worker.database import safeguards, sessions
+from tests.app.models import Account
+from tests.factories import claimed, ready
+from tests.postgres import PostgresServer
+from tests.processes import journal, wait_until
+from tests.report import NEEDS_LINUX
+from tests.worker.rationed import rationed
+from tests.worker.servers import alias_on, pgbouncer
+from tests.worker.support import SHORT_LEASE, end_lease, outcomes, wait_for_state, worker
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres", "mysql")]
+
+SELLING = {"BACKWAVE_TEST_MODULES": "tests.worker.selling"}
+
+
+def sale(name, *args):
+    return ready(now=None, name=f"sell.{name}", payload=json.dumps({"args": args, "kwargs": {}}))
+
+
+def frozen(folder):
+    [line] = wait_until(lambda: journal(folder / "journal"))
+    return int(line.split()[1])
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("kind", ["atomic", "plain", "async", "process", "step", "before_commit"])
+def test_the_transaction_of_a_frozen_worker_ends_with_its_lease(tmp_path, kind):
+    Account.objects.create(cents=0)
+    job = sale(kind, str(tmp_path))
+    # That lease must run out by the clock, because the frozen transaction has locked its row.
+    with worker(*(SHORT_LEASE if kind == "before_commit" else ()), **SELLING) as first:
+        pid = frozen(tmp_path)
+        with worker(**SELLING) as second:
+            if kind != "before_commit":
+                first.send(signal.SIGSTOP)
+                time.sleep(0.5)  # a younger transaction is left alone
+                end_lease(job)
+            wait_for_state(job, JobState.SUCCEEDED)
+            second.wait_for("INFO", "action=sessions_ended count=1")
+        os.kill(pid, signal.SIGCONT)
+        first.send(signal.SIGCONT)
+        first.wait_for(f"job={job.pk}", "outcome=stale")
+        wait_for_state(sale("strictly"), JobState.SUCCEEDED)
+
+    assert outcomes(job) == [(1, "abandoned"), (2, "succeeded")]
+    assert Account.objects.get().cents == 1
+    assert not first.said("ERROR")
+
+
+@pytest.mark.process
+def test_the_sweep_goes_on_if_it_may_not_end_a_session(tmp_path):
+    Account.objects.create(cents=0)
+    job = sale("atomic", str(tmp_path))
+    with worker(**SELLING) as first, rationed(9) as user:
+        frozen(tmp_path)
+        end_lease(job)
+        with worker("--queue", "other", **user.environment) as second:
+            second.wait_for("WARNING", "action=sessions_not_ended")
+            wait_for_state(job, JobState.READY)
+        first.send(signal.SIGCONT)
+
+
+@contextmanager
+def session(of="default", *, own=None, **options):
+    """Give a connection as a worker has it. ``own``: the route, for one of the worker's own."""
+    with closing(connections[of].copy()) as made:
+        made.settings_dict["OPTIONS"] |= options
+        if own:
+            made.settings_dict = sessions._own_settings(made, own, lease=2)
+        made.ensure_connection()
+        safeguards._safeguard(made)
+        yield made
+
+
+def query(made, job=None, sql="SELECT 1"):
+    token = safeguards.attempt.set((made.alias, job))
+    try:
+        with made.cursor() as cursor:
+            cursor.execute(sql)
+            return cursor.fetchone()[0]
+    finally:
+        safeguards.attempt.reset(token)
+
+
+def test_only_the_session_of_that_attempt_is_ended():
+    lapsed, other = claimed(), claimed()
+    with session() as its, session() as next_attempt, session() as another, session() as used_again:
+        used_again.set_autocommit(False)
+        query(used_again, lapsed)
+        used_again.commit()
+        used_again.set_autocommit(True)
+        query(used_again, other)
+        for made, job in ((its, lapsed), (next_attempt, lapsed._replace(attempt=2)), (another, other)):
+            made.set_autocommit(False)
+            query(made, job)
+
+        assert wait_until(lambda: attempt_sessions.end([lapsed.key], using="default")) == 1
+
+        wait_until(lambda: not its.is_usable())
+        assert [each.is_usable() for each in (next_attempt, another, used_again)] == [True] * 3
+
+
+def test_a_copy_of_the_database_on_the_same_server_ends_no_session():
+    job, copy = claimed(), connection.copy("copy")
+    copy.settings_dict["NAME"] = "postgres" if connection.vendor == "postgresql" else "information_schema"
+    connections["copy"] = copy
+    with closing(copy), session() as its:
+        its.set_autocommit(False)
+        query(its, job)
+        time.sleep(0.6)
+
+        assert attempt_sessions.end([job.key], using="copy") == 0
+        assert attempt_sessions.end([job.key, AttemptKey(uuid4(), 1)], using="default") == 1
+    del connections["copy"]
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize(
+    ("given", "level"), [({}, "read committed"), ({"isolation_level": 4}, "serializable")]
+)
+def test_a_named_transaction_keeps_the_projects_settings(given, level):
+    job = claimed()
+    with session(application_name="shop", **given) as made:
+        made.set_autocommit(False)
+
+        assert query(made, job, "SHOW application_name") == f"backwave {job.job_id} 1"
+        assert query(made, job, "SHOW transaction_isolation") == level
+        made.commit()
+        made.set_autocommit(True)
+        assert query(made, job, "SHOW application_name") == "shop"
+
+
+@pytest.mark.process
+@pytest.mark.only_on("postgres")
+def test_behind_a_pooler_the_next_client_of_the_session_is_not_hit(tmp_path):
+    job = claimed()
+    with (
+        PostgresServer() as server,
+        alias_on(server, "direct"),
+        pgbouncer(server, tmp_path, ignored="") as port,
+        session("direct") as its,
+        session("direct") as next_client,
+    ):
+        for made in (its, next_client):
+            made.close()
+            made.settings_dict["PORT"] = port
+            made.set_autocommit(False)
+        pid = query(its, job, "SELECT pg_backend_pid()")
+        its.commit()
+        assert query(next_client, None, "SELECT pg_backend_pid()") == pid
+        time.sleep(0.6)
+        assert attempt_sessions.end([job.key], using="direct") == 0
+        next_client.commit()
+
+        query(its, job)
+        wait_until(lambda: attempt_sessions.end([job.key], using="direct"))
+        assert query(next_client, None, "SELECT pg_backend_pid()") != pid
+
+
+def test_a_transaction_of_the_workers_own_ends_by_itself_without_start_up_parameters():
+    if connection.vendor == "mysql" and not connection.mysql_is_mariadb:
+        sql, expected = "SELECT @@wait_timeout", sessions.LONGEST_STATEMENT
+        with session(own=sessions.Route()) as own:
+            assert query(own, sql=sql) == expected
+        return
+    job = ready()
+    with session(own=sessions.Route(pooled=True)) as own:
+        own.set_autocommit(False)
+        query(own, sql=f"SELECT state FROM {Job._meta.db_table} FOR UPDATE")  # noqa: S608
+
+        assert Job.objects.filter(pk=job.pk).update(priority=1) == 1  # it waits for the lock
+        assert not own.is_usable()
+
+
+def keepalives(made):
+    names = ("TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_KEEPCNT", "TCP_USER_TIMEOUT")
+    with socket_of(made) as twin:
+        return [twin.getsockopt(socket.IPPROTO_TCP, getattr(socket, name)) for name in names]
+
+
+@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason=NEEDS_LINUX)
+class TestKeepalives:
+    def test_a_handlers_connection_gets_them(self):
+        socket.setdefaulttimeout(5)  # as some projects do; the driver's socket must stay as it is
+        try:
+            with session() as made:
+                if not hasattr(made.connection, "fileno"):
+                    assert socket_of(made) is None  # PyMySQL
+                    return
+                assert keepalives(made) == [5, 5, 2, 30_000]
+                assert query(made) == 1
+        finally:
+            socket.setdefaulttimeout(None)
+
+    @pytest.mark.only_on("postgres")
+    def test_the_projects_own_stay(self):
+        idle, interval, count = safeguards._defaults()
+        with session(keepalives_idle=77) as own, session(keepalives=0) as off:
+            assert keepalives(own) == [77, interval, count, 0]
+            assert keepalives(off) == [idle, interval, count, 0]
+        with session(tcp_user_timeout=9000) as as_the_manual_says:
+            assert keepalives(as_the_manual_says) == [5, 5, 2, 9000]
