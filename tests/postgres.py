@@ -16,9 +16,12 @@ import os
 import random
 import secrets
 import shutil
+import signal
 import socket
 import subprocess
 import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Literal, Self
 
@@ -38,6 +41,7 @@ scram_iterations = 1
 # Waits until its standard input closes, which the kernel does however we end, and then cleans up.
 GUARD = """
 cat > /dev/null
+kill -CONT "$(head -n 1 "$2/data/postmaster.pid")"  # it may be frozen
 "$1" stop --pgdata="$2/data" --mode=immediate --silent
 rm -rf "$2"
 """
@@ -89,6 +93,24 @@ class PostgresServer:
         """Stop and start again on the same port with the same data."""
         self.stop(mode)
         self.start()
+
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Stop all processes of the server for a while. Their sockets stay open."""
+        first = (self._folder / "data" / "postmaster.pid").read_text().split()[0]
+        with ExitStack() as stack:
+
+            def freeze(pid: str) -> None:
+                with suppress(ProcessLookupError):
+                    os.kill(int(pid), signal.SIGSTOP)
+                    stack.callback(os.kill, int(pid), signal.SIGCONT)
+
+            # From now on it starts no child and reaps none, and it is the last to go on.
+            freeze(first)
+            children = subprocess.run(["pgrep", "-P", first], capture_output=True, text=True, check=True)
+            for pid in children.stdout.split():
+                freeze(pid)
+            yield
 
     def follow(self, primary: PostgresServer) -> None:
         """Become a copy of another server that streams from it, asynchronously."""

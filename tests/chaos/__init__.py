@@ -6,6 +6,7 @@ This is the test: every kind of fault against all guarantees, by way of the pack
 `example_project/shop/chaos.py` is a demonstration of atomic jobs alone. New faults and checks belong here.
 
 `run` puts a run together, `stage` has the database, `fleet` the workers and clients, `monkey` the faults.
+`watch` sees how soon work goes on after those that close nothing.
 `client` and `handlers` run in processes of their own and write `journals`; `evidence` collects what all of
 them left behind, `checker` says what must not be, and `figures` what there was. `soak` is a long run without
 faults, which looks at memory and connections. `orders` has the same faults for steps.

@@ -19,7 +19,7 @@ def main() -> int:
     """Read the options, and make the run."""
     parser = argparse.ArgumentParser(prog="python -m tests.chaos", description=__doc__)
     parser.add_argument("--database", choices=("postgres", "sqlite"), default="postgres")
-    parser.add_argument("--seconds", type=float, default=60.0, help="how long there are faults; default: 60")
+    parser.add_argument("--seconds", type=float, default=60.0, help="of pauses between faults; default: 60")
     parser.add_argument("--seed", type=int, help="what the faults and the jobs are drawn from")
     parser.add_argument("--workers", type=int, default=3)
     parser.add_argument("--processes", type=int, default=2, help="of each worker; default: 2")

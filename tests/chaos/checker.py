@@ -11,7 +11,7 @@ from django_backwave.core.outcome import CANCEL_CAUSE, EXPIRED_CAUSE
 from tests.chaos.evidence import ActionRow, AttemptRow, Effect, Evidence, JobRow, Sent, by_job
 
 #: Jobs whose success is one transaction with a line in the ledger.
-ATOMIC = {"ledger", "ledger-block"}
+ATOMIC = {"ledger", "ledger-block", "sale"}
 
 #: Jobs that give up by themselves, whatever is left of their tries.
 HOPELESS = {"hopeless"}

@@ -13,6 +13,8 @@ import threading
 import time
 from pathlib import Path
 
+from django.db.models import F
+
 from django_backwave import Backoff, GiveUp, Snooze, job
 from tests.chaos import journals
 from tests.chaos.checker import PAUSE
@@ -107,6 +109,17 @@ def ledger_block(context, seconds: float) -> None:
         done.output = attempt
 
 
+@job(name="sale", takes_context=True, atomic=True, **PATIENT)
+def sale(context) -> int:
+    """Hold the row that every other sale needs, until the job's success is committed."""
+    from tests.chaos.models import Stock
+
+    attempt = _begin(context)
+    Stock.objects.update(sold=F("sold") + 1)
+    _write_line(context)
+    return attempt
+
+
 @job(name="flow", takes_context=True, steps=["work", "book", "pause", "go"], **PATIENT)
 def flow(context, seconds: float) -> None:
     """Have a step of each kind (G19). Its wait outlasts the run, so only an event lets it end."""
@@ -142,6 +155,7 @@ ARGUMENTS = {
     "poison": lambda draw: (),
     "ledger": lambda draw: (),
     "ledger-block": lambda draw: (draw.uniform(0.0, 0.5),),
+    "sale": lambda draw: (),
     "flow": lambda draw: (draw.uniform(0.0, 1.0),),
 }
 
@@ -157,12 +171,13 @@ WEIGHTS = {
     "poison": 0.1,
     "ledger": 15,
     "ledger-block": 5,
+    "sale": 15,
     "flow": 6,
 }
 
 TASKS = {
     task.job_name: task
-    for task in (quick, slow, deaf, quiet, flaky, hopeless, tired, poison, ledger, ledger_block, flow)
+    for task in (quick, slow, deaf, quiet, flaky, hopeless, tired, poison, ledger, ledger_block, sale, flow)
 }
 
 

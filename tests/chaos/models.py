@@ -1,4 +1,4 @@
-"""The ledger: what atomic jobs write."""
+"""The ledger and the stock: what atomic jobs write."""
 
 from django.db import models
 
@@ -11,3 +11,12 @@ class Line(models.Model):
 
     def __str__(self) -> str:
         return f"{self.job_id} #{self.attempt}"
+
+
+class Stock(models.Model):
+    """The one row that all sales change, so that an open transaction of one of them blocks the others."""
+
+    sold = models.PositiveIntegerField(default=0)
+
+    def __str__(self) -> str:
+        return f"{self.sold} sold"

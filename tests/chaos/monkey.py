@@ -6,6 +6,7 @@ it does each kind of harm once, then whatever comes.
 
 from __future__ import annotations
 
+import math
 import random
 import signal
 import threading
@@ -20,8 +21,9 @@ from django_backwave import operations
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from tests.chaos.fleet import LEASE, Fleet, Worker, kill
+from tests.chaos.watch import Watch
 from tests.processes import PATIENCE
-from tests.worker.proxy import Proxy
+from tests.worker.proxy import Proxy, Way
 
 #: Seconds between two faults, on average and at most.
 GAP, LONGEST_GAP = 1.3, 4.0
@@ -30,6 +32,9 @@ GAP, LONGEST_GAP = 1.3, 4.0
 LEFT = 2
 
 ACTOR = "monkey"
+
+#: The statement with which a sale takes the stock's row.
+SALE = b'UPDATE "chaos_stock"'
 
 #: Kind of fault → how often it is drawn, beside the others.
 ANYWHERE = {
@@ -54,33 +59,41 @@ ON_POSTGRES = {
     "terminate backends": 3,
     "fill the server": 2,
 }
+#: These close nothing. Each comes alone, and lasts until work has gone on. They need the clients' sales.
+SILENT = {
+    "lose all requests": 0.5,
+    "lose all replies": 0.5,
+    "freeze a seller": 0.5,
+    "freeze the server": 0.5,
+}
 ON_SQLITE = {"lock the database": 4}
 
 
 class Monkey:
     """Works on a fleet. ``done`` are the kinds of faults, ``kills`` when a process was killed."""
 
-    def __init__(self, fleet: Fleet, seed: int, weights: dict[str, int] | None = None) -> None:
+    def __init__(self, fleet: Fleet, seed: int, weights: dict[str, float] | None = None) -> None:
         self.done: list[str] = []
         self.kills: dict[int, float] = {}
+        self.watch = Watch(self._wait)
         self._fleet = fleet
         self._stage = fleet.stage
         self._draw = random.Random(f"monkey-{seed}")
-        self._weights = weights or ANYWHERE | (ON_POSTGRES if self._stage.server else ON_SQLITE)
+        self._weights = weights or ANYWHERE | (ON_POSTGRES | SILENT if self._stage.server else ON_SQLITE)
         self._to_undo: list[tuple[float, Callable[[], object]]] = []
 
     def run(self, seconds: float) -> None:
-        """Do harm for some time, and then put everything right."""
-        end = time.monotonic() + seconds
+        """Do harm, and then put everything right. Only the seconds between two faults count."""
         for kind in self._kinds():
             gap = min(self._draw.expovariate(1 / GAP), LONGEST_GAP)
             # A stream of its own, so that what it does here changes nothing later.
             own = random.Random(self._draw.getrandbits(64))
-            if time.monotonic() + gap > end:
+            if gap > seconds:
                 break
+            seconds -= gap
             self._wait(gap)
             self._do(kind, own)
-        self._wait(max(0.0, end - time.monotonic()))
+        self._wait(seconds)
         self._undo()
 
     def run_until(self, is_over: Callable[[], bool], *, attempts: int) -> None:
@@ -300,3 +313,68 @@ class Monkey:
     def _lock_the_database(self, draw: random.Random) -> None:
         with self._stage.locked():
             self._wait(draw.uniform(0.2, 1.5) * LEASE)
+
+    # Faults that close nothing.
+
+    def _lose_all_requests(self, draw: random.Random) -> bool:
+        """From a sale's COMMIT on: its transaction holds the stock's row, and its job's row too."""
+        return self._black_hole(draw, "requests", b"COMMIT")
+
+    def _lose_all_replies(self, draw: random.Random) -> bool:
+        """From the middle of a sale on."""
+        return self._black_hole(draw, "replies", SALE)
+
+    def _black_hole(self, draw: random.Random, way: Way, word: bytes) -> bool:
+        if (worker := self._catch_a_seller(draw, way, word)) is None:
+            return False
+        self.watch.others_take_over(f"while a worker's {way} were lost", worker)
+        self._stage.proxies[worker.number].restore()
+        self.watch.all_work(f"after a worker's {way} were lost", [worker])
+        return True
+
+    def _freeze_a_seller(self, draw: random.Random) -> bool:
+        """A whole worker, in the middle of a sale. Its machine still answers."""
+        if (worker := self._catch_a_seller(draw, "replies", SALE)) is None:
+            return False
+        self._freeze([worker.process.pid, *worker.children()], math.inf)
+        self._stage.proxies[worker.number].restore()
+        self.watch.others_take_over("while a worker was frozen", worker)
+        self._undo()
+        self.watch.all_work("after a worker was frozen", [worker])
+        return True
+
+    def _catch_a_seller(self, draw: random.Random, way: Way, word: bytes) -> Worker | None:
+        """Open a black hole before a worker as soon as one of its sales says a word; return that worker."""
+        if len(self._fleet.workers) < 2 or not self._calm_down():
+            return None
+        worker = draw.choice(self._fleet.workers)
+        proxy, end = self._stage.proxies[worker.number], time.monotonic() + PATIENCE
+        proxy.black_hole(way, word, after=SALE)
+        while not proxy.swallowed.is_set():
+            if time.monotonic() > end:
+                proxy.restore()
+                self.watch.complaints.append(f"{worker} has run no sale in {PATIENCE:.0f} seconds")
+                return None
+            self._wait(0.05)
+        return worker
+
+    def _freeze_the_server(self, draw: random.Random) -> bool:
+        """For longer than a lease. Its machine still takes connections and acknowledges what is sent."""
+        if not self._calm_down():
+            return False
+        with self._stage.server.frozen():
+            self._wait(draw.uniform(1.5, 3.0) * LEASE)
+        self.watch.all_work("after the server was frozen", self._fleet.workers)
+        return True
+
+    def _calm_down(self) -> bool:
+        """Let the other faults end, so that a delay has one cause; say whether all workers are there."""
+        while self._to_undo:
+            self._wait(0.05)
+        end = time.monotonic() + PATIENCE
+        while any(worker.ends_soon or not worker.children() for worker in self._fleet.workers):
+            if time.monotonic() > end:
+                self.watch.complaints.append(f"a worker has not come back in {PATIENCE:.0f} seconds")
+                return False
+            self._wait(0.05)
+        return True

@@ -45,8 +45,10 @@ def _run(plan: Plan, made: Stage) -> Outcome:
     from tests.chaos.evidence import collect
     from tests.chaos.figures import figures
     from tests.chaos.fleet import Fleet
+    from tests.chaos.models import Stock
     from tests.chaos.monkey import Monkey
 
+    Stock.objects.create()
     fleet = Fleet(made, workers=plan.workers, processes=plan.processes, clients=plan.clients, seed=plan.seed)
     with fleet:
         monkey = Monkey(fleet, plan.seed)
@@ -62,9 +64,11 @@ def _run(plan: Plan, made: Stage) -> Outcome:
         evidence.peaks = fleet.peaks
         stale = len(fleet.said("action=attempt_ended", "outcome=stale"))
         told = figures(evidence, faults=monkey.done, kills=monkey.kills, stale=stale)
+    delays = sorted(monkey.watch.delays.items())
+    went_on = "".join(f"\nwork went on within        {seconds:.1f} s {when}" for when, seconds in delays)
     return Outcome(
-        figures=f"{told}\ndrained after the faults   {drained:.1f} s",
-        complaints=[*check(evidence), *_empty(evidence.jobs)],
+        figures=f"{told}{went_on}\ndrained after the faults   {drained:.1f} s",
+        complaints=[*monkey.watch.complaints, *check(evidence), *_empty(evidence.jobs)],
     )
 
 

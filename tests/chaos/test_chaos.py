@@ -1,4 +1,4 @@
-"""Half a minute of chaos, as everybody can repeat it: `python -m tests.chaos --seed N`."""
+"""A minute of chaos, as everybody can repeat it: `python -m tests.chaos --seed N`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.databases import chosen
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
-#: Seconds of faults, and the seed; by hand, one takes another. Each kind of fault comes within half a minute.
+#: Seconds between faults in all, and the seed; by hand, one takes another. With these, each kind comes.
 SECONDS = os.environ.get("BACKWAVE_CHAOS_SECONDS", "35")
 SEED = os.environ.get("BACKWAVE_CHAOS_SEED", "6")
 
@@ -38,3 +38,6 @@ def test_nothing_is_lost_or_done_twice_whatever_is_killed_and_when() -> None:
 
     assert ended.returncode == 0, ended.stdout + ended.stderr
     assert "longest recovery" in ended.stdout
+    if chosen() == "postgres":
+        for occasion in ("requests were lost", "replies were lost", "worker was frozen", "server was frozen"):
+            assert occasion in ended.stdout

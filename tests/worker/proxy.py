@@ -6,9 +6,11 @@ import contextlib
 import socket
 import threading
 import time
-from typing import Self
+from typing import Literal, Self
 
 from tests.postgres import free_port
+
+type Way = Literal["requests", "replies"]
 
 
 class Proxy:
@@ -20,6 +22,9 @@ class Proxy:
         self.port = free_port()
         self._flowing = threading.Event()
         self._flowing.set()
+        self._ways = {"requests": threading.Event(), "replies": threading.Event()}
+        self._losing: Way | None = None
+        self._open_ways()
         self._refusing = False
         self._word: bytes | None = None
         self._after = b""
@@ -42,6 +47,7 @@ class Proxy:
         self._listener.close()
         self.cut()
         self._flowing.set()
+        self._open_ways()
         for thread in self._threads:
             thread.join(10)
 
@@ -67,6 +73,7 @@ class Proxy:
         self._word = None
         self._refusing = False
         self._flowing.set()
+        self._open_ways()
 
     def swallow(self, word: bytes, *, after: bytes, forward: bool) -> None:
         """Let nothing pass once a client has said this word, after another on the same connection.
@@ -74,12 +81,27 @@ class Proxy:
         The word itself passes, or it does not; then `swallowed` is set.
         """
         self._forwarding = forward
+        self._losing = None
+        self._after = after
+        self._word = word
+
+    def black_hole(self, way: Way, word: bytes, *, after: bytes) -> None:
+        """Let nothing pass one way, not even a hang-up, from a word on that a client says after another.
+
+        Then `swallowed` is set. What was lost arrives after `restore`, because TCP would send it again.
+        """
+        self.swallowed.clear()
+        self._losing = way
         self._after = after
         self._word = word
 
     def refuse(self, word: bytes, *, answer: bytes) -> None:
         """Answer whoever says this word in the other's place, and hang up."""
         self._refused, self._answer = word, answer
+
+    def _open_ways(self) -> None:
+        for way in self._ways.values():
+            way.set()
 
     def _accept(self) -> None:
         while True:
@@ -97,10 +119,10 @@ class Proxy:
                 continue
             with self._lock:
                 self._sockets |= {client, server}
-            self._spawn(lambda pair=(client, server): self._forward(*pair))
-            self._spawn(lambda pair=(server, client): self._forward(*pair))
+            self._spawn(lambda pair=(client, server): self._forward(*pair, self._ways["requests"]))
+            self._spawn(lambda pair=(server, client): self._forward(*pair, self._ways["replies"]))
 
-    def _forward(self, source: socket.socket, sink: socket.socket) -> None:
+    def _forward(self, source: socket.socket, sink: socket.socket, way: threading.Event) -> None:
         said = False
         with contextlib.suppress(OSError):
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -115,15 +137,23 @@ class Proxy:
                 said = said or (self._word is not None and self._after in data)
                 if said and self._word is not None and self._word in data:
                     self._word = None
-                    self.hold()
-                    if self._forwarding:
-                        sink.sendall(data)
+                    if self._losing is None:
+                        self._swallow(data, sink)
+                        continue
+                    self._ways[self._losing].clear()
                     self.swallowed.set()
-                    self._flowing.wait()
-                else:
-                    sink.sendall(data)
+                way.wait()
+                sink.sendall(data)
+        way.wait()
         if source not in self._frozen:  # a hang-up doesn't pass either
             _close(sink)
+
+    def _swallow(self, data: bytes, sink: socket.socket) -> None:
+        self.hold()
+        if self._forwarding:
+            sink.sendall(data)
+        self.swallowed.set()
+        self._flowing.wait()
 
     def _spawn(self, target) -> None:
         thread = threading.Thread(target=target, daemon=True)
