@@ -1,0 +1,42 @@
+"""The stock job of docs/atomic.md, and jobs that tell a trial which connection is theirs."""
+
+import sys
+from pathlib import Path
+
+from django.db import connection
+from django.db.models import F
+
+from django_backwave import Backoff, job
+from tests.network.models import Stock
+from tests.processes import wait_until
+
+QUICK = Backoff(base=1, cap=1)
+
+PORT = {
+    "postgresql": "SELECT inet_client_port()",
+    "mysql": "SELECT SUBSTRING_INDEX(host, ':', -1) FROM information_schema.processlist"
+    " WHERE id = CONNECTION_ID()",
+}
+
+
+@job(atomic=True, backoff=QUICK)
+def take_from_stock(item, quantity):
+    Stock.objects.filter(item=item).update(pieces=F("pieces") - quantity)
+
+
+@job
+def send_mail():
+    pass
+
+
+@job(backoff=QUICK)
+def empty_stock(gate):
+    _wait_at(gate)
+    Stock.objects.update(pieces=0)
+
+
+def _wait_at(gate):
+    with connection.cursor() as cursor:
+        cursor.execute(PORT[connection.vendor])
+        sys.stderr.write(f"at the gate with port {cursor.fetchone()[0]}\n")
+    wait_until(Path(gate).exists)
