@@ -13,13 +13,13 @@ from django.db.models import Model
 from django_backwave import conf, mistakes, shards
 from django_backwave.client import placement
 from django_backwave.client.arguments.reading import rows_in
-from django_backwave.client.arguments.rows import has_the_rows_of
 from django_backwave.client.arguments.tags import ROW, call_in
 from django_backwave.client.jobs import BackWaveTask, adopt
 from django_backwave.compat import AnyTask
 from django_backwave.core.latches import in_another_shard
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob, InvalidShard
+from django_backwave.store.database.aliases import has_the_rows_of
 from django_backwave.store.database.open_transactions import caller_has_transaction
 from django_backwave.store.database.transactions import will_write
 

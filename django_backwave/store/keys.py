@@ -103,7 +103,7 @@ def enqueue(
     while True:
         with suppress(Moved), writing(using):
             rows, at = _locked_rows(asked, using, now)
-            if (jobs := key_owners.told_apart(asked, rows, using) or asked) is not asked:
+            if (jobs := key_owners.told_apart(asked, rows, at, using) or asked) is not asked:
                 rows, _ = _locked_rows(jobs, using, at)
             refuse_never_due(jobs, at)
             twins = _locked_twins(jobs, rows, at, using)

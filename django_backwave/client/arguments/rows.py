@@ -19,6 +19,7 @@ from django_backwave import conf
 from django_backwave.client.arguments.scalars import scalar_of
 from django_backwave.client.payload import as_stored, shown
 from django_backwave.exceptions import RowGone
+from django_backwave.store.database.aliases import has_the_rows_of
 
 
 class Reference(NamedTuple):
@@ -217,12 +218,3 @@ def alias_of(row: Model) -> str:
         f'{for_writes!r} (if {own!r} is a replica, declare that with "TEST": {{"MIRROR": "{for_writes}"}} in '
         "DATABASES; otherwise pass the primary key)"
     )
-
-
-def has_the_rows_of(alias: str, primary: str) -> bool:
-    """Whether an alias is a declared replica of another, or a second name for it."""
-    # It imports models, and jobs may be defined before the apps are ready.
-    from django_backwave.store.database.aliases import address_of
-
-    mirrored = connections[alias].settings_dict["TEST"].get("MIRROR")
-    return mirrored == primary or address_of(alias) == address_of(primary)

@@ -1,8 +1,8 @@
-"""Notices that a finished step is met with other arguments, by short hashes of them in its mark.
+"""Notices that an item of a loop has moved to another step's number, by short hashes in the steps' marks.
 
 Only what is the same in each attempt counts: a row by its primary key, and text, integers and the like. Of a
-lambda only the rows count, because its other variables may change for good reasons. A step whose suffix is a
-counter is the likeliest to slip, so there the attributes of objects count too, and a lambda's lists.
+lambda only the rows count, because its other variables may change for good reasons. A suffix that counts from
+0 is no primary key, so there the attributes of objects count too, and a lambda's lists.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -88,19 +88,44 @@ def _inside(value: Any, deep: bool) -> Iterable[Any]:
     return list(vars(value).values()) if is_data and kind.__dictoffset__ else ()
 
 
-def differ(recorded: Sequence[str], now: Sequence[str]) -> bool:
-    """Whether an argument was replaced. A deploy that only adds or drops one changes nothing."""
-    gone, new = (
-        {each[0] for each in set(one) - set(other)} for one, other in ((recorded, now), (now, recorded))
-    )
-    return bool(gone & new)
+class Moves:
+    """Follows the numbered steps of one attempt.
+
+    A number may also be a round, whose arguments rightly change. Then the old step and the new one get the
+    same. So an item has only moved if a finished step gets it, and the step that had it no longer does.
+    """
+
+    def __init__(self, known: Mapping[str, StepRecord]) -> None:
+        self._known = known
+        self._met: dict[str, list[str]] = {}  # the item of each step in this attempt
+        self._taken: dict[str, str] = {}  # for a step that is still to come, the one that has got its item
+
+    def meet(self, step: StepRecord, call: Sequence[str]) -> str | None:
+        """Note a step's arguments. If an item has moved, return the finished step that has got it."""
+        item = self._met[step.name] = _item(call)
+        if (taker := self._taken.pop(step.name, None)) and self._met[taker] != item:
+            return taker
+        if not (step.done and item and _had(step) not in ([], item)):
+            return None
+        # From 1, the suffix may be a primary key, and two rows may well swap a value.
+        if not (item[0].startswith(_ROW) or is_counted(step.name, self._known, first=0)):
+            return None
+        loop = (each for each in self._known.values() if word_of(each.name) == word_of(step.name))
+        match [each.name for each in loop if _had(each) == item]:
+            case [former] if former not in self._met:
+                self._taken[former] = step.name
+            case [former] if self._met[former] != item:
+                return step.name
+        return None
+
+    def skipping(self) -> str | None:
+        """Return a finished step that has got the item of an unfinished one, which the loop has not met."""
+        return next((taker for name, taker in self._taken.items() if not self._known[name].done), None)
 
 
-def is_shifted(step: StepRecord, now: Sequence[str], known: Mapping[str, StepRecord]) -> bool:
-    """Whether a step of a loop, whose arguments differ, certainly stands for another item than before."""
-    rows, recorded = ({each for each in some if each.startswith(_ROW)} for some in (now, step.detail["call"]))
-    from_zero = is_counted(step.name, known, first=0)  # which no primary key does
-    if rows and recorded and rows.isdisjoint(recorded):
-        return from_zero or is_counted(step.name, known, first=1)
-    others = (each for each in known.values() if word_of(each.name) == word_of(step.name))
-    return from_zero and any(each.detail.get("call") == now for each in others)
+def _item(call: Sequence[str]) -> list[str]:
+    return [each for each in call if each.startswith(_ROW)] or list(call)
+
+
+def _had(step: StepRecord) -> list[str]:
+    return _item(step.detail.get("call", ()))

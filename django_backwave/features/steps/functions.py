@@ -3,13 +3,13 @@
 import inspect
 import re
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from contextvars import copy_context
 from dataclasses import replace
 from typing import Any, NamedTuple
 
 from asgiref.sync import async_to_sync
-from django.db import DatabaseError, InterfaceError
+from django.db import DatabaseError, InterfaceError, connections
 
 from django_backwave import conf
 from django_backwave.client.declared_steps import Step
@@ -37,6 +37,7 @@ from django_backwave.store.atomic import DatabaseBusy, LeaseGone
 from django_backwave.store.database.errors import is_outage, reads_old_snapshot
 from django_backwave.worker.running import outcomes
 from django_backwave.worker.running.errors import alone, describe
+from django_backwave.worker.running.writes import Run, is_write
 
 _NO_LOOP = re.compile("no (current|running) event loop")
 
@@ -60,6 +61,7 @@ class Functions:
             course.marks,
         )
         self._unreported: dict[str, BaseException] = {}
+        self._around: set[str] = set()  # the aliases that had a transaction when the step began
         self.options = {str(each): each for each in course.task.steps if isinstance(each, Step)}
         self.failures: dict[str, Failure] = {}
         self.follows_failure = False  # the handler has met a failure, and no step has run since
@@ -102,8 +104,12 @@ class Functions:
             marks.deleted.look()
             return with_result(step, stored[0].text)
 
+        self._around = marks.other_transactions
         try:
-            done = marks.write_with(work) if atomic else work()
+            with ExitStack() as stack:
+                for alias in self._around:
+                    stack.enter_context(connections[alias].execute_wrapper(self._refuse_write))
+                done = marks.write_with(work) if atomic else work()
             self._refuse_open_transaction()
         except DatabaseBusy as error:
             # This may recur in each attempt, so it must count as a failure.
@@ -163,8 +169,17 @@ class Functions:
                 "or nothing. The step is not recorded, so a requeue calls its function again."
             ) from error
 
+    def _refuse_write(self, run: Run, sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
+        if is_write(sql):
+            self._course.refuse(
+                f"The step {self._course.inside!r} writes to {context['connection'].alias!r} inside a "
+                "transaction that the handler has opened. A wait or a retry would roll that back, and the "
+                "step would stay done. Open the transaction inside the step's function."
+            )
+        return run(sql, params, many, context)
+
     def _refuse_open_transaction(self) -> None:
-        if not self._marks.commits_at_once or self._marks.other_transaction:
+        if not self._marks.commits_at_once or self._marks.other_transactions - self._around:
             self._course.refuse(
                 f"The step {self._course.inside!r} has left a transaction open. Use atomic() in a with "
                 "statement."

@@ -56,6 +56,7 @@ class Steps(Course):
         self.replays = False  # a test wants the attempt to end after each step
         self.is_loaded = attempt.job.attempt == 1
         self._functions = Functions(self)
+        self._moves = calls.Moves(self.marks.known)
         self._outer = sys.exception()  # a test may run jobs in an ``except`` block
         self._reached: set[str] = set()
         self._unawaited: list[str] = []  # the steps of coroutines that have not started
@@ -146,6 +147,7 @@ class Steps(Course):
             raise self.ending.error
         if problem := self._not_awaited():
             raise InvalidStep(f"{self.task.module_path} has returned, but {problem}")
+        self._refuse_moved(self._moves.skipping())
         for step in self.marks.known.values():
             if step.error is not None and step.name not in self._reached:
                 line = (
@@ -178,6 +180,10 @@ class Steps(Course):
             raise Suspended
         if problem := self._not_awaited():
             self.refuse(f"context.atomic(): {problem}")
+        try:
+            self._refuse_moved(self._moves.skipping())
+        except InvalidStep as error:
+            self.end(error)
         if self.inside is not None:
             self.refuse(
                 f"context.atomic() would complete the job inside the step {self.inside!r}. Give that step "
@@ -207,8 +213,10 @@ class Steps(Course):
                 f"The step {shown(name)} takes a function and its arguments, got {shown(function)}. Write "
                 "context.step(name, send, order_id), and not context.step(name, send(order_id))."
             )
-        deep = isinstance(name, str) and calls.is_counted(name, self.marks.known, first=0)
-        call = calls.fingerprint(self.attempt.job.job_id, function, args, kwargs, deep=deep)
+        known, call = self.marks.known, list[str]()
+        deep = isinstance(name, str) and calls.is_counted(name, known, first=0)
+        if deep or (isinstance(name, str) and calls.is_counted(name, known, first=1)):
+            call = calls.fingerprint(self.attempt.job.job_id, function, args, kwargs, deep=deep)
         work = partial(self._functions.run, partial(function, *args, **kwargs), atomic)
         return self._reach(Kind.STEP, name, work, call=call)[1]
 
@@ -277,8 +285,9 @@ class Steps(Course):
         try:
             self._functions.report_caught()  # first, because a crash in this step would lose the report
             step = self._admit(kind, name)
-            self._compare(step, call)
+            self._refuse_moved(self._moves.meet(step, call))
             if not step.done:
+                self._refuse_moved(self._moves.skipping())
                 step = self._advance(step.noting(call=call) if call else step, advance, handled)
             result = self._result_of(step)
         except BaseException as error:
@@ -289,24 +298,14 @@ class Steps(Course):
             raise failure(step.name, step.error, step.detail.get("causes", ()))
         return step, result
 
-    def _compare(self, step: StepRecord, call: Sequence[str]) -> None:
-        """Notice that a step is met with other arguments than in an earlier attempt."""
-        if not calls.differ(step.detail.get("call", ()), call):
-            return
-        word, name = word_of(step.name), self.task.job_name
-        remedy = f"In a loop, end the name with the item's primary key, as in f'{word}:{{item.pk}}'."
-        if step.done and calls.is_shifted(step, call, self.marks.known):
+    def _refuse_moved(self, name: str | None) -> None:
+        if name is not None:
             raise InvalidStep(
-                f"The step {step.name!r} of {name} has finished for another item than the one that it has "
-                f"now, which would be skipped. End the name with the item's primary key, as in "
-                f"f'{word}:id{{item.pk}}'. A requeue then runs each item that the loop still finds."
+                f"The step {name!r} of {self.task.job_name} has finished for another item, and now has the "
+                "item of another step, so the loop would skip items. End the name with the item's primary "
+                f"key, as in f'{word_of(name)}:id{{item.pk}}'. A requeue then runs each item that the loop "
+                "still finds."
             )
-        if step.done:
-            text = (
-                f"{name} has come to its finished step {word!r} with other arguments, and has got the old "
-                f"result. {remedy} Work out what changes inside the step's function."
-            )
-            mistakes.warn("changed_step", name, text, about=word)
 
     def _result_of(self, step: StepRecord) -> Any:
         if not step.detail.get("typed"):
@@ -387,11 +386,6 @@ class Steps(Course):
         if not self.marks.commits_at_once:
             return (
                 "a step commits by itself, so it needs autocommit and no open transaction. Use atomic=True."
-            )
-        if alias := self.marks.other_transaction:
-            return (
-                f"a transaction is open on {alias!r}. A wait or a retry would roll it back, and the step "
-                "would stay done. Open it inside the step's function."
             )
         return None
 

@@ -11,6 +11,7 @@ from django_backwave.core.states import UNFINISHED
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job
 from django_backwave.store import key_owners
+from django_backwave.store.database import clock
 from django_backwave.store.reads import generations, outbox
 
 
@@ -53,8 +54,11 @@ def by_key(task: Any, keyed: Keyed, using: str) -> Job | None:
 
 
 def _is_anothers(job: Job, keyed: Keyed, using: str) -> bool:
-    row = keyed.owner and job.key == keyed.key and generations.row(job.queue, keyed.key, using=using)
-    return bool(row and key_owners.differing(keyed.owner, row.owner))
+    """Whether an enqueue for these rows would lead to another key than the job's."""
+    if not (row := keyed.owner and generations.row(job.queue, keyed.key, using=using)):
+        return False
+    claim = job.queue, keyed.key, keyed.owner, row.owner
+    return key_owners.keys_for([claim], clock.read(using), using) != [job.key]
 
 
 def by_id(job_id: UUID, using: str) -> Job | None:

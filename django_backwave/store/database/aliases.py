@@ -3,7 +3,6 @@
 from django.db import connections, router
 
 from django_backwave import conf
-from django_backwave.models import Job
 
 #: Django's names of the databases for which the store has statements.
 VENDORS = ("postgresql", "mysql", "sqlite")
@@ -11,6 +10,8 @@ VENDORS = ("postgresql", "mysql", "sqlite")
 
 def watched() -> list[str]:
     """Return the jobs' database, and the others that may have jobs."""
+    from django_backwave.models import Job  # this module may load before the models
+
     found: dict[str, str] = {}
     others = (each for each in conf.value("OTHER_DATABASES") if router.allow_migrate_model(each, Job))
     for alias in (conf.jobs_database(), *others, *(conf.job_databases() if conf.shards() else ())):
@@ -22,3 +23,9 @@ def watched() -> list[str]:
 def address_of(alias: str) -> str:
     """Return a text that is the same for two aliases of one database."""
     return repr([connections[alias].settings_dict[key] for key in ("HOST", "PORT", "NAME", "OPTIONS")])
+
+
+def has_the_rows_of(alias: str, primary: str) -> bool:
+    """Whether an alias is a declared replica of another, or a second name for it."""
+    mirrored = connections[alias].settings_dict["TEST"].get("MIRROR")
+    return mirrored == primary or address_of(alias) == address_of(primary)

@@ -468,16 +468,28 @@ class TestBranches:
         assert (plain.end, plain.calls["audit"], plain.calls["mail"]) == (("succeeded", None), 1, 1)
 
     @pytest.mark.django_db(databases="__all__")
-    def test_a_transaction_on_another_database_is_refused(self, plain):
+    def test_a_transaction_that_only_reads_another_database_is_taken(self, scene):
         @transaction.atomic(using="other")
         def code(context):
-            context.step("book", book)
+            context.step("book", book, atomic=True)
+            context.sleep("pause", 60)
+            return context.step("mail", Entry.objects.using("other").count)
+
+        scene.start(code, until=DAY)
+
+        assert (scene.end, len(booked())) == (("succeeded", 0), 1)
+
+    @pytest.mark.django_db(databases="__all__")
+    def test_a_step_that_writes_in_such_a_transaction_is_refused(self, plain):
+        @transaction.atomic(using="other")
+        def code(context):
+            context.step("book", Entry.objects.using("other").create, key="lost")
             context.sleep("pause", 60)
 
         [run] = plain.start(code)
 
-        assert (plain.end[0], booked()) == ("dead-lettered", [])
-        assert "a transaction is open on 'other'" in str(run.error)
+        assert (plain.end[0], plain.marks()) == ("dead-lettered", [])
+        assert "writes to 'other' inside a transaction" in str(run.error)
 
     @pytest.mark.django_db(databases="__all__")
     def test_an_atomic_step_that_writes_outside_the_jobs_database_warns(self, plain, settings):

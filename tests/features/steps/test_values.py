@@ -4,7 +4,7 @@ from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from functools import partial
 from types import SimpleNamespace
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import pytest
 from django.utils import timezone
@@ -259,31 +259,59 @@ def test_a_counter_that_stands_for_another_item_stops_the_job(plain, call):
     assert "f'mail:id{item.pk}'" in str(runs[-1].error)
 
 
-def test_steps_with_primary_keys_only_warn_if_their_values_change(plain):
+@pytest.mark.parametrize("left", ["c", "bcd", "zab"], ids=["only the failed one", "one less", "one more"])
+def test_an_item_that_has_moved_is_noticed_before_any_further_step(plain, left):
+    def mail(key):
+        plain.calls[key] += 1
+        if plain.calls.total() == 3:
+            keys[:] = left
+            raise OSError
+
+    def code(context):
+        for n, key in enumerate(list(keys)):
+            context.step(f"mail:{n}", mail, key)
+        context.step("book", plain.does("book"))
+
+    keys = list("abc")
+    plain.start(code, until=DAY)
+
+    assert (plain.end[0], plain.calls) == ("dead-lettered", dict.fromkeys("abc", 1))
+
+
+@pytest.mark.parametrize("first", [0, 1])
+@pytest.mark.parametrize("assignees", ["abbb", "abcc", "abab", "aabb", "abb", "abc"])
+def test_a_number_may_be_a_round_whose_row_changes(scene, assignees, first):
+    def code(context):
+        assignee = Entry.objects.get(key=assignees[day])
+        for n in range(first, first + 3):
+            context.step(f"mail:{n}", reminded.append, assignee)
+            context.sleep(f"pause:{n}", DAY)
+            if day == len(assignees) - 1:  # the ticket is closed
+                break
+
+    Entry.objects.bulk_create(Entry(key=key) for key in "abc")
+    reminded, day = [], 0
+    scene.start(code)
+    for day in range(1, len(assignees)):  # noqa: B007 - the handler reads it
+        scene.run(DAY)
+
+    assert scene.end == ("succeeded", None)
+    assert "".join(each.key for each in reminded) == assignees[:-1]
+
+
+def test_a_replay_ignores_that_arguments_have_changed(plain):
     def code(context):
         for pk, state in states.items():
             context.step(f"mail:{pk}", str, state)
-        context.sleep("pause", DAY)
+        context.step("book", str, uuid4())
+        return [context.step("charge", str, states[1]), context.sleep("pause", DAY)]
 
     states = {1: "paid", 2: "sent"}
     plain.start(code)
-    states[1] = "sent"
+    states = {1: "sent", 2: "paid"}
+    plain.run(DAY)
 
-    with pytest.warns(LikelyMistake, match="with other arguments"):
-        plain.run(DAY)
-    assert plain.end == ("succeeded", None)
-
-
-def test_other_arguments_for_a_single_step_warn_and_the_job_goes_on(plain):
-    amounts = iter([990, 1990])
-
-    with pytest.warns(LikelyMistake, match="its finished step 'charge' with other arguments"):
-        plain.start(
-            lambda context: [context.step("charge", abs, next(amounts)), context.sleep("pause", DAY)],
-            until=DAY,
-        )
-
-    assert plain.end == ("succeeded", [990, None])
+    assert plain.end == ("succeeded", ["paid", None])
 
 
 def test_lambdas_fresh_instances_clocks_and_deploys_are_no_other_arguments(scene):

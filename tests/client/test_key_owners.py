@@ -1,0 +1,133 @@
+"""A row's database tells keys apart only if it is a shard, and the keys of 0.4.0 stay in force."""
+
+from datetime import timedelta
+
+import pytest
+from django.db import connections
+
+from django_backwave import enqueue_many, job, send_event
+from django_backwave.models import Event, Job, Key
+from django_backwave.testing import run_jobs
+from tests.app.models import Account, Entry
+
+pytestmark = [pytest.mark.django_db(databases="__all__"), pytest.mark.rest]
+
+
+@job(key="bill:{order}", takes_context=True, steps=["paid"])
+def bill(context, order): ...
+
+
+at_home = bill.using(database="default")
+
+
+@pytest.fixture
+def order():
+    return Entry.objects.create(pk=1, key="order")
+
+
+@pytest.fixture
+def copy():
+    """The row with the same primary key in the database "other"."""
+    return Entry.objects.using("other").create(pk=1, key="order")
+
+
+@pytest.fixture
+def replica(monkeypatch):
+    monkeypatch.setitem(connections["other"].settings_dict["TEST"], "MIRROR", "default")
+
+
+@pytest.fixture
+def company():
+    return Account.objects.create(pk=1, cents=0)
+
+
+def as_0_4_0(task, row, key):
+    """Enqueue under the longer key that 0.4.0 gave a row whose database differed from the first job's."""
+    Key.objects.filter(key="bill:1").update(forget_at=None)
+    return task.using(key=key).enqueue(row)
+
+
+def gets_the_event(row):
+    assert send_event(bill, "paid", for_call={"order": row})
+    found = str(Event.objects.get().job_id)
+    Event.objects.all().delete()
+    return found
+
+
+@pytest.mark.parametrize("is_declared", [True, False])
+@pytest.mark.parametrize("step", [1, -1], ids=["the view first", "the sweep first"])
+def test_a_replicas_row_is_billed_once(order, copy, request, is_declared, step):
+    if is_declared:
+        request.getfixturevalue("replica")
+    first, second = (order, copy)[::step]
+
+    billed = bill.enqueue(first)
+
+    assert bill.enqueue(second).id == gets_the_event(second) == billed.id
+    assert Job.objects.count() == 1
+
+
+def test_also_where_another_model_has_the_plain_key(order, copy, company, replica):
+    found = enqueue_many(bill, [((each,), {}) for each in (company, copy, order)])
+
+    assert [each.key for each in found] == ["bill:1", "bill:1|app.Entry", "bill:1|app.Entry"]
+    assert gets_the_event(copy) == found[1].id
+
+
+def test_a_shards_row_is_another_one(order, copy, settings):
+    settings.BACKWAVE = {"SHARDS": ["other"]}
+
+    assert [at_home.enqueue(each).key for each in (order, copy)] == ["bill:1", "bill:1|app.Entry@other"]
+
+
+def test_a_row_of_a_shards_replica_counts_as_the_shards(order, copy, settings, monkeypatch):
+    settings.BACKWAVE = {"SHARDS": ["other"]}
+    billed = [at_home.enqueue(each).id for each in (order, copy)]
+    given = connections.settings["other"]
+    with monkeypatch.context() as patch:
+        patch.setitem(
+            connections.settings, "standby", given | {"NAME": "standby", "TEST": {"MIRROR": "other"}}
+        )
+        copy._state.db = "standby"
+
+        assert at_home.enqueue(copy).id == billed[1]
+        del connections["standby"]
+
+
+class TestKeysOfTheReleaseBefore:
+    def test_a_replicas_key_beside_another_models_holds_for_both_rows(self, order, copy, company, replica):
+        bill.enqueue(company)
+        billed = as_0_4_0(bill, copy, "bill:1|app.Entry@other")
+
+        assert [bill.enqueue(each).id for each in (copy, order)] == [billed.id] * 2
+        assert [gets_the_event(each) for each in (copy, order)] == [billed.id] * 2
+
+    @pytest.mark.parametrize("step", [1, -1], ids=["the long key is the copy's", "it is the order's"])
+    def test_each_of_two_databases_keeps_its_job(self, order, copy, step):
+        rows, key = (order, copy)[::step], "bill:1|app.Entry" + "@other" * (step == 1)
+        billed = [bill.enqueue(rows[0]).id, as_0_4_0(bill, rows[1], key).id]
+
+        assert [gets_the_event(each) for each in rows] == billed
+        run_jobs()
+        assert [bill.enqueue(each).id for each in rows] == billed
+
+    def test_an_unfinished_job_keeps_its_key_and_then_both_rows_share_one(self, order, copy, replica):
+        one_at_a_time = bill.using(unique_for="unfinished")
+        one_at_a_time.enqueue(order).cancel()
+        waiting = as_0_4_0(one_at_a_time, copy, "bill:1|app.Entry@other")
+
+        assert one_at_a_time.enqueue(copy).id == waiting.id
+        run_jobs()
+        assert one_at_a_time.enqueue(copy).id == one_at_a_time.enqueue(order).id == gets_the_event(copy)
+
+    def test_a_window_lasts_to_its_end(self, order, copy, replica, clock):
+        hourly = bill.using(unique_for=3600)
+        hourly.enqueue(order)
+        clock.advance(timedelta(minutes=50))
+        billed = as_0_4_0(hourly, copy, "bill:1|app.Entry@other")
+        run_jobs()
+
+        clock.advance(timedelta(minutes=50))
+        assert hourly.enqueue(copy).id == billed.id
+        clock.advance(timedelta(minutes=50))
+        assert hourly.enqueue(copy).key == "bill:1"
