@@ -17,9 +17,6 @@ HANGS_AFTER = 30.0
 #: them. With MANY in all it may have only one, and with MOST no job is built any more.
 MOST_OF_A_NAME, MANY, MOST = 4, 16, 50
 
-#: Seconds from which a job name's builds count as slow.
-SLOW = 0.05
-
 
 class StillBuilding(Exception):
     """Another thread is building this job, or too many like it."""
@@ -42,11 +39,6 @@ class Builds:
         """By default no time passes, so that tests don't depend on the machine."""
         self.monotonic = monotonic
         self._running: dict[str, _Build] = {}
-        self._took: dict[str, float] = {}  # the last build of each job name
-
-    def is_slow(self, job_name: str) -> bool:
-        """Whether a job name's last build was slow, or one is still under way."""
-        return self._took.get(job_name, 0.0) >= SLOW or bool(self._alike(job_name))
 
     def _alike(self, job_name: str) -> list[_Build]:
         return [each for each in list(self._running.values()) if each.job_name == job_name]
@@ -67,7 +59,6 @@ class Builds:
         try:
             yield
         finally:
-            self._took[job_name] = self.monotonic() - began
             self._running.pop(schedule_id, None)
 
     def _refusal(self, build: _Build) -> Exception:

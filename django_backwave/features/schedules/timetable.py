@@ -140,9 +140,7 @@ class Timetable:
     def _deal_with(self, ids: list[str]) -> Look:
         look, moves, jobs, text, self._workers = Look(), list[Move](), 0, 0, None
         until = self._builds.monotonic() + SLICE_SECONDS
-        for row in sorted(self._read(ids), key=self._is_slow):
-            if moves and self._is_slow(row):
-                break  # what is built must not wait for a build that may hang
+        for row in self._read(ids):
             own = self._own(row, look)
             try:
                 move = self._plan(row, own)
@@ -160,10 +158,6 @@ class Timetable:
         except Exception as error:
             self._recover(moves, error, look)
         return look
-
-    def _is_slow(self, row: Row) -> bool:
-        declared = self._declared.get(row.id)
-        return self._builds.is_slow(declared.task.job_name if declared else row.job_name or "")
 
     def _read(self, ids: list[str]) -> list[Row]:
         """Read rows in this order, and insert those of declared schedules that are new or were deleted."""

@@ -96,6 +96,24 @@ def test_slow_builds_are_committed_one_by_one_after_the_others(clock, monkeypatc
     assert max(sum(each.job.name == "tick" for each in one.dealt) for one in looks) == 1
 
 
+def test_a_build_that_was_slow_once_gets_its_turn_beside_one_that_is_always_due(clock, monkeypatch):
+    """On a starved machine any build may be slow, and each look finds the more frequent schedule due."""
+
+    def slowly(task):
+        if task.job_name == "daily":
+            clock.advance(0.1 * SECOND)
+
+    ticking(SECOND, occurrence="at:%M:%S")
+    ticking(3 * SECOND, task=daily, name="rarer", kwargs={}, occurrence="day:%M:%S")
+    worker = keeper(builds=Builds(lambda: clock.now.timestamp()))
+    monkeypatch.setattr(hooks, "headers_for", slowly)
+    for _ in range(10):
+        clock.advance(3 * SECOND)
+        assert not worker.look().failures
+
+    assert Job.objects.filter(name="daily").count() == 10
+
+
 def leaving(**_):
     sys.exit()
 
