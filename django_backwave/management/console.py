@@ -1,5 +1,6 @@
 """Where the lines of a worker go, and how they look, as far as the project's ``LOGGING`` doesn't say."""
 
+import io
 import logging
 import re
 import sys
@@ -77,6 +78,8 @@ def log_to_console(verbosity: int, style: Style, *, celerys: Collection[logging.
 
     ``celerys``: the handlers that Celery has just put on the root logger.
     """
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)  # or a pipe gets nothing of print() before the exit
     is_read = settings.DEBUG and sys.stderr is not None and sys.stderr.isatty()
     formatter = Readable(style) if is_read else Plain()
     if _OURS.level == logging.NOTSET:
