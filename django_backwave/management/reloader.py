@@ -83,7 +83,7 @@ def _run_until_changed(run: Callable[[], None], stop: Callable[[], None]) -> Non
             sys.exit(0)
 
     def take_signals(**_: Any) -> None:
-        for number in system.STOP_SIGNALS:
+        for number in signals.stop_signals():
             signal.signal(number, end)
 
     autoreload.autoreload_started.connect(take_signals)  # not earlier: Django sets a handler of its own

@@ -54,6 +54,14 @@ class Life:
             self._stat = None
 
 
+def is_caught(number: int) -> bool:
+    """Whether this process has a handler for a signal, even one that C code has set."""
+    with suppress(OSError, IndexError):
+        mask = Path("/proc/self/status").read_bytes().partition(b"\nSigCgt:")[2].split()[0]
+        return bool(int(mask, 16) >> (number - 1) & 1)
+    return False
+
+
 def signal_when_cut(tether: int, pid: int, number: int) -> None:
     """Make Linux signal a process, or the group ``-pid``, when a pipe's other end closes, as at our death."""
     if sys.platform == "linux":

@@ -18,16 +18,18 @@ from datetime import datetime
 from pathlib import Path
 from typing import IO, Any
 
-from django_backwave.system.linux import Stat, signal_when_cut
+from django_backwave.system.linux import Stat, is_caught, signal_when_cut
 from django_backwave.system.posix_programs import STACK_SIGNAL, UNWIND_SIGNAL, Programs
 
 __all__ = [
     "CAN_BATCH",
     "MEASURES_OTHERS",
+    "OTHER_STOP_SIGNALS",
     "STACK_SIGNAL",
     "STOP_SIGNALS",
     "TCP_USER_TIMEOUT",
     "UNWIND_SIGNAL",
+    "USER_SIGNALS",
     "Programs",
     "SocketPair",
     "at_fork",
@@ -41,6 +43,7 @@ __all__ = [
     "die_with_stack",
     "environment_at_start",
     "handle_of",
+    "has_default_action",
     "hear_stop",
     "in_shell",
     "inherited_socket",
@@ -73,6 +76,12 @@ __all__ = [
 
 #: The signals that ask for a clean stop.
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+
+#: Those that do so too, unless the project has a use for them. They never end a process at once.
+OTHER_STOP_SIGNALS: tuple[signal.Signals, ...] = (signal.SIGHUP, signal.SIGQUIT)
+
+#: Those that scripts send to other workers, for example after rotating their logs. We have no use for them.
+USER_SIGNALS: tuple[signal.Signals, ...] = (signal.SIGUSR1, signal.SIGUSR2)
 
 #: Whether a worker and its runner can both read from one socket, which the permits of a batch need.
 CAN_BATCH: bool = True
@@ -288,6 +297,11 @@ def write_at_once(end: socket.socket, data: bytes) -> int:
 
 
 # Signals and timers.
+
+
+def has_default_action(number: int) -> bool:
+    """Whether a signal is neither handled nor ignored. Only Linux tells of ``faulthandler.register``."""
+    return signal.getsignal(number) is signal.SIG_DFL and not is_caught(number)
 
 
 def block_signals(numbers: Iterable[int]) -> set[int]:

@@ -26,10 +26,12 @@ from django_backwave.system.windows_programs import TICK, Life, Memory, Programs
 __all__ = [
     "CAN_BATCH",
     "MEASURES_OTHERS",
+    "OTHER_STOP_SIGNALS",
     "STACK_SIGNAL",
     "STOP_SIGNALS",
     "TCP_USER_TIMEOUT",
     "UNWIND_SIGNAL",
+    "USER_SIGNALS",
     "Programs",
     "SocketPair",
     "at_fork",
@@ -43,6 +45,7 @@ __all__ = [
     "die_with_stack",
     "environment_at_start",
     "handle_of",
+    "has_default_action",
     "hear_stop",
     "in_shell",
     "inherited_socket",
@@ -76,6 +79,8 @@ __all__ = [
 #: Ctrl-C and Ctrl-Break. SIGTERM can only come from this process.
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGBREAK)
 
+OTHER_STOP_SIGNALS: tuple[signal.Signals, ...] = ()
+USER_SIGNALS: tuple[signal.Signals, ...] = ()
 STACK_SIGNAL: int | None = None
 UNWIND_SIGNAL: int | None = None
 CAN_BATCH: bool = False
@@ -312,6 +317,11 @@ def write_at_once(end: socket.socket, data: bytes) -> int:
 
 
 # Signals and timers.
+
+
+def has_default_action(number: int) -> bool:
+    """Only Python's own handlers are known."""
+    return signal.getsignal(number) is signal.SIG_DFL
 
 
 def block_signals(numbers: Iterable[int]) -> set[int]:

@@ -96,7 +96,8 @@ def test_a_deploy_keeps_the_order(rabbit, tmp_path, timeout):
         wait_until(lambda: [each.queues for each in Consumer.objects.all()] == [["payments"]])
         if timeout == "0":  # its row is written while the handler hangs
             wait_until(Consumer.objects.exclude(busy_since=None).exists)
-        process.send(signal.SIGTERM)
+        process.send(signal.SIGUSR1)
+        process.send(signal.SIGTERM if timeout == "0" else signal.SIGHUP)
         process.wait_for("action=consumer_stopping")
         (tmp_path / "go").touch()
         assert process.wait() == 0

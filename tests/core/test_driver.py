@@ -727,7 +727,7 @@ def test_handlers_are_told_when_the_time_to_finish_is_up():
     assert bench.settled() == [Exit(())]
 
 
-def test_who_has_not_stopped_after_four_seconds_more_is_left_behind():
+def test_who_has_not_stopped_after_three_seconds_more_is_left_behind():
     """The worker ends without them, and their leases run out."""
     bench = Bench(shutdown_timeout=10.0)
     stopped, stuck = bench.running(2)
@@ -736,8 +736,8 @@ def test_who_has_not_stopped_after_four_seconds_more_is_left_behind():
     bench.finished(stopped)
     bench.settled()
 
-    assert bench.until(Exit, within=4.0) == Exit((stuck,))
-    assert bench.now == START + 14.0
+    assert bench.until(Exit, within=3.0) == Exit((stuck,))
+    assert bench.now == START + 13.0
 
 
 def test_the_end_comes_also_while_the_database_is_away():
@@ -750,7 +750,7 @@ def test_the_end_comes_also_while_the_database_is_away():
         command = bench.until((Settle, Exit), within=6.0)
 
     assert command == Exit(())
-    assert bench.now == START + 1 + 4 + 5
+    assert bench.now == START + 1 + 3 + 0.5
 
 
 def test_the_end_comes_also_while_a_claim_gives_no_answer():

@@ -19,7 +19,7 @@ from tests.docs.test_pages import PAGES, name_of, without_code
 COMMANDS = sorted(name for name, app in get_commands().items() if app == "django_backwave")
 
 #: Log lines for ourselves: they tell a user nothing that another line does not.
-QUIET = {"withdraw_failed", "worker_killed", "discover"}
+QUIET = {"withdraw_failed", "worker_killed", "signal_ignored", "discover"}
 
 
 def page(name: str) -> str:

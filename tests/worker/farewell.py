@@ -1,7 +1,8 @@
 """Loaded by a worker beside its handlers: a library that sends the last it has when the process ends.
 
 BACKWAVE_TEST_FAREWELL   a file to which it says goodbye
-BACKWAVE_TEST_LINGERS    "yes": it never comes to an end with that; "thread" or "object": one of these hangs
+BACKWAVE_TEST_LINGERS    "yes": it never comes to an end with that; "thread" or "object": one of these hangs;
+                        "slowly": as "yes", and it gets all of the usual grace
 """
 
 import atexit
@@ -12,7 +13,7 @@ import time
 from django_backwave.worker.processes import ending
 from tests.processes import append
 
-if "BACKWAVE_TEST_LINGERS" in os.environ:
+if os.environ.get("BACKWAVE_TEST_LINGERS", "slowly") != "slowly":
     ending.EXIT_GRACE = 0.3
 if os.environ.get("BACKWAVE_TEST_LINGERS") == "thread":
     threading.Thread(target=threading.Event().wait).start()
@@ -34,5 +35,5 @@ if os.environ.get("BACKWAVE_TEST_LINGERS") == "object":
 def say_goodbye() -> None:
     """Say it, and go or stay."""
     append(os.environ["BACKWAVE_TEST_FAREWELL"], "goodbye")
-    if os.environ.get("BACKWAVE_TEST_LINGERS") == "yes":
+    if os.environ.get("BACKWAVE_TEST_LINGERS") in ("yes", "slowly"):
         threading.Event().wait()

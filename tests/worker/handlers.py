@@ -11,6 +11,7 @@ import logging.config
 import multiprocessing
 import os
 import signal
+import subprocess
 import threading
 import time
 from pathlib import Path
@@ -20,7 +21,7 @@ from django.db import connection
 
 from django_backwave import GiveUp, Snooze, job
 from tests.app.models import Entry
-from tests.processes import append
+from tests.processes import PROGRAM, append
 from tests.processes import journal as lines_of
 
 
@@ -90,6 +91,35 @@ def watch_lease(context, folder: str) -> None:
 @job
 def sleep_for_ever() -> None:
     """Hear nobody."""
+    time.sleep(3600)
+
+
+@job
+def run_program(folder: str) -> None:
+    """Wait for a program, and wrap its failure as libraries do."""
+    try:
+        subprocess.run(["sh", "-c", PROGRAM], cwd=folder, check=True)
+    except subprocess.CalledProcessError as error:
+        raise RuntimeError("the conversion has failed") from error
+
+
+@job(process=True)
+def run_program_in_a_runner(folder: str) -> None:
+    """Do so in a process."""
+    run_program.func(folder)
+
+
+@job(process=True)
+def hang_in_a_runner() -> None:
+    """Hear no signal, so that the kill takes as long as it can."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    time.sleep(3600)
+
+
+@job
+def say_and_sleep() -> None:
+    """Print a line, and never end."""
+    print("said by the handler")  # noqa: T201
     time.sleep(3600)
 
 

@@ -10,15 +10,13 @@ from celery import states
 from django_backwave import mistakes
 from django_backwave.client.context import JobContext
 from django_backwave.contrib.celery import private, project, sending
+from django_backwave.contrib.celery.definitions import UNLOCK
 from django_backwave.contrib.celery.messages import Message
 from django_backwave.contrib.celery.sending import Outgoing
 from django_backwave.core.keys import Intent, OnConflict, Window
 from django_backwave.store import celery as store
 from django_backwave.store import keys
 from django_backwave.store.atomic import lock_job
-
-#: The task by which Celery polls for the end of a chord's header.
-UNLOCK = "celery.chord_unlock"
 
 
 class Held:

@@ -22,7 +22,8 @@ from django.db import connections
 from django_backwave.base.internal_signals import reporting_attempt
 from django_backwave.client.context import Completion, JobContext
 from django_backwave.contrib.celery import definitions, ends, history, private, project, sending, starts
-from django_backwave.contrib.celery.follow_ups import UNLOCK, Held
+from django_backwave.contrib.celery.definitions import UNLOCK
+from django_backwave.contrib.celery.follow_ups import Held
 from django_backwave.contrib.celery.history import Past, TaskRejected, TaskRetry
 from django_backwave.contrib.celery.messages import Message
 from django_backwave.contrib.celery.soft_limit import soft_limit
@@ -38,7 +39,7 @@ from django_backwave.worker import clock
 from django_backwave.worker.database import use
 from django_backwave.worker.database.connections import drop_broken
 from django_backwave.worker.database.replacing import after_error
-from django_backwave.worker.running.errors import storable
+from django_backwave.worker.running.errors import died_of_stop, storable
 from django_backwave.worker.running.outcomes import EndAsCancelled
 
 logger = get_logger("celery")
@@ -180,8 +181,7 @@ class _Attempt:
             self._receive(Past(cut_off=True, requeued=past.requeued))  # Celery has used that request up
         if past.failures and self._context.failures + 1 >= self._context._claimed.max_attempts:
             self._fail(WorkerLostError(f"The task was lost or rejected {past.failures} times."))
-        may_repeat = self._task.acks_late or self._definition.atomic or self._task.name == UNLOCK
-        return past.cut_off and not may_repeat
+        return past.cut_off and self._definition.job.starts_once
 
     def _after_loss(self, past: Past) -> str | None:
         error = WorkerLostError("The task may have started when its process ended, so it does not run again.")
@@ -242,6 +242,11 @@ class _Attempt:
             value = self._atomically(body) if self._definition.atomic else body()
         except Ignore:
             self._held.body_has_returned = True
+            raise
+        except Exception as error:
+            may_repeat = not (self._definition.job.starts_once or self._held.continues_the_task)
+            if may_repeat and died_of_stop(error, self._context._switch):
+                raise _Through(error) from None  # the job is handed back, so Celery must store no failure
             raise
         finally:
             self._context._switch.end_if_doomed()  # before the tracer can store a result

@@ -80,14 +80,20 @@ LINGER = 0.02
 #: The longest time, in seconds, between two heartbeats, so that cancel is quick.
 BEAT_EVERY = 5.0
 
-#: Seconds to wait at shutdown: for handlers that were asked to stop, and then for their reports' settle.
-STOP_GRACE, FLUSH_GRACE = 4.0, 5.0
+#: Seconds after the shutdown's time-out: for handlers that were asked to stop, for their reports' settle, and
+#: for the worker's threads. With the default time-out, all must be over before a host kills at second 30.
+STOP_GRACE, FLUSH_GRACE, END_GRACE = 3.0, 0.5, 0.5
 
 #: The first and the longest wait, in seconds, after a database error.
 TROUBLE_FIRST, TROUBLE_CAP = 0.25, 5.0
 
 #: Seconds after which the lease of an unwritable report is given up, even if all other writes fail too.
 LONGEST_KEPT = 3600.0
+
+
+def longest_stop(shutdown_timeout: float) -> float:
+    """Return the most seconds that a worker takes to stop."""
+    return shutdown_timeout + STOP_GRACE + FLUSH_GRACE + END_GRACE
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

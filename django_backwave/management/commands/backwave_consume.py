@@ -89,6 +89,7 @@ class Command(ShardSafeCommand):
         """Remember that this process is ours to end."""
         self._ends_process = True
         signals.exit_on_sigterm_as_pid_1()
+        signals.ignore_user_signals()
         super().run_from_argv(argv)
 
     def execute(self, *args: Any, **options: Any) -> str | None:

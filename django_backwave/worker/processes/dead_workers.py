@@ -111,7 +111,7 @@ class DeadWorkers:
     def _connected(self) -> Iterator[None]:
         """Open a connection for the block, and cut it if the server doesn't answer in time.
 
-        The supervisor has no other thread that would notice, and would neither replace a child nor stop.
+        No other thread of the supervisor would notice, and no dead worker would be settled any more.
         """
         own_connection(self._using, lease=SHORT_LEASE)
         late = threading.Timer(SILENCE, cut, [connections[self._using]])

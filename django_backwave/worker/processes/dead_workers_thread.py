@@ -1,4 +1,4 @@
-"""Settles a shard's dead workers in a thread, so that a silent shard delays no other shard's restarts."""
+"""Settles dead workers in a thread, so that a silent database delays no restart and no stop."""
 
 import queue
 import threading
@@ -9,18 +9,15 @@ from django_backwave import shards
 from django_backwave.worker import clock
 from django_backwave.worker.processes.dead_workers import WAIT_FIRST, DeadWorkers
 
-#: Seconds for which a supervisor that ends waits for all shards together.
-LAST_WAIT = 10.0
-
 
 class Apart:
-    """Has the methods of ``DeadWorkers``, and none of them waits for the database, except the last."""
+    """Stands before the ``DeadWorkers`` of one database. Only ``wait`` waits for that."""
 
-    def __init__(self, dead_workers: DeadWorkers, shard: str) -> None:
+    def __init__(self, dead_workers: DeadWorkers, shard: str | None) -> None:
         self._dead_workers, self._shard = dead_workers, shard
         self._calls: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self._lost: dict[str, bool] = {}
-        self._thread = threading.Thread(target=self._run, name=f"backwave-dead-{shard}", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="backwave-dead-workers", daemon=True)
         self._thread.start()
 
     def add(self, name: str, now: float, *, ordered: bool) -> None:
@@ -34,13 +31,13 @@ class Apart:
             self._calls.put(partial(self._ask, name))
         return self._lost.pop(name, False)
 
-    def settle(self, now: float) -> None:
-        """Do nothing: the thread knows what is due."""
-
-    def settle_all(self, now: float) -> None:
-        """Settle what is there, once, and end the thread. ``now``: when the supervisor began to end."""
+    def finish(self) -> None:
+        """Have the thread settle what is there, once, and end."""
         self._calls.put(None)
-        self._thread.join(max(0.0, now + LAST_WAIT - clock.monotonic()))
+
+    def wait(self, *, until: float) -> None:
+        """Wait for that end."""
+        self._thread.join(max(0.0, until - clock.monotonic()))
 
     def _ask(self, name: str) -> None:
         self._lost[name] = self._dead_workers.is_lost(name)

@@ -6,13 +6,13 @@
 import atexit
 import faulthandler
 import gc
+import math
 import os
 import signal
 import sys
 import threading
 from typing import NoReturn
 
-from django_backwave import system
 from django_backwave.worker.processes import signals
 
 #: Seconds that ``atexit`` functions, and the threads that Python waits for, have at the end.
@@ -24,12 +24,12 @@ def forget_exit_functions() -> None:
     atexit._clear()
 
 
-def end_process(code: int, *, close_files: bool = False) -> NoReturn:
+def end_process(code: int, *, close_files: bool = False, within: float = math.inf) -> NoReturn:
     """End this process, whatever threads still run.
 
     ``atexit`` functions get ``EXIT_GRACE`` seconds first, because libraries send their last traces there. A
     normal exit would join all pools' threads, and hang on a handler that never returns. Signals are ignored
-    from here on.
+    from here on. ``within`` shortens that grace.
 
     With ``close_files``, for the main thread, that normal exit follows: only it flushes and closes what the
     imports have opened. Threads can hold it up for the rest of the grace, so don't ask for it while a handler
@@ -43,9 +43,9 @@ def end_process(code: int, *, close_files: bool = False) -> NoReturn:
         names = [name for name in list(sys.modules) if name.partition(".")[0] not in sys.stdlib_module_names]
         modules += map(sys.modules.get, names)
         gc.unfreeze()  # for the files that are in cycles
-        for number in system.STOP_SIGNALS:
+        for number in signals.stop_signals():
             signal.signal(number, signal.SIG_IGN)  # the exit removes handlers that are written in Python
-    deadline = threading.Timer(EXIT_GRACE, lambda _: os._exit(code), [modules])
+    deadline = threading.Timer(min(EXIT_GRACE, within), lambda _: os._exit(code), [modules])
     deadline.daemon = True
     with signals.caught(lambda *_: None):
         try:

@@ -4,7 +4,7 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any
 
@@ -21,21 +21,63 @@ _forking = threading.local()
 
 
 class StopSignals:
-    """Remembers the first signal, and ends the process at a second one, after calling ``before_exit``."""
+    """Remembers the first signal, and ends the process at a second one, after calling ``before_exit``.
 
-    def __init__(self, before_exit: Callable[[], None] = lambda: None) -> None:
+    A second SIGTERM may come from a script, so it does nothing while ``would_lose_job``.
+    """
+
+    def __init__(
+        self,
+        before_exit: Callable[[], None] = lambda: None,
+        *,
+        would_lose_job: Callable[[], bool] = lambda: False,
+    ) -> None:
         self.first: signal.Signals | None = None
         self._first_at: float | None = None
         self._before_exit = before_exit
+        self._would_lose_job = would_lose_job
 
     def __call__(self, number: int, _frame: object) -> None:
         """Take no lock: a signal can interrupt the main thread while it holds any."""
+        self.first = self.first or signal.Signals(number)
+        if number in system.OTHER_STOP_SIGNALS:
+            return
         if self._first_at is None:
-            self.first, self._first_at = signal.Signals(number), clock.monotonic()
-        elif clock.monotonic() - self._first_at >= SAME_SIGNAL_WITHIN:
+            self._first_at = clock.monotonic()
+        elif clock.monotonic() - self._first_at < SAME_SIGNAL_WITHIN:
+            return
+        elif number == signal.SIGTERM and self._would_lose_job():
+            _say(b"action=signal_ignored reason=second_signal: a job would be lost. SIGINT ends the worker\n")
+        else:
             self._before_exit()
-            os.write(2, b"action=worker_killed reason=second_signal\n")
+            _say(b"action=worker_killed reason=second_signal\n")
             os._exit(128 + number)
+
+
+def _say(line: bytes) -> None:
+    with suppress(OSError):  # the terminal or the pipe is gone
+        os.write(2, line)
+
+
+def stop_signals() -> list[signal.Signals]:
+    """Return the signals that stop this process: not those that the project handles, or nohup ignores."""
+    others = [
+        each for each in system.OTHER_STOP_SIGNALS if each in _caught or system.has_default_action(each)
+    ]
+    return [*system.STOP_SIGNALS, *others]
+
+
+def ignore_user_signals() -> list[signal.Signals]:
+    """Ignore those that the project doesn't handle, and return them. Only the main thread can.
+
+    Children inherit that. So a signal to the whole group ends no handler's program, and no child that starts.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        return []
+    unused = list(filter(system.has_default_action, system.USER_SIGNALS))
+    for number in unused:
+        signal.signal(number, signal.SIG_IGN)
+    return unused
 
 
 def exit_on_sigterm_as_pid_1() -> None:
@@ -55,12 +97,15 @@ def caught(handler: Callable[[int, Any], object]) -> Iterator[None]:
         return
     _watch_forks()
     outer = dict(_caught)
-    for number in system.STOP_SIGNALS:
+    ignored = ignore_user_signals()
+    for number in stop_signals():
         _caught[number] = signal.signal(number, handler)
     try:
         yield
     finally:
         _let_go()
+        for number in ignored:
+            signal.signal(number, signal.SIG_DFL)
         for each, before in outer.items():
             _caught[each] = before
 

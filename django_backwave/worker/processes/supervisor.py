@@ -11,6 +11,7 @@ can't use its shard is tried again, so that a shard which is away holds up no ot
 ``dead_workers.py`` ends a dead child's leases at once.
 """
 
+import math
 import os
 import threading
 from collections.abc import Callable, Sequence
@@ -18,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from django_backwave import system
-from django_backwave.core.driver.driver import FLUSH_GRACE, STOP_GRACE
+from django_backwave.core.driver.driver import longest_stop
 from django_backwave.core.policy import Backoff
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
@@ -48,7 +49,11 @@ SILENCE = 5.0
 FROZEN = 60.0
 
 #: Seconds that a child has, after its own graces, to say its last and end its process.
-KILL_GRACE = 5.0
+KILL_GRACE = 10.0
+
+#: Seconds for which a supervisor that ends waits for the database. At a stop it waits no longer than its
+#: children may take, and at least ``LEAST_WAIT`` after the last one's end.
+LAST_WAIT, LEAST_WAIT = 10.0, 0.2
 
 
 @dataclass(slots=True)
@@ -96,7 +101,7 @@ class Supervisor:
         self.exited = threading.Event()
         self._command = command
         self._frozen_after = lease + FROZEN
-        self._patience = shutdown_timeout + STOP_GRACE + FLUSH_GRACE + KILL_GRACE
+        self._longest_stop = longest_stop(shutdown_timeout)
         self._drain = drain
         self._heartbeat_file = heartbeat_file and HeartbeatFile(heartbeat_file)
         self._parent = parent
@@ -104,17 +109,20 @@ class Supervisor:
         self._jitter = jitter
         served: list[str | None] = [*shards] or [None]
         self._seats = [_Seat(shard) for _ in range(processes) for shard in served]
-        self._dead_workers: dict[str | None, DeadWorkers | Apart] = {
-            shard: Apart(DeadWorkers(using=shard if shards[1:] else using, lease=lease, jitter=jitter), shard)
-            for shard in shards
-        } or {None: DeadWorkers(using=using, lease=lease, jitter=jitter)}
+        self._dead_workers = {
+            shard: Apart(
+                DeadWorkers(using=shard if shard and shards[1:] else using, lease=lease, jitter=jitter), shard
+            )
+            for shard in served
+        }
         self._several = len(shards) > 1
         self._loaded = False  # a child has loaded the project
         self._worked = False  # a child has run jobs since all shards were last begun to be drained
         self._left_jobs: dict[str | None, bool] = {}  # by shard, as its last child to drain has found
         self._proven = False  # a child has come up
         self._asked = False
-        self._signals = signals.StopSignals(self._kill_all)
+        self._signals = signals.StopSignals(self._kill_all, would_lose_job=self._has_last_attempt)
+        self._end_at = math.inf  # when the time to stop is up
         self._kill_at: float | None = None  # once a stop has been ordered
         self._code = 0
         self._touched_at = -TOUCH_EVERY
@@ -131,9 +139,7 @@ class Supervisor:
                 while not self._over():
                     self._round(clock.monotonic())
                     self.exited.wait(WATCH_EVERY)
-                now = clock.monotonic()
-                for each in self._dead_workers.values():
-                    each.settle_all(now)
+                self._settle_last(clock.monotonic())
                 self._code = self._companions.code or self._code or int(any(self._left_jobs.values()))
         finally:
             self.exited.set()
@@ -154,6 +160,16 @@ class Supervisor:
             child.kill()
         self._companions.kill()
 
+    def _has_last_attempt(self) -> bool:
+        return any(child.has_last_attempt for child in self._children())
+
+    def _settle_last(self, now: float) -> None:
+        end = min(now + LAST_WAIT, max(self._end_at, now + LEAST_WAIT))
+        for each in self._dead_workers.values():
+            each.finish()
+        for each in self._dead_workers.values():
+            each.wait(until=end)
+
     def _children(self) -> list[Child]:
         return [seat.child for seat in self._seats if seat.child is not None]
 
@@ -173,8 +189,6 @@ class Supervisor:
             self._start_due(now)
         elif now >= self._kill_at:
             self._kill_the_rest()
-        for each in self._dead_workers.values():
-            each.settle(now)
         self._touch_heartbeat_file(now)
 
     # Starts and ends.
@@ -269,18 +283,19 @@ class Supervisor:
             )
 
     def _stop(self, now: float) -> None:
-        self._kill_at = now + self._patience
+        self._end_at = now + self._longest_stop
+        self._kill_at = self._end_at + KILL_GRACE
         children = self._children()
         for child in children:
             child.stop()
         asked = self._signals.first is not None or self._asked
-        self._companions.stop(asked=asked, patience=self._patience)
+        self._companions.stop(asked=asked, patience=self._kill_at - now)
         if asked:
             reason = self._signals.first.name if self._signals.first else "asked"
             logger.info("action=supervisor_stopping reason=%s children=%s", reason, len(children))
 
     def _kill_the_rest(self) -> None:
-        self._kill_at = float("inf")
+        self._kill_at = self._end_at = math.inf  # the host is in no hurry, so the last settle gets its time
         for child in self._children():
             child.kill()
             logger.error("action=child_killed worker=%s: it had not ended in time", child.name or "unnamed")

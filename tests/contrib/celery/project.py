@@ -5,6 +5,7 @@ import logging
 import os
 import re
 import signal
+import subprocess
 import sys
 import time
 from contextlib import nullcontext
@@ -20,7 +21,7 @@ from django.db import connection, transaction
 from kombu import Exchange, Queue
 
 from django_backwave import Limit, Snooze
-from tests.processes import append, journal, wait_until
+from tests.processes import PROGRAM, append, journal, wait_until
 
 FOLDER = Path(os.environ["BACKWAVE_TEST_CELERY_FOLDER"])
 JOURNAL = FOLDER / "journal"
@@ -331,6 +332,19 @@ def gated(self):
     while not (FOLDER / self.request.id).exists():
         time.sleep(0.02)
     raise self.retry(countdown=1)
+
+
+@app.task(name="held")
+def held(name):
+    note(name)
+    wait_until((FOLDER / name).exists, deadline=600)
+    return note(f"{name} ended")
+
+
+@app.task(name="converts", acks_late=True)
+def converts(folder):
+    subprocess.run(["sh", "-c", PROGRAM], cwd=folder, check=True)
+    return "converted"
 
 
 @app.task(name="pid")

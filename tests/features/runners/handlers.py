@@ -391,7 +391,8 @@ def litters():
 def finds():
     assert not FOLDER.samefile(Path.cwd())
     os.kill(os.getpid(), signal.SIGTERM)
-    defaults = [signal.getsignal(number) is signal.SIG_DFL for number in (signal.SIGALRM, signal.SIGUSR1)]
+    usual = {signal.SIGALRM: signal.SIG_DFL, signal.SIGUSR1: signal.SIG_IGN}
+    defaults = [signal.getsignal(number) is action for number, action in usual.items()]
     return [defaults, signal.getitimer(signal.ITIMER_REAL)[0], list(signal.pthread_sigmask(0, []))]
 
 
