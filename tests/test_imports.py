@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 import django_backwave
-from django_backwave.admin import jobs, later, operations
+from django_backwave.admin.jobs import operations
+from django_backwave.admin.jobs import views as jobs
 
 pytestmark = pytest.mark.rest
 
@@ -43,7 +44,7 @@ print(*sys.modules)
 """
 
 NEVER = (
-    "admin.display",
+    "admin.common.display",
     "amqp.receivers",
     "contrib",
     "core.protocol",
@@ -62,23 +63,25 @@ def test_the_start_the_urlconf_and_the_checks_import_only_what_they_need() -> No
     lines = subprocess.check_output([sys.executable, "-c", PROJECT], cwd=root, text=True).splitlines()
     started, checked = ({name.partition("django_backwave.")[2] for name in line.split()} for line in lines)
 
-    assert "admin.jobs" in started
+    assert "admin.jobs.views" in started
     assert started & {*NEVER, *ONLY_FOR_CHECKS} == set()
     assert checked & {*NEVER, *ONLY_FOR_CHECKS} == set(ONLY_FOR_CHECKS)
 
 
 def test_each_stand_in_loads_the_module_that_type_checkers_see() -> None:
-    tree = ast.parse(Path(later.__file__).read_text())
-    seen = {
-        alias.asname or alias.name: f"{node.module}.{alias.name}"
-        for node in ast.walk(tree)
-        if isinstance(node, ast.ImportFrom) and node not in tree.body
-        for alias in node.names
-    }
+    loaded, seen = {}, {}
+    for file in Path(django_backwave.__file__).with_name("admin").rglob("*.py"):
+        for block in (node for node in ast.parse(file.read_text()).body if isinstance(node, ast.If)):
+            for line in block.orelse:
+                if isinstance(line.value, ast.Call):
+                    loaded[file, line.targets[0].id] = f"django_backwave.{line.value.args[0].value}"
+            for line in block.body:
+                for alias in line.names if isinstance(line, ast.ImportFrom) else ():
+                    seen[file, alias.asname or alias.name] = f"{line.module}.{alias.name}"
 
-    assert {name: getattr(later, name)._path for name in seen} == seen
-    assert later._HOMES.keys() <= seen.keys()
-    assert later.display.when is import_module(seen["display"]).when
+    assert loaded
+    assert loaded == seen
+    assert jobs.display.when is import_module("django_backwave.admin.common.display").when
 
 
 def test_each_operation_has_an_address() -> None:

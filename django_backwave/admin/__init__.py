@@ -1,7 +1,7 @@
 """The Django admin. Importing it registers the pages."""
 
 from django_backwave.admin.actions import ActionAdmin
-from django_backwave.admin.jobs import JobAdmin
+from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.admin.keys import KeyAdmin
 from django_backwave.admin.leases import LeaseAdmin
 from django_backwave.admin.limits import LimitAdmin

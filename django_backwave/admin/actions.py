@@ -1,7 +1,7 @@
 """The list of operators' actions, which outlive their jobs."""
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.contrib import admin
 from django.http import HttpRequest
@@ -9,11 +9,18 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin.base import ListedAdmin
-from django_backwave.admin.later import display, page
-from django_backwave.admin.links import address, linked
+from django_backwave.admin.common.base import ListedAdmin
+from django_backwave.admin.common.links import address, linked
+from django_backwave.admin.later import later
 from django_backwave.base.durations import NOTHING
 from django_backwave.models import Action
+
+if TYPE_CHECKING:
+    from django_backwave.admin.common import display
+    from django_backwave.admin.jobs import page
+else:
+    display = later("admin.common.display")
+    page = later("admin.jobs.page")
 
 
 @admin.register(Action)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django import forms
 from django.contrib import admin, messages
@@ -15,22 +15,11 @@ from django.http import HttpRequest, HttpResponseRedirect
 from django.utils.html import format_html_join
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin.base import OPERATE, ReadOnlyAdmin
-from django_backwave.admin.later import (
-    client_limits,
-    core_limits,
-    databases,
-    display,
-    limit_gates,
-    limit_names,
-    limit_reads,
-    limit_store,
-    operations,
-    pending,
-)
-from django_backwave.admin.links import address, job_link, linked
-from django_backwave.admin.numbers import FractionField, WholeField
-from django_backwave.admin.table import TEXT, Table
+from django_backwave.admin.common.base import OPERATE, ReadOnlyAdmin
+from django_backwave.admin.common.links import address, job_link, linked
+from django_backwave.admin.common.numbers import FractionField, WholeField
+from django_backwave.admin.common.table import TEXT, Table
+from django_backwave.admin.later import later
 from django_backwave.base.durations import NOTHING, duration
 from django_backwave.base.instants import for_users
 from django_backwave.conf import jobs_database
@@ -39,6 +28,28 @@ from django_backwave.core.user_input import cleaned
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Limit
 from django_backwave.store.database import clock
+
+if TYPE_CHECKING:
+    from django_backwave.admin.common import databases, display
+    from django_backwave.admin.jobs import operations
+    from django_backwave.client import limits as client_limits
+    from django_backwave.core import limits as core_limits
+    from django_backwave.monitoring.reads import limits as limit_reads
+    from django_backwave.operations import limit_names
+    from django_backwave.store import pending
+    from django_backwave.store.limits import gates as limit_gates
+    from django_backwave.store.operate import limits as limit_store
+else:
+    client_limits = later("client.limits")
+    core_limits = later("core.limits")
+    databases = later("admin.common.databases")
+    display = later("admin.common.display")
+    limit_gates = later("store.limits.gates")
+    limit_names = later("operations.limit_names")
+    limit_reads = later("monitoring.reads.limits")
+    limit_store = later("store.operate.limits")
+    operations = later("admin.jobs.operations")
+    pending = later("store.pending")
 
 #: The rows of each table on a limit's page.
 SHOWN = 20

@@ -1,7 +1,7 @@
 """The messages that wait in sequences. Deleting one lets those behind it go on."""
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.contrib import admin
 from django.db.models import Model, Q, QuerySet
@@ -10,15 +10,26 @@ from django.utils.safestring import SafeString
 from django.utils.text import Truncator
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin.base import VIEW_PAYLOAD, ListedAdmin
-from django_backwave.admin.filters import TypedFilter
-from django_backwave.admin.later import display, operations, sequence_store, sequences
-from django_backwave.admin.links import address
-from django_backwave.admin.paging import Walk
+from django_backwave.admin.common.base import VIEW_PAYLOAD, ListedAdmin
+from django_backwave.admin.common.filters import TypedFilter
+from django_backwave.admin.common.links import address
+from django_backwave.admin.common.paging import Walk
+from django_backwave.admin.later import later
 from django_backwave.base.durations import NOTHING
 from django_backwave.conf import jobs_database
 from django_backwave.core.bridge import SEQUENCE_LENGTH
 from django_backwave.models import Outgoing
+
+if TYPE_CHECKING:
+    from django_backwave.admin.common import display
+    from django_backwave.admin.jobs import operations
+    from django_backwave.amqp import sequences
+    from django_backwave.amqp.store import sequences as sequence_store
+else:
+    display = later("admin.common.display")
+    operations = later("admin.jobs.operations")
+    sequence_store = later("amqp.store.sequences")
+    sequences = later("amqp.sequences")
 
 #: The characters of a body that the list shows.
 SHOWN = 200

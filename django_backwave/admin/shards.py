@@ -19,8 +19,8 @@ from django.urls import URLResolver, include, path, re_path, reverse
 from django.utils.translation import gettext as _
 from django.views.decorators.csrf import csrf_exempt
 
-from django_backwave.admin import databases, unavailable
-from django_backwave.admin.routing import outside, working_on
+from django_backwave.admin.common import databases, unavailable
+from django_backwave.admin.common.routing import outside, working_on
 from django_backwave.store.database.silence import unless_silent
 
 __all__ = ["urls"]

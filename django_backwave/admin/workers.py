@@ -1,6 +1,6 @@
 """The list of live and silent workers."""
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.contrib import admin
 from django.http import HttpRequest
@@ -9,13 +9,20 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from django_backwave.admin.base import ReadOnlyAdmin
-from django_backwave.admin.later import display, monitor
-from django_backwave.admin.links import address, linked
-from django_backwave.admin.paging import Walk
+from django_backwave.admin.common.base import ReadOnlyAdmin
+from django_backwave.admin.common.links import address, linked
+from django_backwave.admin.common.paging import Walk
+from django_backwave.admin.later import later
 from django_backwave.base.durations import seconds_between
 from django_backwave.core.user_input import without_lists
 from django_backwave.models import Worker
+
+if TYPE_CHECKING:
+    from django_backwave.admin.common import display
+    from django_backwave.store.reads import monitor
+else:
+    display = later("admin.common.display")
+    monitor = later("store.reads.monitor")
 
 
 @admin.register(Worker)

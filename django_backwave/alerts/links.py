@@ -36,7 +36,7 @@ def _path(using: str, concern: Concern | None) -> str:
     # Only here, because a project may have no admin.
     from django.contrib.admin.sites import all_sites
 
-    from django_backwave.admin.databases import main_of, site_name
+    from django_backwave.admin.common.databases import main_of, site_name
 
     mounted = get_resolver().app_dict["admin"]
     ours = (site for site in all_sites if site.name in mounted and site.is_registered(Job))

@@ -15,8 +15,8 @@ register = template.Library()
 def with_links(context: template.RequestContext, text: str, reason: Reason) -> SafeString:
     """Render a sentence of a reason, with a link for each job that it names and that is not gone."""
     # Django loads this module also without the admin.
-    from django_backwave.admin.display import in_local_time
-    from django_backwave.admin.links import address, linked
+    from django_backwave.admin.common.display import in_local_time
+    from django_backwave.admin.common.links import address, linked
 
     request = context.request
     is_gone = (

@@ -98,7 +98,7 @@ def _is_limited(request: HttpRequest) -> bool:
     """Whether the admin hides jobs from this login. The numbers would include those."""
     if not apps.is_installed("django.contrib.admin"):
         return False
-    from django_backwave.admin.visibility import hides_jobs
+    from django_backwave.admin.jobs.visibility import hides_jobs
 
     return hides_jobs(request)
 

@@ -105,7 +105,7 @@ def test_requeue_all_finds_its_jobs_below_any_number_of_newer_ones(superuser, mo
         ready()
     monkeypatch.setattr(matching, "WINDOW", 3)
     monkeypatch.setattr(matching, "MOST_WINDOWS", 1)
-    monkeypatch.setattr("django_backwave.admin.matching.LOOKS", 1)
+    monkeypatch.setattr("django_backwave.admin.jobs.matching.LOOKS", 1)
     address = url("job", "matching_requeue") + "?state=dead_lettered&error=Timeout"
 
     asked = superuser.get(address).context

@@ -12,7 +12,9 @@ from django.db import IntegrityError, connections
 from django.test import Client, override_settings
 from django.test.utils import CaptureQueriesContext
 
-from django_backwave.admin import KeyAdmin, filters, keyed
+from django_backwave.admin import KeyAdmin
+from django_backwave.admin.common import filters
+from django_backwave.admin.jobs import keyed
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Key, Operation
 from django_backwave.store import keys
@@ -555,7 +557,7 @@ def test_a_page_from_before_the_newer_job_does_not_requeue_the_old_one(superuser
 
 
 def test_the_choice_to_leave_them_out_holds_for_every_slice(superuser, monkeypatch):
-    monkeypatch.setattr("django_backwave.admin.matching.LOOKS", 0)
+    monkeypatch.setattr("django_backwave.admin.jobs.matching.LOOKS", 0)
     generation(state=JobState.DEAD_LETTERED), generation()
 
     page = submit(superuser, ask_for_all(superuser))
@@ -573,7 +575,7 @@ def test_run_again_warns_of_an_old_generation_too(superuser):
 
 
 def test_the_warning_counts_all_old_generations_and_says_how_a_pruned_job_ended(superuser, monkeypatch):
-    monkeypatch.setattr("django_backwave.admin.outdated.MOST", 2)
+    monkeypatch.setattr("django_backwave.admin.jobs.outdated.MOST", 2)
     for key in "abc":
         generation(key, state=JobState.DEAD_LETTERED)
         Job.objects.filter(pk=generation(key).pk).delete()

@@ -17,9 +17,9 @@ from django.core.exceptions import PermissionDenied
 from django.db import connections
 from django.test import Client, override_settings
 
-from django_backwave.admin import matching as pages
-from django_backwave.admin.jobs import JobAdmin
-from django_backwave.admin.operations import CANCEL
+from django_backwave.admin.jobs import matching as pages
+from django_backwave.admin.jobs.operations import CANCEL
+from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.base.ids import new_id
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Pause
@@ -534,7 +534,7 @@ def test_slices_are_transactions_of_their_own_also_with_atomic_requests(monkeypa
 @pytest.mark.parametrize("version", [(10, 11, 4), (10, 11, 5), (11, 0, 2), (11, 0, 3)])
 def test_cancel_all_warns_on_a_mariadb_that_shuffles_ids(superuser, monkeypatch, version):
     server = SimpleNamespace(mysql_is_mariadb=True, mysql_version=version)
-    monkeypatch.setattr("django_backwave.admin.matching.connections", {"default": server})
+    monkeypatch.setattr("django_backwave.admin.jobs.matching.connections", {"default": server})
 
     page = superuser.get(url("job", "matching_cancel"), {"queue": "default"})
 

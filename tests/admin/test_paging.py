@@ -10,8 +10,8 @@ from django.contrib.admin import SimpleListFilter
 from django.contrib.admin.sites import site
 from django.test import RequestFactory
 
-from django_backwave.admin import paging
-from django_backwave.admin.jobs import JobAdmin
+from django_backwave.admin.common import paging
+from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from tests.admin.conftest import told, uncapped_counts, url
@@ -158,7 +158,7 @@ def test_the_way_back_ends_on_a_whole_first_page(superuser, crowd):
 
 
 def test_too_many_tracks_fall_back_to_the_window(superuser, crowd, monkeypatch):
-    monkeypatch.setattr("django_backwave.admin.walks.MOST_TRACKS", 3)
+    monkeypatch.setattr("django_backwave.admin.jobs.walks.MOST_TRACKS", 3)
 
     there, _ = walk(superuser, "?state=ready")
 

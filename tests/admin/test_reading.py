@@ -10,8 +10,8 @@ from django.utils import timezone
 from django.utils.html import strip_tags
 
 from django_backwave import Snooze, job
-from django_backwave.admin import features
-from django_backwave.admin.tracebacks import shortened
+from django_backwave.admin.common import features
+from django_backwave.admin.jobs.tracebacks import shortened
 from django_backwave.models import Job, Key
 from django_backwave.testing import run_jobs
 from tests.admin.conftest import url

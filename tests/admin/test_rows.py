@@ -12,9 +12,9 @@ from django.utils import timezone
 from django.utils.html import strip_tags
 
 from django_backwave import JobState, operations
-from django_backwave.admin import walks
-from django_backwave.admin.jobs import JobAdmin
-from django_backwave.admin.rows import arguments_line
+from django_backwave.admin.jobs import walks
+from django_backwave.admin.jobs.rows import arguments_line
+from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.models import Action, Job
 from django_backwave.monitoring.reads import listed as reads
 from tests.admin.conftest import SECRETS, VIEWS, but_for_retries, secretive, staff, told, url
@@ -159,7 +159,7 @@ def test_each_way_to_wait_has_its_list(viewer, monkeypatch):
     due, later, limited = one(), ready(run_after=after(60)), in_lane("mail/a")
     behind, held = one(due), one(dead())
     sweep()
-    monkeypatch.setattr("django_backwave.admin.paging.WINDOW", 2)
+    monkeypatch.setattr("django_backwave.admin.common.paging.WINDOW", 2)
     dead(), dead()  # a search among the newest jobs would find only these
     expected = {"limited": [limited], "after": [behind, held], "held": [held], "due": [due], "later": [later]}
 
@@ -197,7 +197,7 @@ def test_one_tenant_s_flood_is_cancelled(superuser):
 def test_cancel_all_takes_every_job_with_a_tag_but_only_for_who_may_see_tags(
     superuser, canceller, monkeypatch
 ):
-    monkeypatch.setattr("django_backwave.admin.filters.MOST_TAGGED", 1)
+    monkeypatch.setattr("django_backwave.admin.common.filters.MOST_TAGGED", 1)
     jobs = [one(tags=[("customer", number)]) for number in ("7", "7", "8")]
     address = url("job", "matching_cancel") + "?tag=customer%3D7"
 
@@ -280,7 +280,7 @@ def test_ticked_jobs_are_discarded_after_a_question(canceller):
 
 
 def test_discard_all_keeps_its_note_and_spares_what_died_after_the_question(superuser, monkeypatch, clock):
-    monkeypatch.setattr("django_backwave.admin.matching.SLICES", 1)
+    monkeypatch.setattr("django_backwave.admin.jobs.matching.SLICES", 1)
     monkeypatch.setattr("django_backwave.store.operate.matching.SLICE", 1)
     dead(), clock.advance(seconds=1), dead(), clock.advance(seconds=1)
     address = url("job", "matching_discard") + "?state=dead-lettered&error=ValueError"

@@ -8,7 +8,8 @@ from django.contrib import admin
 from django.contrib.admin.utils import quote
 
 from django_backwave import schedules
-from django_backwave.admin import JobAdmin, display
+from django_backwave.admin import JobAdmin
+from django_backwave.admin.common import display
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Schedule
 from tests.admin.conftest import staff, told, url

@@ -4,7 +4,8 @@ from uuid import uuid4
 
 import pytest
 
-from django_backwave.admin import JobAdmin, paging
+from django_backwave.admin import JobAdmin
+from django_backwave.admin.common import paging
 from django_backwave.models import Job
 from tests.admin.by_hand import keyed, spread
 from tests.admin.conftest import told, url

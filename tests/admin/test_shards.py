@@ -23,7 +23,8 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import include, path, reverse
 
 from django_backwave import conf, current_shard, on_shard, schedules
-from django_backwave.admin import JobAdmin, databases, shards
+from django_backwave.admin import JobAdmin, shards
+from django_backwave.admin.common import databases
 from django_backwave.base.ids import new_id
 from django_backwave.core.bridge import DELIVER
 from django_backwave.core.outcome import ErrorInfo, Failed

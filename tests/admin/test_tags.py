@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from django_backwave.admin import filters
+from django_backwave.admin.common import filters
 from django_backwave.client.notes import Progress
 from django_backwave.models import Job
 from tests.admin.conftest import staff, told, url

@@ -65,7 +65,7 @@ def test_a_job_s_page_offers_nothing_to_save(superuser):
 
 
 def test_the_list_leads_on(superuser, monkeypatch):
-    monkeypatch.setattr("django_backwave.admin.jobs.JobAdmin.list_per_page", 2)
+    monkeypatch.setattr("django_backwave.admin.jobs.views.JobAdmin.list_per_page", 2)
     for _ in range(3):
         ready()
 

@@ -6,7 +6,8 @@ from html import unescape
 import pytest
 from django.contrib import admin
 
-from django_backwave.admin import JobAdmin, latches
+from django_backwave.admin import JobAdmin
+from django_backwave.admin.jobs import latches
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import workflow

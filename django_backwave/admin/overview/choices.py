@@ -6,8 +6,8 @@ from django.http import HttpRequest
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 
-from django_backwave.admin import display
-from django_backwave.admin.links import linked
+from django_backwave.admin.common import display
+from django_backwave.admin.common.links import linked
 
 #: The most rows of a part that was opened: each of them costs reads.
 MOST_OPENED = 200

@@ -1,6 +1,6 @@
 """Puts the overview into the admin's side bar."""
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.contrib import admin
 from django.core.exceptions import PermissionDenied
@@ -10,9 +10,14 @@ from django.urls import path, reverse
 from django.utils.text import format_lazy
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin.base import ReadOnlyAdmin
-from django_backwave.admin.later import viewer
+from django_backwave.admin.common.base import ReadOnlyAdmin
+from django_backwave.admin.later import later
 from django_backwave.models import Overview
+
+if TYPE_CHECKING:
+    from django_backwave.admin.overview import viewer
+else:
+    viewer = later("admin.overview.viewer")
 
 # The admin sorts its menu by these names. A page doesn't show the space, and it sorts before every letter.
 Overview._meta.verbose_name_plural = format_lazy(" {}", _("Overview"))

@@ -6,13 +6,13 @@ from django.utils.html import format_html, format_html_join
 from django.utils.timezone import localtime
 from django.utils.translation import gettext as _
 
-from django_backwave.admin import display
-from django_backwave.admin.links import linked
+from django_backwave.admin.common import display
+from django_backwave.admin.common.links import linked
+from django_backwave.admin.common.table import BUTTONS, COUNT, TEXT, Table
 from django_backwave.admin.overview import pictures
 from django_backwave.admin.overview.choices import Part
 from django_backwave.admin.overview.viewer import Viewer
 from django_backwave.admin.overview.work import chosen, percent
-from django_backwave.admin.table import BUTTONS, COUNT, TEXT, Table
 from django_backwave.base.durations import NOTHING, duration
 from django_backwave.core.tally import KEPT, OTHER, UNTIMED, Span, hour_of, minute_of, percentile, start_of
 from django_backwave.monitoring.attention import error_label, group_query

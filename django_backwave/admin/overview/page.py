@@ -12,12 +12,12 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_backwave import conf, system
-from django_backwave.admin import databases, display
+from django_backwave.admin.common import databases, display
+from django_backwave.admin.common.queue_table import QueueTable
+from django_backwave.admin.common.routing import outside
 from django_backwave.admin.overview import names, tables, work
 from django_backwave.admin.overview.choices import Part, address_with
 from django_backwave.admin.overview.viewer import Viewer
-from django_backwave.admin.queue_table import QueueTable
-from django_backwave.admin.routing import outside
 from django_backwave.core.tally import Span
 from django_backwave.monitoring.attention import WORDS, concerns, tone
 from django_backwave.monitoring.findings import Concern

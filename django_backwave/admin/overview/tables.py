@@ -5,11 +5,11 @@ from typing import Any
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 
-from django_backwave.admin import display
-from django_backwave.admin.links import linked
+from django_backwave.admin.common import display
+from django_backwave.admin.common.links import linked
+from django_backwave.admin.common.table import COUNT, TEXT, Table
 from django_backwave.admin.overview.choices import Part
 from django_backwave.admin.overview.viewer import Viewer
-from django_backwave.admin.table import COUNT, TEXT, Table
 from django_backwave.base.durations import NOTHING, duration, seconds_between
 from django_backwave.base.wordings import reason
 from django_backwave.client.notes import Progress

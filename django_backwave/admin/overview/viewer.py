@@ -8,8 +8,8 @@ from django.contrib import admin
 from django.contrib.admin.sites import all_sites
 from django.http import HttpRequest
 
-from django_backwave.admin.jobs import JobAdmin
-from django_backwave.admin.links import address
+from django_backwave.admin.common.links import address
+from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.models import Job
 
 

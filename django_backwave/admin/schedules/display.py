@@ -12,8 +12,8 @@ from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString, mark_safe
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin import display
-from django_backwave.admin.links import address, linked
+from django_backwave.admin.common import display
+from django_backwave.admin.common.links import address, linked
 from django_backwave.base.durations import NOTHING
 from django_backwave.base.instants import for_users
 from django_backwave.exceptions import InvalidSchedule

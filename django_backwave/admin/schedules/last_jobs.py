@@ -5,14 +5,15 @@ from django.http import HttpRequest
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
-from django_backwave.admin import display, page
-from django_backwave.admin.filters import named
-from django_backwave.admin.jobs import JobAdmin
-from django_backwave.admin.links import address, job_link, linked
-from django_backwave.admin.paging import Walk, read_page
-from django_backwave.admin.rows import state_cell
+from django_backwave.admin.common import display
+from django_backwave.admin.common.filters import named
+from django_backwave.admin.common.links import address, job_link, linked
+from django_backwave.admin.common.paging import Walk, read_page
+from django_backwave.admin.common.table import TEXT, Table
+from django_backwave.admin.jobs import page
+from django_backwave.admin.jobs.rows import state_cell
+from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.admin.schedules.display import Shown
-from django_backwave.admin.table import TEXT, Table
 from django_backwave.features.schedules.decide import key_of
 from django_backwave.models import Job
 from django_backwave.store.reads import generations

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.contrib import admin, messages
 from django.contrib.admin.utils import unquote
@@ -16,24 +16,9 @@ from django.urls import path
 from django.utils.translation import gettext_lazy as _
 
 from django_backwave import shards
-from django_backwave.admin.base import OPERATE, VIEW_PAYLOAD, ReadOnlyAdmin
-from django_backwave.admin.later import (
-    crontab,
-    declarations,
-    display,
-    generations,
-    last_jobs,
-    monitor,
-    operations,
-    page,
-    schedule_display,
-    schedule_forms,
-    schedule_reads,
-    schedule_store,
-    schedules,
-    scheduling,
-)
-from django_backwave.admin.links import address, back_or
+from django_backwave.admin.common.base import OPERATE, VIEW_PAYLOAD, ReadOnlyAdmin
+from django_backwave.admin.common.links import address, back_or
+from django_backwave.admin.later import later
 from django_backwave.base.durations import NOTHING
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import NAME_LENGTH
@@ -41,6 +26,35 @@ from django_backwave.core.user_input import cleaned
 from django_backwave.exceptions import InvalidJob, ScheduleNotFound
 from django_backwave.models import Schedule
 from django_backwave.store.database.transactions import committing
+
+if TYPE_CHECKING:
+    from django_backwave import schedules
+    from django_backwave.admin.common import display
+    from django_backwave.admin.jobs import operations, page
+    from django_backwave.admin.schedules import display as schedule_display
+    from django_backwave.admin.schedules import forms as schedule_forms
+    from django_backwave.admin.schedules import last_jobs
+    from django_backwave.features.schedules import crontab
+    from django_backwave.features.schedules import declared as declarations
+    from django_backwave.features.schedules import reads as schedule_reads
+    from django_backwave.features.schedules import schedule as scheduling
+    from django_backwave.features.schedules.store import operate as schedule_store
+    from django_backwave.store.reads import generations, monitor
+else:
+    crontab = later("features.schedules.crontab")
+    declarations = later("features.schedules.declared")
+    display = later("admin.common.display")
+    generations = later("store.reads.generations")
+    last_jobs = later("admin.schedules.last_jobs")
+    monitor = later("store.reads.monitor")
+    operations = later("admin.jobs.operations")
+    page = later("admin.jobs.page")
+    schedule_display = later("admin.schedules.display")
+    schedule_forms = later("admin.schedules.forms")
+    schedule_reads = later("features.schedules.reads")
+    schedule_store = later("features.schedules.store.operate")
+    schedules = later("schedules")
+    scheduling = later("features.schedules.schedule")
 
 #: Whoever has it can run every job with any arguments, so no other permission includes it.
 STORE = "django_backwave.store_schedule"

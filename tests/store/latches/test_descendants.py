@@ -237,7 +237,7 @@ class TestInTheAdmin:
 
     def test_discard_all_keeps_the_answer_from_request_to_request(self, root, monkeypatch):
         monkeypatch.setattr(matching, "SLICE", 1)
-        monkeypatch.setattr("django_backwave.admin.matching.SLICES", 1)
+        monkeypatch.setattr("django_backwave.admin.jobs.matching.SLICES", 1)
         child = one(parent := one())
         fail(parent)
 

@@ -14,8 +14,8 @@ from django.utils.html import format_html, format_html_join, strip_tags
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from django_backwave.admin import display
-from django_backwave.admin.links import address, linked
+from django_backwave.admin.common import display
+from django_backwave.admin.common.links import address, linked
 from django_backwave.base.instants import to_utc
 from django_backwave.client import discovery
 from django_backwave.client.arguments.showing import value_text

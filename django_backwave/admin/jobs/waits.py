@@ -2,19 +2,32 @@
 
 from collections.abc import Collection
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.db.models import Q, QuerySet
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin.filters import MOST_SUGGESTIONS, TypedFilter
-from django_backwave.admin.later import core_limits, latch_reads, latch_rows, limit_reads, listed
+from django_backwave.admin.common.filters import MOST_SUGGESTIONS, TypedFilter
+from django_backwave.admin.later import later
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import LANE_LENGTH
 from django_backwave.core.states import READY, WAITING
 from django_backwave.core.user_input import cleaned
 from django_backwave.models import Limit
 from django_backwave.store.database import clock
+
+if TYPE_CHECKING:
+    from django_backwave.core import limits as core_limits
+    from django_backwave.monitoring.reads import latches as latch_reads
+    from django_backwave.monitoring.reads import limits as limit_reads
+    from django_backwave.monitoring.reads import listed
+    from django_backwave.store.latches import rows as latch_rows
+else:
+    core_limits = later("core.limits")
+    latch_reads = later("monitoring.reads.latches")
+    latch_rows = later("store.latches.rows")
+    limit_reads = later("monitoring.reads.limits")
+    listed = later("monitoring.reads.listed")
 
 WAITS = {
     "due": _("a worker"),

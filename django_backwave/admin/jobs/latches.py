@@ -10,8 +10,8 @@ from django.db.models import QuerySet
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 
-from django_backwave.admin import display
-from django_backwave.admin.links import address, linked
+from django_backwave.admin.common import display
+from django_backwave.admin.common.links import address, linked
 from django_backwave.core.latches import IfFailed
 from django_backwave.core.states import GIVEN_UP, JobState
 from django_backwave.models import Job

@@ -11,8 +11,8 @@ from django.urls import NoReverseMatch, reverse
 from django.utils.translation import gettext as _
 
 from django_backwave import conf
-from django_backwave.admin.links import address
-from django_backwave.admin.routing import outside
+from django_backwave.admin.common.links import address
+from django_backwave.admin.common.routing import outside
 from django_backwave.monitoring.reads.figures import Figures
 from django_backwave.store.database.aliases import watched
 from django_backwave.store.database.silence import unless_silent

@@ -9,9 +9,9 @@ from django.utils.safestring import SafeString, mark_safe
 from django.utils.translation import gettext as _
 
 from django_backwave import conf
-from django_backwave.admin import display
-from django_backwave.admin.base import VIEW_PAYLOAD
-from django_backwave.admin.tracebacks import shortened
+from django_backwave.admin.common import display
+from django_backwave.admin.common.base import VIEW_PAYLOAD
+from django_backwave.admin.jobs.tracebacks import shortened
 from django_backwave.base.durations import duration, seconds_between
 from django_backwave.base.instants import for_users
 from django_backwave.core.bounds import KEPT_ATTEMPTS

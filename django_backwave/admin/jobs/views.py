@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 from uuid import UUID
 
@@ -14,15 +14,15 @@ from django.contrib.admin.options import IS_POPUP_VAR, TO_FIELD_VAR
 from django.contrib.admin.utils import unquote
 from django.contrib.admin.views.main import SEARCH_VAR
 from django.core.exceptions import BadRequest, PermissionDenied, ValidationError
-from django.db.models import Q, QuerySet
+from django.db.models import QuerySet
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin.base import OPERATE, VIEW_PAYLOAD, ReadOnlyAdmin
-from django_backwave.admin.filters import (
+from django_backwave.admin.common.base import VIEW_PAYLOAD, ReadOnlyAdmin
+from django_backwave.admin.common.filters import (
     ChildFilter,
     ErrorFilter,
     ExactNameFilter,
@@ -33,38 +33,55 @@ from django_backwave.admin.filters import (
     StateFilter,
     TagFilter,
 )
-from django_backwave.admin.later import (
-    attempts,
-    changelist,
-    confirm,
-    counts,
-    databases,
-    display,
-    elsewhere,
-    enqueue,
-    job_rows,
-    keyed,
-    latches,
-    matching,
-    name_reads,
-    operations,
-    outdated,
-    page,
-    steps,
-    walks,
-)
-from django_backwave.admin.links import address
-from django_backwave.admin.paging import Walk
-from django_backwave.admin.queues import PauseAdmin
-from django_backwave.admin.times import SinceFilter, UntilFilter
-from django_backwave.admin.waits import LaneFilter, WaitsFilter
+from django_backwave.admin.common.links import address
+from django_backwave.admin.common.paging import Walk
+from django_backwave.admin.jobs.access import JobAccess
+from django_backwave.admin.jobs.times import SinceFilter, UntilFilter
+from django_backwave.admin.jobs.waits import LaneFilter, WaitsFilter
+from django_backwave.admin.later import later
 from django_backwave.conf import jobs_database
 from django_backwave.core.user_input import ids_in, read_name
 from django_backwave.models import Job, Pause
 from django_backwave.store.database.transactions import non_atomic
 
-#: Columns that need ``view_payload``; they may be large, too, and no list reads them.
-_SECRET = ("payload", "output", "cause", "headers")
+if TYPE_CHECKING:
+    from django_backwave.admin.common import changelist, databases, display
+    from django_backwave.admin.jobs import (
+        attempts,
+        confirm,
+        counts,
+        elsewhere,
+        enqueue,
+        keyed,
+        latches,
+        matching,
+        operations,
+        outdated,
+        page,
+        steps,
+        walks,
+    )
+    from django_backwave.admin.jobs import rows as job_rows
+    from django_backwave.operations import names as name_reads
+else:
+    attempts = later("admin.jobs.attempts")
+    changelist = later("admin.common.changelist")
+    confirm = later("admin.jobs.confirm")
+    counts = later("admin.jobs.counts")
+    databases = later("admin.common.databases")
+    display = later("admin.common.display")
+    elsewhere = later("admin.jobs.elsewhere")
+    enqueue = later("admin.jobs.enqueue")
+    job_rows = later("admin.jobs.rows")
+    keyed = later("admin.jobs.keyed")
+    latches = later("admin.jobs.latches")
+    matching = later("admin.jobs.matching")
+    name_reads = later("operations.names")
+    operations = later("admin.jobs.operations")
+    outdated = later("admin.jobs.outdated")
+    page = later("admin.jobs.page")
+    steps = later("admin.jobs.steps")
+    walks = later("admin.jobs.walks")
 
 #: The operations that can be done to all jobs that match, and all operations. Each has an address.
 _TO_ALL = ("cancel", "requeue", "discard")
@@ -102,7 +119,7 @@ def run_again_selected(
 
 
 @admin.register(Job)
-class JobAdmin(ReadOnlyAdmin):
+class JobAdmin(JobAccess):
     """Shows jobs; changes them only through the store's functions for operators."""
 
     list_display = ("short_id", "name_column", "state_column", "when")
@@ -121,7 +138,6 @@ class JobAdmin(ReadOnlyAdmin):
         ParentFilter,
         ChildFilter,
     )
-    list_defer = _SECRET
     search_fields = ("id__exact",)
     search_help_text = _("Paste job ids, full or short, or a log line.")
     actions = (cancel_selected, requeue_selected, discard_selected, run_again_selected)
@@ -133,11 +149,6 @@ class JobAdmin(ReadOnlyAdmin):
         css = {"all": ["django_backwave/jobs.css"]}
 
     # The list.
-
-    def get_queryset(self, request: HttpRequest) -> QuerySet[Job]:
-        """Don't load arguments, outputs and causes for users who may not see them."""
-        jobs = super().get_queryset(request)
-        return jobs if request.user.has_perm(VIEW_PAYLOAD) else jobs.defer(*_SECRET)
 
     def get_list_filter(self, request: HttpRequest) -> Any:
         """Offer tags to those who may see them."""
@@ -162,16 +173,6 @@ class JobAdmin(ReadOnlyAdmin):
             error = row.details.error
             row.error_url = error and f"?{urlencode(kept | {'state': row.job_state.label, 'error': error})}"
 
-    def details(self, request: HttpRequest, jobs: Sequence[Job]) -> dict[UUID, job_rows.Details]:
-        """Return what rows show of jobs. Secrets only of those whose own page would show them."""
-        secrets = request.user.has_perm(VIEW_PAYLOAD)
-        return job_rows.details(
-            jobs,
-            may_read=lambda job: secrets and self.has_view_permission(request, job),
-            visible=self.get_queryset(request),
-            site=self.admin_site.name,
-        )
-
     @admin.display(description=_("id"))
     def short_id(self, job: Job) -> SafeString:
         """The id's end, with its failures or its generation below."""
@@ -194,38 +195,6 @@ class JobAdmin(ReadOnlyAdmin):
         return display.two_lines(display.relative_only(job.finished_at or job.due_at, job.read_at), took)
 
     # Operations.
-
-    def has_cancel_permission(self, request: HttpRequest) -> bool:
-        """Whether the user may cancel."""
-        return operations.CANCEL.allowed(request)
-
-    def has_requeue_permission(self, request: HttpRequest) -> bool:
-        """Whether the user may requeue."""
-        return operations.REQUEUE.allowed(request)
-
-    def has_discard_permission(self, request: HttpRequest) -> bool:
-        """Whether the user may discard: whoever may cancel, because a discarded job ends cancelled."""
-        return self.has_cancel_permission(request)
-
-    def has_operate_permission(self, request: HttpRequest) -> bool:
-        """Whether the user may reschedule jobs and change them."""
-        return request.user.has_perm(OPERATE)
-
-    def allows(self, request: HttpRequest, operation: operations.Operation) -> bool:
-        """Whether the user may do it, by the methods above: a project may override them."""
-        if operation is operations.DISCARD:
-            return self.has_discard_permission(request)
-        if operation.permission == operations.CANCEL.permission:
-            return self.has_cancel_permission(request)
-        if operation.permission == operations.REQUEUE.permission:
-            return self.has_requeue_permission(request)
-        return self.has_operate_permission(request)
-
-    def visible(self, request: HttpRequest) -> Q:
-        """Return the condition that the user sees a job: a project may override ``get_queryset``, too."""
-        if type(self).get_queryset is JobAdmin.get_queryset:
-            return Q()
-        return Q(pk__in=self.get_queryset(request).order_by().values("pk"))
 
     def ask_about_selected(
         self, request: HttpRequest, operation: operations.Operation
@@ -438,7 +407,7 @@ class JobAdmin(ReadOnlyAdmin):
     def _may_resume(self, request: HttpRequest) -> bool:
         """Whether this site has the page of pauses, and the user may use it."""
         pauses = self.admin_site.is_registered(Pause) and self.admin_site.get_model_admin(Pause)
-        return isinstance(pauses, PauseAdmin) and pauses.may_operate(request)
+        return isinstance(pauses, ReadOnlyAdmin) and pauses.may_operate(request)
 
 
 def _selected(request: HttpRequest) -> set[UUID]:

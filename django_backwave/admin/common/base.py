@@ -20,16 +20,27 @@ from django.urls import URLPattern
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
 
-from django_backwave.admin import unavailable
-from django_backwave.admin.filters import TypedFilter
-from django_backwave.admin.later import changelist, databases, features, searching, why
-from django_backwave.admin.paging import FirstPage, Walk
+from django_backwave.admin.common import unavailable
+from django_backwave.admin.common.filters import TypedFilter
+from django_backwave.admin.common.paging import FirstPage, Walk
+from django_backwave.admin.later import later
 from django_backwave.base.instants import for_users
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import NAME_LENGTH
 from django_backwave.core.user_input import cleaned, ids_in
 from django_backwave.models.readable import is_sound, is_unreadable
 from django_backwave.store.database import clock
+
+if TYPE_CHECKING:
+    from django_backwave.admin.common import changelist, databases, features
+    from django_backwave.admin.common import search as searching
+    from django_backwave.monitoring import why
+else:
+    changelist = later("admin.common.changelist")
+    databases = later("admin.common.databases")
+    features = later("admin.common.features")
+    searching = later("admin.common.search")
+    why = later("monitoring.why")
 
 if TYPE_CHECKING:
     ModelAdmin = admin.ModelAdmin[Any]
@@ -149,6 +160,10 @@ class ReadOnlyAdmin(ModelAdmin):
     def has_delete_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
         """Refuse: rows go by retention."""
         return False
+
+    def may_operate(self, request: HttpRequest) -> bool:
+        """Whether the user may use the buttons of this page that have no permission of their own."""
+        return self.has_view_permission(request) and request.user.has_perm(OPERATE)
 
     def lookup_allowed(self, lookup: str, value: str, request: HttpRequest | None = None) -> bool:
         """Allow our own filters only: any other lookup may read secrets letter by letter, or every row."""

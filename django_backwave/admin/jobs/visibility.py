@@ -4,8 +4,8 @@ from django.contrib.admin.sites import all_sites
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest
 
-from django_backwave.admin.databases import main_of
-from django_backwave.admin.jobs import JobAdmin
+from django_backwave.admin.common.databases import main_of
+from django_backwave.admin.jobs.access import JobAccess
 from django_backwave.models import Job
 
 
@@ -18,7 +18,7 @@ def hides_jobs(request: HttpRequest) -> bool:
         queries = [
             page.get_queryset(request).query
             for page in pages
-            if type(page).get_queryset is not JobAdmin.get_queryset
+            if type(page).get_queryset is not JobAccess.get_queryset
         ]
     except (AttributeError, PermissionDenied):  # it needs something that only the admin's own views give it
         return True

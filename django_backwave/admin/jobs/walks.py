@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from django.db.models import Q
 
-from django_backwave.admin.filters import (
+from django_backwave.admin.common.filters import (
     STATES,
     ChildFilter,
     ParentFilter,
@@ -15,9 +15,9 @@ from django_backwave.admin.filters import (
     named,
     related,
 )
-from django_backwave.admin.paging import Walk
-from django_backwave.admin.times import SinceFilter, UntilFilter
-from django_backwave.admin.waits import waiting_for
+from django_backwave.admin.common.paging import Walk
+from django_backwave.admin.jobs.times import SinceFilter, UntilFilter
+from django_backwave.admin.jobs.waits import waiting_for
 from django_backwave.conf import jobs_database
 from django_backwave.core.states import JobState
 from django_backwave.monitoring.reads import listed

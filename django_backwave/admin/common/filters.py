@@ -5,7 +5,7 @@ Suggestions don't come from a DISTINCT over the jobs, which would read millions 
 
 from collections.abc import Collection, Iterator
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django.contrib import admin, messages
@@ -14,22 +14,7 @@ from django.db.models import Model, Q, QuerySet
 from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin.later import (
-    discovery,
-    display,
-    failure_reads,
-    features,
-    generations,
-    hints,
-    latch_reads,
-    monitor,
-    name_reads,
-    notes,
-    payload,
-    registry,
-    relatives,
-    tag_store,
-)
+from django_backwave.admin.later import later
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import NAME_LENGTH, TAG_KEY_LENGTH, TAG_VALUE_LENGTH
 from django_backwave.core.latches import Side
@@ -37,6 +22,30 @@ from django_backwave.core.states import JobState
 from django_backwave.core.user_input import cleaned, ids_in, read_name
 from django_backwave.models import Key, Latch, Tag
 from django_backwave.models.job import STATE_LABELS
+
+if TYPE_CHECKING:
+    from django_backwave.admin.common import display, features, hints
+    from django_backwave.client import discovery, notes, payload, registry
+    from django_backwave.monitoring.reads import latches as latch_reads
+    from django_backwave.operations import names as name_reads
+    from django_backwave.store import tags as tag_store
+    from django_backwave.store.reads import failures as failure_reads
+    from django_backwave.store.reads import generations, monitor, relatives
+else:
+    discovery = later("client.discovery")
+    display = later("admin.common.display")
+    failure_reads = later("store.reads.failures")
+    features = later("admin.common.features")
+    generations = later("store.reads.generations")
+    hints = later("admin.common.hints")
+    latch_reads = later("monitoring.reads.latches")
+    monitor = later("store.reads.monitor")
+    name_reads = later("operations.names")
+    notes = later("client.notes")
+    payload = later("client.payload")
+    registry = later("client.registry")
+    relatives = later("store.reads.relatives")
+    tag_store = later("store.tags")
 
 #: How many suggestions a typed filter makes, at most.
 MOST_SUGGESTIONS = 200

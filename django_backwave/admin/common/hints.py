@@ -9,7 +9,7 @@ import re
 from django.db.models import QuerySet
 from django.utils.translation import gettext as _
 
-from django_backwave.admin import display
+from django_backwave.admin.common import display
 from django_backwave.client.notes import Word
 from django_backwave.core.outcome import short_class
 from django_backwave.core.user_input import Name, cleaned, exact_name

@@ -12,10 +12,10 @@ from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.translation import gettext as _
 
 from django_backwave import shards
-from django_backwave.admin.arguments import CallForm
-from django_backwave.admin.base import VIEW_PAYLOAD, ReadOnlyAdmin
-from django_backwave.admin.links import address, job_link
-from django_backwave.admin.operations import actor_of
+from django_backwave.admin.common.arguments import CallForm
+from django_backwave.admin.common.base import VIEW_PAYLOAD, ReadOnlyAdmin
+from django_backwave.admin.common.links import address, job_link
+from django_backwave.admin.jobs.operations import actor_of
 from django_backwave.base.ids import new_id
 from django_backwave.client import key_results
 from django_backwave.client.arguments.tags import call_in

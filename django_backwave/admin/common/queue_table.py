@@ -7,9 +7,9 @@ from typing import Any
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
 
-from django_backwave.admin import display
-from django_backwave.admin.links import linked
-from django_backwave.admin.table import COUNT, TEXT, Table
+from django_backwave.admin.common import display
+from django_backwave.admin.common.links import linked
+from django_backwave.admin.common.table import COUNT, TEXT, Table
 from django_backwave.base.durations import duration
 from django_backwave.core.states import JobState
 from django_backwave.core.tally import OTHER, Span, percentile, start_of

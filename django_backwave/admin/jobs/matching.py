@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from enum import Enum
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.contrib import messages
@@ -21,9 +21,9 @@ from django.template.response import TemplateResponse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from django_backwave.admin import confirm, display, outdated
-from django_backwave.admin.base import VIEW_PAYLOAD
-from django_backwave.admin.filters import (
+from django_backwave.admin.common import display
+from django_backwave.admin.common.base import VIEW_PAYLOAD
+from django_backwave.admin.common.filters import (
     STATES,
     ErrorFilter,
     ExactNameFilter,
@@ -32,8 +32,10 @@ from django_backwave.admin.filters import (
     StateFilter,
     TagFilter,
 )
-from django_backwave.admin.links import address
-from django_backwave.admin.operations import (
+from django_backwave.admin.common.links import address
+from django_backwave.admin.jobs import confirm, outdated
+from django_backwave.admin.jobs.access import JobAccess
+from django_backwave.admin.jobs.operations import (
     CANCEL,
     DISCARD,
     REQUEUE,
@@ -45,8 +47,8 @@ from django_backwave.admin.operations import (
     requeue_choices,
     tell_counts,
 )
-from django_backwave.admin.times import SinceFilter, UntilFilter, instant_in
-from django_backwave.admin.waits import WAITS, LaneFilter, WaitsFilter
+from django_backwave.admin.jobs.times import SinceFilter, UntilFilter, instant_in
+from django_backwave.admin.jobs.waits import WAITS, LaneFilter, WaitsFilter
 from django_backwave.base.ids import new_id
 from django_backwave.base.instants import for_users
 from django_backwave.conf import jobs_database
@@ -54,9 +56,6 @@ from django_backwave.core.bounds import NOTE_LENGTH
 from django_backwave.core.states import GIVEN_UP, REQUEUEABLE, JobState
 from django_backwave.models.job import STATE_LABELS
 from django_backwave.store.operate import matching as store
-
-if TYPE_CHECKING:
-    from django_backwave.admin.jobs import JobAdmin
 
 #: The most slices that one request changes, and the most windows that it searches.
 SLICES, LOOKS = 5, 40
@@ -111,7 +110,7 @@ _TEXTS = {
 }
 
 
-def links(model_admin: JobAdmin, request: HttpRequest) -> list[tuple[str, str]]:
+def links(model_admin: JobAccess, request: HttpRequest) -> list[tuple[str, str]]:
     """Return what to offer below a list, each with its address."""
     query = request.GET.copy()
     for name in ("before", "after", "_changelist_filters", "e", *(name for name in query if not query[name])):
@@ -131,7 +130,7 @@ def links(model_admin: JobAdmin, request: HttpRequest) -> list[tuple[str, str]]:
     ]
 
 
-def matching_view(request: HttpRequest, model_admin: JobAdmin, operation: Operation) -> HttpResponse:
+def matching_view(request: HttpRequest, model_admin: JobAccess, operation: Operation) -> HttpResponse:
     """Ask on GET; on POST do some slices, and ask whether to go on until all is done."""
     if not (model_admin.has_view_permission(request) and model_admin.allows(request, operation)):
         raise PermissionDenied
@@ -200,7 +199,7 @@ def _work(
 
 def _page(
     request: HttpRequest,
-    model_admin: JobAdmin,
+    model_admin: JobAccess,
     operation: Operation,
     chosen: _Chosen,
     *,
@@ -256,7 +255,7 @@ class _Chosen(NamedTuple):
     in_words: list[tuple[Any, Any]]
 
 
-def _chosen(query: QueryDict, request: HttpRequest, model_admin: JobAdmin) -> _Chosen | None:
+def _chosen(query: QueryDict, request: HttpRequest, model_admin: JobAccess) -> _Chosen | None:
     """Read the filters as the list does; return None if one of them can't be used here."""
     if not set(query) <= set(KNOWN):
         return None
@@ -310,5 +309,5 @@ def _total(total: store.Count) -> str:
     return _("At least %(number)s jobs (not all were counted)") % {"number": number}
 
 
-def _address(model_admin: JobAdmin, operation: Operation, query: QueryDict) -> str:
+def _address(model_admin: JobAccess, operation: Operation, query: QueryDict) -> str:
     return address(f"job_matching_{operation.verb}", site=model_admin.admin_site.name, query=query)

@@ -1,7 +1,7 @@
 """Links to our pages, on the site of the admin on which they are shown: a site may have only some of them."""
 
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django.contrib.admin.utils import quote
@@ -11,7 +11,12 @@ from django.utils.html import format_html
 from django.utils.http import url_has_allowed_host_and_scheme
 from django.utils.safestring import SafeString
 
-from django_backwave.admin.later import display
+from django_backwave.admin.later import later
+
+if TYPE_CHECKING:
+    from django_backwave.admin.common import display
+else:
+    display = later("admin.common.display")
 
 
 def address(page: str, *keys: Any, site: str, query: QueryDict | Mapping[str, Any] | None = None) -> str:

@@ -7,8 +7,8 @@ from typing import Any
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 
-from django_backwave.admin import display
-from django_backwave.admin.table import COUNT, TEXT, Table
+from django_backwave.admin.common import display
+from django_backwave.admin.common.table import COUNT, TEXT, Table
 from django_backwave.base.durations import NOTHING, duration, seconds_between
 from django_backwave.client.arguments.showing import value_text
 from django_backwave.core.states import UNFINISHED

@@ -10,10 +10,10 @@ from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 
-from django_backwave.admin import databases
-from django_backwave.admin.base import ReadOnlyAdmin
-from django_backwave.admin.links import address, linked
-from django_backwave.admin.routing import outside, working_on
+from django_backwave.admin.common import databases
+from django_backwave.admin.common.base import ReadOnlyAdmin
+from django_backwave.admin.common.links import address, linked
+from django_backwave.admin.common.routing import outside, working_on
 from django_backwave.conf import jobs_database
 from django_backwave.core.bridge import DELIVER
 

@@ -10,9 +10,10 @@ from django.db.models import Q
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from django_backwave.admin import attempts, display
-from django_backwave.admin.base import VIEW_PAYLOAD
-from django_backwave.admin.links import address, linked
+from django_backwave.admin.common import display
+from django_backwave.admin.common.base import VIEW_PAYLOAD
+from django_backwave.admin.common.links import address, linked
+from django_backwave.admin.jobs import attempts
 from django_backwave.base.durations import duration, seconds_between
 from django_backwave.base.wordings import reason
 from django_backwave.client.notes import Progress, Word

@@ -8,7 +8,7 @@ from django.forms.utils import from_current_timezone
 from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin.filters import TypedFilter
+from django_backwave.admin.common.filters import TypedFilter
 from django_backwave.base.instants import to_utc
 from django_backwave.core.user_input import cleaned
 

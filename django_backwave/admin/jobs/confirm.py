@@ -3,25 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave.admin import rows
-from django_backwave.admin.links import job_link
-from django_backwave.admin.operations import DISCARD, REQUEUE, RUN_AGAIN, Operation
-from django_backwave.admin.table import Table
+from django_backwave.admin.common.links import job_link
+from django_backwave.admin.common.table import Table
+from django_backwave.admin.jobs import rows
+from django_backwave.admin.jobs.access import JobAccess
+from django_backwave.admin.jobs.operations import DISCARD, REQUEUE, RUN_AGAIN, Operation
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import MOST_PARENTS, NOTE_LENGTH
 from django_backwave.core.states import GIVEN_UP, TERMINAL
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import latches
-
-if TYPE_CHECKING:
-    from django_backwave.admin.jobs import JobAdmin
 
 #: The field by which the list's action knows that the question has been answered.
 CONFIRMED = "confirmed"
@@ -36,7 +34,7 @@ def asks_about(operation: Operation, job: Job) -> bool:
 
 def page(
     request: HttpRequest,
-    model_admin: JobAdmin,
+    model_admin: JobAccess,
     operation: Operation,
     job_ids: Collection[UUID],
     *,
@@ -101,7 +99,7 @@ def _children(job_ids: Collection[UUID]) -> str:
     return text % {"count": f"{count:,}{'+' * (count == MOST_PARENTS)}"}
 
 
-def table(request: HttpRequest, model_admin: JobAdmin, job_ids: Collection[UUID]) -> list[tuple[Any, ...]]:
+def table(request: HttpRequest, model_admin: JobAccess, job_ids: Collection[UUID]) -> list[tuple[Any, ...]]:
     """Return id, name and state of those jobs that the user may see, as the list shows them."""
     visible: Any = model_admin.get_queryset(request)
     jobs = list(visible.filter(pk__in=job_ids).defer(*model_admin.list_defer).readable().order_by("-pk"))

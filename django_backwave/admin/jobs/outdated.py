@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from heapq import nlargest
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 from django.db.models import Q
@@ -13,10 +13,12 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave.admin import display, keyed, rows
-from django_backwave.admin.links import job_link
-from django_backwave.admin.operations import REQUEUE, RUN_AGAIN, Operation
-from django_backwave.admin.table import TEXT, Table
+from django_backwave.admin.common import display
+from django_backwave.admin.common.links import job_link
+from django_backwave.admin.common.table import TEXT, Table
+from django_backwave.admin.jobs import keyed, rows
+from django_backwave.admin.jobs.access import JobAccess
+from django_backwave.admin.jobs.operations import REQUEUE, RUN_AGAIN, Operation
 from django_backwave.base.durations import NOTHING
 from django_backwave.conf import jobs_database
 from django_backwave.core.states import TERMINAL
@@ -26,15 +28,12 @@ from django_backwave.store.operate import outdated
 from django_backwave.store.operate.matching import REQUEUEABLES
 from django_backwave.store.reads import generations
 
-if TYPE_CHECKING:
-    from django_backwave.admin.jobs import JobAdmin
-
 #: The most rows of the table.
 MOST = 10
 
 
 def for_operation(
-    request: HttpRequest, model_admin: JobAdmin, operation: Operation, job_ids: Collection[UUID]
+    request: HttpRequest, model_admin: JobAccess, operation: Operation, job_ids: Collection[UUID]
 ) -> Table | None:
     """Return the table for those of the jobs that an operation would run again."""
     if operation not in (REQUEUE, RUN_AGAIN):
@@ -44,7 +43,7 @@ def for_operation(
     return table(request, model_admin, list(jobs.order_by().values_list("pk", flat=True)))
 
 
-def table(request: HttpRequest, model_admin: JobAdmin, job_ids: Collection[UUID]) -> Table | None:
+def table(request: HttpRequest, model_admin: JobAccess, job_ids: Collection[UUID]) -> Table | None:
     """Return those of the jobs that are old generations, or None.
 
     Also those whose newest is requeued with them: it may have run by the time that a later slice takes them.

@@ -13,9 +13,9 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave.admin.filters import TypedFilter
-from django_backwave.admin.paging import WINDOW, Page, Position, Walk, read_page
-from django_backwave.admin.search import with_value
+from django_backwave.admin.common.filters import TypedFilter
+from django_backwave.admin.common.paging import WINDOW, Page, Position, Walk, read_page
+from django_backwave.admin.common.search import with_value
 from django_backwave.core.user_input import ids_in
 from django_backwave.models.readable import is_sound, is_unreadable
 from django_backwave.store.unreadable import require

@@ -5,22 +5,20 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
-from django_backwave.admin import display
-from django_backwave.admin.links import address, linked
+from django_backwave.admin.common import display
+from django_backwave.admin.common.links import address, linked
+from django_backwave.admin.jobs.page import Facts
 from django_backwave.base.durations import NOTHING, seconds_between
 from django_backwave.core.states import TERMINAL
 from django_backwave.models import Job, Key
 from django_backwave.store.reads import generations
-
-if TYPE_CHECKING:
-    from django_backwave.admin.page import Facts
 
 #: How many generations a page lists, the newest of them.
 MOST = 20

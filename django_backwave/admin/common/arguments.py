@@ -20,7 +20,7 @@ from django.utils import timezone
 from django.utils.text import format_lazy
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin.numbers import ExactField, FractionField, WholeField
+from django_backwave.admin.common.numbers import ExactField, FractionField, WholeField
 from django_backwave.client import registry
 from django_backwave.client.arguments import objects
 from django_backwave.client.arguments.annotated import Shape, is_concrete_model, shapes_of

@@ -1,0 +1,77 @@
+"""What a user may see of jobs, and do to them. A project's own ``JobAdmin`` may override each rule."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+from uuid import UUID
+
+from django.db.models import Q, QuerySet
+from django.http import HttpRequest
+
+from django_backwave.admin.common.base import OPERATE, VIEW_PAYLOAD, ReadOnlyAdmin
+from django_backwave.admin.later import later
+from django_backwave.models import Job
+
+if TYPE_CHECKING:
+    from django_backwave.admin.jobs import operations
+    from django_backwave.admin.jobs import rows as job_rows
+else:
+    job_rows = later("admin.jobs.rows")
+    operations = later("admin.jobs.operations")
+
+#: Columns that need ``view_payload``; they may be large, too, and no list reads them.
+_SECRET = ("payload", "output", "cause", "headers")
+
+
+class JobAccess(ReadOnlyAdmin):
+    """The part of ``JobAdmin`` that its further pages need."""
+
+    list_defer = _SECRET
+
+    def get_queryset(self, request: HttpRequest) -> QuerySet[Job]:
+        """Don't load arguments, outputs and causes for users who may not see them."""
+        jobs = super().get_queryset(request)
+        return jobs if request.user.has_perm(VIEW_PAYLOAD) else jobs.defer(*_SECRET)
+
+    def details(self, request: HttpRequest, jobs: Sequence[Job]) -> dict[UUID, job_rows.Details]:
+        """Return what rows show of jobs. Secrets only of those whose own page would show them."""
+        secrets = request.user.has_perm(VIEW_PAYLOAD)
+        return job_rows.details(
+            jobs,
+            may_read=lambda job: secrets and self.has_view_permission(request, job),
+            visible=self.get_queryset(request),
+            site=self.admin_site.name,
+        )
+
+    def has_cancel_permission(self, request: HttpRequest) -> bool:
+        """Whether the user may cancel."""
+        return operations.CANCEL.allowed(request)
+
+    def has_requeue_permission(self, request: HttpRequest) -> bool:
+        """Whether the user may requeue."""
+        return operations.REQUEUE.allowed(request)
+
+    def has_discard_permission(self, request: HttpRequest) -> bool:
+        """Whether the user may discard: whoever may cancel, because a discarded job ends cancelled."""
+        return self.has_cancel_permission(request)
+
+    def has_operate_permission(self, request: HttpRequest) -> bool:
+        """Whether the user may reschedule jobs and change them."""
+        return request.user.has_perm(OPERATE)
+
+    def allows(self, request: HttpRequest, operation: operations.Operation) -> bool:
+        """Whether the user may do it, by the methods above: a project may override them."""
+        if operation is operations.DISCARD:
+            return self.has_discard_permission(request)
+        if operation.permission == operations.CANCEL.permission:
+            return self.has_cancel_permission(request)
+        if operation.permission == operations.REQUEUE.permission:
+            return self.has_requeue_permission(request)
+        return self.has_operate_permission(request)
+
+    def visible(self, request: HttpRequest) -> Q:
+        """Return the condition that the user sees a job: a project may override ``get_queryset``, too."""
+        if type(self).get_queryset is JobAccess.get_queryset:
+            return Q()
+        return Q(pk__in=self.get_queryset(request).order_by().values("pk"))
