@@ -83,7 +83,7 @@ class Poller(Watched):
         """Serve until the worker has exited."""
         runtime = self._runtime
         self._poller_queue.poller = threading.current_thread()  # its own commands need not wake it
-        own_connection(runtime.using, lease=runtime.options.lease)  # with time-outs shorter than the lease
+        own_connection(runtime.using, lease=runtime.options.lease, name=self.name)
         try:
             while not runtime.exited.is_set():
                 self._round()

@@ -30,7 +30,7 @@ from django_backwave.logs import get_logger, quoted
 from django_backwave.store.ends import ExpiredJob
 from django_backwave.store.expire import ExpiredLease
 from django_backwave.worker import clock
-from django_backwave.worker.database import hygiene, shortage
+from django_backwave.worker.database import hygiene, lending
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.frames import forget_variables
 from django_backwave.worker.signalling import Signaller
@@ -169,7 +169,7 @@ class Reporter:
                 call, context = item
                 self._busy_since = clock.monotonic()
                 try:
-                    shortage.take_back()  # a log handler may query too
+                    lending.take_back()  # a log handler may query too
                     self._before()
                     (base.copy() if context is None else context).run(call, signaller)
                 except DatabaseError as error:

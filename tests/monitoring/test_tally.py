@@ -14,6 +14,7 @@ from django_backwave.models import Tally
 from django_backwave.store import tally
 from django_backwave.store.reads.tally import course
 from django_backwave.worker import clock as worker_clock
+from django_backwave.worker.database.shared import SharedConnection
 from django_backwave.worker.database.sqlite import WriteLock
 from django_backwave.worker.tally_writer import TallyWriter
 from tests.factories import FAILED, GRACE, NOW, SUCCEEDED, after, claimed, report, second_connection, send
@@ -28,7 +29,7 @@ ONE = Kind(MINUTE, NAME, "default", "succeeded", "", 5), (1, 0.0, 0.0)
 
 @pytest.fixture
 def keeper():
-    return TallyWriter("default", write_lock=WriteLock("default"), log=Mock())
+    return TallyWriter(SharedConnection("default", lease=60), write_lock=WriteLock("default"), log=Mock())
 
 
 def test_a_roll_up_changes_no_sum_even_if_a_minute_comes_late():

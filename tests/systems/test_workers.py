@@ -148,7 +148,7 @@ def test_the_socket_of_a_connection_is_found(db):
     """Without it, the connection to a silent server is never cut."""
     connection.ensure_connection()
 
-    with socket_of(connection) as found:
+    with socket_of(connection.connection) as found:
         assert found.getpeername()[1] == connection.connection.info.port
 
 

@@ -6,7 +6,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from asgiref.sync import sync_to_async
-from django.db import connection
+from django.db import OperationalError, connection
 
 from django_backwave import job, schedule
 from tests.app.models import Entry
@@ -46,6 +46,14 @@ def counts():
 
 
 schedule(counts, timedelta(seconds=1))
+
+
+@job(name="asks_legacy", max_attempts=1)
+def asks_legacy():
+    try:
+        return ask("legacy", "SELECT 1")
+    except OperationalError:
+        return "refused"
 
 
 async def _count():

@@ -52,24 +52,27 @@ def ask(alias: str, sql: str) -> list[Any]:
 
 PGBOUNCER = """
 [databases]
-postgres = host=127.0.0.1 port={server.port} user=postgres password={server.password} pool_size=1
+postgres = host=127.0.0.1 port={server.port} user=postgres password={server.password} pool_size={size}
 [pgbouncer]
 listen_addr = 127.0.0.1
 listen_port = {port}
 unix_socket_dir =
 auth_type = any
-pool_mode = transaction
+pool_mode = {mode}
 ignore_startup_parameters = {ignored}
 """
 
 
 @contextmanager
-def pgbouncer(server: PostgresServer, folder: Path, *, ignored: str) -> Iterator[int]:
-    """Run a PgBouncer in transaction mode before a server, and give its port."""
+def pgbouncer(
+    server: PostgresServer, folder: Path, *, ignored: str, mode: str = "transaction", size: int = 1
+) -> Iterator[int]:
+    """Run a PgBouncer with so many sessions before a server, and give its port."""
     program = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
     assert program, "This test needs PgBouncer: apt-get install pgbouncer"
     file, port = folder / "pgbouncer.ini", free_port()
-    file.write_text(PGBOUNCER.format(server=urlsplit(server.url("postgres")), port=port, ignored=ignored))
+    address = urlsplit(server.url("postgres"))
+    file.write_text(PGBOUNCER.format(server=address, port=port, ignored=ignored, mode=mode, size=size))
     user = ["-u", UNPRIVILEGED] if os.geteuid() == 0 else []
     process = Process([program, *user, str(file)], dict(os.environ))
     try:

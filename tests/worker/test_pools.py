@@ -8,6 +8,7 @@ import pytest
 
 from django_backwave.core.states import JobState
 from tests.worker.support import enqueue, outcomes, run_worker, started, wait_for_state, worker
+from tests.worker.test_connections import crowd
 
 pytestmark = [
     pytest.mark.process,
@@ -29,12 +30,13 @@ def test_ten_handlers_share_the_default_pool_and_the_worker_says_what_to_set():
     assert [outcomes(job) for job in jobs] == [[(1, "succeeded")]] * 40
 
 
-@pytest.mark.parametrize(("modules", "warned"), [("", False), ("tests.worker.coroutines", True)])
-def test_async_handlers_need_connections_of_their_own(modules, warned):
-    process = run_worker("--drain", BACKWAVE_TEST_MODULES=modules, **pool({"max_size": 11}))
+def test_threads_and_async_slots_share_a_pool_of_the_size_that_the_manual_names(tmp_path):
+    jobs = crowd(tmp_path, ("in_thread", "on_loop"), 15)
 
-    assert process.code == 0
-    assert bool(process.said("action=pool_too_small")) is bool(process.said("needed=21")) is warned
+    process = run_worker("--drain", BACKWAVE_TEST_MODULES="tests.worker.crowded", **pool({"max_size": 11}))
+
+    assert not process.said("WARNING")
+    assert [outcomes(job) for job in jobs] == [[(1, "succeeded")]] * 30
 
 
 def test_a_time_out_is_a_failure_only_after_a_first_query(tmp_path):

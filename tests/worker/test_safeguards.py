@@ -192,7 +192,7 @@ def test_a_transaction_of_the_workers_own_ends_by_itself_without_start_up_parame
 
 def keepalives(made):
     names = ("TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_KEEPCNT", "TCP_USER_TIMEOUT")
-    with socket_of(made) as twin:
+    with socket_of(made.connection) as twin:
         return [twin.getsockopt(socket.IPPROTO_TCP, getattr(socket, name)) for name in names]
 
 
@@ -203,7 +203,7 @@ class TestKeepalives:
         try:
             with session() as made:
                 if not hasattr(made.connection, "fileno"):
-                    assert socket_of(made) is None  # PyMySQL
+                    assert socket_of(made.connection) is None  # PyMySQL
                     return
                 assert keepalives(made) == [5, 5, 2, 30_000]
                 assert query(made) == 1

@@ -9,6 +9,8 @@ import os
 import socket
 import threading
 from collections.abc import Iterator
+from contextvars import copy_context
+from functools import partial
 from typing import Any
 
 from django.db import OperationalError, connections
@@ -45,7 +47,8 @@ class _Probe:
                 return True
             if self._thread is None or not self._thread.is_alive():
                 self._until = _now() + (BRIEFLY if self._is_silent else PATIENCE)
-                self._thread = threading.Thread(target=self._ask, name="backwave-probe", daemon=True)
+                ask = partial(copy_context().run, self._ask)  # a worker's context says how long to wait
+                self._thread = threading.Thread(target=ask, name="backwave-probe", daemon=True)
                 self._thread.start()
             thread, until = self._thread, self._until
         thread.join(max(0.0, until - _now()))
@@ -105,19 +108,23 @@ def cut(connection: Any) -> bool:
 
     For PostgreSQL, whose driver waits forever where the network is well and the server says nothing.
     """
-    twin = socket_of(connection) if connection is not None and connection.vendor == "postgresql" else None
-    if twin is None:
+    return connection is not None and connection.vendor == "postgresql" and shut(connection.connection)
+
+
+def shut(raw: Any) -> bool:
+    """Do what ``cut`` does to the driver's connection."""
+    if (twin := socket_of(raw)) is None:
         return False
     with twin, contextlib.suppress(OSError):
         twin.shutdown(socket.SHUT_RDWR)
     return True
 
 
-def socket_of(connection: Any) -> socket.socket | None:
-    """Return another handle for the socket of a connection, or None if its driver gives none, as PyMySQL."""
+def socket_of(raw: Any) -> socket.socket | None:
+    """Return another handle for the socket of a driver's connection, or None if it has none to give."""
     # Without the flag, ``setdefaulttimeout`` would make Python switch the driver's socket to non-blocking.
     kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
     try:
-        return socket.socket(type=kind, fileno=socket.dup(connection.connection.fileno()))
-    except Exception:  # or it is closed, and the driver says so in its own words
+        return socket.socket(type=kind, fileno=socket.dup(raw.fileno()))
+    except Exception:  # it is closed, or it is PyMySQL's
         return None

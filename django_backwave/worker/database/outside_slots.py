@@ -1,4 +1,4 @@
-"""Closes the connections that handlers have left in other threads, when a shortage needs them.
+"""Closes the connections that handlers have left in other threads, when the worker is idle or short of them.
 
 No slot cleans up there. Under ``asyncio.run()`` all sync handlers query in one thread of asgiref's, which
 lives on. A thread that has ended leaves its connection to the garbage collector.
@@ -39,7 +39,7 @@ def close_unused() -> None:
     """Close those whose threads or handlers have ended. A handler that still runs keeps its session."""
     global _closing
     for connection in of_all_threads():
-        if connection.connection is None or connection not in _threads:
+        if connection.connection is None or connection not in _threads or connection.allow_thread_sharing:
             continue
         if not _threads[connection].is_alive():
             raw, connection.connection = connection.connection, None

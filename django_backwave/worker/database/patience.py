@@ -10,7 +10,6 @@ from typing import NamedTuple
 from django_backwave.client.context import StopSwitch
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import Stopped
-from django_backwave.worker import clock
 
 #: Seconds for the worker's own threads, and for a job that has not started and can go to another worker.
 BRIEF = 5.0
@@ -21,9 +20,6 @@ LONG = 60.0
 
 #: Seconds for a handler that holds no connection, and so only waits for its turn.
 LONGEST = 600.0
-
-#: Seconds for which work that can wait does without a connection, before it takes a slot's.
-MODEST_FOR = 300.0
 
 
 class Patience(NamedTuple):
@@ -63,14 +59,6 @@ def before_start(job: Claimed) -> Patience:
     """Return a job's patience. Each earlier wait counts, or started handlers would always come first."""
     hand_backs = job.attempt - 1 - job.failures
     return Patience(BRIEF, head_start=hand_backs * BRIEF) if hand_backs > 0 else _FIRST_TRY
-
-
-def modest(served_at: float) -> Patience:
-    """Return the patience of work that can wait, and that last had a connection at ``served_at``.
-
-    A slot that closes its connection for such work may get none back, if other clients fill the server.
-    """
-    return NONE if clock.monotonic() - served_at < MODEST_FOR else _FIRST_TRY
 
 
 @contextmanager

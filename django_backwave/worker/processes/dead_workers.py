@@ -21,6 +21,7 @@ from django_backwave.store.release import holds_unknown
 from django_backwave.worker.database import outages
 from django_backwave.worker.database.connections import drop_connection
 from django_backwave.worker.database.sessions import own_connection
+from django_backwave.worker.database.shared import SharedConnection
 from django_backwave.worker.database.sqlite import WriteLock
 from django_backwave.worker.reporter import Reporter
 from django_backwave.worker.tally_writer import TallyWriter
@@ -60,7 +61,9 @@ class DeadWorkers:
         self._lease = lease
         self._jitter = jitter
         self._left: list[_Dead] = []
-        self._tally_writer = TallyWriter(using, write_lock=WriteLock(using), log=logger.log)
+        self._tally_writer = TallyWriter(
+            SharedConnection(using, lease=lease), write_lock=WriteLock(using), log=logger.log
+        )
 
     @property
     def has_any(self) -> bool:

@@ -18,7 +18,7 @@ from django_backwave.core.work import Claimed
 from django_backwave.exceptions import NotOnce, Stopped
 from django_backwave.store import marks
 from django_backwave.store.database.open_transactions import autocommits
-from django_backwave.worker.database import shortage, use
+from django_backwave.worker.database import lending, use
 from django_backwave.worker.database.connections import drop_if_dead
 from django_backwave.worker.database.sessions import LONGEST_STATEMENT, second_connection
 
@@ -112,7 +112,7 @@ class OnceBlock:
         is_only_for_mark = connection.connection is None
         once = self.__enter__()
         if is_only_for_mark:
-            shortage.lend_meanwhile(connection)
+            lending.lend_meanwhile(connection)
         return once
 
     async def __aexit__(
