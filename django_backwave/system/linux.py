@@ -1,6 +1,7 @@
-"""What only Linux can do: tell the state of a process that is not our child, and signal one at our death."""
+"""What only Linux can do: tell the state of other processes, signal one at our death, and probe a socket."""
 
 import os
+import socket
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -60,6 +61,21 @@ def is_caught(number: int) -> bool:
         mask = Path("/proc/self/status").read_bytes().partition(b"\nSigCgt:")[2].split()[0]
         return bool(int(mask, 16) >> (number - 1) & 1)
     return False
+
+
+def keep_alive(end: socket.socket, *, every: int, probes: int, within: float) -> None:
+    """Make a socket fail after ``within`` seconds of silence, unless it has keepalives of its own."""
+    if sys.platform == "linux":
+        tcp = socket.IPPROTO_TCP
+        ours = {socket.TCP_KEEPIDLE: every, socket.TCP_KEEPINTVL: every, socket.TCP_KEEPCNT: probes}
+        with suppress(OSError), socket.socket() as fresh:  # a Unix socket has no such options
+            is_on = end.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+            if is_on and all(end.getsockopt(tcp, each) == fresh.getsockopt(tcp, each) for each in ours):
+                ours[socket.TCP_USER_TIMEOUT] = end.getsockopt(tcp, socket.TCP_USER_TIMEOUT) or int(
+                    within * 1000
+                )
+                for option, value in ours.items():
+                    end.setsockopt(tcp, option, value)
 
 
 def signal_when_cut(tether: int, pid: int, number: int) -> None:

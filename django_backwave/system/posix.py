@@ -18,7 +18,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import IO, Any
 
-from django_backwave.system.linux import Stat, is_caught, signal_when_cut
+from django_backwave.system.linux import Stat, is_caught, keep_alive, signal_when_cut
 from django_backwave.system.posix_programs import STACK_SIGNAL, UNWIND_SIGNAL, Programs
 
 __all__ = [
@@ -27,7 +27,6 @@ __all__ = [
     "OTHER_STOP_SIGNALS",
     "STACK_SIGNAL",
     "STOP_SIGNALS",
-    "TCP_USER_TIMEOUT",
     "UNWIND_SIGNAL",
     "USER_SIGNALS",
     "Programs",
@@ -50,6 +49,7 @@ __all__ = [
     "interrupting",
     "is_orphan",
     "is_running",
+    "keep_alive",
     "keep_from_children",
     "kill",
     "nameless_file",
@@ -68,6 +68,7 @@ __all__ = [
     "stop_timers",
     "strftime",
     "terminate",
+    "twin_socket",
     "unused_timers",
     "waiter",
     "why_no_workers",
@@ -89,8 +90,6 @@ CAN_BATCH: bool = True
 #: Whether ``resident_of`` works.
 MEASURES_OTHERS: bool = sys.platform == "linux"
 
-#: The socket option that bounds the wait for a peer's acknowledgement, where there is one.
-TCP_USER_TIMEOUT: int | None = getattr(socket, "TCP_USER_TIMEOUT", None)
 
 #: Seconds of processor time between two calls by ``interrupting``.
 INTERRUPT_EVERY = 0.25
@@ -247,6 +246,12 @@ class SocketPair:
 def inherited_socket(handle: int) -> socket.socket:
     """In the child: return its end of a ``SocketPair``."""
     return socket.socket(fileno=handle)
+
+
+def twin_socket(handle: int) -> socket.socket:
+    """Return a second handle for a socket that a library owns."""
+    # Without the flag, ``setdefaulttimeout`` would make Python switch the socket to non-blocking.
+    return socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=os.dup(handle))
 
 
 def nameless_file() -> IO[bytes]:

@@ -29,7 +29,6 @@ __all__ = [
     "OTHER_STOP_SIGNALS",
     "STACK_SIGNAL",
     "STOP_SIGNALS",
-    "TCP_USER_TIMEOUT",
     "UNWIND_SIGNAL",
     "USER_SIGNALS",
     "Programs",
@@ -52,6 +51,7 @@ __all__ = [
     "interrupting",
     "is_orphan",
     "is_running",
+    "keep_alive",
     "keep_from_children",
     "kill",
     "nameless_file",
@@ -70,6 +70,7 @@ __all__ = [
     "stop_timers",
     "strftime",
     "terminate",
+    "twin_socket",
     "unused_timers",
     "waiter",
     "why_no_workers",
@@ -85,7 +86,6 @@ STACK_SIGNAL: int | None = None
 UNWIND_SIGNAL: int | None = None
 CAN_BATCH: bool = False
 MEASURES_OTHERS: bool = True
-TCP_USER_TIMEOUT: int | None = None
 
 #: From this exit code on, a process has died of an exception of the system.
 _CRASHED = 0xC0000000
@@ -273,6 +273,15 @@ def inherited_socket(handle: int) -> socket.socket:
         end = socket.fromshare(pipe.read())
     end.set_inheritable(False)
     return end
+
+
+def twin_socket(handle: int) -> socket.socket:
+    """Duplicate the handle."""
+    return socket.socket(fileno=socket.dup(handle))
+
+
+def keep_alive(end: socket.socket, *, every: int, probes: int, within: float) -> None:
+    """Do nothing: the system's defaults stay."""
 
 
 def nameless_file() -> IO[bytes]:

@@ -6,6 +6,7 @@ import signal
 import socket
 import time
 from contextlib import closing, contextmanager
+from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
@@ -212,7 +213,8 @@ class TestKeepalives:
 
     @pytest.mark.only_on("postgres")
     def test_the_projects_own_stay(self):
-        idle, interval, count = safeguards._defaults()
+        with socket.socket() as fresh:
+            idle, interval, count, _ = keepalives(SimpleNamespace(connection=fresh))
         with session(keepalives_idle=77) as own, session(keepalives=0) as off:
             assert keepalives(own) == [77, interval, count, 0]
             assert keepalives(off) == [idle, interval, count, 0]

@@ -15,7 +15,7 @@ from typing import Any
 
 from django.db import OperationalError, connections
 
-from django_backwave import conf
+from django_backwave import conf, system
 
 #: Seconds within which a shard must take a new connection, and answer a query on it.
 PATIENCE = 5.0
@@ -122,9 +122,7 @@ def shut(raw: Any) -> bool:
 
 def socket_of(raw: Any) -> socket.socket | None:
     """Return another handle for the socket of a driver's connection, or None if it has none to give."""
-    # Without the flag, ``setdefaulttimeout`` would make Python switch the driver's socket to non-blocking.
-    kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
     try:
-        return socket.socket(type=kind, fileno=socket.dup(raw.fileno()))
+        return system.twin_socket(raw.fileno())
     except Exception:  # it is closed, or it is PyMySQL's
         return None

@@ -55,6 +55,17 @@ def is_pooled(connection: BaseDatabaseWrapper) -> bool:
         return bool(cursor.fetchone()[0] != connection.connection.info.backend_pid)
 
 
+def session_of(raw: Any) -> tuple[int, float]:
+    """Return the process id and the age in seconds of the session that PostgreSQL's driver talks to."""
+    with raw.cursor() as cursor:
+        cursor.execute(
+            "SELECT pid, extract(epoch FROM clock_timestamp() - backend_start)::float8 "
+            "FROM pg_stat_activity WHERE pid = pg_backend_pid()"
+        )
+        pid, age = cursor.fetchone()
+    return pid, age
+
+
 def dispose(error: BaseException, disposition: Disposition) -> None:
     """Set an error's disposition."""
     with suppress(AttributeError, TypeError):  # it takes no attributes

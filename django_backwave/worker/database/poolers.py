@@ -12,16 +12,12 @@ from typing import Any
 
 from django_backwave.store.database.errors import NoRoom
 from django_backwave.store.database.silence import shut
+from django_backwave.store.database.transactions import session_of
 from django_backwave.worker import clock
 from django_backwave.worker.untraced import own_thread
 
 #: Seconds in which a new connection must answer.
 ANSWER_IN = 2.0
-
-_WHO = """
-    SELECT pid, extract(epoch FROM clock_timestamp() - backend_start)::float8
-      FROM pg_stat_activity WHERE pid = pg_backend_pid()
-"""
 
 #: The aliases whose connections need no first query, because they get their session with the connect.
 _direct: set[str] = set()
@@ -73,9 +69,7 @@ class Opener:
 def _ask(raw: Any, answer: Future[None], *, alias: str, began: float) -> None:
     try:
         raw.autocommit = True  # Django then sets what the settings say
-        with raw.cursor() as cursor:
-            cursor.execute(_WHO)
-            pid, age = cursor.fetchone()
+        pid, age = session_of(raw)
         if pid == raw.info.backend_pid:
             _direct.add(alias)
         elif age > clock.monotonic() - began:  # a proxy that pools nothing may make up process ids too
