@@ -38,8 +38,8 @@ def horizon(using: str, now: datetime | None) -> datetime:
     return clock.after(clock.read(using, now), STEP_BACK)
 
 
-class Walk:
-    """One worker's way through all that a wrong clock can hold up, over and over."""
+class Rewinder:
+    """One worker's way through all that a wrong clock can hold up, a slice at a time."""
 
     def __init__(self, lease: float) -> None:
         """``lease``: this worker's own, in seconds."""

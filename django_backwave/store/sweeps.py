@@ -1,7 +1,8 @@
 """One read that tells a sweep which of its parts have anything to do. Usually none has."""
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from datetime import datetime
+from typing import Any, NamedTuple
 
 from django.db.models import Expression, QuerySet
 
@@ -13,16 +14,25 @@ from django_backwave.store.database.compiled import Statement, selecting
 type Finder = Callable[[Expression, str], Sequence[QuerySet[Any]]]
 
 
-def with_work(finders: Sequence[Finder], *, using: str) -> set[Finder]:
-    """Return the finders that have a row."""
-    [found] = _firsts(clock.statement(using), finders=tuple(finders), using=using)
-    return {finder for finder, has_row in zip(finders, found, strict=True) if has_row}
+class Found(NamedTuple):
+    """The finders that have a row, and the database's time."""
+
+    due: set[Finder]
+    at: datetime
+
+
+def with_work(finders: Sequence[Finder], *, using: str) -> Found:
+    """Ask all finders."""
+    time = clock.reading_sql(using) or "NULL"
+    [(at, *found)] = _firsts(clock.statement(using), finders=tuple(finders), time=time, using=using)
+    due = {finder for finder, has_row in zip(finders, found, strict=True) if has_row}
+    return Found(due, clock.read(using) if at is None else clock.of_reading(at))
 
 
 @compiled.once
-def _firsts(at: Expression, *, finders: tuple[Finder, ...], using: str) -> Statement:
+def _firsts(at: Expression, *, finders: tuple[Finder, ...], time: str, using: str) -> Statement:
     # Not EXISTS, which drops the ORDER BY that makes each query use its index.
     firsts = [[selecting(rows.values_list("pk")[:1]) for rows in finder(at, using)] for finder in finders]
     columns = (" OR ".join(f"({each.sql}) IS NOT NULL" for each in its) for its in firsts)
     params = [param for its in firsts for each in its for param in each.params]
-    return Statement(f"SELECT {', '.join(columns)}", params, columns=())
+    return Statement(f"SELECT {time}, {', '.join(columns)}", params, columns=())

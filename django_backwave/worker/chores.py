@@ -9,7 +9,7 @@ from django.db import DatabaseError
 from django_backwave.core.driver.chores import PRUNE, SWEEP
 from django_backwave.core.protocol import Chore, Event, Woken
 from django_backwave.core.work import AttemptKey
-from django_backwave.store import expire, rewind, sweeps
+from django_backwave.store import expire, sweeps
 from django_backwave.store.database import attempt_sessions
 from django_backwave.store.database.errors import one_line
 from django_backwave.store.database.locking import has_row_locks
@@ -17,13 +17,14 @@ from django_backwave.store.latches import stranded
 from django_backwave.store.latches.sweep import Sweeper, Swept, unswept
 from django_backwave.worker import clock
 from django_backwave.worker.add_on import AddOn
+from django_backwave.worker.clock_watch import ClockWatch
 from django_backwave.worker.pruner import Pruner
 from django_backwave.worker.runtime import Runtime
 from django_backwave.worker.watched import Watched
 from django_backwave.worker.writers import WritersWatch
 
-#: Seconds between two slices of a search for stranded children or for instants in the future, which is every
-#: second sweep, and between two searches. Both are rare, so an idle worker should pay little for them.
+#: Seconds between two slices of a search for stranded children, which is every second sweep, and between two
+#: searches. Such children are rare, so an idle worker should pay little for them.
 NEXT_SLICE, NEXT_WALK = 6.0, 60.0
 
 #: Seconds in which a server usually ends a session. If it takes longer, the next sweep gets the job's row.
@@ -40,7 +41,7 @@ class Chores:
         self._runtime, self._feed, self._poller = runtime, feed, poller
         self._latches, self._add_ons = Sweeper(), add_ons
         self._walk, self._walk_at = stranded.Walk(), -math.inf
-        self._rewinding, self._rewind_at = rewind.Walk(runtime.options.lease), -math.inf
+        self._clock_watch = ClockWatch(runtime)
         self._writers = WritersWatch(runtime.using, log=runtime.reporter.log)
         self._pruner = Pruner(runtime, poller)
         self._finders: list[sweeps.Finder] = [expire.lapsed, expire.not_started_in_time, unswept]
@@ -60,7 +61,9 @@ class Chores:
     def _sweep(self) -> bool:
         """End expired leases, cancel expired jobs, unblock children, and let each add-on sweep."""
         runtime = self._runtime
-        due = self._finders if self._was_cut_short else sweeps.with_work(self._finders, using=runtime.using)
+        due, at = sweeps.with_work(self._finders, using=runtime.using)
+        due = set(self._finders) if self._was_cut_short else due
+        self._clock_watch.saw(at)
         leases = self._expire() if expire.lapsed in due else []
         runtime.reporter.leases_expired(leases)
         runtime.tally_writer.leases_expired(leases)
@@ -73,11 +76,11 @@ class Chores:
         swept = self._latches.sweep(using=runtime.using) if unswept in due or freed else Swept(False, False)
         others = [each.sweep() for each in self._add_ons if each.sweeps_for in (None, *due)]
         self._was_cut_short = swept.more or any(each.more for each in others)
-        rewound = self._rewind()
+        rewound = self._clock_watch.rewind()
         if freed or swept.unblocked or rewound or any(each.woke for each in others):
             self._feed(Woken(clock.monotonic(), None))  # not queued, or a drain could exit first
         self._writers.look_if_due()
-        more = self._was_cut_short or (runtime.options.drain and self._rewinding.is_under_way)
+        more = self._was_cut_short or (runtime.options.drain and self._clock_watch.is_under_way)
         return more or expire.SLICE in (len(leases), len(expired))
 
     def _expire(self) -> list[expire.ExpiredLease]:
@@ -107,24 +110,6 @@ class Chores:
             return False
         if count:
             log(logging.INFO, "action=sessions_ended count=%s: their attempts' leases had run out", count)
-        return bool(count)
-
-    def _rewind(self) -> bool:
-        """Correct a slice of what a clock that was ahead has written, if that is due; return whether any."""
-        runtime = self._runtime
-        if clock.monotonic() < self._rewind_at:
-            return False
-        self._rewind_at = clock.monotonic() + NEXT_WALK  # also if it fails, so that other sweeps go through
-        count = self._rewinding.step(using=runtime.using)
-        if self._rewinding.is_under_way:
-            self._rewind_at = clock.monotonic() + (0.0 if runtime.options.drain else NEXT_SLICE)
-        if count:
-            runtime.reporter.log(
-                logging.WARNING,
-                "action=instants_rewound count=%s: the database's clock has gone back, so their waits count "
-                "from now",
-                count,
-            )
         return bool(count)
 
     def _free_stranded(self) -> bool:

@@ -21,6 +21,7 @@ from django_backwave.store import heartbeat, rewind
 from django_backwave.store.database import clock
 from django_backwave.store.limits import gates
 from django_backwave.store.operate.adjust import reschedule
+from django_backwave.worker import clock_watch
 from tests.factories import (
     FAILED,
     LEASE,
@@ -40,7 +41,7 @@ from tests.factories import (
 from tests.store.generations import enqueue, keyed, take
 from tests.store.limits.support import Hand
 from tests.store.races import needs_row_locks
-from tests.worker.support import chores
+from tests.worker.support import chores, runtime
 
 pytestmark = [pytest.mark.rest, pytest.mark.django_db]
 
@@ -50,7 +51,7 @@ NEW, RETURN, REPLACE = Admission.NEW, Admission.RETURN, Admission.REPLACE
 
 
 def heal(now=NOW):
-    walk = rewind.Walk(lease=20.0)
+    walk = rewind.Rewinder(lease=20.0)
     count = walk.step(using="default", now=now)
     while walk.is_under_way:
         count += walk.step(using="default", now=now)
@@ -125,7 +126,7 @@ def test_the_walk_reaches_every_job_in_slices(monkeypatch):
                 for now in (NOW, NOW, NOW, AHEAD, AHEAD, AHEAD, after(3 * DAY)):
                     ready(now=now, queue=queue, priority=priority, **place)
 
-    assert rewind.Walk(lease=20.0).step(using="default", now=NOW) == 0
+    assert rewind.Rewinder(lease=20.0).step(using="default", now=NOW) == 0
     assert heal() == 48
     assert {each.due_at for each in Job.objects.all()} == {NOW}
 
@@ -272,3 +273,24 @@ def test_the_doctor_notes_rows_from_the_future():
     assert told(NOW).severity is Severity.NOTE
     assert told(NOW).text.endswith("2 jobs, 1 limit, 1 worker.")
     assert told(AHEAD).severity is Severity.OK
+
+
+@pytest.mark.parametrize(
+    ("event", "walks"),
+    [("nothing", 1), ("an outage", 2), ("a step ahead", 1), ("a step back", 16)],
+)
+def test_a_worker_walks_at_its_start_and_then_only_after_a_sign(monkeypatch, event, walks):
+    seconds, ahead, walked = 0.0, 0.0, []
+    monkeypatch.setattr("django_backwave.worker.clock.monotonic", lambda: seconds)
+    monkeypatch.setattr(rewind.Rewinder, "step", lambda _, using: walked.append(seconds) or 0)
+    watch = clock_watch.ClockWatch(runtime())
+
+    for sweep in range(900):  # an hour
+        if sweep == 100:
+            seconds += 75 * (event == "an outage")
+            ahead = {"a step ahead": 3600, "a step back": -10}.get(event, 0)
+        watch.saw(NOW + timedelta(seconds=seconds + ahead))
+        watch.rewind()
+        seconds += 4
+
+    assert len(walked) == pytest.approx(walks, abs=walks // 10)

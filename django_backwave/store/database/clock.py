@@ -118,16 +118,23 @@ def read(using: str, now: datetime | None = None) -> datetime:
     """Return the database's time as an aware datetime in UTC."""
     if now is None and _virtual_now is not None:
         return _virtual_now(using)
-    connection = connections[using]
-    if now is not None or connection.vendor == "sqlite":
+    if now is not None or (sql := reading_sql(using)) is None:
         return _local() if now is None else to_utc(now)
-    if connection.vendor == "postgresql":
-        sql = "SELECT extract(epoch FROM clock_timestamp())"
-    else:
-        sql = "SELECT UTC_TIMESTAMP(6)"
-    with connection.cursor() as cursor:
-        cursor.execute(sql)
-        value = cursor.fetchone()[0]
+    with connections[using].cursor() as cursor:
+        cursor.execute(f"SELECT {sql}")
+        return of_reading(cursor.fetchone()[0])
+
+
+def reading_sql(using: str) -> str | None:
+    """Return the column by which a SELECT reads the time, or None if ``read`` needs no statement."""
+    vendor = connections[using].vendor
+    if vendor == "sqlite" or _virtual_now is not None:
+        return None
+    return "extract(epoch FROM clock_timestamp())" if vendor == "postgresql" else "UTC_TIMESTAMP(6)"
+
+
+def of_reading(value: Any) -> datetime:
+    """Return the instant that this column has given."""
     if isinstance(value, datetime):
         return value.replace(tzinfo=UTC)
     return EPOCH + timedelta(microseconds=round(value * 1_000_000))
