@@ -19,6 +19,7 @@ from benchmarks.measures import (
     arrival,
     arrivals,
     celery,
+    connections,
     drain,
     enqueue,
     flat,
@@ -158,6 +159,13 @@ def of_memory(site: Site, _: Sequence[Contestant], given: argparse.Namespace) ->
     return memory.measure(site, jobs=given.memory_jobs)
 
 
+def of_connections(
+    site: Site, chosen: Sequence[Contestant], given: argparse.Namespace
+) -> list[dict[str, Any]]:
+    """Measure django_backwave, pgqueuer and procrastinate, as far as they were chosen."""
+    return connections.measure(site, chosen, jobs=given.burst)
+
+
 def of_recovery(site: Site, _: Sequence[Contestant], given: argparse.Namespace) -> list[dict[str, Any]]:
     """Measure django_backwave."""
     return recovery.measure(site, lease=float(given.lease))
@@ -182,11 +190,13 @@ MEASURES: Mapping[str, Measure] = {
     "flat": of_flat,
     "sqlite": of_sqlite,
     "memory": of_memory,
+    "connections": of_connections,
     "recovery": of_recovery,
 }
 #: Who can take part in the measures that compare contestants; the others are about django_backwave alone.
 FIELDS: Mapping[str, Sequence[Contestant]] = {
     "arrivals": arrivals.CONTESTANTS,
+    "connections": arrivals.CONTESTANTS,
     "drain": ALL,
     "enqueue": ALL,
     "pickup": ALL,

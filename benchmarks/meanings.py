@@ -34,6 +34,8 @@ MEANINGS = {
     "sqlite": "With the quickstart's options, several workers and web processes can share one SQLite file "
     "without lock errors.",
     "memory": "The worker's own memory doesn't grow with the number of jobs that it has run.",
+    "connections": "A handler that queries needs a connection while it runs, and an idle worker gives "
+    "those back.",
     "recovery": "After a crash, a job runs again a little more than one lease later, and a long job of a "
     "healthy worker is not started twice.",
 }

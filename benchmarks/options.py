@@ -40,6 +40,7 @@ MEASURES = {
     "sqlite": "how fast a backlog is finished on SQLite, and whether lock errors occur (django_backwave "
     "alone)",
     "memory": "how much memory a worker needs at most, and whether that amount grows (django_backwave alone)",
+    "connections": "how many connections to PostgreSQL a worker holds during a burst of jobs, and after it",
     "recovery": "what becomes of a killed worker's jobs (django_backwave alone)",
 }
 #: How much of everything, as a rule and with --quick.
@@ -76,6 +77,7 @@ SIZES = {
     "seconds": (60, 5, "seconds of load with and without a snapshot, for --flat"),
     "sqlite-jobs": (5_000, 500, "jobs of a drain on SQLite"),
     "memory-jobs": (1_000_000, 5_000, "jobs over which memory is watched"),
+    "burst": (2_000, 200, "jobs of the burst, for --connections"),
     "lease": (10, 3, "seconds of the lease for --recovery"),
 }
 #: The sizes that each measure depends on.
@@ -98,6 +100,7 @@ SIZES_OF = {
     "flat": ("concurrency", "flat-jobs", "ready", "finished", "future", "seconds", "rounds"),
     "sqlite": ("concurrency", "sqlite-jobs", "rounds"),
     "memory": ("concurrency", "memory-jobs"),
+    "connections": ("concurrency", "burst"),
     "recovery": ("concurrency", "lease"),
 }
 RABBITMQ = "amqp://guest:guest@127.0.0.1:5672"

@@ -19,6 +19,7 @@ from benchmarks.measures import (
     arrival,
     arrivals,
     celery,
+    connections,
     drain,
     enqueue,
     flat,
@@ -58,6 +59,7 @@ MODULES: dict[str, ModuleType] = {
     "flat": flat,
     "sqlite": sqlite,
     "memory": memory,
+    "connections": connections,
     "recovery": recovery,
 }
 LOCK = BUILD / "bench.lock"
