@@ -45,7 +45,7 @@ def read_name(typed: str, known: Collection[str]) -> Name:
 
 def exact_name(text: str, known: Collection[str]) -> Name:
     """Look a name up as it is."""
-    return Name(text, True) if text in known else Name(text, False, _nearest(text, known))
+    return Name(text, True) if text in known else Name(text, False, nearest(text, known))
 
 
 def cleaned(typed: str) -> str:
@@ -54,7 +54,11 @@ def cleaned(typed: str) -> str:
     return text.strip(_QUOTES + _JOINERS + "".join(filter(str.isspace, set(text))))
 
 
-def _nearest(text: str, known: Collection[str]) -> str | None:
+def nearest(text: str, known: Collection[str]) -> str | None:
+    """Return the known name that was probably meant.
+
+    Only for names that a programmer chose. What is spelt like a tenant, a tag or a time zone is another one.
+    """
     # People often leave out the module of a job name.
     spellings = {each.rpartition(".")[2].casefold(): each for each in sorted(known)}
     spellings |= {each.casefold(): each for each in sorted(known)}

@@ -25,7 +25,7 @@ from uuid import UUID
 
 from django_backwave import conf
 from django_backwave.client import discovery, limits, placement
-from django_backwave.client.notes import Tag, words
+from django_backwave.client.notes import Tag
 from django_backwave.client.payload import (
     check_done,
     check_name,
@@ -461,7 +461,7 @@ def cancel_matching(
     step = partial(matching.cancel_step, where, only=only, actor=actor, using=using)
     for each in conditions.states(state) & TERMINAL:
         _warn_of_state(each, "a job that has ended can't be cancelled; discard_matching() closes dead ones")
-    return _explained(_all(step, before, slices), using, queue, name, tag, lane)
+    return _explained(_all(step, before, slices), using, queue, name)
 
 
 def requeue_matching(
@@ -521,7 +521,7 @@ def requeue_matching(
     )
     for each in conditions.states(state) - REQUEUEABLE:
         _warn_of_state(each, "only dead-lettered, quarantined and cancelled jobs can be requeued")
-    return _explained(_all(step, before, slices), using, queue, name, tag, lane, error)
+    return _explained(_all(step, before, slices), using, queue, name)
 
 
 def discard_matching(
@@ -578,7 +578,7 @@ def discard_matching(
     step = partial(
         matching.discard_step, where, state=_one(state), note=note, done=done, actor=actor, using=using
     )
-    return _explained(_all(step, before, slices), using, queue, name, tag, lane, error)
+    return _explained(_all(step, before, slices), using, queue, name)
 
 
 def _where_they_are[Result](
@@ -635,30 +635,12 @@ def _looked_up(kind: str, typed: str, using: str, read: Callable[..., Name] = re
     return names.warn_if_unknown(read(text_in(typed), known), kind)
 
 
-def _explained(
-    matched: Matched,
-    using: str,
-    queue: str | None,
-    name: str | None,
-    tag: Tag | None,
-    lane: str | None,
-    error: str | None = None,
-) -> Matched:
-    """Warn about misspelt filters if nothing matched."""
-    from django_backwave.monitoring.reads import similar_values
-    from django_backwave.operations import names
-
-    if matched.counts or matched.before is not None:
-        return matched
-    for kind, typed in (("queue", queue), ("name", name)):
-        if typed is not None:
-            _looked_up(kind, typed, using, exact_name)
-    if tag is not None:
-        names.warn_if_unknown(similar_values.of_tag(*words([tag])[0], using=using), "tag")
-    if lane is not None:
-        names.warn_if_unknown(similar_values.of_lane(text_in(lane), using=using), "lane")
-    if error is not None:
-        names.warn_if_unknown(similar_values.of_error(text_in(error), using=using), "error")
+def _explained(matched: Matched, using: str, queue: str | None, name: str | None) -> Matched:
+    """Warn about a misspelt queue or job name if nothing matched."""
+    if not matched.counts and matched.before is None:
+        for kind, typed in (("queue", queue), ("name", name)):
+            if typed is not None:
+                _looked_up(kind, typed, using, exact_name)
     return matched
 
 

@@ -1,7 +1,6 @@
 """Finds the limit, or the tenant of one, that an operator means."""
 
 from collections.abc import Collection, Iterable, Iterator
-from string import Formatter
 from typing import NamedTuple
 
 from django_backwave.client import discovery, lanes, limits, registry
@@ -9,7 +8,7 @@ from django_backwave.client.payload import checked_word, shown
 from django_backwave.core.bounds import LANE_LENGTH
 from django_backwave.core.limits import Numbers, Rule, lane_of, limit_of, tenant_of
 from django_backwave.core.routes import can_give
-from django_backwave.core.user_input import cleaned, exact_name, read_name, text_in
+from django_backwave.core.user_input import cleaned, read_name, text_in
 from django_backwave.exceptions import InvalidJob
 from django_backwave.logs import get_logger
 from django_backwave.monitoring.reads import limits as reads
@@ -123,23 +122,10 @@ def _unseen(name: str, tenant: str, using: str) -> Doubt:
             if each.name == name and each.each
         }
     )
-    seen = {each for each in tenants.some(name, using=using) if _fits(formats, each)}
-    filled = [_filled(each, tenant) for each in formats]
-    meant = (each for each in filled if each != tenant and tenants.is_seen(name, each, using=using))
-    nearest = next(meant, None) or exact_name(tenant, seen).nearest
-    advice = f" Did you mean {lane_of(name, nearest)!r}?" if nearest else ""
-    if not _fits(formats, tenant):
+    if formats and not any(can_give(each, tenant) for each in formats):
         return Doubt(
             IMPOSSIBLE,
             f"The tenants of the limit {name!r} are written as {formats[0]!r}, with the job's arguments "
-            f"filled in, got {shown(tenant)}.{advice}",
+            f"filled in, got {shown(tenant)}.",
         )
-    return Doubt("unknown_tenant", f"No job of {lane_of(name, tenant)!r} waits or has run lately.{advice}")
-
-
-def _fits(formats: list[str], tenant: str) -> bool:
-    return not formats or any(can_give(each, tenant) for each in formats)
-
-
-def _filled(each: str, value: str) -> str:
-    return "".join(fixed + value * (field is not None) for fixed, field, *_ in Formatter().parse(each))
+    return Doubt("unknown_tenant", f"No job of {lane_of(name, tenant)!r} waits or has run lately.")

@@ -42,7 +42,7 @@ def known_names(using: str) -> set[str]:
 
 
 def warn_if_unknown(name: Name, kind: str, advice: str = "check the spelling") -> str:
-    """Log a warning about an unknown queue, job name or filter, and return the name."""
+    """Log a warning about an unknown queue, job name or state, and return the name."""
     if not name.known:
         advice = f"did you mean {name.nearest!r}?" if name.nearest else advice
         logger.warning("action=unknown_name kind=%s value=%s: %s", kind, name.text, advice)

@@ -232,10 +232,8 @@ def test_the_time_is_that_of_the_list_in_the_user_s_zone(viewer, clock):
     [
         ({"error": "ValueErorr"}, "Did you mean “ValueError”?"),
         ({"error": "Timeout"}, "No recent job has failed with “Timeout”."),
-        ({"tag": "Custmer: 7"}, "Did you mean “customer=7”?"),
-        ({"tag": "VIP"}, "Did you mean “vip”?"),
+        ({"tag": "Custmer: 7"}, "No job has the tag “Custmer: 7”."),
         ({"tag": "customer=8"}, "No job has the tag “customer=8”."),
-        ({"tag": "shop-2"}, "No job has the tag “shop-2”."),
         ({"tag": "vip", "error": "ValueError", "state": "ready"}, ""),
     ],
 )

@@ -101,7 +101,7 @@ def test_a_misleading_step_and_zone_are_shown_and_can_be_saved(superuser):
         ("when", "every 9999999999 days", "must be 1 to"),
         ("when", "every monday", "is no interval"),
         ("when", "100% * * * *", "must be 0 to 59"),
-        ("tz", "Berlin", "Did you mean 'Europe/Berlin'"),
+        ("tz", "Berlin", "in the form Region/City"),
         ("job", "os.getcwd", "Select a valid choice"),
         ("kwargs", "{who: 3}", "double quotes"),
         ("kwargs", "[3]", "same brackets"),

@@ -32,39 +32,23 @@ def warnings(caplog):
     return [each.getMessage() for each in caplog.records if each.name == "django_backwave.names"]
 
 
-@pytest.mark.parametrize("operation", [operations.requeue_matching, operations.discard_matching])
 @pytest.mark.parametrize(
-    ("kind", "typed", "value", "meant"),
-    [
-        ("error", "ConectionError", "ConectionError", "ConnectionError"),
-        ("error", "requests.ConnectionError", "requests.ConnectionError", "ConnectionError"),
-        ("error", "CardDeclined", "CardDeclined", "GiveUp"),
-        ("error", f"{__name__}.CardDeclined", f"{__name__}.CardDeclined", "GiveUp"),
-        ("error", "Refund", "Refund", None),
-        ("tag", "urgnet", "urgnet", "urgent"),
-        ("tag", ("custmer", "1007"), "custmer=1007", "customer=1007"),
-        ("lane", "paymnets", "paymnets", "payments"),
-        ("lane", "paymnets/shop:17", "paymnets/shop:17", "payments/shop:17"),
-        ("lane", "payments/Shop:17", "payments/Shop:17", "payments/shop:17"),
-        ("lane", "payments/17", "payments/17", "payments/shop:17"),
-        # These are near, but somebody else's.
-        ("tag", ("customer", "1008"), "customer=1008", None),
-        ("tag", "batch-2", "batch-2", None),
-        ("lane", "payments/shop:18", "payments/shop:18", None),
-        ("lane", "payments/7", "payments/7", None),
-    ],
+    "operation", [operations.requeue_matching, operations.discard_matching, operations.cancel_matching]
 )
-def test_an_unknown_value_gets_a_warning(caplog, operation, kind, typed, value, meant):
-    assert not operation(**{kind: typed}).counts
+def test_an_unknown_queue_and_job_name_get_a_warning_each(caplog, operation):
+    assert not operation(queue="defualt", name="charge").counts
 
-    advice = f"did you mean {meant!r}?" if meant else "check the spelling"
-    assert warnings(caplog) == [f"action=unknown_name kind={kind} value={value}: {advice}"]
+    assert warnings(caplog) == [
+        "action=unknown_name kind=queue value=defualt: did you mean 'default'?",
+        f"action=unknown_name kind=name value=charge: did you mean {charge.job_name!r}?",
+    ]
 
 
-def test_a_cancel_warns_of_each_unknown_value(caplog):
-    operations.cancel_matching(queue="defualt", tag="urgnet", lane="paymnets")
+@pytest.mark.parametrize("absent", [{"error": "Timeout"}, {"tag": ("customer", "8")}, {"lane": "crm/shop:8"}])
+def test_a_value_that_no_job_has_today_gets_none(caplog, absent):
+    assert not operations.requeue_matching(**absent).counts
 
-    assert [line.split()[1] for line in warnings(caplog)] == ["kind=queue", "kind=tag", "kind=lane"]
+    assert warnings(caplog) == []
 
 
 @pytest.mark.parametrize(

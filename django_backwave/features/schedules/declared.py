@@ -16,7 +16,7 @@ from django_backwave.client.payload import shown
 from django_backwave.compat import AnyTask
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import SCHEDULE_ID_LENGTH
-from django_backwave.core.user_input import cleaned, exact_name
+from django_backwave.core.user_input import cleaned, nearest
 from django_backwave.exceptions import InvalidSchedule, ScheduleNotFound
 from django_backwave.features.schedules.crontab import rule_of
 from django_backwave.features.schedules.decide import CODE, STORED, Rule
@@ -167,8 +167,8 @@ def find(name: str, survey: Survey | None = None) -> Status:
             )
         if found:
             return _until_moved(found[0], survey)
-    nearest = exact_name(typed, [each.name for each in declared().values()]).nearest
-    advice = f"Did you mean {nearest!r}?" if nearest else "manage.py backwave_status lists schedules."
+    meant = nearest(typed, [each.name for each in declared().values()])
+    advice = f"Did you mean {meant!r}?" if meant else "manage.py backwave_status lists schedules."
     if conf.shards():
         advice += f" Only {jobs_database()!r} was searched: on_shard() names another shard."
     raise ScheduleNotFound(f"No schedule is declared or stored as {shown(name)}. {advice}")

@@ -26,7 +26,7 @@ from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import MOST_OCCURRENCES, NAME_LENGTH, SCHEDULE_NAME_LENGTH
 from django_backwave.core.jsontext import decode_json, encode_json
 from django_backwave.core.keys import LASTING, OnConflict, Window
-from django_backwave.core.user_input import exact_name
+from django_backwave.core.user_input import nearest
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob, InvalidSchedule
 from django_backwave.features.schedules.crontab import stored_rule
@@ -204,8 +204,8 @@ def storable(job_name: str) -> BackWaveTask:
     """Return the task with this name or alias. The name is never imported."""
     task = registry.resolve(job_name)
     if task is None or task.module_path.startswith("django_backwave."):
-        nearest = exact_name(job_name[:NAME_LENGTH], storable_names()).nearest
-        advice = f"Did you mean {nearest!r}?" if nearest else "Define it with @job in an app's jobs.py."
+        meant = nearest(job_name[:NAME_LENGTH], storable_names())
+        advice = f"Did you mean {meant!r}?" if meant else "Define it with @job in an app's jobs.py."
         raise InvalidSchedule(f"This code has no job named {shown(job_name)}. {advice}")
     return task
 

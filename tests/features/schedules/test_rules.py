@@ -1,9 +1,8 @@
 """What a rule may say, and which instants it names."""
 
 import random
-import re
 from bisect import bisect_left, bisect_right
-from datetime import UTC, datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from unittest import mock
 from zoneinfo import ZoneInfo
 
@@ -119,8 +118,7 @@ def test_times_as_people_type_them(when, tz, text):
         ("07:05", None, "5 7 * * *"),
         ("@reboot", None, "There are: @hourly"),
         pytest.param("1," * 10**6, None, "500 characters", id="long"),
-        ("@daily", "Berlin", "Did you mean 'Europe/Berlin'"),
-        ("@daily", "Europe/Berln", "Did you mean 'Europe/Berlin'"),
+        ("@daily", "Berlin", "in the form Region/City"),
         ("@daily", "", "no time zone ''"),
         ("@daily", "Europe", "no time zone"),
         (30, None, "or a timedelta, got 30"),
@@ -186,31 +184,6 @@ def test_h_spreads_names_over_all_its_values_and_no_others(when, field, expected
     lines = {rule_of(when, name=f"digest-{n}").when for n in range(8 * len(expected))}
 
     assert {frozenset(getattr(CronSim(line, NOW), field)) for line in lines} == set(map(frozenset, expected))
-
-
-@pytest.mark.parametrize(
-    ("tz", "advised"),
-    [
-        ("GMT+8", ["Etc/GMT-8"]),
-        ("UTC -05:00", ["Etc/GMT+5"]),
-        (timezone(timedelta(hours=10)), ["Etc/GMT-10"]),
-        ("UTC+00:00", ["UTC"]),
-        ("CEST", ["Europe/Berlin"]),
-        ("Asia/Mumbai", ["Asia/Kolkata"]),
-        ("Europa/Berlin", ["Europe/Berlin"]),
-        ("America/NewYork", ["America/New_York"]),
-        ("Asia/Kolkatta", ["Asia/Kolkata"]),
-        ("Europe/Lodnon", ["Europe/London"]),
-        *((tz, []) for tz in ["UTC+5:30", "GMT+15", "Etc/GMT+08", "Etc/UTC+8", "EST5", "IST", "AEST", "PST"]),
-        *((tz, []) for tz in ["Asia/Ajman", "America/London", "Europe/Cordoba", "Ireland", "India", "East"]),
-    ],
-    ids=str,
-)
-def test_advice_names_no_zone_with_another_time(tz, advised):
-    with pytest.raises(InvalidSchedule) as refused:
-        rule_of("@daily", tz)
-
-    assert re.findall(r"'(.+?)'", str(refused.value).partition(". ")[2]) == advised
 
 
 @pytest.mark.parametrize(

@@ -87,16 +87,13 @@ def test_a_tenant_with_jobs_is_taken_as_typed(name):
     assert [job.lane for job in start()] == ["export/tenant:a"]
 
 
-@pytest.mark.parametrize(
-    ("each", "advice"),
-    [("7", " Did you mean 'export/tenant:7'?"), ("Tenant:7", " Did you mean 'export/tenant:7'?"), ("8", "")],
-)
-def test_a_tenant_that_the_format_cannot_give_is_warned_of(each, advice, caplog):
+@pytest.mark.parametrize("each", ["7", "Tenant:7"])
+def test_a_tenant_that_the_format_cannot_give_is_warned_of(each, caplog):
     many(export, [7])
 
     assert operations.set_limit("export", each=each, at_once=0)
     assert caplog.messages[-1].endswith(
-        f"'tenant:{{tenant}}', with the job's arguments filled in, got {each!r}.{advice}"
+        f"'tenant:{{tenant}}', with the job's arguments filled in, got {each!r}."
     )
 
 
@@ -112,7 +109,7 @@ def test_a_tenant_without_jobs_gets_its_numbers_and_a_warning_each_time(caplog):
     changed = [operations.set_limit("export", each="tenant:acne", at_once=0) for _ in range(2)]
 
     assert changed == [True, False]
-    assert caplog.text.count("waits or has run lately. Did you mean 'export/tenant:acme'?") == 2
+    assert caplog.text.count("waits or has run lately.") == 2
 
 
 def test_the_admin_finds_a_tenant_as_the_function_does(ana):
@@ -125,8 +122,8 @@ def test_the_admin_finds_a_tenant_as_the_function_does(ana):
 
     assert search("export/tenant:acme") == (found, "")
     assert search("acme")[0] == address
-    assert search("acme")[1].endswith("got 'acme'. Did you mean 'export/tenant:acme'?")
-    assert search("tenant:acne")[1].endswith("Did you mean 'export/tenant:acme'?")
+    assert search("acme")[1].endswith("got 'acme'.")
+    assert search("tenant:acne")[1].endswith("waits or has run lately.")
     assert [search(each)[0] for each in ("\0", "x" * 300)] == [address] * 2
 
 
