@@ -4,8 +4,7 @@ import sys
 from importlib import import_module
 from typing import Any
 
-import django
-from django.apps import AppConfig, apps
+from django.apps import AppConfig
 from django.db.models.signals import pre_migrate
 from django.utils.translation import gettext_lazy as _
 
@@ -31,8 +30,6 @@ class BackWaveConfig(AppConfig):
             internal_signals.cut_short.connect(_tell_celery)
         if conf.is_set("ALERT"):
             import_module("django_backwave.alerts.job_mails").hold_back()
-        if django.VERSION < (6, 0) and apps.is_installed("django.contrib.auth"):
-            compat.spare_endpoints_the_session()
 
 
 def _tell_celery(*, job_ids: Any, using: str, killed: bool, **_: Any) -> None:

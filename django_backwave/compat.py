@@ -139,25 +139,3 @@ def yield_names_in_the_shell() -> None:
         return paths and sorted(paths, key=lambda path: not path.startswith("django_backwave."))
 
     Command.get_auto_imports = get_auto_imports  # type: ignore[method-assign]
-
-
-#: The attribute that marks this package's views outside the admin.
-ANSWERS_ITSELF = "backwave_endpoint"
-
-
-def spare_endpoints_the_session() -> None:
-    """Make Django 5.2's ``LoginRequiredMiddleware`` pass our endpoints unread, as Django 6.0's does.
-
-    It loads the user before it looks at the view. While the database is away, the health check would answer a
-    logged-in browser with 500. Other views are treated as before.
-    """
-    from django.contrib.auth.middleware import LoginRequiredMiddleware
-
-    theirs = LoginRequiredMiddleware.process_view
-
-    def process_view(self: Any, request: Any, view_func: Any, view_args: Any, view_kwargs: Any) -> Any:
-        if getattr(view_func, ANSWERS_ITSELF, False) and not view_func.login_required:
-            return None
-        return theirs(self, request, view_func, view_args, view_kwargs)
-
-    LoginRequiredMiddleware.process_view = process_view  # type: ignore[method-assign]

@@ -6,12 +6,10 @@ from django.http import HttpResponse
 from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_safe
 
-from django_backwave.compat import ANSWERS_ITSELF
 from django_backwave.store.database.transactions import non_atomic
 
 
 def endpoint(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
     """Make a view answer for itself. A redirect to the login page would look healthy to an uptime check."""
     vars(view)["login_required"] = False  # as ``login_not_required`` does, without django.contrib.auth
-    vars(view)[ANSWERS_ITSELF] = True
     return non_atomic(never_cache(require_safe(view)))

@@ -6,6 +6,7 @@ import sys
 from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
+import django
 import pytest
 from django.contrib import admin
 from django.core.exceptions import ImproperlyConfigured
@@ -216,8 +217,9 @@ def test_a_database_that_is_away_is_trouble(superuser, client, monkeypatch):
         assert client.get(HEALTH).status_code == 503
         assert client.get(METRICS, headers=BEARER).status_code == 200
         assert scrape() == {"up default": 0}
-        assert superuser.get(HEALTH).status_code == 503
-        assert superuser.get(METRICS).status_code == 401  # nobody can tell whose session it is
+        if django.VERSION >= (6, 0):  # before, the middleware loads the user whatever the view says
+            assert superuser.get(HEALTH).status_code == 503
+            assert superuser.get(METRICS).status_code == 401  # nobody can tell whose session it is
 
 
 @pytest.mark.django_db(transaction=True)

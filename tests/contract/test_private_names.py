@@ -1,0 +1,120 @@
+"""All that the package patches in other libraries, and their undocumented names that it relies on.
+
+A test of this file fails when a new version of a library has dropped one. Celery's are in
+``contrib/celery/private.py``, and each worker tries those at its start.
+"""
+
+import ast
+import pkgutil
+import re
+from pathlib import Path
+
+import pytest
+from django.contrib.admin import AdminSite
+from django.db import connections, transaction
+from django.utils.functional import SimpleLazyObject
+
+import django_backwave
+from django_backwave.compat import TASKS_PACKAGE, task_finished
+
+PACKAGE = Path(django_backwave.__file__).parent
+
+CONNECTION = "django.db.backends.base.base:BaseDatabaseWrapper"
+
+#: For each library, its names and what they serve. "Patched" means replaced or wrapped.
+NAMES = {
+    "django": {
+        "django.contrib.admin:ModelAdmin._get_obj_does_not_exist_redirect": "finding a job in another shard",
+        "django.core.management.commands.shell:Command.get_auto_imports": "patched: others' models win",
+        "django.db.migrations:Migration.apply": "patched on our migrations: short locks",
+        "django.db.models:QuerySet._raw_delete": "deleting without reading the rows",
+        "django.db.models.sql:Query.get_compiler": "statements that are compiled once",
+        "django.db.models.sql:Query.get_select_mask": "leaving out unreadable rows",
+        "django.db.models.sql:Query.is_sliced": "leaving out unreadable rows",
+        "django.db.models.sql:InsertQuery.insert_values": "statements that are compiled once",
+        "django.db.models.sql:UpdateQuery.add_update_values": "statements that are compiled once",
+        "django.db.transaction:mark_for_rollback_on_error": "statements that are compiled once",
+        "django.template.loaders.cached:Loader.get_template": "patched under --reload: no cached templates",
+        "django.utils.autoreload:_error_files": "runserver starts again once a module of jobs is mended",
+        f"{CONNECTION}.ensure_connection": "patched on a worker's connections: waiting for a free one",
+        f"{CONNECTION}._commit": "patched by run_jobs(): a handler's transactions inside a test's",
+        f"{CONNECTION}._rollback": "patched by run_jobs()",
+        f"{CONNECTION}._set_autocommit": "patched by run_jobs()",
+        "django.db.backends.sqlite3.base:DatabaseWrapper._start_transaction_under_autocommit": "likewise",
+        f"{TASKS_PACKAGE}:TaskResult._return_value": "a result's output",
+        f"{TASKS_PACKAGE}.signals:log_task_finished": "telling Django's own receivers from the project's",
+    },
+    "logging": {"logging:Logger.callHandlers": "patched in workers: jobs' logs, and the job in each record"},
+    "asyncio": {
+        "asyncio:_get_running_loop": "asking for the loop without an exception",
+        "asyncio:_set_running_loop": "forgetting a loop that a handler has left running",
+    },
+    "atexit": {
+        "atexit:_clear": "a forked worker doesn't run its supervisor's functions",
+        "atexit:_run_exitfuncs": "a worker runs its own, although it ends without waiting for threads",
+    },
+    "asgiref": {"asgiref.sync:SyncToAsync.context_to_thread_executor": "whether an async slot has a thread"},
+    "kombu": {"kombu.transport.virtual:Channel._lookup": "the queues that an exchange routes a task to"},
+    "pika": {"pika.connection:Connection._terminate_stream": "closing without waiting for an answer"},
+    "opentelemetry": {"opentelemetry.context:_SUPPRESS_INSTRUMENTATION_KEY": "no spans for a worker's polls"},
+}
+
+#: Django's names that only instances have: how to get one, its names, and what they serve.
+OF_INSTANCES = [
+    (lambda: AdminSite("names"), "_actions _global_actions _registry", "an admin site for each shard"),
+    (lambda: SimpleLazyObject(list), "_wrapped", "request.user as an argument"),
+    (transaction.atomic, "_from_testcase", "telling a test's transaction from the application's"),
+    (lambda: task_finished, "receivers", "building no result that nobody receives"),
+    (
+        lambda: connections["default"],
+        "atomic_blocks closed_in_transaction commit_on_exit errors_occurred execute_wrappers in_atomic_block "
+        "needs_rollback rollback_exc run_commit_hooks_on_set_autocommit_on run_on_commit savepoint_ids",
+        "the state of a transaction, and watching its statements",
+    ),
+]
+
+#: These begin with an underscore, and yet are documented.
+DOCUMENTED = {
+    *("_asdict", "_field_defaults", "_fields", "_make", "_replace", "_name_"),
+    *("_current_frames", "_exit", "_getframe"),
+    *("_base_manager", "_default_manager", "_meta", "_state"),
+}
+
+
+def gone(name, purpose):
+    return f"{name} is gone. The package needs it ({purpose}): search for the name, and find another way."
+
+
+@pytest.mark.parametrize(("library", "path"), [(each, path) for each in NAMES for path in NAMES[each]])
+def test_a_library_still_has_the_name(library, path):
+    pytest.importorskip(library)
+    try:
+        pkgutil.resolve_name(path)
+    except (AttributeError, ImportError):
+        pytest.fail(gone(path, NAMES[library][path]), pytrace=False)
+
+
+@pytest.mark.parametrize(("make", "names", "purpose"), OF_INSTANCES, ids=[each[2] for each in OF_INSTANCES])
+def test_djangos_instances_still_have_the_names(make, names, purpose):
+    instance = make()
+    for name in names.split():
+        assert hasattr(instance, name), gone(f"{type(instance).__name__}.{name}", purpose)
+
+
+def test_every_foreign_private_attribute_is_listed():
+    used, ours = {}, set(DOCUMENTED)
+    for file in set(PACKAGE.rglob("*.py")) - {PACKAGE / "contrib" / "celery" / "private.py"}:
+        for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
+            match node:
+                case ast.Attribute(attr=name, ctx=ast.Load()):
+                    used[name] = file.relative_to(PACKAGE).as_posix()
+                case ast.Attribute(attr=name, value=ast.Name(id="self" | "cls")):
+                    ours.add(name)
+                case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
+                    ours.add(name)
+                case ast.Name(id=name, ctx=ast.Store()):
+                    ours.add(name)
+    ours.update(re.split("[.:]", path)[-1] for names in NAMES.values() for path in names)
+    ours.update(name for _, names, _ in OF_INSTANCES for name in names.split())
+
+    assert {name: file for name, file in used.items() if re.match("_[^_]", name) and name not in ours} == {}
