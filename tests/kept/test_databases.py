@@ -19,9 +19,7 @@ from django_backwave.testing import run_jobs, run_schedules, virtual_clock
 from tests.docs.blocks import DOCS, blocks
 from tests.kept import rows, story
 from tests.kept.handlers import bill, invoice, process, quote, step
-
-#: The last migration of each release.
-SCHEMAS = {"0.1.0": "0009", "0.2.0": "0016", "0.3.0": "0024", "0.4.0": "0031"}
+from tests.store.migrate.test_rules import RELEASES
 
 #: Just after the last rows of the story, and so before the lease of its running job is over.
 STOPPED = {
@@ -58,7 +56,7 @@ def labelled():
 def upgrade(release, file="database.jsonl"):
     """Load a release's rows into its own schema, and migrate them."""
     try:
-        call_command("migrate", "django_backwave", SCHEMAS[release], verbosity=0)
+        call_command("migrate", "django_backwave", RELEASES[release], verbosity=0)
         rows.load(kept(release, file))
     finally:
         call_command("migrate", "django_backwave", verbosity=0)
@@ -67,7 +65,7 @@ def upgrade(release, file="database.jsonl"):
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.usefixtures("clock")
-@pytest.mark.parametrize("release", SCHEMAS)
+@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.filterwarnings("ignore:.* ends without having received 'paid'")
 def test_a_released_database_is_migrated_and_its_work_goes_on(release):
     upgrade(release)

@@ -20,18 +20,19 @@ class CleanUp:
     """Belongs to one thread. Use ``run`` for an attempt, and a ``with`` block for other code that may query.
 
     ``restore`` resets what a handler has changed in its process. It is called before connections are checked.
+    Without ``lend`` the thread keeps its connections after a block, until it calls ``hygiene.lend``.
     """
 
-    def __init__(self, restore: Callable[[], None] | None = None) -> None:
+    def __init__(self, restore: Callable[[], None] | None = None, *, lend: bool = True) -> None:
         self.hygiene = Hygiene()
-        self._restore = restore
+        self._restore, self._lends = restore, lend
         self._process = os.getpid()
 
     def __enter__(self) -> None:
         self.hygiene.before()
 
     def __exit__(self, *_: object) -> None:
-        self.hygiene.after()
+        self.hygiene.after(lend=self._lends)
 
     def call[T](self, name: str, function: Callable[[], T]) -> T:
         """Call a function on behalf of the handler of this name, which may leave an event loop running."""
@@ -50,14 +51,15 @@ class CleanUp:
         report = context.run(execution.run if may_begin else execution.put_off)
         if (slot := context.get(patience.slot)) is not None:
             slot.ended += 1
-        # Released counts too: an atomic job that gets no connection is put off, and has not failed.
-        self.after(execution, in_vain=isinstance(report.outcome, (Failed, Released)), lend=lend)
+        self.after(execution, report, lend=lend)
         return report
 
-    def after(self, execution: Execution, *, in_vain: bool, lend: bool = True) -> None:
-        """Clean up after an attempt. ``in_vain``: it went wrong, and its connection may be the cause."""
+    def after(self, execution: Execution, report: Report, *, lend: bool = True) -> None:
+        """Clean up after an attempt. If it went wrong, its connection may be the cause."""
         stray_loops.clear(execution.job.name)  # hooks and on_commit functions run after the handler
         forks.exit_if_forked(self._process)
         if self._restore is not None:
             self._restore()
+        # Released counts too: an atomic job that gets no connection is put off, and has not failed.
+        in_vain = isinstance(report.outcome, Failed | Released)
         self.hygiene.after(failed_on=execution.using if in_vain else None, lend=lend)

@@ -18,7 +18,7 @@ from typing import Any
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 
 from django_backwave import mistakes
-from django_backwave.core.outcome import Failed, Succeeded
+from django_backwave.core.outcome import Succeeded
 from django_backwave.core.protocol import Report
 from django_backwave.logs import get_logger
 from django_backwave.worker import clock
@@ -281,7 +281,7 @@ def unfinished_tasks(execution: Execution, tasks: Iterable[asyncio.Task[Any]]) -
 
 def _after(clean_up: CleanUp, execution: Execution, report: Report) -> bool:
     """Make a slot's thread fit for the next job, and return whether it is spoiled."""
-    clean_up.after(execution, in_vain=isinstance(report.outcome, Failed))
+    clean_up.after(execution, report)
     return stray_loops.is_spoiled()
 
 

@@ -5,14 +5,14 @@ import pytest
 from django_backwave import JobState
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs, virtual_clock
-from tests.kept.test_databases import SCHEMAS, STOPPED, upgrade
+from tests.kept.test_databases import RELEASES, STOPPED, upgrade
 
 pytestmark = pytest.mark.extra_on("postgres", "mysql")
 
 
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("release", [each for each in SCHEMAS if each not in ("0.1.0", "0.2.0")])
+@pytest.mark.parametrize("release", [each for each in RELEASES if each not in ("0.1.0", "0.2.0")])
 def test_a_released_chain_runs_to_its_end(tasks, release):
     upgrade(release, "celery.jsonl")
     assert Job.objects.filter(state=JobState.READY).count() == 1
