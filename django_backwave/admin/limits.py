@@ -135,7 +135,7 @@ class LimitAdmin(ReadOnlyAdmin):
 
     def _contents(self, request: HttpRequest, gate: core_limits.Gate) -> dict[str, Any]:
         key, using = gate.row.key, jobs_database()
-        rows = Limit.objects.using(using).readable().in_bulk([key, core_limits.limit_of(key)])
+        rows = Limit.objects.using(using).in_bulk([key, core_limits.limit_of(key)])
         rule = rows[core_limits.limit_of(key)]
         lanes = limit_reads.waiting_by_limit(gate.at, using=using).get(rule.key, [])
         lanes = [
@@ -217,7 +217,7 @@ class LimitAdmin(ReadOnlyAdmin):
         visible: Any = (
             site.get_model_admin(Job).get_queryset(request) if site.is_registered(Job) else Job.objects.none()
         )
-        jobs = visible.only("name", "lane", "queue", "worker", "due_at", "started_at").readable().in_bulk(ids)
+        jobs = visible.only("name", "lane", "queue", "worker", "due_at", "started_at").in_bulk(ids)
         rows = [
             (
                 job_link(job.pk, site.name),

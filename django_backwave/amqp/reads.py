@@ -81,7 +81,7 @@ def oldest_job(queue: str, name: str, at: datetime, *, using: str) -> Unsent | N
     This reads both ends of the queue, because a job that was put off is due last.
     """
     found = []
-    ready = ready_jobs(using).filter(queue=queue, priority=0).only("name", "enqueued_at").readable()
+    ready = ready_jobs(using).filter(queue=queue, priority=0)
     for descending in (False, True):
         jobs = ready.order_by(by_instant("due_at", descending=descending))
         rows = jobs.values_list("pk", "name", "enqueued_at")[:MOST_READ]
@@ -144,14 +144,14 @@ def without_flush(older_than: float, *, after: str, using: str) -> tuple[list[st
 
 
 def _first_rows(using: str, most: int = MOST_READ) -> Sequence[Outgoing]:
-    return list(Outgoing.objects.using(using).order_by("pk").defer("message").readable()[:most])
+    return list(Outgoing.objects.using(using).order_by("pk").defer("message")[:most])
 
 
 def _dead_lettered(using: str) -> dict[str, dict[str, int]]:
     """Count the package's own jobs among the newest dead letters."""
     dead = Job.objects.using(using).filter(state=JobState.DEAD_LETTERED.value).order_by("-finished_at")
     found: dict[str, Counter[str]] = {}
-    for name, path in dead.only("name").readable().values_list("name", last_error_path())[:MOST_READ]:
+    for name, path in dead.values_list("name", last_error_path())[:MOST_READ]:
         if name.startswith((PUBLISH, RECEIVE, DELIVER)):
             found.setdefault(name, Counter())[short_class(path or "")] += 1
     return {name: dict(errors.most_common()) for name, errors in sorted(found.items())}

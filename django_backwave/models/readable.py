@@ -1,23 +1,63 @@
 """Recognises values that don't fit their column, which only an edit by hand can cause.
 
-SQLite takes any value in any column, and MySQL takes dates of zeros. One such value fails a whole query, so
-pages and commands read with ``.readable()``. Workers quarantine such jobs: see ``store/unreadable.py``.
+SQLite takes any value in any column, and MySQL takes dates of zeros. One such value fails a whole query.
+Pages and monitoring read within ``skipping()``, and need no care of their own. What workers and applications
+run skips a row only where it says ``.readable()``, because a key or a parent that seems to be missing could
+let a job run that must not. Workers quarantine unreadable jobs: see ``store/unreadable.py``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from datetime import datetime
 from typing import Any, Self
 from uuid import UUID
 
+from django.core.exceptions import EmptyResultSet
 from django.db import DatabaseError, connections, models
+from django.db.models.expressions import Col
 
 from django_backwave.models.fields import InstantField, JSONTextField, readable
+
+_skips = ContextVar("backwave_skips_unreadable", default=False)
+
+
+@contextmanager
+def skipping(on: bool = True) -> Iterator[None]:
+    """Within the block, queries with ``.using()`` leave out rows in which a selected value is unreadable.
+
+    Only for code that writes nothing.
+    """
+    token = _skips.set(on)
+    try:
+        yield
+    finally:
+        _skips.reset(token)
+
+
+def trusting_first[Found](read: Callable[[], Found], on_failure: Callable[[], object] = object) -> Found:
+    """Within ``skipping()``, check rows only once a read has failed: a check costs much more than a read."""
+    try:
+        with skipping(False):
+            return read()
+    except Exception as error:
+        if not is_unreadable(error):
+            raise
+    on_failure()
+    return read()
 
 
 class Readable[AnyModel: models.Model](models.QuerySet[AnyModel]):
     """The queryset of this package's models."""
+
+    def using(self, alias: str | None) -> Self:
+        """Choose the database, and follow ``skipping()``."""
+        rows = super().using(alias)
+        if _skips.get() and connections[rows.db].vendor != "postgresql" and not rows.query.is_sliced:
+            return rows.exclude(_SelectsUnreadable())
+        return rows
 
     def readable(self) -> Self:
         """Leave out rows with an unreadable value in a loaded column. Call it after ``only`` or ``defer``."""
@@ -45,9 +85,32 @@ class Unreadable(models.Func):
     def as_sql(self, compiler: Any, connection: Any, *_: Any, **__: Any) -> Any:
         """Return the SQL."""
         define_functions(connection)
-        columns: list[Any] = self.get_source_expressions()
+        columns = self._columns(compiler)
         conditions = (_unsound(each.target, compiler.compile(each)[0], connection.vendor) for each in columns)
         return f"({' OR '.join(conditions)})", ()
+
+    def _columns(self, compiler: Any) -> list[Any]:
+        return self.get_source_expressions()
+
+
+class _SelectsUnreadable(Unreadable):
+    """The same for whichever of our columns the query selects in the end."""
+
+    def _columns(self, compiler: Any) -> list[Any]:
+        selected = (compiler.select or ()) if _skips.get() else ()
+        parts = _columns_in(expression for expression, *_ in selected)
+        if not (columns := [each for each in parts if at_risk([each.target], compiler.connection.alias)]):
+            raise EmptyResultSet
+        return columns
+
+
+def _columns_in(expressions: Iterable[Any]) -> Iterator[Col]:
+    """Yield our columns, but not those that only some rows select, such as the message in ``error_path``."""
+    for each in expressions:
+        if isinstance(each, Col) and each.target.model._meta.app_label == "django_backwave":
+            yield each
+        elif isinstance(each, models.Expression) and not isinstance(each, models.When):
+            yield from _columns_in(each.get_source_expressions())
 
 
 def define_functions(connection: Any) -> None:
@@ -72,6 +135,12 @@ def is_unreadable(error: Exception) -> bool:
     """Whether an error of a read may come of a row that cannot be read."""
     # SQLite reports invalid UTF-8 as a database error.
     return isinstance(error, _ERRORS) or (isinstance(error, DatabaseError) and "decode" in str(error))
+
+
+def require(fits: bool) -> None:
+    """Fail a read that has met a value of the wrong type, with an error that ``is_unreadable`` knows."""
+    if not fits:
+        raise TypeError("a column holds a value of another type, which can only have been written by hand")
 
 
 def is_sound(row: models.Model) -> bool:

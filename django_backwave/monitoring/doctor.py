@@ -8,6 +8,7 @@ from functools import partial
 from django_backwave.base.wordings import reason
 from django_backwave.client import registry
 from django_backwave.core.bounds import LATE
+from django_backwave.models.readable import skipping
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.doctor_checks import Limits, Result, Severity, steps
 from django_backwave.monitoring.doctor_checks.examine import Group, answers, groups
@@ -100,8 +101,9 @@ def _check(check: str, figures: Figures, elsewhere: Sequence[Figures], limits: L
         its = [name for name, rule in rules.RULES.items() if rule.check == check]
         return list(rules.beyond(rules.found(of, its), _thresholds(limits)))
 
-    found = concerns(figures)
-    asks = [ask_why(found)]
+    with skipping():
+        found = concerns(figures)
+        asks = [ask_why(found)]
     for other in (each for each in elsewhere if not (each.failed or each.absent)):
         theirs = other.read(partial(concerns, other)) or []
         found += [each._replace(text=f"{other.using}: {each.text}") for each in theirs]

@@ -17,7 +17,7 @@ from django_backwave.core.tally import Kind, error_in, minute_of
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Attempt, Job, Lease
 from django_backwave.models.lease import LeaseQuerySet
-from django_backwave.models.readable import is_sound
+from django_backwave.models.readable import is_sound, require
 from django_backwave.store import ends
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
@@ -25,7 +25,7 @@ from django_backwave.store.database.locking import is_postgres, skip_locked, wri
 from django_backwave.store.ends import ExpiredJob, cancel_expired
 from django_backwave.store.reactions import react
 from django_backwave.store.settlements import trim_attempts
-from django_backwave.store.unreadable import quarantining_unreadable, require
+from django_backwave.store.unreadable import quarantining_unreadable
 
 #: How many leases one sweep disposes of at most.
 SLICE = 100

@@ -4,8 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from django_backwave.core.states import READY, WAITING
 from django_backwave.models import Job
-from django_backwave.models.readable import Readable
-from django_backwave.store.unreadable import require
+from django_backwave.models.readable import Readable, require
 
 
 def waiting_jobs(using: str) -> Readable[Job]:

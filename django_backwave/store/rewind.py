@@ -23,11 +23,12 @@ from django_backwave.core.bridge import FLUSH
 from django_backwave.core.states import PENDING, AttemptOutcome
 from django_backwave.models import Action, Attempt, Consumer, Job, Lease, Limit, Worker
 from django_backwave.models.fields import InstantField, by_instant
+from django_backwave.models.readable import require
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.locking import NOBODY, skip_locked, writing
 from django_backwave.store.pending import ready_jobs, waiting_jobs
 from django_backwave.store.reads.monitor import SILENCE
-from django_backwave.store.unreadable import quarantining_unreadable, require
+from django_backwave.store.unreadable import quarantining_unreadable
 
 #: The jobs that one statement looks at, and the rows that one transaction corrects.
 SLICE, BATCH = 5000, 250

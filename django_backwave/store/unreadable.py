@@ -31,12 +31,6 @@ logger = get_logger("store")
 SLICE, SHOWN = 100, 100
 
 
-def require(fits: bool) -> None:
-    """Fail a read that has met a value of the wrong type, so that ``quarantining_unreadable`` steps in."""
-    if not fits:
-        raise TypeError("a column holds a value of another type, which can only have been written by hand")
-
-
 def quarantining_unreadable[**P, Read](read: Callable[P, Read]) -> Callable[P, Read]:
     """Decorate a store function: if it fails on unreadable jobs, quarantine them and call it again.
 

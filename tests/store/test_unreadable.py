@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import pytest
+from django.db.models.functions import Upper
+from django.urls import reverse
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job
+from django_backwave.models.readable import skipping
 from django_backwave.monitoring.doctor import examine
 from django_backwave.monitoring.doctor_checks import Severity
 from django_backwave.store.claim import scan
+from django_backwave.store.database import compiled
 from django_backwave.store.expire import expire, expire_dead
 from django_backwave.store.operate import actions
 from django_backwave.store.unreadable import set_aside
+from tests.admin.conftest import staff
 from tests.factories import FAILED, NOW, WORKER, after, claim, claimed, contents, ready, report, row, send
 from tests.fuzz.garbage import write
 
@@ -161,3 +166,37 @@ def test_the_doctor_tells_of_them():
     told = found["unreadable-rows"]
     assert told.severity is Severity.ERROR
     assert told.text == "2 jobs with values that cannot be read, in backoff_base, due_at."
+
+
+def test_skipping_leaves_out_only_rows_whose_selected_values_are_unreadable():
+    bad, good = ready(), ready()
+    write(Job, bad.pk, "name", "CAST(x'ff' AS TEXT)")
+
+    with skipping():
+        jobs = Job.objects.using("default").order_by("pk")
+        assert list(jobs.all()) == [good]
+        assert list(jobs.values_list(Upper("name"), flat=True)) == [good.name.upper()]
+        assert list(jobs.defer("name")) == [bad, good]
+        assert jobs.count() == 2
+
+
+def test_a_statement_that_a_reader_has_compiled_hides_nothing_from_workers():
+    @compiled.once
+    def attempts(*, using):
+        return compiled.selecting(Job.objects.using(using).values_list("max_attempts"))
+
+    write(Job, ready().pk, "max_attempts", "'many'")
+    with skipping():
+        attempts(using="default")
+
+    assert attempts(using="default") == [("many",)]
+
+
+def test_the_list_leaves_them_out_and_says_so():
+    bad, good = ready(), ready()
+    write(Job, bad.pk, "priority", "'high'")
+
+    page = staff("root", superuser=True).get(reverse("admin:django_backwave_job_changelist"))
+
+    assert list(page.context["cl"].result_list) == [good]
+    assert "Some rows contain invalid values" in page.text

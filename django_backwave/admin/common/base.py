@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import datetime
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, ClassVar
 from urllib.parse import urlencode
 
@@ -28,7 +29,7 @@ from django_backwave.base.instants import for_users
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import NAME_LENGTH
 from django_backwave.core.user_input import cleaned, ids_in
-from django_backwave.models.readable import is_sound, is_unreadable
+from django_backwave.models.readable import is_sound, require, skipping, trusting_first
 from django_backwave.store.database import clock
 
 if TYPE_CHECKING:
@@ -63,6 +64,22 @@ class ThemedActionForm(ActionForm):
         self.fields["action"].widget.attrs["x-model"] = "action"
 
 
+def _skipping_unreadable(view: Callable[..., Any]) -> Callable[..., Any]:
+    """Make a view leave out unreadable rows, unless the request may change something."""
+
+    @wraps(view)
+    def answering(request: HttpRequest, *args: Any, **options: Any) -> Any:
+        if request.method not in ("GET", "HEAD"):
+            return view(request, *args, **options)
+        with skipping():
+            response = view(request, *args, **options)
+        if isinstance(response, TemplateResponse):  # its queries come after the view has returned
+            response.render = skipping()(response.render)  # type: ignore[method-assign]
+        return response
+
+    return answering
+
+
 class ReadOnlyAdmin(ModelAdmin):
     """An admin of rows that nobody adds, changes or deletes by hand."""
 
@@ -89,7 +106,7 @@ class ReadOnlyAdmin(ModelAdmin):
         patterns: list[Any] = self.get_urls()  # a project may add an include()
         for each in patterns:
             if isinstance(each, URLPattern) and not iscoroutinefunction(each.callback):
-                each.callback = unavailable.if_locked(each.callback, self.admin_site)
+                each.callback = unavailable.if_locked(_skipping_unreadable(each.callback), self.admin_site)
         return patterns
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
@@ -174,16 +191,14 @@ class ReadOnlyAdmin(ModelAdmin):
         """Find nothing by a key that no row can have: PostgreSQL fails of a NUL. Say what cannot be read."""
         if "\0" in object_id:
             return None
-        try:
-            row = super().get_object(request, object_id, from_field)
-        except Exception as error:
-            if not is_unreadable(error):
-                raise
-        else:
-            if row is None or is_sound(row):
-                return row
-        self.tell_unreadable(request)
-        return None
+        find = partial(super().get_object, request, object_id, from_field)
+
+        def read() -> Any:
+            row = find()
+            require(row is None or is_sound(row))
+            return row
+
+        return trusting_first(read, partial(self.tell_unreadable, request))
 
     def tell_unreadable(self, request: HttpRequest) -> None:
         """Warn that a row is not shown."""

@@ -17,8 +17,7 @@ from django_backwave.admin.common.filters import TypedFilter
 from django_backwave.admin.common.paging import WINDOW, Page, Position, Walk, read_page
 from django_backwave.admin.common.search import with_value
 from django_backwave.core.user_input import ids_in
-from django_backwave.models.readable import is_sound, is_unreadable
-from django_backwave.store.unreadable import require
+from django_backwave.models.readable import is_sound, require, trusting_first
 
 BEFORE, AFTER = "before", "after"
 
@@ -79,7 +78,7 @@ class KeysetChangeList(ChangeList):
         search = self.model_admin.slow_search(self.query) if self.query.strip() else Q()
         value = with_value(self.query) if self.model_admin.searches_values(request) else Q()
         if search is None:
-            rows = list(self.queryset.defer(*self.model_admin.list_defer).readable()[: self.list_per_page])
+            rows = list(self.queryset.defer(*self.model_admin.list_defer)[: self.list_per_page])
             if rows or not value:  # a UUID that is no job's id may be an argument
                 return Page(rows=rows)
         page = self._page(request, (search or Q()) | value)
@@ -117,15 +116,12 @@ class KeysetChangeList(ChangeList):
             messages.warning(request, _("The address names no page of this list. This is the first page."))
             start, forward = None, True
 
-        read = partial(read_page, walk=walk, size=self.list_per_page, start=start, forward=forward)
-        try:
-            page = read(rows)
+        def read() -> Page:
+            page = read_page(rows, walk=walk, size=self.list_per_page, start=start, forward=forward)
             require(all(map(is_sound, page.rows)))
-        except Exception as error:
-            if not is_unreadable(error):
-                raise
-            self.model_admin.tell_unreadable(request)
-            page = read(rows.readable())
+            return page
+
+        page = trusting_first(read, partial(self.model_admin.tell_unreadable, request))
         self._link(page, walk)
         return page
 

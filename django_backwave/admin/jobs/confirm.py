@@ -102,7 +102,7 @@ def _children(job_ids: Collection[UUID]) -> str:
 def table(request: HttpRequest, model_admin: JobAccess, job_ids: Collection[UUID]) -> list[tuple[Any, ...]]:
     """Return id, name and state of those jobs that the user may see, as the list shows them."""
     visible: Any = model_admin.get_queryset(request)
-    jobs = list(visible.filter(pk__in=job_ids).defer(*model_admin.list_defer).readable().order_by("-pk"))
+    jobs = list(visible.filter(pk__in=job_ids).defer(*model_admin.list_defer).order_by("-pk"))
     details, site = model_admin.details(request, jobs), model_admin.admin_site.name
     return [
         (

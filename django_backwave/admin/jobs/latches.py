@@ -127,7 +127,7 @@ class Picture:
 
 
 def _nodes(ids: Iterable[Id], visible: Any) -> dict[Id, Node]:
-    jobs = visible.order_by().filter(state__in=_ORDER).readable().values_list("pk", "name", "state")
+    jobs = visible.order_by().filter(state__in=_ORDER).values_list("pk", "name", "state")
     found = (job for batch in batched(ids, rows.BATCH) for job in jobs.filter(pk__in=batch))
     return {pk.int: Node(_ORDER.index(state), name, pk.int) for pk, name, state in found}
 
@@ -146,7 +146,7 @@ def _spans(by_depth: dict[int, list[Node]], *, here: int) -> list[range]:
 
 def _if_failed(job_id: UUID, using: str) -> str:
     """Say what a parent's failure does to a waiting job, unless it just goes on waiting."""
-    latches = rows.shut(using).filter(child_id=job_id).only("if_failed").readable()
+    latches = rows.shut(using).filter(child_id=job_id).only("if_failed")
     texts: dict[str | None, str] = {
         IfFailed.CANCEL: _("If a parent fails, this job is cancelled."),
         IfFailed.RUN_ANYWAY: _("This job runs even if a parent fails."),

@@ -54,7 +54,7 @@ def table(request: HttpRequest, model_admin: JobAccess, job_ids: Collection[UUID
         return None
     visible: Any = model_admin.get_queryset(request)
     shown = visible.filter(pk__in=nlargest(MOST, newest)).defer(*model_admin.list_defer)
-    jobs = list(shown.readable().order_by("-pk"))
+    jobs = list(shown.order_by("-pk"))
     details = model_admin.details(request, jobs)
     newer_ids = visible.filter(pk__in=[newest[job.pk] for job in jobs]).values_list("pk", flat=True)
     newer = {

@@ -195,7 +195,7 @@ def _paused(job: Job, paused: Pauses | None) -> Iterator[str]:
 def _parents(child_ids: list[UUID], visible: Any, site: str) -> dict[UUID, SafeString]:
     """Return for each job the line that names one of the jobs that it waits for."""
     holders = latches.holders(child_ids, using=visible.db)
-    shown = visible.filter(pk__in=[each.parent_id for each in holders.values()]).readable()
+    shown = visible.filter(pk__in=[each.parent_id for each in holders.values()])
     known = {pk: (name, state) for pk, name, state in shown.values_list("pk", "name", "state")}
     lines = {}
     for child, (parent, has_others) in holders.items():

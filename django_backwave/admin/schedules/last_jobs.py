@@ -27,7 +27,7 @@ def table(request: HttpRequest, schedule: Shown, site: AdminSite) -> Table | Non
     jobs = site.is_registered(Job) and site.get_model_admin(Job)
     if not (isinstance(jobs, JobAdmin) and jobs.has_view_permission(request)):
         return None
-    visible = jobs.get_queryset(request).defer(*jobs.list_defer).readable()  # type: ignore[attr-defined]
+    visible = jobs.get_queryset(request).defer(*jobs.list_defer)
     last, now = schedule.status.last_job, schedule.status.at
     if schedule.definition is None or schedule.definition.one_at_a_time:
         title, query = _("Last jobs"), {"key": key_of(schedule.row.id)}
@@ -36,7 +36,8 @@ def table(request: HttpRequest, schedule: Shown, site: AdminSite) -> Table | Non
         title, query = _("Last jobs of this name"), {"job": schedule.job_name}
         walk = Walk(rest=named(schedule.job_name))
         ids = [job.pk for job in read_page(visible, walk, size=MOST).rows]
-    found = list(visible.filter(pk__in=[*ids, schedule.row.job_id]).order_by("-enqueued_at", "-pk"))
+    ids += filter(None, [schedule.row.job_id])
+    found = list(visible.filter(pk__in=ids).order_by("-enqueued_at", "-pk"))
     if not found:
         return None
     details = jobs.details(request, found)

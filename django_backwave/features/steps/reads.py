@@ -28,7 +28,7 @@ class Wait(NamedTuple):
 
 def waits(job_ids: Collection[UUID], *, using: str) -> dict[UUID, Wait]:
     """Return the wait of each job that is in one. A deploy may leave other steps open: the last counts."""
-    found = steps.in_order(steps.of(job_ids, using).filter(done_at=None).defer("result").readable())
+    found = steps.in_order(steps.of(job_ids, using).filter(done_at=None).defer("result"))
     records = {mark.job_id: steps.record_of(mark) for mark in found}
     last = {pk: Wait(each.name, each.kind, each.until, each.events) for pk, each in records.items()}
     return {job_id: wait for job_id, wait in last.items() if wait.kind in (Kind.SLEEP, Kind.RECEIVE)}
@@ -51,9 +51,9 @@ def timeline(job_id: UUID, *, secrets: bool, using: str) -> tuple[list[Any], lis
             Left(Coalesce(*texts, Value(""), output_field=TextField()), SHOWN + 1) if secrets else Value("")
         )
 
-    marks = steps.of([job_id], using).defer(*() if secrets else ("result", "error")).readable()
+    marks = steps.of([job_id], using).defer(*() if secrets else ("result", "error"))
     marks = steps.in_order(marks).defer("result", "error")
-    sent = events.of(job_id, using).defer(*() if secrets else ("value",)).readable().defer("value")
+    sent = events.of(job_id, using).defer(*() if secrets else ("value",)).defer("value")
     return (
         list(marks.annotate(text=excerpt("error", "result"), failed=Q(error__isnull=False))[:MOST_STEPS]),
         list(sent.annotate(text=excerpt("value"))[:MOST_EVENTS]),

@@ -20,6 +20,7 @@ from django_backwave.management.arguments import seconds, whole
 from django_backwave.management.database import other_databases, usable_database
 from django_backwave.management.sharding import ShardedCommand
 from django_backwave.management.status import numbers
+from django_backwave.models.readable import skipping
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import Concern, ask_why
 from django_backwave.monitoring.reads.figures import Bounds, Figures
@@ -92,6 +93,7 @@ class Command(AnsweringCommand, ShardedCommand):
         elif not look():
             raise CommandError("The alert has failed; see action=alert_failed in the log.")
 
+    @skipping()
     def run(self, **options: Any) -> tuple[int, dict[str, Any]]:
         """Read and judge one database."""
         thresholds, bounds = rules.thresholds_of(options), _bounds(options)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import batched
-from typing import NamedTuple, get_type_hints
+from typing import NamedTuple
 from uuid import UUID
 
 from django.db.models import Count, F, Max, Min, Q, QuerySet
@@ -102,12 +102,7 @@ def finished_rows(state: JobState, limits: Limits, *, using: str) -> list[Row]:
 
 
 def _read(jobs: QuerySet[Job] | QuerySet[Lease]) -> list[Row]:
-    rows = jobs.values_list(*Row._fields)
-    return [Row._make(values) for values in rows if all(map(isinstance, values, _KINDS))]
-
-
-#: The types of a row's values, unless somebody has edited them by hand.
-_KINDS = tuple(get_type_hints(Row).values())
+    return list(map(Row._make, jobs.values_list(*Row._fields)))
 
 
 def check_readable(limits: Limits, *, using: str) -> Iterator[Result]:

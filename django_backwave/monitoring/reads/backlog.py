@@ -14,15 +14,13 @@ from django_backwave.base.durations import seconds_between
 from django_backwave.core.states import READY
 from django_backwave.models import Job
 from django_backwave.models.fields import InstantField
-from django_backwave.models.readable import Readable
-from django_backwave.monitoring.reads.limits import unless_unreadable
+from django_backwave.models.readable import Readable, require, trusting_first
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.pending import ready_jobs
 from django_backwave.store.postgres.scan import scan
 from django_backwave.store.reads import monitor
 from django_backwave.store.reads.queues import MOST, Number
-from django_backwave.store.unreadable import require
 
 #: The most statements with which ``names`` samples the queues.
 MOST_SAMPLES = 50
@@ -62,7 +60,7 @@ def by_queue(jobs: Readable[Job], most: int) -> Counts:
 
 def _grouped(jobs: Readable[Job], columns: list[str], most: int) -> list[Any]:
     """Return the values of these columns among the first jobs, each with its count, ordered by queue."""
-    first, listed = jobs.only(*columns).readable().values(*columns)[:most], ", ".join(columns)
+    first, listed = jobs.values(*columns)[:most], ", ".join(columns)
     sql, params = first.query.get_compiler(jobs.db).as_sql()
     with connections[jobs.db].cursor() as cursor:
         cursor.execute(
@@ -74,10 +72,7 @@ def _grouped(jobs: Readable[Job], columns: list[str], most: int) -> list[Any]:
 def heads(at: datetime, *, using: str) -> dict[str, tuple[float, list[int]]]:
     """Return all queues with ready jobs: the seconds since the first came due, and their priorities."""
     if not is_postgres(using):
-        # Checking each row costs much more than reading it, so rows are checked only after a read has failed.
-        jobs = ready_jobs(using).only("queue", "priority", "due_at")
-        found = unless_unreadable(partial(_grouped_heads, jobs, at), None)
-        return _grouped_heads(jobs.readable(), at) if found is None else found
+        return trusting_first(partial(_grouped_heads, ready_jobs(using), at))
     priorities: defaultdict[str, list[int]] = defaultdict(list)
     for queue, priority in monitor.ready_tracks(limit=MOST, using=using):
         priorities[queue].append(priority)

@@ -29,7 +29,7 @@ class Forgotten(NamedTuple):
 
 def forgotten(at: datetime, *, most: int, using: str) -> Forgotten:
     """Look at the first jobs that wait for others."""
-    waiting = Job.objects.using(using).filter(rows.AFTER_OTHERS).only("due_at").readable()
+    waiting = Job.objects.using(using).filter(rows.AFTER_OTHERS)
     ids = list(waiting.order_by("queue").values_list("pk", flat=True)[:most])
     if not ids:
         return Forgotten([], {})
@@ -83,6 +83,6 @@ def _holding(using: str) -> Any:
     """
     jobs = Job.objects.using(using)
     failed = jobs.filter(latching=BLOCKING, state__in=REQUEUEABLE).values("pk")
-    waiting = jobs.filter(pk=OuterRef("child_id"), state=WAITING).only("queue").readable()
+    waiting = jobs.filter(pk=OuterRef("child_id"), state=WAITING)
     latches = rows.shut(using).filter(parent_id__in=failed).annotate(queue=Subquery(waiting.values("queue")))
     return latches.filter(queue__isnull=False)

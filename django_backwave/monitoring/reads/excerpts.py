@@ -15,13 +15,13 @@ PAYLOAD, MESSAGE = 4_000, 300
 
 def payloads(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:
     """Return the beginning of each job's payload, as JSON text."""
-    rows = Job.objects.using(using).filter(pk__in=[job.pk for job in jobs]).only("payload").readable()
+    rows = Job.objects.using(using).filter(pk__in=[job.pk for job in jobs])
     return dict(rows.values_list("pk", _beginning("payload", PAYLOAD)))
 
 
 def messages(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:
     """Return the beginning of the message of each job's last attempt."""
-    rows = last_attempts(jobs, using=using).only("job_id", "message").readable()
+    rows = last_attempts(jobs, using=using)
     return dict(rows.values_list("job_id", _beginning("message", MESSAGE)))
 
 

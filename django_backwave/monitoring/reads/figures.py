@@ -27,7 +27,7 @@ from django_backwave.features.schedules.reads import Status, Survey
 from django_backwave.logs import get_logger
 from django_backwave.models import Consumer, Job, Lease, Tally, Worker
 from django_backwave.models.fields import by_instant
-from django_backwave.models.readable import Readable, is_unreadable
+from django_backwave.models.readable import Readable, is_unreadable, skipping
 from django_backwave.monitoring.reads import backlog, children, lane_waits, locks, unroutable
 from django_backwave.monitoring.reads.backlog import Backlog, Counts
 from django_backwave.monitoring.reads.lane_waits import Wait
@@ -81,7 +81,7 @@ class Figures:
     def read[T](self, reading: Callable[[], T]) -> T | None:
         """Call a function under the time limit. Return None if it could not finish."""
         try:
-            with time_limit(TIME_LIMIT, self.using):
+            with time_limit(TIME_LIMIT, self.using), skipping():
                 tables = connections[self.using].introspection.table_names
                 self.absent = not self.is_main and Tally._meta.db_table not in tables()
                 return None if self.absent else reading()
@@ -123,9 +123,7 @@ class Figures:
     @cached_property
     def leases(self) -> QuerySet[Lease]:
         """The running jobs, in the order of their index."""
-        leases: QuerySet[Lease] = (
-            Lease.objects.using(self.using).only("queue", "worker", "lease_expires_at").readable()
-        )
+        leases: QuerySet[Lease] = Lease.objects.using(self.using).only("queue", "worker", "lease_expires_at")
         return leases.order_by(by_instant("lease_expires_at"))
 
     @cached_property
@@ -196,9 +194,7 @@ class Figures:
         found, is_all = [-1.0], True
         for priority in self.heads[queue][1]:
             jobs = ready_jobs(self.using).filter(queue=queue, priority=priority, due_at__lte=self.at)
-            dues = (
-                jobs.only("due_at").readable().order_by(by_instant("due_at")).values_list("due_at", flat=True)
-            )
+            dues = jobs.order_by(by_instant("due_at")).values_list("due_at", flat=True)
             end = next(iter(dues[MOST : MOST + 1]), None)
             first = dues.filter(due_at__lte=end or self.at).exclude(name__in=self.paused.names)[:1]
             found += (seconds_between(due_at, self.at) for due_at in first)
@@ -243,7 +239,7 @@ class Figures:
 
     def first_jobs(self, queue: str, *, most: int = MOST_READ, backwards: bool = False) -> list[Any]:
         """Return the first jobs of each priority of a queue, oldest first."""
-        ready = ready_jobs(self.using).filter(queue=queue).only("name", "due_at", "failures").readable()
+        ready = ready_jobs(self.using).filter(queue=queue)
         ready = ready.order_by(by_instant("due_at", descending=backwards))
         rows = ready.values_list("id", "name", "due_at", "failures", named=True)
         _, priorities = self.heads.get(queue, (0, []))
@@ -366,7 +362,7 @@ class Figures:
         """The newest given-up jobs, by name and error; None stands for a quarantine."""
         found = defaultdict(list)
         for state in sorted(GIVEN_UP):
-            jobs = self._ended(state).only("name").readable()
+            jobs = self._ended(state)
             for job_id, name, path in jobs.values_list("pk", "name", last_error_path())[:MOST_READ]:
                 found[name, None if state is JobState.QUARANTINED else short_class(path or "")].append(job_id)
         return dict(found)

@@ -89,7 +89,7 @@ def waits(at: datetime, paused: Pauses, *, using: str) -> list[Wait]:
 
 def _behind(queue: str, head: Head, paused: Pauses, at: datetime, using: str) -> list[Head]:
     """Return the first job of a lane whose name is not paused, if it is among the first ``BEHIND_PAUSED``."""
-    jobs = in_lane(queue, head.lane, using).only("name", "due_at").readable()
+    jobs = in_lane(queue, head.lane, using)
     first = jobs.values_list("pk", "name", "due_at")
     found = (each for each in first[:BEHIND_PAUSED] if each[1] not in paused.names)
     return [
@@ -145,9 +145,7 @@ def _some_lanes(queue: str, stopped: Callable[[], list[str]], using: str) -> lis
     """
     found, below, pages, is_all = list[str](), None, Counter[str](), True
     for _ in range(PAGES_OF_A_QUEUE):
-        lanes, more = limits.unless_unreadable(
-            partial(engine(using).list_lanes, queue, below, PAGE, using=using), (list[str](), False)
-        )
+        lanes, more = engine(using).list_lanes(queue, below, PAGE, using=using)
         found += lanes
         if not more:
             break
@@ -164,7 +162,7 @@ def _some_lanes(queue: str, stopped: Callable[[], list[str]], using: str) -> lis
 
 
 def _stopped_lanes(using: str) -> list[str]:
-    rows = Limit.objects.using(using).readable().filter(set_at_once=0, pk__contains="/")
+    rows = Limit.objects.using(using).filter(set_at_once=0, pk__contains="/")
     return list(rows.values_list("pk", flat=True)[:PAGE])
 
 

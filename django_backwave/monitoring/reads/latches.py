@@ -72,7 +72,7 @@ class Holder(NamedTuple):
 
 def holders(child_ids: Collection[UUID], *, using: str) -> dict[UUID, Holder]:
     """Return one parent that each job still waits for, a failed one if there is any, in one statement."""
-    shut = rows.shut(using).only("parent_id").readable().filter(child_id=OuterRef("pk")).values("parent_id")
+    shut = rows.shut(using).filter(child_id=OuterRef("pk")).values("parent_id")
     failed = shut.alias(state=rows.column_of("parent_id")).filter(state__in=REQUEUEABLE)
     columns = (Subquery(each) for each in (failed[:1], shut[:1], shut[1:2]))
     return {
@@ -124,7 +124,7 @@ def _after(wording: str, count: int, parent: dict[str, Any], using: str) -> Reas
 
 def _further_up(level: set[UUID], using: str) -> list[Reason]:
     """Name the nearest job before these waiting ones that has failed or is gone, and so holds them all."""
-    shut, seen = rows.shut(using).readable().annotate(state=rows.column_of("parent_id")), set(level)
+    shut, seen = rows.shut(using).annotate(state=rows.column_of("parent_id")), set(level)
     for _ in range(MOST_LEVELS):
         latches = [
             latch

@@ -1,10 +1,9 @@
 """Reads who holds places and who waits, for the admin, the status command, the doctor and ``why``."""
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from functools import partial
 from itertools import batched
 from typing import Any
 
@@ -115,21 +114,12 @@ def waiting_by_limit(at: datetime, *, using: str) -> dict[str, list[tuple[str, s
 
 def heads(queue: str, lanes: Sequence[str], at: datetime, *, using: str) -> list[Head]:
     """Return the next job of each lane that has one."""
-    read = partial(engine(using).read_heads, queue, lanes, {}, using=using, now=at)
-    return unless_unreadable(read, []) if lanes else []
-
-
-def unless_unreadable[Found](read: Callable[[], Found], nothing: Found) -> Found:
-    """Call one of a worker's reads, and return ``nothing`` if it meets an unreadable row.
-
-    A worker would quarantine that job, but a reader writes nothing.
-    """
     try:
-        return read()
-    except Exception as error:
+        return engine(using).read_heads(queue, lanes, {}, using=using, now=at) if lanes else []
+    except Exception as error:  # raw SQL, in which skipping() has no say
         if not is_unreadable(error):
             raise
-        return nothing
+        return []
 
 
 def tightest(gates: Iterable[Gate | None]) -> Gate | None:
@@ -152,7 +142,7 @@ def statuses(lanes: list[tuple[str, str, int]], at: datetime, *, using: str) -> 
 
 def held(*, using: str) -> QuerySet[Place]:
     """Return the places that jobs hold, the longest held first."""
-    places = Place.objects.using(using).readable().alias(state=Place.holder_state())
+    places = Place.objects.using(using).alias(state=Place.holder_state())
     return places.filter(state=RUNNING).order_by("fence")
 
 

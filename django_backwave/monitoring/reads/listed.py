@@ -7,7 +7,7 @@ from django.db.models import Count, F, OuterRef, Q, QuerySet, Subquery
 
 from django_backwave.core.limits import lane_of
 from django_backwave.core.states import PENDING, JobState
-from django_backwave.models import Attempt, Job, Tag
+from django_backwave.models import Attempt, Job
 from django_backwave.models.fields import by_instant
 from django_backwave.store.pending import waiting_jobs
 from django_backwave.store.reads.failures import error_path
@@ -31,7 +31,7 @@ def of_lane(lane: str) -> Q:
 
 def first_waiting(where: Q, *, most: int, using: str) -> list[UUID]:
     """Return the first waiting jobs in their index that meet a condition on queue and lane."""
-    jobs = waiting_jobs(using).filter(where).only("pk").readable()
+    jobs = waiting_jobs(using).filter(where)
     return list(jobs.order_by("queue").values_list("pk", flat=True)[:most])
 
 
@@ -59,20 +59,12 @@ def _by_index(state: JobState, using: str) -> QuerySet[Job]:
 def recent_errors(visible: QuerySet[Job]) -> set[str]:
     """Return the dotted error classes of the visible ones among the newest dead letters and attempts."""
     dead: Any = _by_index(JobState.DEAD_LETTERED, visible.db)
-    attempts = Attempt.objects.using(visible.db).only("job_id", "error_class").readable().order_by("-pk")
-    ids = {*dead.only("pk").readable().values_list("pk", flat=True)[:RECENT]}
+    attempts = Attempt.objects.using(visible.db).order_by("-pk")
+    ids = {*dead.values_list("pk", flat=True)[:RECENT]}
     ids |= {pk for pk, error in attempts.values_list("job_id", "error_class")[:RECENT] if error}
     own = list(visible.filter(pk__in=ids).order_by().values_list("pk", flat=True))
     last = Attempt.objects.using(visible.db).filter(job_id__in=own, number=F("job__attempt"))
-    return set(last.only("outcome", "error_class").readable().values_list(error_path(), flat=True)) - {""}
-
-
-def recent_tags(visible: QuerySet[Job]) -> set[tuple[str, str]]:
-    """Return key and value of the newest tags, as far as their jobs are visible."""
-    tags = Tag.objects.using(visible.db).readable().order_by("-pk")
-    rows = list(tags.values_list("job_id", "key", "value")[:RECENT])
-    own = set(visible.filter(pk__in={row[0] for row in rows}).order_by().values_list("pk", flat=True))
-    return {(key, value) for job_id, key, value in rows if job_id in own}
+    return set(last.values_list(error_path(), flat=True)) - {""}
 
 
 def has_tag(visible: QuerySet[Job], key: str, value: str) -> bool:

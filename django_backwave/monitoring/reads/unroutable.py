@@ -104,7 +104,7 @@ def _ready(heads: Mapping[str, tuple[float, list[int]]], window: _Window) -> Ite
 def _in_lanes(queue: str, window: _Window, using: str) -> Iterator[_Range]:
     """Yield pages of a queue's limited jobs. Of a lane that goes on past its page, yield only the window."""
     index, of_queue, after = "backwave_waiting", f"state = {WAITING} AND queue = %s", ""
-    jobs = waiting_jobs(using).filter(queue=queue).only("lane", "priority").readable()
+    jobs = waiting_jobs(using).filter(queue=queue)
     in_order = jobs.order_by("lane", "-priority")
     for _ in range(PAGES):
         yield _Range(index, f"{of_queue} AND lane > %s", [queue, after], "lane, priority DESC, due_at", PAGE)
@@ -142,4 +142,4 @@ def _read(ranges: Sequence[_Range], share: int, window: _Window, using: str) -> 
     params = [*chain.from_iterable(each.params for each in ranges), window.end, window.lately]
     jobs = Job.objects.using(using).filter(pk__in=RawSQL(ids, params))  # noqa: S611
     columns = ("queue", "name", "first_due_at", "unroutable_since")
-    return jobs.only(*columns).readable().values_list(*columns, "pk")
+    return jobs.values_list(*columns, "pk")

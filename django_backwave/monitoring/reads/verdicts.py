@@ -42,7 +42,7 @@ def unserved(workers: Sequence[Worker], queue: str, name: str) -> Reason | None:
 def no_progress(jobs: QuerySet[Any], at: datetime) -> Iterator[tuple[Job, Reason]]:
     """Say of the running jobs that no time-out will end for how long each has shown no progress."""
     rows: Any = jobs.filter(lease_expires_at__gt=at, timeout_seconds=None, started_at__isnull=False)
-    rows = rows.only("name", "queue", "worker", "schema", "started_at", "progress").readable()
+    rows = rows.only("name", "queue", "worker", "schema", "started_at", "progress")
     for job in rows.order_by(by_instant("started_at"))[:MOST_RUNS]:
         # The row of a Celery task lacks its time limit.
         if job.started_at and (job.schema != celery.SCHEMA or discovery.task_of(job.name).timeout is None):

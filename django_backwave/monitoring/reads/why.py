@@ -43,6 +43,7 @@ from django_backwave.features.steps import reads as steps
 from django_backwave.models import Attempt, Job, Key, Lease, Pause, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
+from django_backwave.models.readable import skipping
 from django_backwave.monitoring.reads import discarded, lane_waits, latches, limits, locks, verdicts
 from django_backwave.monitoring.reads.lane_waits import Cause
 from django_backwave.reasons import Answer, Reason
@@ -67,9 +68,9 @@ _NOTHING_HOLDS_IT = {"any-moment", "not-known"}
 def explain(job_id: UUID, *, using: str, now: datetime | None = None) -> Answer:
     """Return at least one reason. After a time-out the answer has those that were found before it."""
     at, job = clock.read(using, now), None
-    rows = Job.objects.using(using).filter(pk=job_id)
     with collecting(using) as found:
-        job = rows.defer("cause", *JSON_COLUMNS).readable().first()
+        rows = Job.objects.using(using).filter(pk=job_id)
+        job = rows.defer("cause", *JSON_COLUMNS).first()
         if job is not None and job.state in STATE_LABELS:
             found += reasons_of(job, at, using=using)
             if job.state in UNFINISHED:
@@ -86,7 +87,7 @@ def collecting(using: str) -> Iterator[list[Reason]]:
     """Give a list for reasons. A read that takes too long ends the block, and becomes the last of them."""
     found: list[Reason] = []
     try:
-        with time_limit(TIME_LIMIT, using):
+        with time_limit(TIME_LIMIT, using), skipping():
             yield found
     except OperationalError as error:
         if not (took_too_long(error) or lock_timed_out(error)):
@@ -198,7 +199,7 @@ class _Inquiry:
     def _last_attempt(self) -> Attempt:
         """Return the record of the latest attempt, or an empty one."""
         rows = Attempt.objects.using(self.using).filter(job_id=self.job.pk, number=self.job.attempt)
-        return next(iter(rows.only("outcome", "error_class").readable()), Attempt())
+        return next(iter(rows.only("outcome", "error_class")), Attempt())
 
     def _last_error(self) -> str:
         return last_errors([self.job], using=self.using).get(self.job.pk, "")
@@ -418,7 +419,7 @@ class _Inquiry:
     def _turn(self) -> Iterator[Reason]:
         live = Lease.objects.using(self.using).live(self.at).order_by(by_instant("lease_expires_at"))
         columns = ("id", "worker", "name", "started_at")
-        leases = list(live.only(*columns).readable().values_list(*columns, named=True)[:MOST_COUNTED])
+        leases = list(live.values_list(*columns, named=True)[:MOST_COUNTED])
         held = Counter(each.worker for each in leases)
         if busy := not any(each.free_slots(held[each.name]) for each in self._able):
             yield self._slots_busy(leases)

@@ -18,11 +18,12 @@ from django_backwave.core.latches import opens
 from django_backwave.core.states import REQUEUEABLE, JobState
 from django_backwave.models import Job, Latch
 from django_backwave.models.fields import by_instant
+from django_backwave.models.readable import require
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import writing
 from django_backwave.store.latches import rows, unblock
 from django_backwave.store.pending import waiting_jobs
-from django_backwave.store.unreadable import quarantining_unreadable, require
+from django_backwave.store.unreadable import quarantining_unreadable
 
 #: The waiting jobs that one statement looks at.
 SLICE = 5000

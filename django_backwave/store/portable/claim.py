@@ -16,7 +16,7 @@ from django_backwave.core.work import CLAIMED, Claimed
 from django_backwave.models import Job, Lease
 from django_backwave.models.fields import by_instant
 from django_backwave.models.job import JSON_COLUMNS
-from django_backwave.models.readable import stored_type
+from django_backwave.models.readable import require, stored_type
 from django_backwave.store.claim_types import ClaimRequest, ClaimResult
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, selecting
@@ -25,7 +25,6 @@ from django_backwave.store.database.locking import skip_locked, writing
 from django_backwave.store.ends import cancel_expired
 from django_backwave.store.paused_names import IndexRange
 from django_backwave.store.pending import priorities, ready_jobs
-from django_backwave.store.unreadable import require
 
 
 def claim(request: ClaimRequest, *, worker: str, using: str, now: datetime | None) -> ClaimResult:

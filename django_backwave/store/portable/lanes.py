@@ -18,6 +18,7 @@ from django_backwave.core.states import RUNNING, WAITING
 from django_backwave.core.work import Claimed
 from django_backwave.models import Job, Limit, Place
 from django_backwave.models.fields import InstantField
+from django_backwave.models.readable import require
 from django_backwave.store.claim_types import ClaimRequest, Started
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, selecting
@@ -26,7 +27,6 @@ from django_backwave.store.database.locking import NOBODY, skip_locked, writing
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.pending import waiting_jobs
 from django_backwave.store.portable.claim import SELECTED, Pick, lease_jobs
-from django_backwave.store.unreadable import require
 
 #: How many lanes' first jobs one statement reads, and how many locked jobs of a lane a start may skip.
 HEADS, PASSED = 200, 50

@@ -6,9 +6,9 @@ from itertools import chain
 
 from django_backwave.base.instants import to_utc
 from django_backwave.models.fields import by_instant
+from django_backwave.models.readable import require
 from django_backwave.store.database import clock
 from django_backwave.store.pending import priorities, ready_jobs, ready_queues
-from django_backwave.store.unreadable import require
 
 
 def scan(queues: Sequence[str] | None, *, using: str, now: datetime | None) -> dict[str, float]:

@@ -20,13 +20,13 @@ from django_backwave.models.readable import Readable
 
 def last_errors(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:
     """Return the short error class of each job's last attempt; empty if that had no error."""
-    attempts = last_attempts(jobs, using=using).only("job_id", "outcome", "error_class")
-    return {pk: short_class(path) for pk, path in attempts.readable().values_list("job_id", error_path())}
+    attempts = last_attempts(jobs, using=using)
+    return {pk: short_class(path) for pk, path in attempts.values_list("job_id", error_path())}
 
 
 def last_outcomes(jobs: Sequence[Job], *, using: str) -> dict[UUID, str]:
     """Return the outcome of each job's last attempt."""
-    attempts = last_attempts(jobs, using=using).only("job_id", "outcome").readable()
+    attempts = last_attempts(jobs, using=using)
     return dict(attempts.values_list("job_id", "outcome"))
 
 

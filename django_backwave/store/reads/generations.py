@@ -55,7 +55,7 @@ def with_key(key: str, queue: str | None = None, *, limit: int, using: str) -> l
     """Return the jobs with a key in one queue, the newest generations first; or in all queues, in turn."""
     jobs = Job.objects.using(using).filter(key=key)
     jobs = jobs if queue is None else jobs.filter(queue=queue)
-    return [job.pk for job in jobs.only("pk").order_by("-queue", "-generation").readable()[:limit]]
+    return [job.pk for job in jobs.only("pk").order_by("-queue", "-generation")[:limit]]
 
 
 def states_of(job_ids: Iterable[UUID], *, using: str) -> dict[UUID, Job]:
@@ -71,7 +71,7 @@ def row(queue: str, key: str, *, using: str) -> Key | None:
 
 def operation_of(job_id: UUID, *, using: str) -> Operation | None:
     """Return the prepared enqueue that fixed a job's id, if there was one and it is remembered."""
-    return next(iter(Operation.objects.using(using).filter(pk=job_id).readable()), None)
+    return next(iter(Operation.objects.using(using).filter(pk=job_id)), None)
 
 
 def queues_of(key: str, *, using: str) -> set[str]:

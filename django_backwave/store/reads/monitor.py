@@ -76,7 +76,7 @@ def history(job_id: UUID, *, secrets: bool, most: int = KEPT_ATTEMPTS, using: st
     attempts = Attempt.objects.using(using).filter(job_id=job_id).order_by("-number")
     if not secrets:
         attempts = attempts.defer("message", "traceback")
-    return list(attempts.readable().annotate(error_path=error_path())[:most])
+    return list(attempts.annotate(error_path=error_path())[:most])
 
 
 def attempts_before(job_id: UUID, number: int, *, using: str) -> list[Attempt]:
@@ -93,31 +93,31 @@ def is_recorded(key: AttemptKey, *, worker: str, using: str) -> bool:
 
 def tags_of(job_id: UUID, *, using: str) -> list[Tag]:
     """Return the tags of a job."""
-    return list(Tag.objects.using(using).filter(job_id=job_id).readable())
+    return list(Tag.objects.using(using).filter(job_id=job_id))
 
 
 def actions_on(job_id: UUID, *, limit: int = 100, using: str) -> list[Action]:
     """Return what operators did to a job, newest first."""
     # No order by the key alone: it would tempt the planner to walk the whole table by it.
-    return list(Action.objects.using(using).filter(job_id=job_id).order_by("-at", "-pk").readable()[:limit])
+    return list(Action.objects.using(using).filter(job_id=job_id).order_by("-at", "-pk")[:limit])
 
 
 def pauses_of(queue: str, *, using: str) -> list[Pause]:
     """Return the pauses that may hold jobs of a queue: its own, and those of all job names."""
     either = Q(kind=Pause.Kind.QUEUE, target=queue) | Q(kind=Pause.Kind.NAME)
-    return list(Pause.objects.using(using).filter(either).order_by("-kind").readable())
+    return list(Pause.objects.using(using).filter(either).order_by("-kind"))
 
 
 def actions_on_pauses(*, limit: int = 20, using: str) -> list[Action]:
     """Return what operators did to queues and job names, newest first."""
     actions = Action.objects.using(using).filter(job_id=None, schedule=None, verb__in=("pause", "resume"))
-    return list(actions.order_by("-at", "-pk").readable()[:limit])
+    return list(actions.order_by("-at", "-pk")[:limit])
 
 
 def actions_on_schedule(schedule_id: str, *, limit: int = 20, using: str) -> list[Action]:
     """Return what was done to a schedule, newest first."""
     actions = Action.objects.using(using).filter(job_id=None, schedule=schedule_id)
-    return list(actions.order_by("-at", "-pk").readable()[:limit])
+    return list(actions.order_by("-at", "-pk")[:limit])
 
 
 def live_workers(*, using: str, now: datetime | None = None) -> list[Worker]:
@@ -136,7 +136,7 @@ def live_consumers(at: datetime, *, using: str) -> list[Consumer]:
 def workers_named(names: Iterable[str], *, using: str) -> dict[str, Worker]:
     """Return those of these workers that have a row, by name."""
     rows = Worker.objects.using(using).filter(pk__in=set(names)).defer("names")
-    return {worker.name: worker for worker in rows.readable()}
+    return {worker.name: worker for worker in rows}
 
 
 def ready_tracks(*, queue: str | None = None, limit: int, using: str) -> list[tuple[str, int]]:

@@ -39,7 +39,7 @@ class Number:
 
 def paused(kind: Pause.Kind, *, using: str) -> list[Pause]:
     """Return what is paused of a kind, in order, as far as a page shows it."""
-    return list(Pause.objects.using(using).filter(kind=kind).order_by("target").readable()[:MOST_PAUSES])
+    return list(Pause.objects.using(using).filter(kind=kind).order_by("target")[:MOST_PAUSES])
 
 
 def count(jobs: QuerySet[Any], most: int) -> Number:

@@ -23,7 +23,7 @@ def steps(span: Span, count: int, minute: int) -> range:
 
 
 def _rows(period: range, using: str) -> QuerySet[Tally]:
-    rows = Tally.objects.using(using).readable().filter(span__in=(Span.FRESH, period.step))
+    rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, period.step))
     return rows.filter(minute__gte=period.start, minute__lt=period.stop)
 
 
@@ -103,7 +103,7 @@ def course(group: Group, minute: int, *, using: str) -> tuple[list[int], int | N
 
     They began with the first failure after an hour without one.
     """
-    rows = Tally.objects.using(using).readable().filter(name=group[0], error=group[1])
+    rows = Tally.objects.using(using).filter(name=group[0], error=group[1])
     day, exact_from = steps(Span.HOUR, 24, minute), hour_of(minute - KEPT[Span.MINUTE] + 60)
     hours: Counter[int] = Counter()
     spells = []
@@ -134,14 +134,14 @@ def _beginning(spells: Iterable[tuple[int, int]]) -> int | None:
 
 def totals(*, using: str) -> list[Any]:
     """Return queue, name, outcome and bucket with their count, run time and wait since ever."""
-    rows = Tally.objects.using(using).readable().filter(span__in=(Span.FRESH, Span.EVER))
+    rows = Tally.objects.using(using).filter(span__in=(Span.FRESH, Span.EVER))
     kinds = rows.values_list("queue", "name", "outcome", "bucket")
     return list(kinds.annotate(Sum("count"), Sum("seconds"), Sum("waited")))
 
 
 def copies(*, using: str) -> dict[str, dict[str, int]]:
     """Return how many messages each broker queue has left out since ever, as same and as different."""
-    rows = Tally.objects.using(using).readable().filter(span=Span.COPIES).order_by("name")
+    rows = Tally.objects.using(using).filter(span=Span.COPIES).order_by("name")
     found: dict[str, dict[str, int]] = {}
     for queue, content, count in rows.values_list("name", "outcome", "count"):
         found.setdefault(queue, {SAME: 0, DIFFERENT: 0})[content] = count
