@@ -7,6 +7,7 @@ This is the test: every kind of fault against all guarantees, by way of the pack
 
 `run` puts a run together, `stage` has the database, `fleet` the workers and clients, `monkey` the faults.
 `watch` sees how soon work goes on after those that close nothing.
+The first worker gets its connections from `pooler`, which has too few.
 `client` and `handlers` run in processes of their own and write `journals`; `evidence` collects what all of
 them left behind, `checker` says what must not be, and `figures` what there was. `soak` is a long run without
 faults, which looks at memory and connections. `orders` has the same faults for steps.

@@ -12,6 +12,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 
 import psycopg
@@ -65,6 +66,7 @@ SILENT = {
     "lose all replies": 0.5,
     "freeze a seller": 0.5,
     "freeze the server": 0.5,
+    "fill the pooler": 0.5,
 }
 ON_SQLITE = {"lock the database": 4}
 
@@ -365,6 +367,21 @@ class Monkey:
         with self._stage.server.frozen():
             self._wait(draw.uniform(1.5, 3.0) * LEASE)
         self.watch.all_work("after the server was frozen", self._fleet.workers)
+        return True
+
+    def _fill_the_pooler(self, draw: random.Random) -> bool:
+        """Others queue for all its connections. Afterwards it is still too small for the first worker."""
+        if not self._calm_down():
+            return False
+        url, port = self._stage.server.url("postgres"), self._stage.proxies[0].target
+        with ExitStack() as others:
+            with suppress(psycopg.OperationalError):
+                for _ in range(self._stage.pool):
+                    other = others.enter_context(closing(psycopg.connect(url, port=port, connect_timeout=5)))
+                    other.pgconn.send_query(b"SELECT 1")  # without waiting for the answer
+            self._wait(draw.uniform(1.5, 3.0) * LEASE)
+        # A worker that is starved still gets a job through now and then.
+        self.watch.all_work("after the pooler was full", self._fleet.workers[:1], jobs=15)
         return True
 
     def _calm_down(self) -> bool:

@@ -12,6 +12,9 @@ from tests.chaos.stage import Stage, stage
 #: Seconds after the last fault in which every job must have ended.
 DRAIN = 90.0
 
+#: The pooler's connections for each process of the first worker: too few for its slots and its own threads.
+POOL = 4
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
@@ -35,7 +38,7 @@ class Outcome:
 
 def run(plan: Plan, folder: Path) -> Outcome:
     """Make a run in a folder; what every process said and wrote lies there afterwards."""
-    with stage(plan.database, folder, plan.workers + plan.clients) as made:
+    with stage(plan.database, folder, plan.workers + plan.clients, pool=POOL * plan.processes) as made:
         return _run(plan, made)
 
 

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from tests.chaos.pooler import pooler
 from tests.postgres import CONFIGURATION, PostgresServer
 from tests.worker.proxy import Proxy
 
@@ -19,12 +20,13 @@ class Stage:
     """Where the tables are, and how the processes reach them; ``server`` is None on SQLite."""
 
     def __init__(
-        self, folder: Path, server: PostgresServer | None, proxies: list[Proxy], settings: str
+        self, folder: Path, server: PostgresServer | None, proxies: list[Proxy], settings: str, pool: int
     ) -> None:
         self.settings = settings
         self.folder = folder
         self.server = server
         self.proxies = proxies
+        self.pool = pool
 
     @property
     def file(self) -> Path:
@@ -41,6 +43,8 @@ class Stage:
         if self.server is not None and self.proxies:
             url, port = self.server.url("postgres"), self.proxies[seat].port
             environment["BACKWAVE_TEST_DATABASE_URL"] = url.replace(f":{self.server.port}/", f":{port}/")
+            if self.pool and seat == 0:
+                environment["BACKWAVE_CHAOS_DIRECT"] = url
         return environment
 
     @contextmanager
@@ -55,18 +59,25 @@ class Stage:
 
 
 @contextmanager
-def stage(database: str, folder: Path, seats: int, settings: str = "tests.chaos.settings") -> Iterator[Stage]:
-    """Provide a database with our tables, for this process, too, and proxies in front of a server."""
+def stage(
+    database: str, folder: Path, seats: int, settings: str = "tests.chaos.settings", *, pool: int = 0
+) -> Iterator[Stage]:
+    """Provide a database with our tables, for this process, too, and proxies in front of a server.
+
+    With a ``pool``, the first seat reaches the server through a pooler with so many connections.
+    """
     with ExitStack() as stack:
         server = stack.enter_context(PostgresServer(CROWDED)) if database == "postgres" else None
         proxies = [stack.enter_context(Proxy(server.port)) for _ in range(seats)] if server else []
+        if server and pool:
+            proxies[0].target = stack.enter_context(pooler(server, folder, pool))
         os.environ |= {
             "DJANGO_SETTINGS_MODULE": settings,
             "BACKWAVE_CHAOS_FOLDER": str(folder),
             "BACKWAVE_TEST_DATABASE": database,
             "BACKWAVE_TEST_OTHER_NAME": str(folder / "other.sqlite3"),
         }
-        made = Stage(folder, server, proxies, settings)
+        made = Stage(folder, server, proxies, settings, pool)
         # A test that starts us may have named its own.
         for name in (
             "BACKWAVE_TEST_DATABASE_URL",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -39,5 +40,5 @@ def test_nothing_is_lost_or_done_twice_whatever_is_killed_and_when() -> None:
     assert ended.returncode == 0, ended.stdout + ended.stderr
     assert "longest recovery" in ended.stdout
     if chosen() == "postgres":
-        for occasion in ("requests were lost", "replies were lost", "worker was frozen", "server was frozen"):
-            assert occasion in ended.stdout
+        for occasion in ("requests were", "replies were", "worker was", "server was", "pooler was"):
+            assert re.search(f"work went on .* {occasion}", ended.stdout)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
+from functools import partial
 
 from django.db import Error, connection
 
@@ -42,13 +43,11 @@ class Watch:
         if self._until(occasion, began, lambda: not held.exists(), f"{worker} still has jobs"):
             self._a_sale(occasion, began)
 
-    def all_work(self, occasion: str, workers: list[Worker]) -> None:
-        """Wait until each of these workers has done a job, and somebody has sold."""
+    def all_work(self, occasion: str, workers: list[Worker], jobs: int = 1) -> None:
+        """Wait until each of these workers has done so many jobs, and somebody has sold."""
         began = time.monotonic()
-        for worker, before in [(worker, worker.successes()) for worker in workers]:
-            if not self._until(
-                occasion, began, _rises(worker.successes, before), f"{worker} has done no job"
-            ):
+        for worker, goal in [(worker, worker.successes() + jobs) for worker in workers]:
+            if not self._until(occasion, began, partial(_has_done, worker, goal), f"{worker} is starved"):
                 return
         self._a_sale(occasion, began)
 
@@ -76,8 +75,8 @@ class Watch:
             self.delays[occasion] = max(time.monotonic() - began, self.delays.get(occasion, 0.0))
 
 
-def _rises(count: Callable[[], int], before: int) -> Callable[[], bool]:
-    return lambda: count() > before
+def _has_done(worker: Worker, jobs: int) -> bool:
+    return worker.successes() >= jobs
 
 
 def _holds(condition: Callable[[], object]) -> bool:
