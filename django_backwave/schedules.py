@@ -106,7 +106,6 @@ def put(
     using = placement.for_name("schedules.put()", shard_choice.shard_of(sharded_rows(made)))
     with naming(name):
         check_shard(made, using)
-    made.warn_of_other_key()
     will_write(using)
     _log_doubts(made.name, made.rule)
     changed = store.put(made.to_row(clock.read(using)), actor=actor, using=using)

@@ -58,16 +58,6 @@ def configured() -> Broker | None:
     )
 
 
-def empty_keys(broker: Broker) -> dict[str, object]:
-    """Return the keys whose value is empty, as an unset variable's is, each with the default that it got."""
-    given = conf.value("RABBITMQ")
-    return {key: getattr(broker, key.lower()) for key in _KEYS if key in given and _is_empty(given[key])}
-
-
-def _is_empty(value: object) -> bool:
-    return value is None or (isinstance(value, str) and not value.strip())
-
-
 def _text(key: str, value: Any) -> str:
     if not isinstance(value, str | None):
         raise _wrong(key, "a string")

@@ -1,4 +1,4 @@
-"""Checks of a Celery project: all that would behave differently with ``backwave://``."""
+"""Checks of a Celery project: what would fail, or silently go wrong, with ``backwave://``."""
 
 import os
 from collections.abc import Iterable, Iterator
@@ -15,7 +15,7 @@ from django_backwave.client import discovery
 
 
 def check_celery(**_: Any) -> list[CheckMessage]:
-    """Report a set-up that can't work as errors, and the differences from Celery as warnings."""
+    """Report a set-up that can't work as errors, and work that would silently go wrong as warnings."""
     if not conf.has_celery():
         return list(_half_set_up())
     if getattr(settings, "ROOT_URLCONF", None):

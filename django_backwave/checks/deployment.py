@@ -2,7 +2,6 @@
 
 from typing import Any
 
-from django.conf import settings
 from django.core.checks import CheckMessage, Warning
 
 from django_backwave import conf
@@ -16,8 +15,8 @@ FORGETFUL = {
 
 
 def check_deployment(**_: Any) -> list[CheckMessage]:
-    """Report a forgotten ImmediateBackend or DummyBackend (W005), and DEBUG (W006)."""
-    messages: list[CheckMessage] = [
+    """Report a forgotten ImmediateBackend or DummyBackend (W005)."""
+    return [
         Warning(
             f"TASKS[{alias!r}] is {entry['BACKEND']}, which {FORGETFUL[entry['BACKEND']]}.",
             hint='Set its BACKEND to "django_backwave.BackWaveBackend".',
@@ -26,12 +25,3 @@ def check_deployment(**_: Any) -> list[CheckMessage]:
         for alias, entry in task_backends.settings.items()
         if entry.get("BACKEND") in FORGETFUL and conf.has_tasks()
     ]
-    if settings.DEBUG:
-        messages.append(
-            Warning(
-                "Under DEBUG a worker keeps every statement of a running handler in memory.",
-                hint="Set DEBUG = False.",
-                id="django_backwave.W006",
-            )
-        )
-    return messages

@@ -8,10 +8,8 @@ from importlib.util import resolve_name
 from types import ModuleType
 
 
-def imports_of(
-    module: ModuleType, statements: Callable[[ast.AST], Iterable[ast.AST]] = ast.walk
-) -> Iterator[tuple[str, str | None]]:
-    """Yield each imported dotted path, and the name that ``from`` or ``as`` gives it in the module, if any.
+def imports_of(module: ModuleType, statements: Callable[[ast.AST], Iterable[ast.AST]]) -> Iterator[str]:
+    """Yield each imported dotted path.
 
     ``statements`` chooses the nodes to look at. A module without readable source yields nothing.
     """
@@ -21,9 +19,9 @@ def imports_of(
         return
     for node in statements(tree):
         if isinstance(node, ast.Import):
-            yield from ((each.name, each.asname) for each in node.names)
+            yield from (each.name for each in node.names)
         elif isinstance(node, ast.ImportFrom):
             with suppress(ImportError):  # a relative import that leads nowhere, in a branch that never runs
                 base = resolve_name("." * node.level + (node.module or ""), module.__package__)
-                yield base, None
-                yield from ((f"{base}.{each.name}", each.asname or each.name) for each in node.names)
+                yield base
+                yield from (f"{base}.{each.name}" for each in node.names)

@@ -8,16 +8,14 @@ from django_backwave.features.schedules.crontab import doubts
 from django_backwave.features.schedules.declared import all_declared
 from django_backwave.features.schedules.schedule import repeated_key
 
-_IDS = {"step": "django_backwave.W018", "zone": "django_backwave.W019"}
-
 
 def doubtful_times() -> Iterator[CheckMessage]:
-    """Yield keys that come again (W017), and steps (W018) and zones (W019) that mislead."""
+    """Yield keys that come again (W017), and steps that mislead (W018)."""
     for schedule in all_declared().values():
         if text := repeated_key(schedule):
             hint = 'Put the whole date into the format, as in "%Y-%m", or give the job a shorter unique_for.'
             yield Warning(text, hint=hint, id="django_backwave.W017")
         for doubt in doubts(schedule.rule):
             yield Warning(
-                f"Schedule {schedule.name!r}: {doubt.text}", hint=doubt.advice, id=_IDS[doubt.about]
+                f"Schedule {schedule.name!r}: {doubt.text}", hint=doubt.advice, id="django_backwave.W018"
             )

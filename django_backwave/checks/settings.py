@@ -2,8 +2,8 @@
 
 import inspect
 import re
-import sys
 from collections.abc import Callable, Iterator
+from datetime import timedelta
 from typing import Any
 
 from django.conf import settings
@@ -17,7 +17,6 @@ from django_backwave.client.backend import BackWaveBackend
 from django_backwave.client.options import alias_defaults
 from django_backwave.compat import InvalidTaskBackend, Task, task_backends
 from django_backwave.core.policy import duration
-from django_backwave.core.user_input import misread_warning
 from django_backwave.store import reactions
 
 #: Keys whose values no message repeats.
@@ -25,7 +24,7 @@ SECRET = {"METRICS_TOKEN"}
 
 
 def check_settings(**_: Any) -> list[CheckMessage]:
-    """Report unknown keys of ``BACKWAVE`` (E001), unusable values (E002) and doubtful ones (W008, W013)."""
+    """Report unknown keys of ``BACKWAVE`` (E001), unusable values (E002) and doubtful ones (W008)."""
     given = getattr(settings, "BACKWAVE", {})
     if not isinstance(given, dict):
         return [
@@ -35,26 +34,7 @@ def check_settings(**_: Any) -> list[CheckMessage]:
                 id="django_backwave.E002",
             )
         ]
-    return [*_unknown_keys(given), *_wrong_values(given), *_short_histories(given), *_misread_numbers(given)]
-
-
-def check_sentry(**_: Any) -> list[CheckMessage]:
-    """Report an SDK that is too old for Sentry's hooks (W015)."""
-    given = getattr(settings, "BACKWAVE", {})
-    lists = [given.get(key) for key in ("ON_ENQUEUE", "AROUND")] if isinstance(given, dict) else []
-    paths = [path for each in lists if each and is_names(each) for path in each]
-    if not any(path.startswith("django_backwave.contrib.sentry.") and _is_callable(path) for path in paths):
-        return []  # E002 reports an SDK that is missing
-    version = sys.modules["sentry_sdk"].VERSION
-    if [int(number) for number in re.findall(r"\d+", version)] >= [2, 15]:
-        return []
-    return [
-        Warning(
-            f"sentry-sdk {version} is too old for the hooks: traces and events may be lost.",
-            hint="Install sentry-sdk 2.15 or newer.",
-            id="django_backwave.W015",
-        )
-    ]
+    return [*_unknown_keys(given), *_wrong_values(given), *_short_histories(given)]
 
 
 def check_options(**_: Any) -> list[CheckMessage]:
@@ -115,19 +95,13 @@ def _short_histories(given: dict[str, Any]) -> Iterator[CheckMessage]:
             "forget messages that soon" if key == "KEEP_RECEIVED" else "delete jobs that soon after their end"
         )
         seconds = duration(given.get(key))
-        if seconds and seconds < 3600:
+        if seconds and seconds < 3600 and not isinstance(given[key], timedelta):
             yield Warning(
                 f"BACKWAVE[{key!r}] is {seconds:g} seconds: workers {what}.",
-                hint=f"A number means seconds. For days write timedelta(days={seconds:g}).",
+                hint=f"A number means seconds. Write timedelta(days={seconds:g}), or, if seconds are meant, "
+                f"timedelta(seconds={seconds:g}).",
                 id="django_backwave.W008",
             )
-
-
-def _misread_numbers(given: dict[str, Any]) -> Iterator[CheckMessage]:
-    for key, text in given.items():
-        is_read = isinstance(text, str) and isinstance(conf.DEFAULTS.get(key), float)
-        if is_read and (warning := misread_warning(text, "seconds")):
-            yield Warning(f"BACKWAVE[{key!r}]: {warning}", id="django_backwave.W013")
 
 
 def is_names(value: Any) -> bool:

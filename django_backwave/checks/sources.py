@@ -1,4 +1,4 @@
-"""Reads the project's own source files, to see what no worker or test has imported."""
+"""Reads the project's own source files, to see what nothing has imported."""
 
 import re
 from collections.abc import Iterator, Mapping

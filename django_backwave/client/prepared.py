@@ -10,7 +10,7 @@ from uuid import UUID
 
 from asgiref.sync import sync_to_async
 
-from django_backwave import conf, mistakes
+from django_backwave import conf
 from django_backwave.base.ids import made_at
 from django_backwave.base.instants import for_users
 from django_backwave.client.lookup import by_alias
@@ -82,12 +82,6 @@ class PreparedEnqueue:
         OperationExpired after the deadline if nothing is recorded, and whenever it was resolved as not
         applied; OperationMismatch if its id was used for other work; and whatever an enqueue raises.
         """
-        if self.of_block:
-            text = (
-                f"{self.job_name} is enqueued again without its atomic() block, whose commit was lost, so it "
-                "may run for rows that were never saved. Call resolve(), and repeat the block if need be."
-            )
-            mistakes.warn("lost_block", self.job_name, text, about=self.id)
         return by_alias(self.backend).enqueue_prepared(self)
 
     async def aenqueue(self) -> JobResult:

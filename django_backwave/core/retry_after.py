@@ -16,7 +16,7 @@ USUAL, LONGEST = 60.0, 24 * 3600.0
 _UNIX_TIME = 10**9
 
 #: The longest quota is a month's, so a number above it is most likely milliseconds.
-_MONTH, _YEAR = 31 * LONGEST, 366 * LONGEST
+_MONTH = 31 * LONGEST
 
 _UNITS = {
     **dict.fromkeys(("d", "day", "days"), LONGEST),
@@ -33,11 +33,10 @@ type RetryAfter = float | timedelta | datetime | str | bytes | None
 
 
 class Wait(NamedTuple):
-    """Seconds, or the instant that replaces them. ``doubt``: why they are probably not what was meant."""
+    """Seconds, or the instant that replaces them."""
 
     seconds: float = USUAL
     until: datetime | None = None
-    doubt: str = ""
 
 
 def read_retry_after(given: RetryAfter) -> Wait:
@@ -54,20 +53,8 @@ def read_retry_after(given: RetryAfter) -> Wait:
     if type(seconds) in (int, float) and seconds < SHORTEST_DELAY:
         return Wait(SHORTEST_DELAY)
     if isinstance(given, int | float) and _MONTH < given < _UNIX_TIME:
-        return Wait(LONGEST, doubt=f"{_as_days('SlowDown', given)} It counts as a day. {_IF_MEANT}")
-    return Wait(delay_seconds("SlowDown", seconds), doubt=doubt_about_delay("SlowDown", given, most=LONGEST))
-
-
-def doubt_about_delay(what: str, given: float | timedelta, *, most: float = _YEAR) -> str:
-    """Return a warning if a number of seconds is so high that it may be milliseconds."""
-    return f"{_as_days(what, given)} {_IF_MEANT}" if isinstance(given, int | float) and given > most else ""
-
-
-_IF_MEANT = "If the number is milliseconds, divide it by 1000; if it is meant, pass a timedelta."
-
-
-def _as_days(what: str, seconds: float) -> str:
-    return f"{what}({seconds:.0f}), which as seconds is {seconds / LONGEST:,.1f} days."
+        return Wait(LONGEST)
+    return Wait(delay_seconds("SlowDown", seconds))
 
 
 def _read_text(text: str) -> Wait:
@@ -80,8 +67,7 @@ def _read_text(text: str) -> Wait:
         with suppress(ValueError, OverflowError, IndexError):
             until = parse(text)
             return Wait(until=until.replace(tzinfo=until.tzinfo or UTC))
-    doubt = f"SlowDown({text!r}), which is no duration or instant, and counts as a minute. Pass seconds."
-    return Wait(doubt=doubt if text else "")
+    return Wait()
 
 
 def _with_units(text: str) -> float | None:

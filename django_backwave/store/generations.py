@@ -48,7 +48,6 @@ class Generation(NamedTuple):
     new: int | None = None
     late: bool = False
     job: Job | None = None
-    is_stopping: bool = False  # it runs, and a cancel has asked it to stop
 
     @classmethod
     def of(cls, job: Job, at: datetime, *, started: bool) -> Generation:
@@ -60,8 +59,7 @@ class Generation(NamedTuple):
             standing = Standing.PENDING
         late = state in PENDING and job.expires_at is not None and to_utc(job.expires_at) <= at
         number, enqueued_at = job.generation or 0, to_utc(job.enqueued_at)
-        stops = state is JobState.RUNNING and job.cancel_requested_at is not None
-        return cls(job.pk, number, job.name, enqueued_at, standing, state, late=late, is_stopping=stops)
+        return cls(job.pk, number, job.name, enqueued_at, standing, state, late=late)
 
 
 def state_of_work(job: Job) -> JobState:

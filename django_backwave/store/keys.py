@@ -70,7 +70,6 @@ class Landed(NamedTuple):
     settled_as: JobState | None = None
     job: Job | None = None
     key: str | None = None
-    is_stopping: bool = False  # the job runs, and a cancel has asked it to stop
 
 
 class Refused(Exception):
@@ -336,8 +335,7 @@ class _Known:
         """Return the result of an enqueue that starts no generation."""
         if self.unfinished:
             first = self.unfinished[0]
-            found = Landed(verdict, first.job_id, first.number, first.name, first.enqueued_at)
-            return found._replace(is_stopping=first.is_stopping)
+            return Landed(verdict, first.job_id, first.number, first.name, first.enqueued_at)
         row = self.row
         return Landed(verdict, row.job_id, row.generation, row.name, to_utc(row.enqueued_at), self.ended)
 

@@ -23,7 +23,6 @@ from django_backwave.system.posix_programs import STACK_SIGNAL, UNWIND_SIGNAL, P
 
 __all__ = [
     "CAN_BATCH",
-    "MEASURES_OTHERS",
     "OTHER_STOP_SIGNALS",
     "STACK_SIGNAL",
     "STOP_SIGNALS",
@@ -86,9 +85,6 @@ USER_SIGNALS: tuple[signal.Signals, ...] = (signal.SIGUSR1, signal.SIGUSR2)
 
 #: Whether a worker and its runner can both read from one socket, which the permits of a batch need.
 CAN_BATCH: bool = True
-
-#: Whether ``resident_of`` works.
-MEASURES_OTHERS: bool = sys.platform == "linux"
 
 
 #: Seconds of processor time between two calls by ``interrupting``.
@@ -385,7 +381,7 @@ def resident() -> int:
 
 
 def resident_of(pid: int) -> int:
-    """Return the resident bytes of another process; 0 if it has ended, or unless ``MEASURES_OTHERS``."""
+    """Return the resident bytes of another process; 0 if it has ended, and outside Linux."""
     try:
         return _resident(f"/proc/{pid}/statm")
     except OSError:

@@ -25,7 +25,6 @@ from django_backwave.system.windows_programs import TICK, Life, Memory, Programs
 
 __all__ = [
     "CAN_BATCH",
-    "MEASURES_OTHERS",
     "OTHER_STOP_SIGNALS",
     "STACK_SIGNAL",
     "STOP_SIGNALS",
@@ -85,7 +84,6 @@ USER_SIGNALS: tuple[signal.Signals, ...] = ()
 STACK_SIGNAL: int | None = None
 UNWIND_SIGNAL: int | None = None
 CAN_BATCH: bool = False
-MEASURES_OTHERS: bool = True
 
 #: From this exit code on, a process has died of an exception of the system.
 _CRASHED = 0xC0000000

@@ -83,12 +83,11 @@ def test_the_form_takes_an_interval_and_h(superuser, page):
         assert [Schedule.objects.get().next_at] == schedules.upcoming(when, count=1, name="report")
 
 
-def test_a_misleading_step_and_zone_are_shown_and_can_be_saved(superuser):
+def test_a_misleading_step_is_shown_and_can_be_saved(superuser):
     form = FORM | {"when": "0 0 */90 * *", "tz": "EST"}
 
     for page in (superuser.post(at("add"), form), save(superuser, at("add"), form, follow=True)):
         assert "does not mean every 90 days" in text(page)
-        assert "'EST' has no summer time" in text(page)
         assert "At 00:00 on day 1 of the month" in text(page)
     assert Schedule.objects.get().rule == "0 0 */90 * * EST"
 

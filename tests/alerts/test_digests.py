@@ -263,10 +263,10 @@ def test_only_a_jobs_end_is_kept_from_a_mail_handler_behind_a_queue(inbox, setti
     ("given", "admins", "ids"),
     [
         ({"ALERT": MAIL, "SITE_URL": "https://a.example"}, ADMINS, ""),
-        ({"ALERT": MAIL}, [], "W040 W041"),
+        ({"ALERT": MAIL}, [], "W040"),
         ({"ALERT": MAIL, "SITE_URL": "a.example"}, ADMINS, "E002"),
-        ({"ALERT": "shop.missing"}, [], "E002 W041"),
-        ({"ALERT": "django.core.mail.mail_admins"}, [], "E002 W041"),
+        ({"ALERT": "shop.missing"}, [], "E002"),
+        ({"ALERT": "django.core.mail.mail_admins"}, [], "E002"),
     ],
 )
 def test_checks(settings, given, admins, ids):

@@ -14,7 +14,6 @@ from tests.worker.settings import *  # noqa: F403
 from tests.worker.settings import BACKWAVE
 
 BACKWAVE["DATABASE"] = os.environ.get("BACKWAVE_TEST_JOBS")
-SILENCED_SYSTEM_CHECKS = ["django_backwave.W010"]
 BACKWAVE["MODULES"] += ["tests.amqp.handlers"]
 
 if port := os.environ.get("BACKWAVE_TEST_RABBITMQ_PORT"):

@@ -222,16 +222,6 @@ def test_a_timestamp_is_read_in_any_usual_unit():
 # The setting.
 
 
-@pytest.mark.parametrize("empty", [None, "", " "])
-def test_an_empty_value_gets_a_warning(settings, empty):
-    settings.BACKWAVE = {"RABBITMQ": {"HOST": empty, "PASSWORD": empty, "USER": "shop", "PORT": None}}
-    assert [(each.id, each.msg.partition("]")[2]) for each in check_rabbitmq()] == [
-        ("django_backwave.W014", "['HOST'] is empty, so it is taken to be 'localhost'."),
-        ("django_backwave.W014", "['PASSWORD'] is empty, so it is taken to be 'guest'."),
-        ("django_backwave.W014", "['PORT'] is empty, so it is taken to be 5672."),
-    ]
-
-
 @pytest.mark.parametrize(
     ("url", "expected"),
     [

@@ -15,12 +15,11 @@ from django_backwave.amqp import publish
 from django_backwave.amqp.broker import configured
 from django_backwave.checks import check_handlers, check_rabbitmq
 from django_backwave.checks.rabbitmq import misfits
-from django_backwave.client import registry
 from django_backwave.core.bridge import FLUSH, PUBLISH
 from django_backwave.exceptions import BrokerUnavailable, MessageReturned
 from django_backwave.models import Action, Job, Outgoing
 from tests.admin.conftest import staff, url
-from tests.amqp.support import bodies, echo
+from tests.amqp.support import bodies
 from tests.monitoring.support import BEARER, PAGE, TOKEN, forget, scrape, text_of
 from tests.monitoring.why.support import serve
 
@@ -73,13 +72,11 @@ def test_error_reports_hide_the_password(settings):
 
 
 def test_handlers_and_jobs_that_do_not_fit_the_setting(settings, payments, monkeypatch):
-    assert "W010" in ids(check_handlers())
     assert any("handler of the broker queue 'payments'" in each.msg for each in check_handlers())
 
     settings.BACKWAVE = {"RABBITMQ": {}, "DATABASE": "other"}
     monkeypatch.setattr("django_backwave.checks.rabbitmq.find_spec", lambda _: None)
-    monkeypatch.setattr(registry, "tasks", lambda: [echo.using(queue_name="messages")])
-    assert ids([*check_rabbitmq(), *misfits()]) == ["E010", "W011", "W012"]
+    assert ids([*check_rabbitmq(), *misfits()]) == ["E010", "W012"]
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,6 @@ from django_backwave.exceptions import (
     ForeignTransaction,
     InvalidJob,
     InvalidMessage,
-    LikelyMistake,
 )
 from django_backwave.models import Job, Outgoing
 from tests.amqp.support import bodies, sent
@@ -123,17 +122,6 @@ def test_a_new_message_does_not_wait_for_the_successor_of_one_that_is_gone(answe
     publish("orders", "shipped", 2, sequence="a")
 
     assert bodies() == [2]
-
-
-def test_a_cancel_of_a_flush_says_that_its_messages_stay(settings):
-    settings.BACKWAVE = {"RABBITMQ": {"HOST": "rabbit.invalid"}}
-    for sequence in ("a", "emptied", None):
-        publish("orders", "paid", {}, sequence=sequence)
-    Outgoing.objects.filter(sequence="emptied").delete()
-    operations.cancel(Job.objects.exclude(key="sequence:a").values_list("pk", flat=True))
-
-    with pytest.warns(LikelyMistake, match="stops no message.*Messages in sequences"):
-        operations.cancel_matching(state=JobState.READY)
 
 
 def test_a_cancelled_flush_is_replaced_after_ten_minutes(clock, monkeypatch):

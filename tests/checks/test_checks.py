@@ -264,5 +264,6 @@ def test_a_history_of_less_than_an_hour_is_warned_of(settings, key):
     assert message.id == "django_backwave.W008"
     assert "timedelta(days=7)" in message.hint
 
-    settings.BACKWAVE = {key: 3600}
-    assert check_settings() == []
+    for meant in (3600, timedelta(minutes=7)):
+        settings.BACKWAVE = {key: meant}
+        assert check_settings() == []

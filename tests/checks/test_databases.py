@@ -67,26 +67,6 @@ def test_sqlite_with_immediate_transactions_passes(options, mode):
     assert check_databases() == []
 
 
-@pytest.mark.parametrize(
-    ("vendor", "level", "warned"),
-    [
-        ("postgresql", (), False),
-        ("postgresql", (None,), False),
-        ("postgresql", (2,), False),  # psycopg's READ COMMITTED
-        ("postgresql", (3,), True),  # REPEATABLE READ
-        ("postgresql", (4,), True),  # SERIALIZABLE
-        ("mysql", (), False),  # Django's default there is READ COMMITTED
-        ("mysql", (None,), True),  # the server's own default
-        ("mysql", ("READ COMMITTED",), False),
-        ("mysql", ("repeatable read",), True),
-    ],
-)
-def test_a_stricter_isolation_level_is_warned_of(options, vendor, level, warned):
-    options(vendor, **dict.fromkeys(["isolation_level"] * len(level), *level))
-
-    assert ids(check_databases()) == (["W004"] if warned else [])
-
-
 def test_an_unknown_vendor_is_warned_of(options):
     options("cockroachdb")
 
@@ -94,17 +74,6 @@ def test_an_unknown_vendor_is_warned_of(options):
 
     assert (ids([warning]), warning.is_serious()) == (["W034"], False)
     assert "'cockroachdb' is not supported" in warning.msg
-
-
-@pytest.mark.parametrize(("seconds", "warned"), [(2.9, True), (3, False), (60, False)])
-def test_a_short_lease_is_warned_of(settings, seconds, warned):
-    settings.BACKWAVE = {"LEASE": seconds}
-
-    messages = check_databases()
-
-    assert ids(messages) == (["W002"] if warned else [])
-    if warned:
-        assert "BACKWAVE['LEASE'] is 2.9 s" in messages[0].msg
 
 
 class NoMigrations:
@@ -177,12 +146,6 @@ def test_a_backend_that_keeps_no_job_is_warned_of_in_deployment(settings):
 
 def test_djangos_own_default_is_no_leftover():
     assert check_deployment() == []
-
-
-def test_debug_is_warned_of_in_deployment(settings):
-    settings.DEBUG = True
-
-    assert ids(check_deployment()) == ["W006"]
 
 
 def test_with_django_tenants_the_app_must_be_shared(settings, monkeypatch):

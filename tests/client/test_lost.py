@@ -21,7 +21,6 @@ pytestmark = [
     pytest.mark.only_on("postgres"),
     pytest.mark.django_db(transaction=True),
     pytest.mark.rest,
-    pytest.mark.filterwarnings("ignore:.* is enqueued again without its atomic"),
 ]
 
 CUT = "cut"

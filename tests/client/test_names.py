@@ -60,19 +60,6 @@ def test_settings_may_be_text_from_the_environment(settings):
         echo.enqueue("x" * 100)
 
 
-@pytest.mark.parametrize("key", ["LEASE", "POLL", "UNROUTABLE_GRACE"])
-def test_a_setting_that_reads_like_thousands_is_taken_with_a_warning(settings, key):
-    settings.BACKWAVE = {key: "3.600"}
-
-    [warning] = check_settings()
-
-    assert (warning.id, conf.seconds(key)) == ("django_backwave.W013", 3.6)
-    assert warning.msg == (
-        f"BACKWAVE[{key!r}]: '3.600' is read with a decimal point, as 3.6 seconds. "
-        "Write 3600 if the point separates thousands, or else 3.6."
-    )
-
-
 def test_text_that_is_no_number_is_refused_by_name(settings):
     settings.BACKWAVE = {"MAX_PAYLOAD": "256 KB", "KEEP_DONE": "7"}
 

@@ -32,7 +32,6 @@ from django_backwave.exceptions import (
     DuplicateKey,
     ForeignTransaction,
     InvalidArguments,
-    LikelyMistake,
     OperationExpired,
 )
 from django_backwave.models import Job
@@ -461,8 +460,7 @@ def test_a_lost_commit_of_a_block(landed):
     assert [each.id for each in caught.value.prepared] == [result.id for result in results]
     assert "enqueue()" not in str(caught.value)
     for each in caught.value.prepared:
-        with pytest.warns(LikelyMistake, match="rows that were never saved"):
-            assert type(each).loads(each.dumps()).enqueue().created
+        assert type(each).loads(each.dumps()).enqueue().created
     assert (Job.objects.count(), Entry.objects.count()) == (2, landed)
 
 

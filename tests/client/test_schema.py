@@ -7,13 +7,11 @@ from io import StringIO
 
 import pytest
 from asgiref.sync import async_to_sync
-from django.core.checks import run_checks
 from django.core.management import call_command
 from django.urls import reverse
 
 from django_backwave import enqueue_many, job, operations
 from django_backwave.base.ids import new_id
-from django_backwave.checks import check_handlers
 from django_backwave.client import registry
 from django_backwave.client.lookup import first_of_ours
 from django_backwave.compat import TaskResultDoesNotExist, TaskResultMismatch
@@ -270,31 +268,6 @@ class TestOptions:
         """It is the code's: whoever enqueues knows no more than the code does."""
         with pytest.raises(TypeError, match="schema"):
             code(schema="a").using(schema="b")
-
-
-class TestChecks:
-    @pytest.mark.parametrize(
-        ("options", "named"),
-        [
-            ({"schema": "a", "accepts": ("a", "b")}, "the schema 'a', which is its own"),
-            ({"schema": "a", "accepts": ("b", "b")}, "the schema 'b', twice"),
-            ({"schema": "a", "accepts": (None, None)}, "None, jobs without a schema, twice"),
-            ({"accepts": (None,)}, "None, jobs without a schema, which is its own"),
-        ],
-    )
-    def test_what_is_accepted_twice_is_reported(self, code, options, named):
-        code(name="receipt", **options)
-
-        [warning] = [message for message in run_checks() if message.id == "django_backwave.W007"]
-
-        assert warning.msg == f"accepts of the job 'receipt' names {named}."
-        assert "the schema that was meant is not accepted" in warning.hint
-
-    @pytest.mark.parametrize("options", [{}, {"schema": "a"}, {"schema": "a", "accepts": ("b", None)}])
-    def test_others_are_not(self, code, options):
-        code(**options)
-
-        assert [message for message in check_handlers() if message.id == "django_backwave.W007"] == []
 
 
 @pytest.mark.django_db

@@ -22,7 +22,6 @@ from sentry_sdk.serializer import serialize
 
 from django_backwave import GiveUp, Snooze, StepFailed, enqueue_many, job
 from django_backwave.amqp import Message, publish
-from django_backwave.checks import check_sentry
 from django_backwave.contrib import opentelemetry
 from django_backwave.core.bridge import Outbound
 from django_backwave.core.outcome import Succeeded
@@ -281,15 +280,6 @@ def test_an_error_of_tracing_changes_no_outcome(kind, broken, start, monkeypatch
 
     assert [Job.objects.get(pk=row.id).cause for row in rows] == ["", "", "KeyError"]
     assert "action=trace_failed" in caplog.text
-
-
-def test_check_says_that_the_sdk_is_too_old(settings, monkeypatch):
-    settings.BACKWAVE = hooks("sentry")
-    assert check_sentry() == []
-    monkeypatch.setattr(sentry_sdk, "VERSION", "2.9.0")
-    assert [message.id for message in check_sentry()] == ["django_backwave.W015"]
-    settings.BACKWAVE = {}
-    assert check_sentry() == []
 
 
 # Events. Those of real workers are in test_events.py.

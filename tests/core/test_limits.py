@@ -45,7 +45,7 @@ def test_one_job_tries_first_after_a_closing():
 @seeded
 @given(st.text() | st.binary() | st.floats().map(str) | st.from_regex(r"\d+ Mar \d+ \d+:\d+ [+-]\d+"))
 def test_no_header_raises_or_closes_for_ever(header):
-    seconds, until, _ = read_retry_after(header)
+    seconds, until = read_retry_after(header)
 
     assert 0 < seconds <= LONGEST
     assert until is None or isinstance(until - EPOCH, timedelta)
@@ -70,34 +70,32 @@ def test_each_spelling_of_a_date_is_read(at):
 def test_a_duration_with_units_is_read(hours, minutes, milliseconds, space, upper):
     text = f"{hours}{space}h{space}" * bool(hours) + f"{minutes}{space}m{space}{milliseconds / 1000}{space}s"
 
-    seconds, until, doubt = read_retry_after(text.upper() if upper else text)
+    seconds, until = read_retry_after(text.upper() if upper else text)
 
     assert seconds == pytest.approx(hours * 3600 + minutes * 60 + milliseconds / 1000)
-    assert (until, doubt) == (None, "")
+    assert until is None
 
 
 @pytest.mark.parametrize(
-    ("given", "seconds", "doubted"),
+    ("given", "seconds"),
     [
-        ("6m0s", 360, False),
-        (b"1500ms", 1.5, False),
-        ("20ms", 1, False),
-        ("2 minutes", 120, False),
-        ("3d", LONGEST, False),
-        ("", 60, False),
-        ("soon", 60, True),
-        ("6m0", 60, True),
-        ("2 months", 60, True),
-        (LONGEST, LONGEST, False),
-        (600_000, 600_000, True),
-        (86_400_000, LONGEST, True),
-        (timedelta(days=40), 40 * LONGEST, False),
+        ("6m0s", 360),
+        (b"1500ms", 1.5),
+        ("20ms", 1),
+        ("2 minutes", 120),
+        ("3d", LONGEST),
+        ("", 60),
+        ("soon", 60),
+        ("6m0", 60),
+        ("2 months", 60),
+        (LONGEST, LONGEST),
+        (600_000, 600_000),
+        (86_400_000, LONGEST),
+        (timedelta(days=40), 40 * LONGEST),
     ],
 )
-def test_what_a_delay_counts_as(given, seconds, doubted):
-    wait = read_retry_after(given)
-
-    assert (wait.seconds, bool(wait.doubt)) == (seconds, doubted)
+def test_what_a_delay_counts_as(given, seconds):
+    assert read_retry_after(given).seconds == seconds
 
 
 @seeded

@@ -86,7 +86,6 @@ def test_charge_an_order_once(recipe):
     assert (first, [each.wait(0) for each in results]) == (second, ["ch_1", "ch_1"])
 
 
-@pytest.mark.filterwarnings("ignore:An enqueue of .* made no job")
 def test_a_declined_payment_is_not_repeated_and_the_next_one_is_charged(recipe):
     shop = recipe("Charge an order once")
     shop.gateway.charge.side_effect = [CardDeclined, "ch_2"]

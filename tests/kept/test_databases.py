@@ -66,7 +66,6 @@ def upgrade(release, file="database.jsonl"):
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.usefixtures("clock")
 @pytest.mark.parametrize("release", RELEASES)
-@pytest.mark.filterwarnings("ignore:.* ends without having received 'paid'")
 def test_a_released_database_is_migrated_and_its_work_goes_on(release):
     upgrade(release)
 

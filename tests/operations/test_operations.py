@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
 import pytest
 from django.test import override_settings
@@ -10,7 +10,7 @@ from django.test import override_settings
 from django_backwave import operations
 from django_backwave.base.ids import new_id
 from django_backwave.core.states import REQUEUEABLE, JobState
-from django_backwave.exceptions import InvalidJob, LikelyMistake
+from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Action, Job, Pause
 from tests.admin.conftest import staff, told, url
 from tests.app.jobs import add
@@ -163,12 +163,10 @@ def test_every_name_is_exported():
     assert all(getattr(operations, name).__doc__ for name in operations.__all__)
 
 
-def test_a_due_time_after_the_expiry_is_a_mistake():
+def test_only_the_admin_refuses_a_due_time_after_the_expiry():
     job = ready(expires_at=LATER)
-    operations.reschedule([job.pk], LATER - timedelta(seconds=1))
 
-    with pytest.warns(LikelyMistake, match=f"{job.pk} .* expires by then"):
-        operations.reschedule([job.pk], LATER)
+    operations.reschedule([job.pk], LATER)
 
     page = staff("root", superuser=True).post(
         url("job", "reschedule", job.pk), {"due_at": "2999-01-01T12:00"}, follow=True

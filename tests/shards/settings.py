@@ -9,7 +9,6 @@ from tests.settings import DATABASES
 _SHARDS = json.loads(os.environ["BACKWAVE_TEST_SHARDS"])
 
 DATABASES |= {alias: DATABASES["default"] | changes for alias, changes in _SHARDS.items()}
-SILENCED_SYSTEM_CHECKS = ["django_backwave.W037"]  # each enqueue names its shard
 DATABASE_ROUTERS = ["tests.shards.jobs.Router"]
 BACKWAVE = {
     "SHARDS": list(_SHARDS),

@@ -513,7 +513,7 @@ class ReadsFromReplica(OnlyWrites):
         ([OnlyJobs()], ["W036"]),
         ([OnlyWrites()], ["W036"]),
         ([NeedsRequest()], ["W036"]),
-        (["tests.shards.jobs.Router"], ["W037"]),
+        (["tests.shards.jobs.Router"], []),
         (["tests.shards.jobs.Router", OnlyJobs()], []),
         ([ReadsFromReplica()], []),
     ],

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Any
 from uuid import UUID
 
 from django.db import transaction
 
-from django_backwave.exceptions import InvalidJob, LikelyMistake
+from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Pause
 from django_backwave.store import enqueue
 from django_backwave.store.operate import actions, adjust, discard, pause
@@ -123,8 +122,7 @@ class Operator(Person):
         given: dict[str, Any] = {"actor": self.name, "using": ALIAS}
 
         def reschedule() -> None:
-            with suppress(LikelyMistake):  # of a time after the expiry, once the change is written
-                adjust.reschedule(ids, when, **given)
+            adjust.reschedule(ids, when, **given)
 
         acts: dict[str, Callable[[], Any]] = {
             "cancel": lambda: actions.cancel(ids, **given),

@@ -267,18 +267,6 @@ def test_a_requeued_job_expires_no_more():
     assert ids(claim(now=after(9)).jobs) == {job.pk}
 
 
-@pytest.mark.parametrize(
-    ("state", "expires_in", "warns"),
-    [(JobState.DEAD_LETTERED, 5, True), (JobState.DEAD_LETTERED, 10, False), (JobState.CANCELLED, 5, False)],
-)
-def test_a_requeue_warns_of_a_dead_letter_whose_expiry_has_passed(caplog, state, expires_in, warns):
-    job = ready(expires_at=after(expires_in))
-    Job.objects.update(state=state, finished_at=NOW)
-
-    assert requeue([job.pk], using="default", now=after(9))[job.pk] is RequeueResult.REQUEUED
-    assert (f"The job {job.pk} was requeued after its expiry." in caplog.text) == warns
-
-
 # Races.
 
 

@@ -8,7 +8,6 @@ from unittest.mock import ANY
 
 import pytest
 
-from django_backwave.exceptions import LikelyMistake
 from django_backwave.testing import (
     assert_enqueued,
     assert_not_enqueued,
@@ -49,8 +48,7 @@ class TestEnqueuedJobs:
         assert [job.args for job in enqueued_jobs("tests.app.jobs.add")] == [[2]]
         assert [job.args for job in enqueued_jobs(queue="sums")] == [[2]]
         assert enqueued_jobs(note, queue="sums") == []
-        with pytest.warns(LikelyMistake, match="the name 'shop.unknown'"):
-            assert enqueued_jobs("shop.unknown") == []
+        assert enqueued_jobs("shop.unknown") == []
 
     def test_retries_are_there_and_ended_jobs_are_not(self) -> None:
         note.enqueue(1)

@@ -7,16 +7,14 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import nullcontext
 from enum import Enum, auto
 from typing import Any
-from uuid import UUID
 
 from django.db import connections
 
-from django_backwave import conf, mistakes
 from django_backwave.core.bounds import ACTOR_LENGTH
-from django_backwave.core.bridge import FLUSH, MESSAGES, SEQUENCE
+from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.keys import Admission, OnConflict
 from django_backwave.core.work import NewJob
-from django_backwave.models import Action, Job, Outgoing
+from django_backwave.models import Action, Outgoing
 from django_backwave.models.readable import is_unreadable
 from django_backwave.store import keys
 from django_backwave.store.database import clock
@@ -67,19 +65,6 @@ def hurry(flushes: Iterable[NewJob], *, using: str) -> None:
     for flush in flushes:
         intent = flush.intent and flush.intent._replace(on_conflict=OnConflict.REPLACE)
         ensure([flush._replace(intent=intent)], using=using)
-
-
-def warn_of_cancelled(job_ids: Collection[UUID], *, using: str) -> None:
-    """Warn if a cancelled job is the flush of a sequence that has messages."""
-    flushes = Job.objects.using(using).filter(name=FLUSH, pk__in=job_ids if conf.value("RABBITMQ") else ())
-    for pk, key in flushes.values_list("pk", "key"):
-        if first((key or "").removeprefix(SEQUENCE), using=using):
-            text = (
-                f"Cancelling the job {pk} stops no message of its sequence, because workers enqueue another. "
-                'Delete the messages on the admin\'s page "Messages in sequences".'
-            )
-            mistakes.warn("cancelled_sequence", FLUSH, text, about=pk)
-            return
 
 
 def first(sequence: str, *, using: str) -> Outgoing | None:

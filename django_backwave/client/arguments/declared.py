@@ -25,7 +25,6 @@ class Declared:
     def __init__(self) -> None:
         self.classes: dict[str, set[type]] = {}
         self.unresolved: set[Unresolved] = set()
-        self.flattened: set[type] = set()  # the classes that pass as JSON, and so are not declared
         self._seen: dict[tuple[Any, ...], Hint] = {}  # holds the hints, so that their ids stay unique
 
     def add(self, hints: Iterable[Hint | Unresolved], *, exact: bool) -> None:
@@ -42,11 +41,7 @@ class Declared:
         if objects.is_declarable(kind):
             if exact := exact or not objects.passes_as_json(kind):
                 self.classes.setdefault(kind.__qualname__, set()).add(kind)
-            else:
-                self.flattened.add(kind)
             self.add(_field_hints(kind), exact=exact)
-        elif kind is bytes and not exact:
-            self.flattened.add(kind)
         elif typing.is_typeddict(kind):
             self.add(hints_of(kind).values(), exact=exact)
 

@@ -7,7 +7,6 @@ from typing import Any
 
 from celery import states
 
-from django_backwave import mistakes
 from django_backwave.client.context import JobContext
 from django_backwave.contrib.celery import private, project, sending
 from django_backwave.contrib.celery.definitions import UNLOCK
@@ -74,13 +73,6 @@ class Held:
         ):
             # This window is over, because the running job has started.
             intent = Intent(own.logical_key, OnConflict.RETURN, Window.PENDING, frozenset({job.name}))
-        elif window in (Window.UNFINISHED, Window.UNLESS_FAILED):
-            text = (
-                f"A retry of {job.name} goes on as a new job without its key, so the key counts the task as "
-                "done. Retry once in each run, in the task's own queue, and keep the transactions short that "
-                "send it."
-            )
-            mistakes.log("retry_without_key", job.name, text)
         return outgoing._replace(job=job._replace(intent=intent))
 
     def drop_revoked_steps(self) -> None:

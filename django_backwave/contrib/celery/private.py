@@ -23,12 +23,10 @@ def same_current_app() -> Iterator[None]:
             _state._set_current_app(before)
 
 
-def all_apps() -> list[Any]:
-    """Return the apps of this process. The one that Celery makes by itself counts only while it is in use."""
+def apps_that_may_be_current() -> list[Any]:
+    """Return the apps of this process through which a shared task may be sent."""
     return [
-        each
-        for each in list(_state._get_active_apps())
-        if each is _state.default_app or each.set_as_current or each.main != "default"
+        each for each in list(_state._get_active_apps()) if each is _state.default_app or each.set_as_current
     ]
 
 
@@ -113,4 +111,4 @@ def try_set_up(app: Any) -> None:
     if not receivers_of(signal) == signal._live_receivers(app) == [receiver]:
         raise LookupError("a signal does not list its receivers")
     with same_current_app():
-        all_apps()
+        apps_that_may_be_current()

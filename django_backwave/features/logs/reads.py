@@ -3,7 +3,7 @@
 import time
 from uuid import UUID
 
-from django_backwave import conf, mistakes
+from django_backwave import conf
 from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.models import Attempt, Log, Worker
 from django_backwave.store.database import clock
@@ -17,15 +17,11 @@ def newest(job_id: UUID, *, most: int = KEPT_ATTEMPTS, using: str) -> list[Log]:
     return list(Log.objects.using(using).filter(job_id=job_id).order_by("-attempt").readable()[:most])
 
 
-def text_of(job_id: UUID, name: str, attempt: int | None, *, using: str) -> str:
+def text_of(job_id: UUID, attempt: int | None, *, using: str) -> str:
     """Return the log of one attempt, or of all in their order."""
-    is_off = conf.kept_logs() == "off"
-    if not is_off:
+    if conf.kept_logs() != "off":
         _wait_for_last_lines(job_id, using)
     logs = newest(job_id, using=using)
-    if is_off and not logs:
-        text = f'The log of {name} is empty, because BACKWAVE["LOGS"] is "off". Set it to "failed" or "all".'
-        mistakes.warn("logs_off", name, text)
     return "".join(log.text for log in reversed(logs) if attempt in (None, log.start_number))
 
 

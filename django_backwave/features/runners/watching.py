@@ -6,7 +6,6 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from django_backwave import mistakes
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.notes import Progress
 from django_backwave.core.outcome import (
@@ -86,7 +85,7 @@ class WatchingExecution(Execution):
         self._waited = 0.0  # seconds, once that wait is over
         self._sent_at: float | None = None
         self._turn = ExitStack()
-        self._meter = None if task.count_programs is False else Meter()
+        self._meter = Meter() if task.count_programs else None
         self.forks = pool.forks(task)
 
     @property
@@ -345,20 +344,9 @@ class WatchingExecution(Execution):
         return None
 
     def _size(self, runner: Runner, limit: int) -> int:
-        """Return the bytes that count against ``max_memory``, and warn if those of programs would matter."""
+        """Return the bytes that count against ``max_memory``."""
         own = runner.size
-        whole = own + (0 if self._meter is None else self._meter.read(runner.programs, room=limit - own))
-        if self._task.count_programs:
-            return whole
-        if own <= limit < whole:
-            self._meter, name = None, self.job.name
-            text = (
-                f"{name} has {math.ceil(whole / MEGABYTE)} MB with the programs that it has started, but "
-                f"max_memory={self._task.max_memory} counts only its runner. Write count_programs=True to "
-                "count them too, or count_programs=False if that is meant."
-            )
-            mistakes.log("uncounted_programs", name, text)
-        return own
+        return own + (0 if self._meter is None else self._meter.read(runner.programs, room=limit - own))
 
     def _after_death(self, runner: Runner, death: Death) -> Report:
         runner.kill()

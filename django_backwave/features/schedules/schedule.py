@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from itertools import takewhile
 from typing import Any
@@ -13,7 +13,7 @@ from typing import Any
 from django.db import DEFAULT_DB_ALIAS
 from django.db.models import Model
 
-from django_backwave import conf, mistakes, system
+from django_backwave import conf, system
 from django_backwave.base.ids import new_id
 from django_backwave.client import discovery, hooks, keys, lanes, registry, shard_choice
 from django_backwave.client.arguments.reading import rebuilt, rows_in
@@ -51,8 +51,6 @@ class Schedule:
     occurrence: str | None
     overlap: bool
     catch_up: int
-    #: The arguments as they were passed, if its key function gets other types from the stored ones.
-    given: Call | None = field(default=None, compare=False, repr=False)
 
     @property
     def name(self) -> str:
@@ -99,7 +97,6 @@ class Schedule:
                 # Tags that no longer fit make an unroutable job, unless a key or a lane needs their values.
                 needs_values = self.task.key or task.limit or task.turns
                 args, kwargs = self._values(occurrence) if needs_values else ([], {})
-                self.warn_of_other_key(occurrence, tell=mistakes.log)
                 intent = keys.intent_of(task, args, kwargs)
                 jobs[occurrence] = NewJob(
                     id=new_id(),
@@ -110,24 +107,6 @@ class Schedule:
                     **lanes.fields_of(task, args, kwargs),
                 )._replace(expires=expires)
         return jobs
-
-    def warn_of_other_key(
-        self, occurrence: datetime = _SAMPLE, *, tell: Callable[..., None] = mistakes.warn
-    ) -> None:
-        """Warn if an enqueue of the same arguments has another key. To use that would change stored keys."""
-        if self.given is None:
-            return
-        (args, kwargs), direct, own = self._values(occurrence), None, None
-        with suppress(InvalidJob):
-            direct = keys.intent_of(self.task, self.given.args, {**kwargs, **self.given.kwargs})
-            own = keys.intent_of(self.task, args, kwargs)
-        if direct != own:
-            text = (
-                f"The schedule {self.name!r} doesn't get the key that an enqueue of {self.task.job_name} "
-                "gets, because its key function is given the arguments as they are stored: a choice as its "
-                "value, a tuple as a list. Let it make the same key of both, or name the class in types=."
-            )
-            tell("schedule_key", self.task.job_name, text, about=self.id)
 
     def _own_key(self) -> str:
         """Return the key of its jobs. A former name's key is used while an unfinished job has that."""
@@ -259,18 +238,7 @@ def checked(schedule: Schedule) -> Schedule:
     schedule = replace(schedule, args=stored.args, kwargs=stored.kwargs)
     _check_key(schedule)
     lanes.fields_of(task, *schedule._values(_SAMPLE))
-    given = Call(list(args), dict(kwargs))
-    if isinstance(task.key, keys.KeyFunction) and not _same_types(given[:2], rebuilt(task, stored)[:2]):
-        return replace(schedule, given=given)
     return schedule
-
-
-def _same_types(given: Any, stored: Any) -> bool:
-    if type(given) is not type(stored):
-        return False
-    if type(given) is dict:
-        return _same_types([*given.items()], [*stored.items()])
-    return type(given) not in (list, tuple) or all(map(_same_types, given, stored))
 
 
 def sharded_rows(schedule: Schedule) -> list[Model]:

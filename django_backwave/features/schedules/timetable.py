@@ -11,8 +11,6 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Self
 
-from django_backwave import mistakes
-from django_backwave.base.instants import to_utc
 from django_backwave.client import registry
 from django_backwave.exceptions import InvalidSchedule
 from django_backwave.features.schedules.builds import Builds, StillBuilding
@@ -236,9 +234,8 @@ class Timetable:
         if changes := [move for move in moves if move.before.id not in made]:
             with self._writing():
                 made |= store.apply(changes, using=self._using)
-        for before, row, _ in moves:
+        for _, row, _ in moves:
             if row.id in made:
-                _warn_of_old_key(before, made[row.id])
                 look.dealt += made[row.id]
                 self._remember(row, failed=row.id in look.failures)
             if row.id not in made or row.next_at <= self._at:
@@ -269,18 +266,6 @@ class Timetable:
             self._put_off[row.id] = self._at + AGAIN
         else:
             self._commit([self._failure(row, error, look)], look)
-
-
-def _warn_of_old_key(before: Row, dealt: list[Dealt]) -> None:
-    """Warn if a key comes again after other ones, as a month's name does, and so makes no job."""
-    for _, occurrence, job, landed in dealt:
-        is_old = before.last_at and to_utc(landed.enqueued_at) < before.last_at
-        if is_old and landed.settled_as is not None and landed.job_id != before.job_id:
-            text = (
-                f"The schedule {before.name} makes no job for {occurrence.isoformat()}, because the old job "
-                f"{landed.job_id} still has that key. Put the whole date into the key, or shorten unique_for."
-            )
-            mistakes.log("key_came_again", job.name, text, about=landed.job_id)
 
 
 def _in_force(row: Row, schedule: Schedule) -> Rule:

@@ -146,12 +146,10 @@ def _encoded(task: BackWaveTask | None, name: str, value: Any) -> str:
     if task is None:
         return encode_event(value)
     try:
-        stored = values.encode(task, value, conf.size("MAX_OUTPUT"))
+        return values.encode(task, value, conf.size("MAX_OUTPUT"))
     except Exception as error:  # a lazy value runs code that may raise anything
         remedy = "Send what a job takes as an argument, within BACKWAVE['MAX_OUTPUT']."
         raise InvalidEvent(f"{error} in the event's value. {remedy}") from error
-    stored.warn(task, f"the value of the event {name!r}")
-    return stored.text
 
 
 def _database_of(job: object) -> str:

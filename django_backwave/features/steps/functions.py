@@ -95,14 +95,14 @@ class Functions:
         return done
 
     def _try(self, function: Callable[[], Any], atomic: bool, step: StepRecord, most: int) -> StepRecord:
-        marks, called, stored = self._marks, False, list[values.Stored]()
+        marks, called, stored = self._marks, False, list[str]()
 
         def work() -> StepRecord:
             nonlocal called
             called = True
             stored.append(self._stored(step, self._awaited(self._called(function), atomic=atomic)))
             marks.deleted.look()
-            return with_result(step, stored[0].text)
+            return with_result(step, stored[0])
 
         self._around = marks.other_transactions
         try:
@@ -126,9 +126,7 @@ class Functions:
             if self._course.ending is not None or not called or (stored and is_outage(error)):
                 raise
             return self._failed(step, error, most)
-        done = done if atomic else marks.write(done)
-        stored[0].warn(self._task, f"the result of its step {word_of(step.name)!r}")
-        return done
+        return done if atomic else marks.write(done)
 
     def _called(self, function: Callable[[], Any]) -> Any:
         try:
@@ -155,7 +153,7 @@ class Functions:
 
         return async_to_sync(wait)()
 
-    def _stored(self, step: StepRecord, value: Any) -> values.Stored:
+    def _stored(self, step: StepRecord, value: Any) -> str:
         if self._course.ending is not None:  # the function has caught Suspended
             raise Suspended
         self._attempt.before_mark()

@@ -5,14 +5,13 @@ import hashlib
 import inspect
 import sys
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 from asgiref.sync import sync_to_async
 from django.db import DatabaseError, InterfaceError
 
-from django_backwave import mistakes
 from django_backwave.client.arguments.rows import Reference
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.payload import check_step_name, shown
@@ -38,7 +37,6 @@ from django_backwave.exceptions import (
 from django_backwave.features.steps import branches, calls, values, waits
 from django_backwave.features.steps.course import Course, note
 from django_backwave.features.steps.functions import Functions
-from django_backwave.features.steps.store import events
 from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import is_outage
 from django_backwave.worker.database import outages
@@ -109,7 +107,6 @@ class Steps(Course):
         with self._leaving():
             value = handler()
         self._refuse_return()
-        self._warn_of_events()
         return value
 
     async def acall(self, handler: Callable[[], Awaitable[Any]]) -> Any:
@@ -118,8 +115,6 @@ class Steps(Course):
         with self._leaving():
             value = await handler()
         self._refuse_return()
-        with suppress(asyncio.CancelledError):  # the handler has returned, so a stop comes too late
-            await sync_to_async(self._warn_of_events)()
         return value
 
     @contextmanager
@@ -155,24 +150,6 @@ class Steps(Course):
                     "failure and the last has not, so both branches may have run"
                 )
                 logger.warning(line, self.attempt.job.job_id, self.attempt.job.name, step.name)
-
-    def _warn_of_events(self) -> None:
-        """Tell of the events that the handler has not received: their senders may count on them."""
-        known = self.marks.known
-        has_waited = any(each.kind == Kind.RECEIVE for each in known.values())
-        if not has_waited and set(self.task.steps) <= set(map(word_of, known)):
-            return  # each of its words names a step or a sleep, so it takes no events
-        job, names = self.attempt.job, []
-        with suppress(DatabaseError, InterfaceError):  # the job has succeeded all the same
-            self.marks.connect()
-            names = sorted(set(events.of(job.job_id, self.attempt.using).values_list("name", flat=True)))
-        if names:
-            text = (
-                f"The job {job.job_id} of {job.name} ends without having received "
-                f"{', '.join(map(repr, names))}. With send_event(..., unless_late=True), the sender learns "
-                "that an event comes too late."
-            )
-            mistakes.warn("unreceived_event", job.name, text, about=job.job_id)
 
     def refuse_completion(self) -> None:
         """End the attempt if ``context.atomic()`` must not complete the job now."""

@@ -10,13 +10,12 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django.db.models import Model, QuerySet
 from django.utils.functional import LazyObject, Promise
 
-from django_backwave import mistakes
 from django_backwave.client import payload, results
 from django_backwave.client.arguments import rows
 from django_backwave.client.arguments.reading import Reader
@@ -38,24 +37,7 @@ _AS_TEXT = (date, time, timedelta, Decimal, UUID, bytes)
 _MARKER = encode_json([TYPED]).removesuffix("]")
 
 
-class Stored(NamedTuple):
-    """A value as JSON text. ``lost``: the classes of its parts that will come back as text."""
-
-    text: str
-    lost: frozenset[type]
-
-    def warn(self, task: BackWaveTask, what: str) -> None:
-        """Warn if the handler won't get the value as it was."""
-        if names := ", ".join(sorted(kind.__name__ for kind in self.lost)):
-            lost = names.replace("dict", "a dict's keys")
-            text = (
-                f"{task.job_name} gets {what} back with text in place of {lost}. To keep the type, write "
-                f"@job(types=[{names}]); if text is meant, convert it yourself."
-            )
-            mistakes.warn("lost_type", task.job_name, text, about=(what, names))
-
-
-def encode(task: BackWaveTask, value: Any, most: int) -> Stored:
+def encode(task: BackWaveTask, value: Any, most: int) -> str:
     """Return a value as it is stored, in up to ``most`` bytes. Raises TypeError or ValueError."""
     writer, text = _ValueWriter(task, most), None
     with suppress(TooLarge, OverflowError):
@@ -67,7 +49,7 @@ def encode(task: BackWaveTask, value: Any, most: int) -> Stored:
         raise ValueError(
             f"More than {most:,} bytes of JSON (store the data elsewhere, and hand over its key)"
         )
-    return Stored(text, frozenset(writer.lost))
+    return text
 
 
 def is_typed(text: str) -> bool:
@@ -93,10 +75,6 @@ def decode(task: BackWaveTask, text: str) -> Any:
 
 
 class _ValueWriter(Writer):
-    def __init__(self, task: BackWaveTask, most: int) -> None:
-        super().__init__(task, most)
-        self.lost: set[type] = set()
-
     def _unusual(self, value: Any, depth: int) -> Any:
         kind = type(value)
         if isinstance(value, Model | results.JobResult) or kind in (set, frozenset) or self._is_named(kind):
@@ -106,7 +84,6 @@ class _ValueWriter(Writer):
         if kind is Tagged or isinstance(value, QuerySet):
             return self._container(dict(value) if kind is Tagged else list(value), depth, self._loose)
         if isinstance(value, (*_AS_TEXT, Promise)):
-            self.lost |= {kind} if isinstance(value, _AS_TEXT) else set()
             return self._simple(payload.plain_json(value, convert=True))
         return super()._unusual(value, depth)
 
@@ -132,7 +109,6 @@ class _ValueWriter(Writer):
         as_text = all(issubclass(kind, (int, float, type(None), Promise, *_AS_TEXT)) for kind in odd)
         if not as_text or dict in self._task.types or all(map(self._is_named, odd)):
             return self._pairs(value, depth, write)
-        self.lost |= {dict for kind in odd if not issubclass(kind, Promise)}
         plain = {payload.converted_key(key): each for key, each in value.items()}
         payload.check_keys_differ(plain, value)
         return super()._container(plain, depth, write)

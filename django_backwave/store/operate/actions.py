@@ -10,15 +10,15 @@ from itertools import batched
 from typing import Any
 from uuid import UUID
 
-from django.db.models import BooleanField, Expression, ExpressionWrapper, Q
+from django.db.models import Q
 from django.db.models.functions import Coalesce
 
-from django_backwave import add_ons, mistakes
+from django_backwave import add_ons
 from django_backwave.base.internal_signals import cut_short
 from django_backwave.core.actions import CancelResult, RequeueResult
 from django_backwave.core.bounds import ACTOR_LENGTH, LAST_ATTEMPT
 from django_backwave.core.outcome import CANCEL_CAUSE
-from django_backwave.core.states import GIVEN_UP, PENDING, REQUEUEABLE, UNFINISHED, JobState
+from django_backwave.core.states import PENDING, REQUEUEABLE, UNFINISHED, JobState
 from django_backwave.models import Action, Job
 from django_backwave.store import celery, keys
 from django_backwave.store.database import clock, notify
@@ -69,7 +69,6 @@ def cancel(
         ended = [job_id for job_id, state in states.items() if state in PENDING]
         if tell_celery:
             cut_short.send(None, job_ids=ended, using=using, killed=False)
-    add_ons.call("cancelled", done, using=using)
     return results
 
 
@@ -104,7 +103,9 @@ def requeue(
         busy = keys.hold(ids, among=_REQUEUEABLE, using=using, now=now)
         states = locked_states(ids, using, matching)
         at = clock.instant(using, now)
-        never, overdue = _spent_and_overdue(states, at, using)
+        # Such a row keeps an enqueue from being applied too late, and is no job.
+        spent = Job.objects.using(using).filter(attempt=LAST_ATTEMPT, pk__in=states)
+        never = set(spent.values_list("pk", flat=True))
         discarded = Job.objects.using(using).filter(DISCARDED, pk__in=states if spare_discarded else ())
         spared = set(discarded.values_list("pk", flat=True))
         newest = outdated.among((pk for pk, state in states.items() if state in _REQUEUEABLE), using=using)
@@ -128,28 +129,7 @@ def requeue(
         if done:
             notify.wake({notify.ANYWHERE}, using=using)
         outdated.warn({pk: newest[pk] for pk in done if pk in newest})
-        _warn_of_overdue(sorted(overdue & done.keys()))
     return brought | results
-
-
-def _spent_and_overdue(ids: Collection[UUID], at: Expression, using: str) -> tuple[set[UUID], set[UUID]]:
-    """Return the rows that no claim would take, and the dead letters whose expiry has passed."""
-    spent = Q(attempt=LAST_ATTEMPT)  # it keeps an enqueue from being applied too late, and is no job
-    odd = Job.objects.using(using).filter(spent | Q(state__in=GIVEN_UP, expires_at__lte=at), pk__in=ids)
-    found = dict(odd.values_list("pk", ExpressionWrapper(spent, BooleanField())))
-    never = {job_id for job_id, is_spent in found.items() if is_spent}
-    return never, found.keys() - never
-
-
-def _warn_of_overdue(job_ids: list[UUID]) -> None:
-    """Who requeues dead letters after an outage doesn't see that some of them are too late by now."""
-    if job_ids:
-        more = f", and {len(job_ids) - 1:,} more like it" if job_ids[1:] else ""
-        text = (
-            f"The job {job_ids[0]} was requeued after its expiry{more}. A requeue removes the expiry, so it "
-            "will run late. Cancel it if that is wrong, or let its handler check the time."
-        )
-        mistakes.log("requeue_after_expiry", "", text, about=job_ids[0])
 
 
 @contextmanager

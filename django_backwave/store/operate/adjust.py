@@ -6,7 +6,7 @@ from enum import Enum
 from typing import Any
 from uuid import UUID
 
-from django_backwave import add_ons, mistakes
+from django_backwave import add_ons
 from django_backwave.base.instants import to_utc
 from django_backwave.core.actions import ChangeResult, RescheduleResult
 from django_backwave.core.states import PENDING, READY, WAITING, JobState
@@ -33,13 +33,6 @@ def reschedule(
         waiting = [job_id for job_id, state in states.items() if state == WAITING]
         # Lanes hold only jobs that are due. A claim puts them back then.
         Job.objects.using(using).filter(pk__in=waiting, lane__isnull=False).update(state=READY)
-    too_late = Job.objects.using(using).filter(pk__in=ids, state__in=PENDING, expires_at__lte=to_utc(due_at))
-    for pk, name in too_late.values_list("pk", "name")[:1]:
-        text = (
-            f"The job {pk} of {name} was {when}, but expires by then, so it will never run. Choose an "
-            "earlier time, or first cancel and requeue it, which removes its expiry."
-        )
-        mistakes.warn("due_after_expiry", name, text, about=pk)
     return {job_id: _result(RescheduleResult, "RESCHEDULED", state) for job_id, state in states.items()}
 
 

@@ -97,7 +97,6 @@ class AttemptState:
     # While it runs.
     taken_at: float | None = None  # when it got its slot
     started_at: float | None = None  # when the handler was called
-    progress_at: float | None = None  # when a heartbeat last wrote its progress
     interrupt: Callable[[], object] | None = None  # cancels an async handler
     notes: Notes = SILENT  # what the handler has said: tags, progress and the like
     steps: Steps | None = None

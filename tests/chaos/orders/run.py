@@ -50,7 +50,7 @@ def run(stage: Stage, *, orders: int, seed: int, database_faults: bool) -> Outco
         wrong += fleet.complaints()
         wrong += fleet.said("action=step_failure_skipped")
         # An early answer stays unreceived if the card is declined.
-        wrong += [line for line in fleet.said("action=likely_mistake") if "unreceived_event" not in line]
+        wrong += fleet.said("action=likely_mistake")
         attempts = [line.partition("outcome=")[2].split()[0] for line in fleet.said("action=attempt_ended")]
     answers = [answer for story in stories for answer in story.answers]
     figures = {

@@ -11,7 +11,6 @@ from unittest import mock
 import pytest
 
 from django_backwave import job
-from django_backwave.checks.annotations import hidden_classes
 from django_backwave.client import registry
 from django_backwave.client.arguments.declared import classes_named, declared_by
 from django_backwave.client.arguments.writing import encode_call
@@ -95,46 +94,12 @@ def define(request, tmp_path, monkeypatch):
 )
 def test_what_an_annotation_declares(define, annotation, names):
     assert sorted(declared_by(define(annotation)).classes) == names.split()
-    assert not any("TYPE_CHECKING" in each.msg for each in hidden_classes())
 
 
-@pytest.mark.parametrize(
-    ("annotation", "names"),
-    [
-        ("Status | Point | bytes | Entry", "Point, bytes"),
-        ("list[Pair]", "Pair"),
-        ("Level", "Level"),  # the worker can't know a class that only type checkers import
-        ("Form | Parcel | list[Status]", None),
-    ],
-)
-def test_the_check_names_types_for_what_would_arrive_as_something_else(define, annotation, names):
-    define(annotation)
-
-    found = [(each.msg.split("lead to ")[1].split(", whose")[0], each.hint[:30]) for each in hidden_classes()]
-
-    assert found == ([(names, "List the classes in @job(types")] if names else [])
-
-
-@pytest.mark.parametrize("annotation", ["list[Box]", "classes.Box | None"])
-def test_the_check_reports_a_class_that_only_type_checkers_import(define, annotation):
-    define(annotation)
-
-    [warning] = hidden_classes()
-
-    assert warning.id == "django_backwave.W020"
-    assert "'annotated_job.send' lead to Box only under TYPE_CHECKING" in warning.msg
-
-
-def test_the_check_reports_a_dataclass_that_passes_as_json_unless_types_has_it(define):
+def test_a_dataclass_that_is_a_mapping_passes_as_json(define):
     task = define("list[Settings]")
 
-    [warning] = hidden_classes()
-
-    assert warning.id == "django_backwave.W020"
-    assert "lead to Settings, whose instances pass as JSON" in warning.msg
     assert encode_call(task, [Settings("dark")], {}).call.args == [{"theme": "dark"}]
-    with mock.patch.object(registry, "tasks", return_value=[replace(task, types=(Settings,))]):
-        assert list(hidden_classes()) == []
 
 
 def test_a_class_that_is_defined_after_the_first_look_is_found(define):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import pickle
 import sys
-from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -25,7 +24,7 @@ from django_backwave.client import lanes
 from django_backwave.client.arguments.rows import Reference
 from django_backwave.client.arguments.writing import encode_call
 from django_backwave.core.states import JobState
-from django_backwave.exceptions import InvalidArguments, LikelyMistake
+from django_backwave.exceptions import InvalidArguments
 from django_backwave.models import Job, Schedule
 from django_backwave.store.operate.again import run_again
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, run_jobs, run_schedules
@@ -360,18 +359,6 @@ def key_of_report(status, at=None):
 
 @job(key=key_of_report, unique_for="unfinished")
 def report(status, at=None): ...
-
-
-@pytest.mark.parametrize(
-    ("value", "differs"), [(Status.OPEN, False), ([Status.OPEN], True), ((1, 2), True), ([DAY], False)]
-)
-def test_a_schedule_warns_if_its_stored_arguments_make_another_key(value, differs, clock, caplog):
-    declare(report, "0 * * * *", args=[value], occurrence="at")
-    run_schedules(report.job_name, until=timedelta(minutes=61))
-    assert ("kind=schedule_key" in caplog.text) is differs
-
-    with pytest.warns(LikelyMistake, match="'typed' doesn't get the key") if differs else nullcontext():
-        schedules.put("typed", report, "0 * * * *", kwargs={"status": value})
 
 
 @pytest.mark.parametrize("value", [[DAY, {"$date": "x"}], {"$date": "2026-03-01"}])

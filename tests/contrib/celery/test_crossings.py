@@ -64,13 +64,12 @@ def test_a_retry_that_goes_on_as_a_new_job_keeps_the_key(define, unique_for, thr
     assert sorted(Job.objects.values_list("generation", flat=True)) == [1, 2, 3]
 
 
-@pytest.mark.parametrize(("unique_for", "warns"), [("unfinished", True), ("forever", False), (60, False)])
-def test_a_retry_in_another_queue_warns_if_it_needs_the_key(define, unique_for, warns, caplog):
+@pytest.mark.parametrize("unique_for", ["unfinished", "forever", 60])
+def test_a_retry_in_another_queue_has_no_key(define, unique_for):
     retrying(define, unique_for, queue="mail").delay()
     run_jobs()
 
     assert Job.objects.get(queue="mail").key is None
-    assert ("kind=retry_without_key" in caplog.text) is warns
 
 
 @pytest.mark.parametrize("unique_for", ["forever", "unfinished", "pending", 60])
@@ -86,7 +85,7 @@ def test_a_task_that_replaces_itself_is_no_duplicate(define, unique_for):
 
 @pytest.mark.only_on("postgres", "mysql")
 @pytest.mark.django_db(transaction=True)
-def test_a_retry_does_not_wait_for_a_key_that_a_duplicate_holds(define, caplog):
+def test_a_retry_does_not_wait_for_a_key_that_a_duplicate_holds(define):
     sent, ended = Event(), Event()
 
     def duplicate():
@@ -106,7 +105,6 @@ def test_a_retry_does_not_wait_for_a_key_that_a_duplicate_holds(define, caplog):
         ended.set()
 
     assert Job.objects.filter(key=None).count() == 1
-    assert "kind=retry_without_key" in caplog.text
 
 
 def manifest():

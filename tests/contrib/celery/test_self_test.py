@@ -79,7 +79,7 @@ def test_the_project_notices_nothing(tasks, monkeypatch, caplog):
     for name in ("RESULT_BACKEND", "BROKER_URL", "CONFIG_MODULE", "LOADER"):
         monkeypatch.setenv(f"CELERY_{name}", "fails_if_used")
     monkeypatch.setattr(project, "app", None)
-    heard, apps = [], set(private.all_apps())
+    heard, apps = [], set(private.apps_that_may_be_current())
     watched = [each for each in vars(signals).values() if isinstance(each, Signal)]
 
     def hear(signal, **_):
@@ -90,7 +90,7 @@ def test_the_project_notices_nothing(tasks, monkeypatch, caplog):
     try:
         self_test.run()
         assert (heard, caplog.messages) == ([], [])
-        assert (_state.get_current_app(), set(private.all_apps())) == (tasks.app, apps)
+        assert (_state.get_current_app(), set(private.apps_that_may_be_current())) == (tasks.app, apps)
 
         signals.task_prerun.send(None)
         assert heard == ["task_prerun"]

@@ -18,7 +18,7 @@ from kombu import exceptions as kombu_errors
 from django_backwave import JobState, why
 from django_backwave.client import registry
 from django_backwave.core.operation import Disposition
-from django_backwave.exceptions import InvalidJob, LikelyMistake
+from django_backwave.exceptions import InvalidJob
 from django_backwave.logs import warn_once
 from django_backwave.models import Job, Mark, Worker
 from django_backwave.monitoring.why import celery_jobs
@@ -246,8 +246,7 @@ def test_a_duplicate_makes_no_job_and_its_result_ends(tasks):
 
     assert (first.state, second.state) == ("PENDING", "REVOKED")
     assert Job.objects.get().key == "receipt:7"
-    with pytest.warns(LikelyMistake, match="its key is ignored"):
-        (tasks.keyed.s(7) | tasks.add.s(1)).delay()  # others wait for this one
+    (tasks.keyed.s(7) | tasks.add.s(1)).delay()  # others wait for this one
     assert Job.objects.count() == 2
 
 

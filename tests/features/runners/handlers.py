@@ -45,7 +45,6 @@ pool.START_WITHIN = float(os.environ.get("BACKWAVE_TEST_START_WITHIN", "120"))
 template.FORK_WITHIN = float(os.environ.get("BACKWAVE_TEST_FORK_WITHIN", "60"))
 runner.UNWIND_WITHIN = float(os.environ.get("BACKWAVE_TEST_UNWIND_WITHIN", "0.5"))
 heartbeat.ANNOUNCE_EVERY = float(os.environ.get("BACKWAVE_TEST_ANNOUNCE_EVERY", "10"))
-heartbeat.LONG_RUN = float(os.environ.get("BACKWAVE_TEST_LONG_RUN", "10800"))
 heartbeat.LATE = float(os.environ.get("BACKWAVE_TEST_LATE", "60"))
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from django_backwave import job
-from django_backwave.checks import runners as checks
 from django_backwave.client.context import StopSwitch
 from django_backwave.client.notes import Progress
 from django_backwave.core.outcome import Succeeded
@@ -107,15 +106,6 @@ def test_a_runner_refuses_a_worker_of_another_version(monkeypatch):
 
     with pytest.raises(SystemExit, match=r"The worker runs django_backwave 0\.0\.1"):
         runner.Inheritance.take()
-
-
-@pytest.mark.parametrize("is_linux", [True, False])
-def test_max_memory_is_warned_of_except_on_linux(monkeypatch, is_linux):
-    monkeypatch.setattr("django_backwave.system.MEASURES_OTHERS", is_linux)
-
-    found = [(each.id, own_pid.job_name in each.msg) for each in checks.check_runners()]
-
-    assert found == ([] if is_linux else [("django_backwave.W021", True)])
 
 
 @pytest.mark.django_db

@@ -3,7 +3,6 @@
 import random
 from bisect import bisect_left, bisect_right
 from datetime import UTC, datetime, timedelta
-from unittest import mock
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -12,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_backwave.exceptions import InvalidSchedule
-from django_backwave.features.schedules.crontab import Cron, doubts, rule_of, stored_rule, typed_rule
+from django_backwave.features.schedules.crontab import doubts, rule_of, stored_rule, typed_rule
 from tests.factories import NOW
 
 MINUTE = timedelta(minutes=1)
@@ -192,9 +191,6 @@ def test_h_spreads_names_over_all_its_values_and_no_others(when, field, expected
         ("0 0 */90 * *", "UTC", "does not mean every 90 days"),
         ("0 9 * * */14", "UTC", "can be 7 at most"),
         ("0 9 1 1/24 *", "UTC", "does not mean every 24 months"),
-        ("0 9 * * *", "EST", "has no summer time"),
-        ("0 9 * * *", "Etc/GMT+8", "is UTC-8"),
-        ("0 9 * * *", "Etc/GMT-10", "is UTC+10"),
     ],
 )
 def test_what_misleads_still_loads_and_is_doubted(when, tz, said):
@@ -205,14 +201,8 @@ def test_what_misleads_still_loads_and_is_doubted(when, tz, said):
     assert said in doubt.text
 
 
-def test_the_hosts_own_zone_is_doubted():
-    zone = mock.Mock(key="localtime", __str__=lambda self: self.key)  # not every host has it
-
-    assert "each host's own" in doubts(Cron("0 9 * * *", zone))[0].text
-
-
-@pytest.mark.parametrize("tz", ["UTC", "Etc/GMT+0", "CET", "EST5EDT", "America/Panama"])
-def test_a_step_of_a_whole_field_and_an_honest_zone_are_not_doubted(tz):
+@pytest.mark.parametrize("tz", ["UTC", "Etc/GMT+8", "EST"])
+def test_a_step_of_a_whole_field_and_a_zone_are_not_doubted(tz):
     assert doubts(rule_of("*/60 */24 */31 */12 */7", tz)) == []
 
 

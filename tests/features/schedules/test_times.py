@@ -44,9 +44,9 @@ def test_a_declared_time_that_misleads_gets_a_warning():
     declare(tick, "0 0 */90 * *", tz="Etc/GMT+8")
     declare(tick, "0 0 1 */3 *", tz="Asia/Singapore", name="sound")
 
-    step, zone = [each for each in check_handlers() if each.msg.startswith("Schedule ")]
+    [step] = [each for each in check_handlers() if each.msg.startswith("Schedule ")]
 
-    assert (step.id, zone.id) == ("django_backwave.W018", "django_backwave.W019")
+    assert step.id == "django_backwave.W018"
     assert step.msg.startswith("Schedule 'tick': The day of month '*/90' does not mean every 90 days")
     assert "timedelta(days=90)" in step.hint
 
@@ -56,11 +56,13 @@ def test_a_stored_time_or_an_override_that_misleads_is_logged_once(caplog):
 
     for _ in range(2):
         schedules.put("report", tick, "0 9 * * */14")
-        schedules.override("report", "@daily", tz="EST")
+        schedules.override("report", "0 0 */90 * *")
 
-    step, zone = [line for line in caplog.messages if line.startswith("action=doubtful_time schedule=report")]
-    assert "every 14 days" in step
-    assert "'America/New_York'" in zone
+    stored, overridden = [
+        line for line in caplog.messages if line.startswith("action=doubtful_time schedule=report")
+    ]
+    assert "every 14 days" in stored
+    assert "every 90 days" in overridden
 
 
 def test_no_day_is_lost_where_the_clocks_jump_to_midnight():

@@ -7,7 +7,7 @@ import pytest
 
 from django_backwave import job, schedules
 from django_backwave.models import Job
-from django_backwave.testing import run_jobs, virtual_clock
+from django_backwave.testing import virtual_clock
 from tests.features.schedules.handlers import tick
 from tests.features.schedules.support import DAY, HOUR, SECOND, keeper, live, look, made, ticking
 
@@ -102,16 +102,3 @@ def test_a_window_of_a_day_loses_none_when_the_clocks_change(when, day):
 
 @job(key="rota:{weekday}")
 def rota(weekday): ...
-
-
-def test_only_a_key_that_comes_again_after_others_is_a_mistake(clock, caplog):
-    schedules.put("rota", rota, "0 3,15 * * *", occurrence="weekday:%a")
-    timetable, warned = keeper(), []
-
-    for _ in range(16):
-        clock.advance(DAY / 2)
-        look(timetable), run_jobs()
-        warned.append("kind=key_came_again" in caplog.text)
-
-    assert Job.objects.count() == 7
-    assert (warned[12], warned[-1]) == (False, True)

@@ -235,14 +235,6 @@ class TestSending:
         with pytest.raises(InvalidEvent, match=told):
             send_event(task, "approved", **options)
 
-    def test_a_job_that_has_skipped_its_wait_tells_of_the_event(self, plain):
-        plain.deploy(steps=("charge", "approved"))
-        plain.deploy(lambda context: context.step("charge", plain.does("charge")))
-        send_event(flow.enqueue(), "approved")
-
-        with pytest.warns(LikelyMistake, match="without having received 'approved'"):
-            plain.run()
-
     def test_a_job_without_a_word_for_events_looks_for_none(self, plain):
         plain.deploy(steps=("charge",))
         with CaptureQueriesContext(connection) as queries:
@@ -251,14 +243,13 @@ class TestSending:
         assert plain.end[0] == "succeeded"
         assert not [each for each in queries if f'{Event._meta.db_table}"."name' in each["sql"]]
 
-    def test_a_late_event_is_not_sent_and_one_that_was_is_told_of(self, scene):
+    def test_a_late_event_is_not_sent_if_its_sender_says_so(self, scene):
         scene.start(decision, until=DAY)
 
         assert not send_event(scene.result, "refund", unless_late=True)
         assert not Event.objects.exists()
         assert send_event(scene.result, "refund")
-        with pytest.warns(LikelyMistake, match=f"{scene.result.id} .* without having received 'refund'"):
-            scene.run(DAY)
+        scene.run(DAY)
 
     @pytest.mark.parametrize("is_past", [False, True])
     def test_an_event_that_a_deploy_has_added_to_a_wait_wakes_it_or_is_late(self, plain, is_past):

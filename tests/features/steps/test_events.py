@@ -54,7 +54,6 @@ def test_a_coroutine_sends_one_too(plain):
     assert plain.end == ("succeeded", None)
 
 
-@pytest.mark.filterwarnings("ignore:.* ends without having received")
 def test_events_are_received_once_and_oldest_first(scene):
     def code(context):
         context.sleep("pause", 60)
@@ -74,7 +73,6 @@ def test_events_are_received_once_and_oldest_first(scene):
     assert list(Event.objects.values_list("name", flat=True)) == ["ship", "ship"]
 
 
-@pytest.mark.filterwarnings("ignore:.* ends without having received")
 def test_a_time_out_is_recorded_so_that_a_late_event_changes_nothing(scene):
     def code(context):
         try:

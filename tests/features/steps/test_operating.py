@@ -252,7 +252,6 @@ def send(browser, scene, **form):
     return [str(each) for each in get_messages(response.wsgi_request)][-1]
 
 
-@pytest.mark.filterwarnings("ignore:.* ends without having received")
 def test_an_operator_sends_the_event_once(plain, superuser):
     story(plain)
     assert "Send event" in superuser.get(address("change", plain)).text

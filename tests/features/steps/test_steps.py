@@ -27,7 +27,6 @@ pytestmark = pytest.mark.extra_on("postgres", "mysql")
 HOUR = timedelta(hours=1)
 
 
-@pytest.mark.filterwarnings("ignore:.* back with text in place of")
 def test_a_result_is_read_back_from_json_the_first_time_too(scene):
     seen = []
 

@@ -1,4 +1,4 @@
-"""What steps return and events carry comes back as it was, and a step notices other arguments."""
+"""What steps return and events carry comes back as it was, and a step notices an item that has moved."""
 
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_backwave import StepFailed, enqueue_many, job, send_event
-from django_backwave.exceptions import LikelyMistake, RowGone
+from django_backwave.exceptions import RowGone
 from django_backwave.features.steps import values
 from django_backwave.models import Job, Mark
 from django_backwave.testing import clock as virtual
@@ -82,12 +82,11 @@ def test_a_result_keeps_its_type(plain, value, types):
 
 
 @pytest.mark.parametrize(
-    ("value", "text", "named"),
-    [([Decimal("9.90"), AT.date()], ["9.90", "2026-01-02"], "Decimal, date"), ({7: 3}, {"7": 3}, "dict")],
+    ("value", "text"),
+    [([Decimal("9.90"), AT.date()], ["9.90", "2026-01-02"]), ({7: 3}, {"7": 3})],
 )
-def test_what_came_back_as_text_still_does_and_warns(plain, value, text, named):
-    with pytest.warns(LikelyMistake, match=rf"its step 'charge' .* @job\(types=\[{named}\]\)"):
-        assert seen_in_each_attempt(plain, lambda: value) == [text, text]
+def test_what_came_back_as_text_still_does(plain, value, text):
+    assert seen_in_each_attempt(plain, lambda: value) == [text, text]
 
     assert Mark.objects.get(name="/charge").kind == "step", "workers of the release before can read it"
 
@@ -116,7 +115,7 @@ def test_every_value_of_named_types_comes_back(value):
 
     stored = values.encode(task, value, 2**20)
 
-    assert (repr(values.decode(task, stored.text)), stored.lost) == (repr(value), frozenset())
+    assert repr(values.decode(task, stored)) == repr(value)
 
 
 def test_an_event_keeps_its_type_too(plain):

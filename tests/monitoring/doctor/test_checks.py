@@ -184,7 +184,6 @@ def test_every_check_is_described():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.extra) for seed in range(1, 6))])
-@pytest.mark.filterwarnings("ignore::django_backwave.exceptions.LikelyMistake")  # it moves expired jobs too
 def test_no_sequence_of_the_stores_own_doors_is_ever_reported(seed):
     """It never cries wolf: failures kept and reset, hand-backs, cancels of what fails, long histories."""
     chance = random.Random(seed)

@@ -70,7 +70,6 @@ def test_only_what_was_given_up_is_discarded_and_only_once():
     )
 
 
-@pytest.mark.filterwarnings("ignore:An enqueue of .* made no job")
 def test_a_result_discards_its_job_and_no_reaction_follows():
     job = dead(key="k")
 

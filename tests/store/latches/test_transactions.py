@@ -98,7 +98,6 @@ SEVERAL = {
 
 @pytest.mark.parametrize("operation", SEVERAL)
 @pytest.mark.parametrize("keys", ["ab", "ba"])
-@pytest.mark.filterwarnings("ignore:An enqueue of .* made no job")
 def test_an_operation_on_several_jobs_deadlocks_no_enqueues(operation, keys):
     ids = [one(key=key, queue_name="pay").id for key in "ab"]
     if operation in ("requeue", "run_again"):

@@ -3,7 +3,7 @@
 import re
 from datetime import timedelta
 from functools import lru_cache
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 from zoneinfo import ZoneInfo
 
 from django.conf import settings
@@ -14,7 +14,7 @@ from django_backwave.core.user_input import cleaned
 from django_backwave.exceptions import InvalidSchedule
 from django_backwave.features.schedules.crontab.crontab import long_steps, plain_fields
 from django_backwave.features.schedules.crontab.times import UNITS, Cron, Every
-from django_backwave.features.schedules.crontab.zones import pitfalls, zone_names, zone_of
+from django_backwave.features.schedules.crontab.zones import zone_names, zone_of
 from django_backwave.features.schedules.decide import Rule
 
 __all__ = [
@@ -35,7 +35,6 @@ _INTERVAL = re.compile(r"every (\d{1,10}(?:\.\d+)?)? ?(s|sec|second|min|minute|h
 class Doubt(NamedTuple):
     """A part of a rule that works, but hardly as its author meant."""
 
-    about: Literal["step", "zone"]
     text: str
     advice: str
 
@@ -91,10 +90,7 @@ def stored_rule(text: str) -> Rule:
 
 def doubts(rule: Rule) -> list[Doubt]:
     """Return what to warn of. None of it can be refused, because releases have accepted it."""
-    if not isinstance(rule, Cron):
-        return []
-    steps = [Doubt("step", *each) for each in long_steps(rule.when)]
-    return steps + [Doubt("zone", *each) for each in pitfalls(str(rule.zone))]
+    return [Doubt(*each) for each in long_steps(rule.when)] if isinstance(rule, Cron) else []
 
 
 def _every(seconds: float) -> Every:
