@@ -45,6 +45,7 @@ print(*sys.modules)
 
 NEVER = (
     "admin.common.display",
+    "alerts",
     "amqp.receivers",
     "contrib",
     "core.protocol",
@@ -55,7 +56,7 @@ NEVER = (
     "store.engines",
     "worker",
 )
-ONLY_FOR_CHECKS = ("alerts", "amqp", "checks.handlers", "client")
+ONLY_FOR_CHECKS = ("amqp", "checks.handlers", "client")
 
 
 def test_the_start_the_urlconf_and_the_checks_import_only_what_they_need() -> None:

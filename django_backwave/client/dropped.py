@@ -29,7 +29,10 @@ def warn(task: AnyTask, job: NewJob, landed: Landed, found: JobResult) -> None:
         return
     nothing = f"An enqueue of {job.name} made no job, because its key belongs to the job {found.id}"
     if found.state in GIVEN_UP:
-        text = f"{nothing}, which is {found.state.label}. {_remedy(task, job.intent.window, found)}"
+        text = (
+            f"{nothing}, which is {found.state.label}. {_remedy(task, job.intent.window, found)} If such a "
+            "job should just end, list its error in discard_on."
+        )
         mistakes.warn("failed_key", job.name, text, about=found.id)
     elif other := _other_tenant(job, found):
         mistakes.warn("shared_key", job.name, f"{nothing}, {other}", about=found.id)
@@ -42,7 +45,7 @@ def _remedy(task: AnyTask, window: Window | float, found: JobResult) -> str:
     if window is Window.FOREVER and not adopt(task).steps:
         return (
             f'To do the work, {again}. With unique_for="unless_failed", such an enqueue makes a new job, '
-            "which has new idempotency keys. If the work is not wanted, discard that job."
+            "which has new idempotency keys."
         )
     return f"To do the work, {again}."
 

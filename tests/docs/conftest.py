@@ -3,15 +3,22 @@
 import pytest
 
 from django_backwave.amqp import receivers
+from django_backwave.checks import check_handlers
 from django_backwave.client import discovery, registry
 from django_backwave.features.schedules import declared as declarations
 
 
 @pytest.fixture
 def empty_registries(monkeypatch):
-    """Start without the project's jobs, schedules and message handlers, and forget those of the example."""
+    """Start without the project's jobs, schedules and message handlers, and forget those of the example.
+
+    At the end, no check may warn of them.
+    """
     discovery.discover_once()  # first, because a module registers its jobs only at its first import
     monkeypatch.setattr(registry._registry, "_tasks", {})
     monkeypatch.setattr(registry._registry, "_builtin", dict(registry._registry._builtin))
     monkeypatch.setattr(declarations, "_declared", {})
     monkeypatch.setattr(receivers, "_receivers", {})
+    yield
+    # An example is in no module that a worker could import, and our settings have no TASKS.
+    assert [each for each in check_handlers() if each.id[-4:] not in ("W001", "W005", "W009")] == []

@@ -30,6 +30,7 @@ class Reader:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.user = quickstart.environment(Path(sys.executable).parent) | {
+            **quickstart.STRICT,
             "PYTHONPATH": str(ROOT),
             "HOME": str(folder),  # gunicorn keeps a socket there
         }
@@ -65,6 +66,7 @@ class Reader:
     def press_ctrl_c(self) -> None:
         assert self.worker
         assert self.worker.press_ctrl_c() == 0, self.worker.printed
+        assert "likely_mistake" not in self.worker.printed
 
     def _follow(self, block: Block) -> None:
         if block.caption:
@@ -111,6 +113,7 @@ def test_every_step_does_what_the_page_says(reader: Reader) -> None:
         reader.read_up_to("Press Ctrl-C")
         reader.press_ctrl_c()
     reader.read_up_to("## Where to go next")
+    quickstart.run(quickstart.CHECK, "no issues", reader.folder, reader.user)
 
 
 @pytest.mark.rest

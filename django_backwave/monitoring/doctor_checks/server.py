@@ -6,6 +6,7 @@ from typing import Any
 
 from django.db import connections
 
+from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.monitoring.doctor_checks.results import Limits, Result, Severity, Unavailable, counted
 from django_backwave.monitoring.reads import why
@@ -14,6 +15,9 @@ from django_backwave.store.database import clock, notify
 from django_backwave.store.database.open_transactions import needs_commit
 
 _READ_ALL_STATS = "The check needs the role pg_read_all_stats."
+
+#: Seconds that autovacuum may take to come by, and the most dead rows that a job usually leaves.
+_VACUUMED_WITHIN, _DEAD_PER_JOB = 300.0, 4
 
 _DEAD_ROWS = "SELECT n_dead_tup, n_live_tup FROM pg_stat_user_tables WHERE relid = %s::regclass"
 
@@ -60,7 +64,7 @@ def _dead_tuples(limits: Limits, using: str) -> Iterator[Result]:
     table = connections[using].ops.quote_name(Job._meta.db_table)
     dead, live = _row(using, _DEAD_ROWS, [table]) or (0, 0)
     share = dead / max(1, dead + live)
-    if dead >= limits.dead_rows and share > limits.dead_share:
+    if dead >= limits.dead_rows and share > limits.dead_share and not _are_fresh(dead, using):
         yield Result(
             check="dead-rows",
             severity=Severity.WARNING,
@@ -68,6 +72,13 @@ def _dead_tuples(limits: Limits, using: str) -> Iterator[Result]:
             remedy="Look for an old transaction that blocks vacuum; make autovacuum of this table more "
             f"eager, or run VACUUM {table}.",
         )
+
+
+def _are_fresh(dead: int, using: str) -> bool:
+    """Whether the jobs that have just succeeded account for the dead rows, as after a batch."""
+    since, needed = clock.after(clock.read(using), -_VACUUMED_WITHIN), dead // _DEAD_PER_JOB
+    lately = Job.objects.using(using).filter(state=JobState.SUCCEEDED.value, finished_at__gt=since)
+    return lately[needed:].exists()
 
 
 def _undo_history(limits: Limits, using: str) -> Iterator[Result]:

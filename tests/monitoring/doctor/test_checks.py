@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import random
 import re
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 from django.apps import apps
 from django.db import IntegrityError, connection, connections, transaction
 from django.db.migrations.recorder import MigrationRecorder
+from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave.core.bounds import KEPT_ATTEMPTS
@@ -697,6 +698,23 @@ def test_a_table_full_of_dead_rows():
     assert told.severity is Severity.WARNING
     assert "of the jobs' table are dead rows" in told.text
     assert answers()["dead-rows"].severity is Severity.OK
+
+
+@committing
+@pytest.mark.only_on("postgres")
+@pytest.mark.usefixtures("no_vacuum")
+def test_the_dead_rows_of_a_batch_get_time_for_a_vacuum():
+    for _ in range(20):
+        ready()
+    Job.objects.update(priority=1)  # as the claim would
+    found = []
+    for ago in (60, 600):
+        Job.objects.update(state=JobState.SUCCEEDED, finished_at=Now() - timedelta(seconds=ago))
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT pg_stat_force_next_flush()")
+        found.append(answers(dead_rows=10)["dead-rows"].severity)
+
+    assert found == [Severity.OK, Severity.WARNING]
 
 
 @pytest.mark.only_on("mysql")

@@ -208,6 +208,7 @@ def test_an_old_dead_letter_ends_the_wait_and_everything_is_pruned(clock):
 
 
 @pytest.mark.parametrize(("outcome", "expected"), [((), "ready ready"), ((FATAL,), "cancelled ready")])
+@pytest.mark.filterwarnings("ignore:An enqueue of .* made no job")
 def test_a_key_answers_for_its_pruned_job(clock, outcome, expected):
     finish(one(key="charge:7", queue_name="pay"), *outcome)
     clock.advance(hours=1)
