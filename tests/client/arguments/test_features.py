@@ -19,7 +19,7 @@ from django.urls import reverse
 from django.utils.functional import SimpleLazyObject
 from django.utils.html import escape
 
-from django_backwave import PreparedEnqueue, enqueue_many, job, schedules
+from django_backwave import PreparedEnqueue, enqueue_many, schedules
 from django_backwave.client import lanes
 from django_backwave.client.arguments.rows import Reference
 from django_backwave.client.arguments.writing import encode_call
@@ -351,14 +351,6 @@ def test_declared_and_stored_schedules(entry, clock):
         "Decimal('1')",
         "[<Entry: first>, Address(street='Elm', floor=0)]",
     ]
-
-
-def key_of_report(status, at=None):
-    return f"{status}:{at}"
-
-
-@job(key=key_of_report, unique_for="unfinished")
-def report(status, at=None): ...
 
 
 @pytest.mark.parametrize("value", [[DAY, {"$date": "x"}], {"$date": "2026-03-01"}])

@@ -98,7 +98,3 @@ def test_a_window_of_a_day_loses_none_when_the_clocks_change(when, day):
         live(clock, 5 * DAY, keeper())
 
     assert len(made()) == 5
-
-
-@job(key="rota:{weekday}")
-def rota(weekday): ...
