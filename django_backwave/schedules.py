@@ -21,7 +21,7 @@ from django_backwave.compat import AnyTask
 from django_backwave.core.user_input import text_in
 from django_backwave.exceptions import InvalidSchedule, ScheduleNotFound
 from django_backwave.features.schedules.crontab import Cron, doubts, rule_of, stored_rule
-from django_backwave.features.schedules.decide import STORED, Rule
+from django_backwave.features.schedules.decide import STORED, ScheduleRule
 from django_backwave.features.schedules.declared import declared_rules, declaring, find, shard_of
 from django_backwave.features.schedules.schedule import (
     Schedule,
@@ -306,7 +306,7 @@ def _found(name: str) -> tuple[Status, str]:
         return find(name), using
 
 
-def _log_doubts(name: str, rule: Rule) -> None:
+def _log_doubts(name: str, rule: ScheduleRule) -> None:
     for doubt in doubts(rule):
         warn_once(_logger, "action=doubtful_time schedule=%s: %s %s", name, doubt.text, doubt.advice)
 

@@ -11,7 +11,7 @@ from typing import Any
 from django_backwave.amqp import links
 from django_backwave.amqp import reads as messages
 from django_backwave.amqp.store import sequences as outgoing
-from django_backwave.amqp.store.sequences import Step
+from django_backwave.amqp.store.sequences import Head
 from django_backwave.base.durations import seconds_between
 from django_backwave.client.builtin import builtin, new_job
 from django_backwave.client.context import JobContext
@@ -51,7 +51,7 @@ def flush(context: JobContext, sequence: str) -> None:
         if (row := outgoing.first(sequence, using=using)) is None:
             return
         step = outgoing.send(row, partial(_refusal, row, context), using=using)
-        if step is not Step.GONE:
+        if step is not Head.GONE:
             due = _next_try(row, step, clock.read(using))
             break
     outgoing.ensure([flush_of(sequence, run_after=due, headers=context._claimed.headers)], using=using)
@@ -68,9 +68,9 @@ def _refusal(row: Outgoing, context: JobContext) -> str | None:
     return f"{type(error).__name__}: {error}"
 
 
-def _next_try(row: Outgoing, step: Step, now: datetime) -> datetime:
+def _next_try(row: Outgoing, step: Head, now: datetime) -> datetime:
     """A lock is another flush at work, or one whose host has died. That is worth a look soon."""
-    seconds = SOON if step is Step.LOCKED else seconds_between(row.created_at, now) / 2
+    seconds = SOON if step is Head.LOCKED else seconds_between(row.created_at, now) / 2
     return clock.after(now, min(max(seconds, SOON), LATEST))
 
 

@@ -30,10 +30,10 @@ if TYPE_CHECKING:
 VERSION = 1
 
 #: Seconds for which ``resolve`` waits, unless it is told otherwise.
-PATIENCE = 10.0
+RESOLVE_TIMEOUT = 10.0
 
 #: The longest that it can be told to wait, in seconds.
-LONGEST_PATIENCE = 3600.0
+LONGEST_TIMEOUT = 3600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
@@ -88,7 +88,7 @@ class PreparedEnqueue:
         """The async version of ``enqueue``."""
         return await in_thread(self.enqueue)
 
-    def resolve(self, *, timeout: float | timedelta = PATIENCE) -> Resolution:
+    def resolve(self, *, timeout: float | timedelta = RESOLVE_TIMEOUT) -> Resolution:
         """Return whether it was applied. If it was not, it never will be from now on.
 
         ``timeout``: for how long it waits, seconds or a timedelta, where an insert of it is still open in
@@ -97,7 +97,7 @@ class PreparedEnqueue:
         """
         return by_alias(self.backend).resolve(self, _seconds(timeout))
 
-    async def aresolve(self, *, timeout: float | timedelta = PATIENCE) -> Resolution:
+    async def aresolve(self, *, timeout: float | timedelta = RESOLVE_TIMEOUT) -> Resolution:
         """The async version of ``resolve``."""
         return await sync_to_async(self.resolve)(timeout=timeout)
 
@@ -173,8 +173,8 @@ def _kept() -> float | None:
 
 def _seconds(timeout: Any) -> float:
     seconds = duration(timeout)
-    if seconds is None or seconds > LONGEST_PATIENCE:
+    if seconds is None or seconds > LONGEST_TIMEOUT:
         raise ValueError(
-            f"timeout must be from 0 to {LONGEST_PATIENCE:,.0f} seconds or a timedelta, got {shown(timeout)}."
+            f"timeout must be from 0 to {LONGEST_TIMEOUT:,.0f} seconds or a timedelta, got {shown(timeout)}."
         )
     return seconds

@@ -24,7 +24,7 @@ from django_backwave.client.payload import shown
 from django_backwave.compat import TaskResultDoesNotExist
 from django_backwave.core.policy import duration
 from django_backwave.core.states import JobState
-from django_backwave.core.waits import Patience
+from django_backwave.core.waits import Pacing
 from django_backwave.exceptions import CannotWait, JobCancelled, JobFailed, JobPruned, WaitTimeout
 from django_backwave.logs import get_logger
 from django_backwave.store import waits
@@ -129,7 +129,7 @@ class _Wait:
                 "sees it, and so it would never end. Call run_jobs() before you wait."
             )
         self._alias = None if hidden else _listening_alias(self._using)
-        self._patience = Patience(self._began, self._timeout, may_listen=self._alias is not None)
+        self._pacing = Pacing(self._began, self._timeout, may_listen=self._alias is not None)
 
     def look(self) -> JobResult | None:
         """Return the result of a job that has ended well, None if it has not ended.
@@ -184,7 +184,7 @@ class _Wait:
     def tries_to_listen(self) -> bool:
         """Whether to listen now, and not to pause. Raises WaitTimeout if the time is up."""
         now = self._shell.monotonic()
-        if self._patience.is_over(now):
+        if self._pacing.is_over(now):
             raise WaitTimeout(
                 f"Job {self._handle} has not ended within {self._timeout:g} seconds: it was "
                 f"{self._state.label} when last seen, and continues. Wait again with the same handle, or "
@@ -192,7 +192,7 @@ class _Wait:
                 self._handle,
                 self._state,
             )
-        return not self._listening and self._patience.tries_to_listen(now)
+        return not self._listening and self._pacing.tries_to_listen(now)
 
     def listen(self) -> None:
         """Try to listen for the end; to be followed by a look, because it may just have come."""
@@ -256,7 +256,7 @@ class _Wait:
 
     def _next_pause(self) -> float:
         now, chance = self._shell.monotonic(), self._shell.chance()
-        return self._patience.pause(now, listening=self._listening, chance=chance)
+        return self._pacing.pause(now, listening=self._listening, chance=chance)
 
     def _lost(self) -> None:
         logger.debug("action=notify_failed job=%s: the wait goes on by polling", self._id, exc_info=True)

@@ -61,7 +61,7 @@ class Numbers(NamedTuple):
         return (self.starts - self.burst + 1) / self.per if self.starts and self.per else 0.0
 
 
-class Rule(NamedTuple):
+class LimitRule(NamedTuple):
     """A limit as code declares it."""
 
     each: bool  # whether it counts for each tenant

@@ -18,7 +18,7 @@ LISTENING = 5.0
 RETRY_FIRST, RETRY_LONGEST = 1.0, 30.0
 
 
-class Patience:
+class Pacing:
     """One wait. All instants are seconds on the waiting process's own clock."""
 
     def __init__(self, began: float, timeout: float | None, *, may_listen: bool) -> None:

@@ -29,10 +29,10 @@ from django_backwave.worker.processes.environment import starting_environment
 START_AGAIN = 3
 
 #: Seconds that a handler may go on when code has changed, before it is told to stop.
-RELOAD_PATIENCE = 2.0
+RELOAD_TIMEOUT = 2.0
 
 #: Seconds that the watched process has to end at a stop; more than its supervisor takes at most.
-STOP_PATIENCE = 30.0
+STOP_TIMEOUT = 30.0
 
 #: Seconds between two looks at the watched process and the companions.
 LOOK_EVERY = 0.1
@@ -135,7 +135,7 @@ def _stop(process: subprocess.Popen[bytes], companions: Companions, *, asked: bo
         time.sleep(LOOK_EVERY)
         companions.look()
     with suppress(subprocess.TimeoutExpired):
-        process.wait(STOP_PATIENCE)
+        process.wait(STOP_TIMEOUT)
     process.kill()
 
 

@@ -56,7 +56,7 @@ from django_backwave.store.database.transactions import will_write
 
 if TYPE_CHECKING:
     from django_backwave.models import Pause
-    from django_backwave.store.operate.matching import Step
+    from django_backwave.store.operate.matching import Slice
 
 __all__ = [
     "CancelResult",
@@ -597,7 +597,7 @@ def _where_they_are[Result](
     return {id: result for alias, its in found.items() for id, result in operation(its, using=alias).items()}
 
 
-def _all(step: Callable[..., Step], before: UUID | None, slices: int | None) -> Matched:
+def _all(step: Callable[..., Slice], before: UUID | None, slices: int | None) -> Matched:
     counts: Counter[Enum] = Counter()
     if slices is not None and slices < 1:  # a ``before`` of None would say that all is done
         return Matched(counts=counts, before=before or UUID(int=2**128 - 1))

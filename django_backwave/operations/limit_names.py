@@ -6,7 +6,7 @@ from typing import NamedTuple
 from django_backwave.client import discovery, lanes, limits, registry
 from django_backwave.client.payload import checked_word, shown
 from django_backwave.core.bounds import LANE_LENGTH
-from django_backwave.core.limits import Numbers, Rule, lane_of, limit_of, tenant_of
+from django_backwave.core.limits import LimitRule, Numbers, lane_of, limit_of, tenant_of
 from django_backwave.core.routes import can_give
 from django_backwave.core.user_input import cleaned, read_name, text_in
 from django_backwave.exceptions import InvalidJob
@@ -37,7 +37,8 @@ def key_of(typed: str, each: str | None, using: str) -> str:
         typed, each = limit_of(cleaned(typed)), cleaned(typed)
     name, known, nearest = read_name(text_in(typed), {*code, *stored})
     if not known and any(limit_of(lane) == name for lane, _, _ in reads.waiting(using=using)):
-        code[name], known = Rule(False, Numbers()), True  # the code has dropped it before any worker saw it
+        # The code has dropped it before any worker saw it.
+        code[name], known = LimitRule(False, Numbers()), True
     if not known:
         raise InvalidJob(
             f"There is no limit named {shown(typed)}. {_advice(name, nearest, {*code, *stored})}"

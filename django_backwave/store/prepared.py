@@ -25,7 +25,7 @@ from django_backwave.store import keys
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import is_postgres, patience, waiting, writing
+from django_backwave.store.database.locking import is_postgres, lock_wait, waiting, writing
 from django_backwave.store.database.open_transactions import caller_has_transaction
 from django_backwave.store.database.transactions import committing
 from django_backwave.store.database.upsert import insert_new
@@ -310,8 +310,8 @@ def _is_barrier(job: Job) -> bool:
 def _with_lock_timeout(seconds: float, using: str) -> Iterator[None]:
     """Open a transaction in which nobody's lock is waited for longer than this many seconds."""
     if is_postgres(using):  # it is said of a transaction, and not of a session that a pooler may share
-        with committing(using), patience(seconds, using):
+        with committing(using), lock_wait(seconds, using):
             yield
     else:  # on SQLite the wait is at the beginning
-        with patience(seconds, using), committing(using):
+        with lock_wait(seconds, using), committing(using):
             yield

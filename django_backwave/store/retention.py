@@ -20,7 +20,7 @@ from django_backwave.models.readable import Readable
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, lost_deadlock
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import has_row_locks, patience, skip_locked, writing
+from django_backwave.store.database.locking import has_row_locks, lock_wait, skip_locked, writing
 from django_backwave.store.database.open_transactions import needs_commit
 from django_backwave.store.ends import DISCARDED
 from django_backwave.store.keys import remember_outcomes
@@ -49,7 +49,7 @@ WINDOW, LOOKS = 2000, 20
 PART = 25
 
 #: Seconds that a prune waits for a lock on rows of other apps: less than until anybody looks for a deadlock.
-PATIENCE = 0.2
+LOCK_WAIT = 0.2
 
 #: A prune stops after this many lock time-outs, because its worker can't claim or settle meanwhile.
 MOST_WAITS = 5
@@ -269,7 +269,7 @@ def _delete_ended(
             leaving = [pk for pk in ids if pk not in staying]
             if not leaving:
                 return ids, 0
-            with patience(PATIENCE, using) if has_row_locks(using) else nullcontext():
+            with lock_wait(LOCK_WAIT, using) if has_row_locks(using) else nullcontext():
                 return ids, _delete_these(old, leaving, using)
     except (IntegrityError, OperationalError) as error:
         # InnoDB finds a deadlock before any time-out. Two prunes can have one: a DELETE may walk a small

@@ -11,12 +11,12 @@ from django.db import connections
 from django_backwave.core.tally import DIFFERENT, KEPT, SAME, Kind, Span, Sums, bounded, minute_of, summed
 from django_backwave.models import Tally
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import patience, skip_locked, writing
+from django_backwave.store.database.locking import lock_wait, skip_locked, writing
 
 LOCK_ROW = UUID(int=1)
 
 #: Seconds to wait for a row that somebody else has locked.
-PATIENCE = 0.5
+LOCK_WAIT = 0.5
 
 #: The most rows that one roll-up moves, or deletes of one span.
 SLICE = 5_000
@@ -73,7 +73,7 @@ def _locked(using: str) -> Iterator[None]:
     lock_row = Tally.objects.using(using).filter(pk=LOCK_ROW)
     if not lock_row.exists():
         lock_row.bulk_create([Tally(id=LOCK_ROW, span=Span.LOCK)], ignore_conflicts=True)
-    with writing(using), patience(PATIENCE, using):
+    with writing(using), lock_wait(LOCK_WAIT, using):
         if not skip_locked(lock_row, using=using).values_list("pk"):
             raise TallyLocked
         yield

@@ -13,7 +13,7 @@ from django_backwave.core.outcome import Outcome, timed_out
 from django_backwave.core.protocol import Renewal, Report, StopReason
 from django_backwave.core.work import Claimed
 from django_backwave.exceptions import Stopped
-from django_backwave.features.steps.run import Steps
+from django_backwave.features.steps.run import StepRunner
 from django_backwave.store.database import clock as store_clock
 from django_backwave.store.heartbeat import renew
 from django_backwave.testing import clock
@@ -89,14 +89,14 @@ class Attempt(Execution):
         # Always the longest backoff, so that a test knows how far to move the clock.
         return super()._report(outcome, settled=settled)._replace(jitter=0.0)
 
-    def _find_steps(self, task: BackWaveTask | None) -> Steps | None:
-        if not isinstance(steps := super()._find_steps(task), Steps):
+    def _find_steps(self, task: BackWaveTask | None) -> StepRunner | None:
+        if not isinstance(steps := super()._find_steps(task), StepRunner):
             return None
         steps.replays = self._replays
         return steps
 
     def _ended(self, outcome: Outcome) -> Report:
-        self.caught = self.steps.caught if isinstance(self.steps, Steps) else []
+        self.caught = self.steps.caught if isinstance(self.steps, StepRunner) else []
         return super()._ended(outcome)
 
     def _begin(self) -> None:

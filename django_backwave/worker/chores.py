@@ -40,7 +40,7 @@ class Chores:
         """``feed`` gives the driver an event at once."""
         self._runtime, self._feed, self._poller = runtime, feed, poller
         self._latches, self._add_ons = Sweeper(), add_ons
-        self._walk, self._walk_at = stranded.Walk(), -math.inf
+        self._walk, self._walk_at = stranded.Search(), -math.inf
         self._clock_watch = ClockWatch(runtime)
         self._writers = WritersWatch(runtime.using, log=runtime.reporter.log)
         self._pruner = Pruner(runtime, poller)

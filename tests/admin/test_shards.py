@@ -371,7 +371,7 @@ def test_a_button_on_the_wrong_site_changes_nothing(superuser, mount):
 def broken(request, monkeypatch):
     """Make "other" a PostgreSQL server that refuses connections, or takes them and says nothing."""
     pytest.importorskip("psycopg")
-    monkeypatch.setattr(silence, "PATIENCE", 1.0)
+    monkeypatch.setattr(silence, "ANSWER_IN", 1.0)
     monkeypatch.setattr(silence, "_probes", {})
     with socket.socket() as server, ExitStack() as stack:
         server.bind(("127.0.0.1", 0))

@@ -156,7 +156,7 @@ def test_a_function_that_fails_loses_nothing(inbox, caplog, fault):
         raise SystemExit if fault == "exits" else ConnectionError
 
     inbox.before, job_id = fail, dead()
-    with mock.patch.object(look, "PATIENCE", 0.05), pytest.raises(CommandError, match="alert_failed"):
+    with mock.patch.object(look, "CALL_TIMEOUT", 0.05), pytest.raises(CommandError, match="alert_failed"):
         inbox.cron()
     over.set()
     operations.discard([job_id])

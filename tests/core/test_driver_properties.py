@@ -27,7 +27,7 @@ from django_backwave.core.driver.driver import (
     WorkerOptions,
 )
 from django_backwave.core.driver.holding import TIMEOUT_GRACE
-from django_backwave.core.driver.prefetch import MOST, PATIENCE, Prefetch
+from django_backwave.core.driver.prefetch import HAND_BACK_AFTER, MOST, Prefetch
 from django_backwave.core.driver.watermarks import FROM_THE_HEAD_EVERY
 from django_backwave.core.outcome import Released
 from django_backwave.core.protocol import (
@@ -503,7 +503,7 @@ class World(RuleBasedStateMachine):
         elif self.stopped_at is None:
             self.ahead.was_wrong()
             oldest = min((self.waits_since[key] for key in self.waiting), default=self.now)
-            assert self.inbox or oldest + PATIENCE <= self.now + GRAIN
+            assert self.inbox or oldest + HAND_BACK_AFTER <= self.now + GRAIN
         back = [self.waiting.pop(key) for key in list(self.waiting) if key in keys]
         reports = [report(job, Released())._replace(started_after=None) for job in back]
         self.inbox.append(Withdrawn(self.now, reports))
@@ -608,7 +608,9 @@ class World(RuleBasedStateMachine):
             assert not [key for key in untold if self.time_outs.get(key, self.now) < self.now - GRAIN]
             silent = self.timed_out.keys() & self.running.keys() - self.overdue - self.completed
             assert not [key for key in silent if self.timed_out[key] + TIMEOUT_GRACE < self.now - GRAIN]
-            assert not [key for key in self.waiting if self.waits_since[key] + PATIENCE < self.now - GRAIN]
+            assert not [
+                key for key in self.waiting if self.waits_since[key] + HAND_BACK_AFTER < self.now - GRAIN
+            ]
         well = self.now - self.last_trouble > TROUBLE_CAP
         if well and not self.exited and not self.of(Settle):
             late = [key for key, since in self.ended.items() if since + LINGER < self.now - GRAIN]

@@ -8,7 +8,7 @@ from django_backwave.core.driver import driver as module
 from django_backwave.core.driver.chores import SWEEP
 from django_backwave.core.driver.driver import LINGER
 from django_backwave.core.driver.holding import Held, Holding
-from django_backwave.core.driver.prefetch import MOST, PATIENCE, WITHIN, Prefetch
+from django_backwave.core.driver.prefetch import HAND_BACK_AFTER, MOST, WITHIN, Prefetch
 from django_backwave.core.driver.watermarks import FROM_THE_HEAD_CAP, FROM_THE_HEAD_EVERY, SHARE, Watermarks
 from django_backwave.core.outcome import Released, Succeeded
 from django_backwave.core.protocol import (
@@ -406,9 +406,9 @@ def test_what_waits_too_long_is_handed_back_and_claimed_ahead_no_more():
     bench, jobs = ahead_of_the_slots()
     began = bench.now
 
-    command = bench.until(Withdraw, within=PATIENCE + 1e-6)
+    command = bench.until(Withdraw, within=HAND_BACK_AFTER + 1e-6)
 
-    assert bench.now == pytest.approx(began + PATIENCE)
+    assert bench.now == pytest.approx(began + HAND_BACK_AFTER)
     assert command.keys == {job.key for job in jobs}
     settle = only(withdrawn(bench, *jobs[2:]), Settle)
     assert [each.job for each in settle.reports] == jobs[2:]
@@ -421,8 +421,8 @@ def test_what_waits_is_handed_back_although_a_trickle_of_jobs_comes_in():
     began, came = bench.now, 0
     commands = []
     while not of_kind(commands, Withdraw):
-        assert bench.now < began + PATIENCE + 1e-6
-        commands = bench.tick(PATIENCE / 5) + bench.woken("mail")
+        assert bench.now < began + HAND_BACK_AFTER + 1e-6
+        commands = bench.tick(HAND_BACK_AFTER / 5) + bench.woken("mail")
         if Scan in bench.kinds():
             commands += bench.scanned(mail=0)
         if Claim in bench.kinds():
@@ -436,14 +436,14 @@ def test_what_waits_is_handed_back_although_a_trickle_of_jobs_comes_in():
 def test_an_empty_claim_gives_no_more_patience():
     bench, _ = ahead_of_the_slots(count=4)
     began = bench.now
-    bench.until(Scan, within=PATIENCE / 2)
+    bench.until(Scan, within=HAND_BACK_AFTER / 2)
     bench.scanned(mail=0)
     bench.claimed(0)
     assert bench.now > began
 
     bench.until(Withdraw, within=1.0)
 
-    assert bench.now <= began + PATIENCE + 1e-6
+    assert bench.now <= began + HAND_BACK_AFTER + 1e-6
 
 
 def test_a_stop_hands_back_at_once_what_waits_and_starts_nothing_more():
@@ -518,7 +518,7 @@ def test_nothing_is_handed_back_while_there_is_a_slot_for_everything():
     bench, jobs = ahead_of_the_slots(count=2)
 
     assert of_kind(bench.paused("mail"), Withdraw) == []
-    assert of_kind(bench.tick(PATIENCE * 2), Withdraw) == []
+    assert of_kind(bench.tick(HAND_BACK_AFTER * 2), Withdraw) == []
     assert of_kind(bench.stop(), Withdraw) == []
     assert set(bench.driver.beating()) == {job.key for job in jobs}
 
@@ -545,7 +545,7 @@ def test_there_is_one_withdrawal_at_a_time():
     bench, jobs = ahead_of_the_slots()
     assert bench.until(Withdraw, within=1.0).keys == {job.key for job in jobs}
 
-    assert of_kind(bench.paused("mail") + bench.tick(PATIENCE) + bench.stop(), Withdraw) == []
+    assert of_kind(bench.paused("mail") + bench.tick(HAND_BACK_AFTER) + bench.stop(), Withdraw) == []
 
 
 def test_a_withdrawal_begins_at_every_queues_head_again():
@@ -614,7 +614,7 @@ def test_what_waits_is_known_to_a_release_of_what_is_not():
     bench.woken("mail")
     bench.failed(Claim)
 
-    assert bench.until(ReleaseUnknown, within=PATIENCE).known == {job.key for job in jobs}
+    assert bench.until(ReleaseUnknown, within=HAND_BACK_AFTER).known == {job.key for job in jobs}
 
 
 # What is held.

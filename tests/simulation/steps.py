@@ -1,7 +1,7 @@
 """Jobs with steps for a run, and the senders of their events. `step_oracles.py` watches them.
 
-An attempt goes through the real `Steps`, and each step that is not replayed is one store call. Its handler
-catches every StepFailed, and goes on.
+An attempt goes through the real `StepRunner`, and each step that is not replayed is one store call.
+Its handler catches every StepFailed, and goes on.
 """
 
 from contextlib import contextmanager, suppress
@@ -25,7 +25,7 @@ from django_backwave.core.outcome import (
 from django_backwave.core.protocol import Recounted
 from django_backwave.exceptions import StepFailed, Stopped, Suspended
 from django_backwave.features.steps import marks as step_marks
-from django_backwave.features.steps.run import Steps
+from django_backwave.features.steps.run import StepRunner
 from django_backwave.features.steps.store import events
 from django_backwave.models import Job, Mark
 from django_backwave.store import atomic
@@ -102,7 +102,7 @@ class StepError(Exception):
 
 
 class Handler:
-    """One attempt of a job with steps, and what `Steps` needs of an `Execution`."""
+    """One attempt of a job with steps, and what `StepRunner` needs of an `Execution`."""
 
     using, landed = ALIAS, False
 
@@ -113,7 +113,7 @@ class Handler:
         self._call, self._end, self._stopped = call, end, stopped
         self._oracles = self.world.step_oracles
         self._lines = script(execution.spec, self.world.streams)
-        self._steps = Steps(self, TASK)
+        self._steps = StepRunner(self, TASK)
         self._steps._functions._judge = _failed
         self._reason, self._advanced = None, False
         self.line = None

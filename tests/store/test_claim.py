@@ -17,7 +17,7 @@ from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job
 from django_backwave.store import engines
 from django_backwave.store.claim import scan
-from django_backwave.store.database.locking import patience
+from django_backwave.store.database.locking import lock_wait
 from django_backwave.store.enqueue import insert_many
 from django_backwave.store.portable import claim as portable
 from tests import factories
@@ -249,7 +249,7 @@ def test_locked_rows_are_passed_over():
     stuck, free = ready(priority=1), ready()
 
     # A claim that waits for the lock fails, and does not hang.
-    with locked(stuck), transaction.atomic(), patience(1, "default"):
+    with locked(stuck), transaction.atomic(), lock_wait(1, "default"):
         taken = claim()
 
     assert ids(taken) == [free.pk]

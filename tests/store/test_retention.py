@@ -13,7 +13,7 @@ from django_backwave.core.states import TERMINAL, JobState
 from django_backwave.models import Attempt, Job, Worker
 from django_backwave.store import retention
 from django_backwave.store.database import failpoint
-from django_backwave.store.database.locking import patience
+from django_backwave.store.database.locking import lock_wait
 from django_backwave.store.retention import WORKER_SILENCE, prunable, prune_workers
 from tests.app.models import Export, Invoice
 from tests.factories import NOW, WORKER, after, claimed, new_job, outcomes, ready, second_connection
@@ -257,7 +257,7 @@ def test_a_prune_does_not_wait_for_rows_of_other_apps():
 
     with second_connection() as other, transaction.atomic(using=other):
         Export.objects.using(other).select_for_update().get()
-        with transaction.atomic(), patience(5, using="default"):  # or it might wait for ever
+        with transaction.atomic(), lock_wait(5, using="default"):  # or it might wait for ever
             assert prune() == 1
 
     assert left() == {stuck.pk}

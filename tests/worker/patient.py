@@ -9,4 +9,4 @@ from django_backwave.core.driver import driver, prefetch
 from tests.worker.settings import *  # noqa: F403
 
 prefetch.WITHIN = 10.0
-driver.PATIENCE = float(os.environ.get("BACKWAVE_TEST_PATIENCE", "300"))
+driver.HAND_BACK_AFTER = float(os.environ.get("BACKWAVE_TEST_PATIENCE", "300"))

@@ -15,7 +15,7 @@ from django_backwave.store.database.timeouts import time_limit
 _OPTIONAL: tuple[type[Model], ...] = (Key, Latch, Limit, Outgoing, Schedule, Tag)
 
 #: Seconds for the query.
-_PATIENCE = 0.5
+_TIME_LIMIT = 0.5
 
 #: The last answer for each database. The pages of other apps take it, so that they send no query of ours.
 _unused: dict[str, set[type[Model]]] = {}
@@ -41,6 +41,6 @@ def _is_ours(request: HttpRequest, site: str) -> bool:
 
 
 def _look(using: str) -> set[type[Model]]:
-    with suppress(DatabaseError, InterfaceError), time_limit(_PATIENCE, using):
+    with suppress(DatabaseError, InterfaceError), time_limit(_TIME_LIMIT, using):
         return tables.empty(_OPTIONAL, using=using)
     return set()

@@ -167,7 +167,7 @@ def _shuffles_ids(connection: Any) -> bool:
     return (10, 7) <= version < (10, 11, 5) or (11,) <= version < (11, 0, 3)
 
 
-def _step(request: HttpRequest, operation: Operation, chosen: _Chosen) -> Callable[..., store.Step]:
+def _step(request: HttpRequest, operation: Operation, chosen: _Chosen) -> Callable[..., store.Slice]:
     """Return what does one slice. Raises ValidationError."""
     options: dict[str, Any] = {"actor": actor_of(request), "using": jobs_database()}
     if operation is CANCEL:
@@ -180,7 +180,7 @@ def _step(request: HttpRequest, operation: Operation, chosen: _Chosen) -> Callab
 
 
 def _work(
-    request: HttpRequest, operation: Operation, do_slice: Callable[..., store.Step], before: UUID | None
+    request: HttpRequest, operation: Operation, do_slice: Callable[..., store.Slice], before: UUID | None
 ) -> tuple[dict[UUID, Enum], UUID | None]:
     """Do what one request may do; return its results, and where the next one goes on, None if all is done."""
     results: dict[UUID, Enum] = {}

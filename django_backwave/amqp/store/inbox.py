@@ -19,10 +19,10 @@ from django_backwave.store.atomic import DatabaseBusy, handlers_transaction, kep
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import in_doubt, is_outage, lock_timed_out, one_line
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import has_row_locks, patience, writing
+from django_backwave.store.database.locking import has_row_locks, lock_wait, writing
 from django_backwave.store.database.upsert import insert_new
 from django_backwave.store.enqueue import add_one
-from django_backwave.store.retention import LONGEST_KEEP, PATIENCE
+from django_backwave.store.retention import LOCK_WAIT, LONGEST_KEEP
 
 #: The rows that one prune deletes.
 SLICE = 10_000
@@ -153,7 +153,7 @@ def prune(*, keep: float | None, using: str, now: datetime | None = None) -> int
     for last in times[SLICE - 1 : SLICE]:
         old = old.filter(received_at__lte=last or end)
     try:
-        with writing(using), patience(PATIENCE, using) if has_row_locks(using) else nullcontext():
+        with writing(using), lock_wait(LOCK_WAIT, using) if has_row_locks(using) else nullcontext():
             return int(old._raw_delete(using))
     except OperationalError as error:
         if not lock_timed_out(error):

@@ -23,7 +23,7 @@ from django_backwave.store.database.locking import has_row_locks, skip_locked, w
 from django_backwave.store.enqueue import refuse_foreign_transaction
 
 
-class Step(Enum):
+class Head(Enum):
     """What became of the first message of a sequence."""
 
     GONE = auto()  # it was sent, here or by another flush
@@ -77,7 +77,7 @@ def first(sequence: str, *, using: str) -> Outgoing | None:
     return row if row is not None and row.sequence == sequence else None
 
 
-def send(row: Outgoing, confirmed: Callable[[], str | None], *, using: str) -> Step:
+def send(row: Outgoing, confirmed: Callable[[], str | None], *, using: str) -> Head:
     """Send a message by calling ``confirmed``, and delete its row. If that returns a refusal, store it.
 
     The row's lock only keeps two flushes from sending the same message. SQLite goes without it, because there
@@ -86,12 +86,12 @@ def send(row: Outgoing, confirmed: Callable[[], str | None], *, using: str) -> S
     rows = Outgoing.objects.using(using).filter(pk=row.pk)
     with writing(using) if has_row_locks(using) else nullcontext():
         if not skip_locked(rows, using=using).values_list("pk"):
-            return Step.LOCKED if rows.exists() else Step.GONE
+            return Head.LOCKED if rows.exists() else Head.GONE
         if refusal := confirmed():
             rows.update(refusal=refusal)
-            return Step.REFUSED
+            return Head.REFUSED
         rows._raw_delete(using)
-    return Step.GONE
+    return Head.GONE
 
 
 def discard(numbers: Collection[int], flush_of: Callable[[str], NewJob], *, actor: str, using: str) -> None:

@@ -13,7 +13,7 @@ is how many more jobs the worker may claim now. The driver keeps these rules:
 - A report is written when a batch is full, along with a claim (except a stream's, see ``streams.py``), when
   nothing else runs, or after ``LINGER`` seconds.
 - The heartbeat renews the lease of every job that runs, waits for a slot, or has an unwritten report.
-- Prefetched jobs are handed back at a stop, at a pause, and after ``PATIENCE`` seconds.
+- Prefetched jobs are handed back at a stop, at a pause, and after ``HAND_BACK_AFTER`` seconds.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -25,7 +25,7 @@ from django_backwave.core.driver.chores import LOCKED_RETRY, Upkeep
 from django_backwave.core.driver.dispatch import Rotation, is_lanes, lanes_of, queue_of
 from django_backwave.core.driver.holding import NEVER, Held, Holding
 from django_backwave.core.driver.pauses import Pauses
-from django_backwave.core.driver.prefetch import PATIENCE, Prefetch
+from django_backwave.core.driver.prefetch import HAND_BACK_AFTER, Prefetch
 from django_backwave.core.driver.scan_timer import ScanTimer
 from django_backwave.core.driver.streams import Streams
 from django_backwave.core.driver.watermarks import Watermarks
@@ -188,7 +188,7 @@ class Driver:
         store_at = max(self._quiet_until, min(self._store_commands_at(now), default=now + BEAT_EVERY))
         times = [store_at, self._held.next_lapse(), self._held.next_alarm(stopping=self._handlers_stopped)]
         if self._waiting and not self._withdrawing:
-            times.append(self._waits_since() + PATIENCE)
+            times.append(self._waits_since() + HAND_BACK_AFTER)
         if self._stop_at is not None:
             graces = (0.0, STOP_GRACE, STOP_GRACE + FLUSH_GRACE)
             deadlines = [self._stop_at + grace for grace in graces]
@@ -578,11 +578,11 @@ class Driver:
         return [Scan(self.options.queues)]
 
     def _hand_back(self, now: float) -> list[Command]:
-        """Withdraw all prefetched jobs at a stop, or when the oldest has waited for ``PATIENCE`` seconds."""
+        """Withdraw all prefetched jobs at a stop, or when the oldest has waited ``HAND_BACK_AFTER``."""
         if not self._waiting or self._withdrawing:
             return []
         if not self._stopping:
-            if now < self._waits_since() + PATIENCE:
+            if now < self._waits_since() + HAND_BACK_AFTER:
                 return []
             self._prefetch.was_wrong()
         return self._withdraw(self._held.running)

@@ -12,7 +12,7 @@ WITHIN = 0.1
 MOST = 490
 
 #: Seconds after which prefetched jobs that have not started are handed back.
-PATIENCE = 0.25
+HAND_BACK_AFTER = 0.25
 
 #: The weight of a new run time in the moving average: if it is above the average, and if it is not.
 SLOWER, QUICKER = 0.3, 0.1

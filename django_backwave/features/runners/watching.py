@@ -337,8 +337,8 @@ class WatchingExecution(Execution):
         if reason is not None and now - (self._stopped_at or now) >= KILL_AFTER:
             return f"did not stop within {KILL_AFTER:g} s ({reason.value})"
         if self.started_at is None:
-            patience = START_WITHIN if runner.jobs == 1 else BEGIN_WITHIN
-            return "hung" if now - (self._sent_at or now) >= patience else None
+            within = START_WITHIN if runner.jobs == 1 else BEGIN_WITHIN
+            return "hung" if now - (self._sent_at or now) >= within else None
         if self._limit is not None and (size := self._size(runner, self._limit)) > self._limit:
             return f"had {math.ceil(size / MEGABYTE)} MB, more than max_memory={self._task.max_memory}"
         return None

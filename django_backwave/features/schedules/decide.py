@@ -33,7 +33,7 @@ NEVER = datetime(9999, 1, 1, tzinfo=UTC)
 TICK = timedelta(microseconds=1)
 
 
-class Rule(ABC):
+class ScheduleRule(ABC):
     """Says when a schedule comes due. ``when`` is the rule without its zone; ``text`` is what rows store."""
 
     when: str
@@ -101,7 +101,7 @@ class Row(NamedTuple):
     moved_to: str | None = None
 
     @classmethod
-    def new(cls, id: str, rule: Rule, at: datetime) -> Self:
+    def new(cls, id: str, rule: ScheduleRule, at: datetime) -> Self:
         """Return the row of a schedule that counts from now."""
         return cls(id, rule.text, since=at, done_until=at, next_at=rule.after(at))
 
@@ -146,7 +146,7 @@ class Row(NamedTuple):
         """Return the row without what a failed enqueue writes."""
         return self._replace(failed_at=None, error=None, next_at=NEVER)
 
-    def restarted(self, rule: Rule, at: datetime) -> Self:
+    def restarted(self, rule: ScheduleRule, at: datetime) -> Self:
         """Return the row after a resume or a new time: nothing before it is made up for."""
         done = max(self.done_until, at)
         return self._replace(done_until=done, next_at=rule.after(done), failed_at=None, error=None)
@@ -164,7 +164,7 @@ class Declared(NamedTuple):
     ``live``: the texts of the rules that live workers declare; None for a release that does not tell.
     """
 
-    rule: Rule
+    rule: ScheduleRule
     seen_at: datetime | None
     live: frozenset[str | None] = frozenset()
 
@@ -174,7 +174,7 @@ class Declared(NamedTuple):
 
 
 def advance(
-    row: Row, in_force: Rule, own: Declared | None, *, catch_up: int, at: datetime
+    row: Row, in_force: ScheduleRule, own: Declared | None, *, catch_up: int, at: datetime
 ) -> tuple[list[datetime], Row]:
     """Return the occurrences to enqueue, and the row to commit with them.
 
@@ -200,13 +200,15 @@ def advance(
     )
 
 
-def _follow(row: Row, rule: Rule, start: datetime, catch_up: int, at: datetime) -> tuple[list[datetime], Row]:
+def _follow(
+    row: Row, rule: ScheduleRule, start: datetime, catch_up: int, at: datetime
+) -> tuple[list[datetime], Row]:
     owed, row = _enqueue(row, rule, start, catch_up, at)
     return owed, _looked(row, rule, at)
 
 
 def _follow_own(
-    row: Row, stored: Rule, own: Declared, catch_up: int, at: datetime
+    row: Row, stored: ScheduleRule, own: Declared, catch_up: int, at: datetime
 ) -> tuple[list[datetime], Row]:
     """Deal with what a worker's own rule owes. ``next_at`` is left to the version whose rule the row has."""
     if own.seen_at is None or row.is_disputed(at):
@@ -229,7 +231,7 @@ def _takes_over(row: Row, own: Declared, at: datetime) -> bool:
 
 
 def _enqueue(
-    row: Row, rule: Rule, start: datetime, catch_up: int, at: datetime
+    row: Row, rule: ScheduleRule, start: datetime, catch_up: int, at: datetime
 ) -> tuple[list[datetime], Row]:
     if row.rewound_from and row.rewound_from <= at:
         start = max(start, row.rewound_from)  # the clock is right again
@@ -239,7 +241,7 @@ def _enqueue(
     return owed, row
 
 
-def _looked(row: Row, rule: Rule, at: datetime) -> Row:
+def _looked(row: Row, rule: ScheduleRule, at: datetime) -> Row:
     next_at = NEVER if row.paused_at else rule.after(max(at, row.done_until))
     return row._replace(next_at=next_at, failed_at=None, error=None)
 

@@ -19,7 +19,7 @@ from django_backwave.core.bounds import SCHEDULE_ID_LENGTH
 from django_backwave.core.user_input import cleaned, nearest
 from django_backwave.exceptions import InvalidSchedule, ScheduleNotFound
 from django_backwave.features.schedules.crontab import rule_of
-from django_backwave.features.schedules.decide import CODE, STORED, Rule
+from django_backwave.features.schedules.decide import CODE, STORED, ScheduleRule
 from django_backwave.features.schedules.schedule import (
     Schedule,
     check_schedule_name,
@@ -133,7 +133,7 @@ def declared(using: str | None = None) -> dict[str, Schedule]:
     return {id: made for id, made in all_declared().items() if made.shard in (None, here)}
 
 
-def declared_rules(using: str | None = None) -> dict[str, Rule]:
+def declared_rules(using: str | None = None) -> dict[str, ScheduleRule]:
     """Return the rules of a database's declared schedules by id."""
     return {id: made.rule for id, made in declared(using).items()}
 

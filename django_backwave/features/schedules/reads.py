@@ -23,7 +23,7 @@ from django_backwave.core.bounds import SOON
 from django_backwave.core.states import GIVEN_UP, UNFINISHED
 from django_backwave.exceptions import InvalidSchedule
 from django_backwave.features.schedules.crontab import stored_rule
-from django_backwave.features.schedules.decide import CODE, LATE, NEVER, STORED, Row, Rule, key_of
+from django_backwave.features.schedules.decide import CODE, LATE, NEVER, STORED, Row, ScheduleRule, key_of
 from django_backwave.features.schedules.store.enqueue import by_ids, rows_of
 from django_backwave.models import Job, Schedule, Worker
 from django_backwave.models.fields import by_instant
@@ -107,7 +107,7 @@ class Status:
         return self.condition not in (Condition.RETIRED, Condition.PAUSED)
 
     @property
-    def rule(self) -> Rule | None:
+    def rule(self) -> ScheduleRule | None:
         """The rule in force, or None if it can't be read."""
         with suppress(InvalidSchedule):
             return stored_rule(self.row.in_force)
@@ -154,7 +154,9 @@ class Status:
 class Survey:
     """The schedules at one instant. ``declared``: the rules of this process's code, by id."""
 
-    def __init__(self, declared: Mapping[str, Rule], *, using: str, now: datetime | None = None) -> None:
+    def __init__(
+        self, declared: Mapping[str, ScheduleRule], *, using: str, now: datetime | None = None
+    ) -> None:
         self._declared, self._using, self.at = declared, using, clock.read(using, now)
         self._rows = Schedule.objects.using(using).readable()
 

@@ -30,7 +30,7 @@ from django_backwave.core.user_input import nearest
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob, InvalidSchedule
 from django_backwave.features.schedules.crontab import stored_rule
-from django_backwave.features.schedules.decide import CODE, STORED, Row, Rule, key_of
+from django_backwave.features.schedules.decide import CODE, STORED, Row, ScheduleRule, key_of
 
 #: Stands for an occurrence when a definition is checked.
 _SAMPLE = datetime(2000, 1, 1, tzinfo=UTC)
@@ -45,7 +45,7 @@ class Schedule:
 
     id: str
     task: BackWaveTask
-    rule: Rule
+    rule: ScheduleRule
     args: Sequence[Any]
     kwargs: Mapping[str, Any]
     occurrence: str | None
@@ -189,7 +189,7 @@ def storable(job_name: str) -> BackWaveTask:
     return task
 
 
-def next_times(rule: Rule, count: int) -> list[datetime]:
+def next_times(rule: ScheduleRule, count: int) -> list[datetime]:
     """Return the next occurrences of a rule, by the database's clock."""
     from django_backwave.store.database import clock  # this module may load before the models
 
@@ -331,7 +331,7 @@ def repeated_key(schedule: Schedule) -> str | None:
     return None
 
 
-def _sample_times(rule: Rule) -> Iterator[datetime]:
+def _sample_times(rule: ScheduleRule) -> Iterator[datetime]:
     """Yield a rule's first occurrences, and then some hours, days, months and years apart."""
     steps = (
         [timedelta()] * 100 + [timedelta(hours=1)] * 30 + [timedelta(days=1)] * 35 + [timedelta(days=29)] * 14

@@ -21,7 +21,7 @@ from django_backwave.features.schedules.decide import (
     NEVER,
     Declared,
     Row,
-    Rule,
+    ScheduleRule,
     advance,
 )
 from django_backwave.features.schedules.schedule import Schedule
@@ -268,7 +268,7 @@ class Timetable:
             self._commit([self._failure(row, error, look)], look)
 
 
-def _in_force(row: Row, schedule: Schedule) -> Rule:
+def _in_force(row: Row, schedule: Schedule) -> ScheduleRule:
     """Return the row's rule. Code's own replaces one that can't be read, but never an override."""
     if row.override:
         return stored_rule(row.override)

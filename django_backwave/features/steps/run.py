@@ -46,7 +46,7 @@ from django_backwave.worker.running.state import AttemptState
 logger = get_logger("worker")
 
 
-class Steps(Course):
+class StepRunner(Course):
     """Implements the context's ``step``, ``sleep`` and ``receive``."""
 
     def __init__(self, attempt: AttemptState, task: BackWaveTask) -> None:

@@ -18,7 +18,7 @@ from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.management.arguments import seconds, whole
 from django_backwave.management.console import log_to_console
 from django_backwave.management.database import usable_database, wait_for_database
-from django_backwave.management.reloader import RELOAD_PATIENCE, START_AGAIN, reloader_pid, reloading
+from django_backwave.management.reloader import RELOAD_TIMEOUT, START_AGAIN, reloader_pid, reloading
 from django_backwave.management.serving import (
     MOST_MEGABYTES,
     enough_memory,
@@ -103,7 +103,7 @@ class Command(ShardSafeCommand):
         """Run a consumer, or one after another while code changes."""
         log_to_console(options["verbosity"], self.style)
         if options["reload"]:
-            options["shutdown_timeout"] = min(options["shutdown_timeout"], RELOAD_PATIENCE)
+            options["shutdown_timeout"] = min(options["shutdown_timeout"], RELOAD_TIMEOUT)
             reloading(partial(self._run, **options), self._stop)
         else:
             self._run(**options)
@@ -111,7 +111,7 @@ class Command(ShardSafeCommand):
     def _stop(self) -> None:
         if self._running is not None:
             self._running.stop()
-            self._running.exited.wait(2 * RELOAD_PATIENCE)
+            self._running.exited.wait(2 * RELOAD_TIMEOUT)
 
     def _run(self, **options: Any) -> None:
         """Check the handlers, the databases and the broker queues, and then consume."""

@@ -22,7 +22,7 @@ from django_backwave.core.bridge import DELIVER, MESSAGES, OUTBOX
 from django_backwave.core.outcome import short_class
 from django_backwave.core.states import GIVEN_UP, JobState
 from django_backwave.core.tally import Span, minute_of
-from django_backwave.features.schedules.decide import Rule
+from django_backwave.features.schedules.decide import ScheduleRule
 from django_backwave.features.schedules.reads import Status, Survey
 from django_backwave.logs import get_logger
 from django_backwave.models import Consumer, Job, Lease, Tally, Worker
@@ -324,7 +324,7 @@ class Figures:
 
     # Schedules, RabbitMQ and the outbox.
 
-    def schedules(self, declared: Callable[[], Mapping[str, Rule]]) -> list[Status]:
+    def schedules(self, declared: Callable[[], Mapping[str, ScheduleRule]]) -> list[Status]:
         """Return the schedules that matter most. ``declared`` returns the rules of this process's code."""
         if self._schedules is None:
             self._schedules = Survey(declared(), using=self.using, now=self.at).most_urgent()

@@ -10,7 +10,7 @@ from django_backwave.store.database.errors import in_doubt, lock_timed_out, took
 from django_backwave.store.database.locking import (
     has_row_locks,
     is_postgres,
-    patience,
+    lock_wait,
     skip_locked,
     waiting,
     writing,
@@ -85,7 +85,7 @@ def write_lock_lasts(seconds: float, *, using: str) -> bool:
     connection = connections[using]
     if connection.vendor != "sqlite" or needs_commit(connection):
         return False
-    with patience(seconds, using), connection.cursor() as cursor:
+    with lock_wait(seconds, using), connection.cursor() as cursor:
         before = cursor.execute("PRAGMA data_version").fetchone()
         try:
             cursor.execute("BEGIN IMMEDIATE")

@@ -18,7 +18,7 @@ from django.db import OperationalError, connections
 from django_backwave import conf, system
 
 #: Seconds within which a shard must take a new connection, and answer a query on it.
-PATIENCE = 5.0
+ANSWER_IN = 5.0
 
 #: Seconds for which an answer counts, and for which a shard that was silent is waited for again.
 FRESH, BRIEFLY = 2.0, 0.5
@@ -46,7 +46,7 @@ class _Probe:
             if _now() - self._answered_at < FRESH:
                 return True
             if self._thread is None or not self._thread.is_alive():
-                self._until = _now() + (BRIEFLY if self._is_silent else PATIENCE)
+                self._until = _now() + (BRIEFLY if self._is_silent else ANSWER_IN)
                 ask = partial(copy_context().run, self._ask)  # a worker's context says how long to wait
                 self._thread = threading.Thread(target=ask, name="backwave-probe", daemon=True)
                 self._thread.start()
@@ -85,7 +85,7 @@ def unless_silent(using: str) -> Iterator[None]:
         return
     probe, over = _probes.setdefault((os.getpid(), using), _Probe(using)), threading.Event()
     if not probe.answers():
-        raise OperationalError(f"The shard {using!r} has not answered for {PATIENCE:g} seconds.")
+        raise OperationalError(f"The shard {using!r} has not answered for {ANSWER_IN:g} seconds.")
 
     def watch() -> None:
         while not over.wait(FRESH):

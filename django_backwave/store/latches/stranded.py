@@ -48,7 +48,7 @@ class Place(NamedTuple):
     id: UUID
 
 
-class Walk:
+class Search:
     """One worker's way through the waiting jobs, in the order of their index, over and over."""
 
     def __init__(self) -> None:

@@ -5,7 +5,7 @@ from datetime import datetime
 
 from django.db.models import Q
 
-from django_backwave.core.limits import Numbers, Rule, limit_of, tenant_of
+from django_backwave.core.limits import LimitRule, Numbers, limit_of, tenant_of
 from django_backwave.core.routes import can_give
 from django_backwave.logs import get_logger
 from django_backwave.models import Limit
@@ -20,7 +20,7 @@ _INHERITED = ("set_at_once", "set_starts", "set_per", "set_by", "closed_until", 
 
 
 def declare(
-    declared: Mapping[str, Rule], job_names: Set[str], *, using: str, now: datetime | None = None
+    declared: Mapping[str, LimitRule], job_names: Set[str], *, using: str, now: datetime | None = None
 ) -> bool:
     """Write the limits of this code, and return False if a locked row prevented that.
 
@@ -49,12 +49,14 @@ def declare(
     return False
 
 
-def _as_declared(declared: Mapping[str, Rule], own: Set[str], stored: Mapping[str, Limit]) -> list[Limit]:
+def _as_declared(
+    declared: Mapping[str, LimitRule], own: Set[str], stored: Mapping[str, Limit]
+) -> list[Limit]:
     """Return the rows as they should be. Job names that only other workers know stay where they are."""
     rows = []
     for key in sorted({*declared, *stored}):
         old = stored.get(key) or Limit()
-        rule = declared.get(key) or Rule(old.each, Numbers(old.at_once, old.starts, old.per))
+        rule = declared.get(key) or LimitRule(old.each, Numbers(old.at_once, old.starts, old.per))
         jobs = sorted({*(set(old.job_names) - own), *rule.jobs}) if own else old.jobs
         rows.append(Limit(key, each=rule.each, jobs=jobs, **rule.numbers._asdict()))
     return rows
@@ -75,7 +77,7 @@ def _inherit(name: str, was: tuple[str, ...], using: str) -> None:
         upsert(Limit, copies, _INHERITED, using=using)
 
 
-def _warn_if_left(old: Limit | None, new: Limit, declared: Mapping[str, Rule]) -> None:
+def _warn_if_left(old: Limit | None, new: Limit, declared: Mapping[str, LimitRule]) -> None:
     """Warn if jobs have left a limit that has an operator's numbers, and no new limit inherits them."""
     if old is None or (old.set_at_once is None and not old.set_starts):
         return
@@ -85,7 +87,7 @@ def _warn_if_left(old: Limit | None, new: Limit, declared: Mapping[str, Rule]) -
         logger.warning(line, old.key, ",".join(left))
 
 
-def _warn_of_tenants(operated: list[str], declared: Mapping[str, Rule]) -> None:
+def _warn_of_tenants(operated: list[str], declared: Mapping[str, LimitRule]) -> None:
     """Warn of an operator's numbers for tenants that the code's ``each`` can't give."""
     left = [
         key

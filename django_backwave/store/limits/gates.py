@@ -17,10 +17,10 @@ from django_backwave.core.work import Claimed
 from django_backwave.models import Limit, Place
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, lost_deadlock
-from django_backwave.store.database.locking import patience, skip_locked, writing
+from django_backwave.store.database.locking import lock_wait, skip_locked, writing
 
 #: Seconds that a worker waits for a limit's row, which an operator's transaction may hold.
-PATIENCE = 0.5
+LOCK_WAIT = 0.5
 
 #: Seconds after which an unused place is deleted, and the rows that one prune deletes.
 KEEP, SLICE = 24 * 3600.0, 500
@@ -39,7 +39,7 @@ def unless_locked(using: str) -> Iterator[None]:
     """
     begun = False
     try:
-        with writing(using), patience(PATIENCE, using):
+        with writing(using), lock_wait(LOCK_WAIT, using):
             begun = True
             yield
     except OperationalError as error:

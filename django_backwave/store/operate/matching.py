@@ -44,7 +44,7 @@ type Sieve = Callable[[list[UUID]], list[UUID]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Step:
+class Slice:
     """The result for each job of a step, and where the next step starts; None if all is done."""
 
     results: Mapping[UUID, Enum]
@@ -63,7 +63,7 @@ class Count:
 
 def cancel_step(
     matching: Q, *, before: UUID | None = None, only: Sieve = list, actor: str = "", using: str
-) -> Step:
+) -> Slice:
     """Cancel a slice of the unfinished jobs below an id that match, and that ``only`` lets through."""
     where = matching & CANCELLABLE
     return _step(lambda ids, **how: actions.cancel(only(ids), **how), where, before, actor=actor, using=using)
@@ -79,7 +79,7 @@ def requeue_step(
     warn_of_cancelled: bool = False,
     actor: str = "",
     using: str,
-) -> Step:
+) -> Slice:
     """Requeue a slice of the jobs that match and may be requeued. ``state``: look only at this one."""
     requeue = partial(actions.requeue, reset_failures=reset_failures, spare_outdated=spare_outdated)
     matching &= ~DISCARDED
@@ -92,7 +92,7 @@ def requeue_step(
     for batch in batched(ids, SLICE):
         results |= requeue(batch, matching=matching & REQUEUEABLES, actor=actor, using=using)
     _warn_of_cancelled([id for id in unasked if results.get(id) is RequeueResult.REQUEUED], using)
-    return Step(results=results, before=end)
+    return Slice(results=results, before=end)
 
 
 def discard_step(
@@ -104,13 +104,13 @@ def discard_step(
     done: bool | None = None,
     actor: str = "",
     using: str,
-) -> Step:
+) -> Slice:
     """Discard a slice of the jobs that match and were given up. ``state``: look only at this one."""
     ids, end = _last_ended(matching, _only(state, GIVEN_UP), before, using)
     results: dict[UUID, Enum] = {}
     for batch in batched(ids, SLICE):
         results |= discard(batch, note=note, done=done, matching=matching, actor=actor, using=using)
-    return Step(results=results, before=end)
+    return Slice(results=results, before=end)
 
 
 def _only(state: JobState | None, among: Collection[JobState]) -> list[JobState]:
@@ -226,11 +226,11 @@ def _count(
 
 def _step(
     operation: Callable[..., Mapping[UUID, Enum]], matching: Q, before: UUID | None, *, actor: str, using: str
-) -> Step:
+) -> Slice:
     window, end = next(_windows(before, using))
     ids = list(window.filter(matching).order_by("-pk").values_list("pk", flat=True)[:SLICE])
     results = operation(ids, matching=matching, actor=actor, using=using) if ids else {}
-    return Step(results=results, before=ids[-1] if len(ids) == SLICE else end)
+    return Slice(results=results, before=ids[-1] if len(ids) == SLICE else end)
 
 
 def _windows(before: UUID | None, using: str) -> Iterator[tuple[QuerySet[Job], UUID | None]]:

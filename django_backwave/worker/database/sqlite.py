@@ -19,26 +19,26 @@ from django_backwave.worker import clock
 PER_WAIT, LONGEST = 4.0, 1.0
 
 #: Seconds after which a thread writes without the ``WriteLock``. SQLite's own lock still protects the data.
-PATIENCE = 1.0
+WRITE_ANYWAY_AFTER = 1.0
 
 
 class WriteLock:
     """Lets the threads of one worker write in turn on SQLite.
 
-    That is quicker than polling for the database's lock. It protects nothing: after ``PATIENCE`` seconds, a
-    thread writes without it.
+    That is quicker than polling for the database's lock. It protects nothing: after ``WRITE_ANYWAY_AFTER``
+    seconds, a thread writes without it.
     """
 
     def __init__(self, using: str) -> None:
         self._lock = None if has_row_locks(using) else threading.Lock()
 
     @contextmanager
-    def held(self, *, within: float = PATIENCE) -> Iterator[None]:
+    def held(self, *, within: float = WRITE_ANYWAY_AFTER) -> Iterator[None]:
         """Hold the lock during the block. If it isn't free ``within`` this many seconds, go on without it."""
         if self._lock is None:
             yield
             return
-        mine = self._lock.acquire(timeout=min(within, PATIENCE))
+        mine = self._lock.acquire(timeout=min(within, WRITE_ANYWAY_AFTER))
         try:
             yield
         finally:

@@ -20,7 +20,7 @@ from django_backwave.worker.processes.child import how_ended
 logger = get_logger("worker")
 
 #: The least seconds from SIGTERM to the kill. gunicorn gives its requests 30.
-PATIENCE = 35.0
+KILL_AFTER = 35.0
 
 
 class Companion(NamedTuple):
@@ -74,9 +74,9 @@ class Companions:
                 system.terminate(left)
         return any(process.returncode is not None for process in self._processes)
 
-    def stop(self, *, asked: bool, patience: float = 0.0) -> None:
+    def stop(self, *, asked: bool, at_least: float = 0.0) -> None:
         """Send SIGTERM. Unless somebody has ``asked`` for the stop, a program that has ended is a failure."""
-        self._kill_at = clock.monotonic() + max(patience, PATIENCE)
+        self._kill_at = clock.monotonic() + max(at_least, KILL_AFTER)
         for process, name in self._processes.items():
             if (code := process.returncode) is not None and not asked:
                 logger.critical("action=companion_ended program=%s %s: all stops", name, how_ended(code))

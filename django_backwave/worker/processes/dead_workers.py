@@ -38,7 +38,7 @@ SHORT_LEASE = 10.0
 SILENCE = 30.0
 
 #: Seconds that receivers of signals have.
-SIGNAL_PATIENCE = 5.0
+RECEIVERS_TIMEOUT = 5.0
 
 
 @dataclass(slots=True)
@@ -156,4 +156,4 @@ def _report(ended: list[ExpiredLease], *, ordered: bool) -> None:
         reporter = Reporter()
         reporter.start()
         reporter.leases_expired(ended)
-        reporter.stop(SIGNAL_PATIENCE)
+        reporter.stop(RECEIVERS_TIMEOUT)

@@ -289,7 +289,7 @@ class Supervisor:
         for child in children:
             child.stop()
         asked = self._signals.first is not None or self._asked
-        self._companions.stop(asked=asked, patience=self._kill_at - now)
+        self._companions.stop(asked=asked, at_least=self._kill_at - now)
         if asked:
             reason = self._signals.first.name if self._signals.first else "asked"
             logger.info("action=supervisor_stopping reason=%s children=%s", reason, len(children))

@@ -15,8 +15,7 @@ from django.db import DatabaseError, InterfaceError
 
 from django_backwave.base.task_receivers import is_signalled
 from django_backwave.client import hooks, registry
-from django_backwave.client.context import Steps as HandlersSteps
-from django_backwave.client.context import StopSwitch
+from django_backwave.client.context import Steps, StopSwitch
 from django_backwave.client.notes import Notes, Progress
 from django_backwave.core.outcome import Outcome, Succeeded
 from django_backwave.core.protocol import Report, StopReason, Verdict
@@ -33,7 +32,7 @@ from django_backwave.worker.running.marks import MarkWriter
 SILENT = Notes()
 
 
-class Steps(HandlersSteps, Protocol):
+class AttemptSteps(Steps, Protocol):
     """What an execution needs of its steps. The add-on's class describes the methods."""
 
     is_loaded: bool
@@ -99,7 +98,7 @@ class AttemptState:
     started_at: float | None = None  # when the handler was called
     interrupt: Callable[[], object] | None = None  # cancels an async handler
     notes: Notes = SILENT  # what the handler has said: tags, progress and the like
-    steps: Steps | None = None
+    steps: AttemptSteps | None = None
     step_deadline: Deadline | None = None  # of a step with a time-out of its own
     # Its atomic transaction.
     completion: CompletionState | None = None

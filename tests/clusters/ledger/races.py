@@ -11,7 +11,7 @@ from django.db import DatabaseError, connections, transaction
 from django_backwave import JobState
 from django_backwave.models import Job
 from django_backwave.store.database import failpoint
-from django_backwave.store.latches.stranded import Walk
+from django_backwave.store.latches.stranded import Search
 from django_backwave.store.latches.sweep import Sweeper
 from tests import factories
 from tests.clusters.ledger import jobs, orders
@@ -74,7 +74,7 @@ def _force(race) -> str:
         return "refused"
     _spread()
     Sweeper().sweep(using=FIRST)
-    stranded = Walk().step(using=FIRST)
+    stranded = Search().step(using=FIRST)
     _spread()
     if not question():
         return "silently wrong"

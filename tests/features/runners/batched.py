@@ -19,7 +19,7 @@ from tests.processes import append, wait_until
 
 FOLDER = Path(os.environ["BACKWAVE_TEST_FOLDER_OF"])
 
-prefetch.WITHIN = driver.PATIENCE = 10_000.0
+prefetch.WITHIN = driver.HAND_BACK_AFTER = 10_000.0
 slots.RESERVE_ONE_IN = 1
 batches.WITHIN = float(os.environ.get("BACKWAVE_TEST_BATCH_WITHIN", "600"))
 

@@ -15,7 +15,7 @@ from django_backwave import why as why_not
 from django_backwave.monitoring.doctor import examine
 from django_backwave.monitoring.doctor_checks import Limits, server
 from django_backwave.monitoring.reads import locks, why
-from django_backwave.store.database.locking import patience
+from django_backwave.store.database.locking import lock_wait
 from tests.admin.conftest import VIEWS, staff, url
 from tests.api import handlers
 from tests.factories import after, claimed, lapsed, ready, row, second_connection
@@ -175,7 +175,7 @@ def test_an_operation_in_the_admin_says_that_it_met_a_lock(page):
     job, operator = ready(), staff("operator", *VIEWS, "cancel_job", "operate_job", "view_pause")
     address = url(*(job.pk if each == "ID" else each for each in page))
 
-    with locked(), patience(0.05, "default"):
+    with locked(), lock_wait(0.05, "default"):
         response = operator.post(address, {"kind": "queue", "target": "default"})
 
     assert response.status_code == 503

@@ -28,7 +28,7 @@ def strand(*children, ended_as=JobState.SUCCEEDED):
 
 
 def step():
-    return [str(pk) for pk in stranded.Walk().step(using="default")]
+    return [str(pk) for pk in stranded.Search().step(using="default")]
 
 
 def test_only_a_child_whose_latches_are_all_open_is_freed():
@@ -120,7 +120,7 @@ def test_a_walk_comes_to_every_child_among_jobs_that_stay(monkeypatch, size):
         lost.append(child)
     strand(*lost)
 
-    walk, freed, steps = stranded.Walk(), [], 0
+    walk, freed, steps = stranded.Search(), [], 0
     while not steps or walk.is_under_way:
         freed += walk.step(using="default")
         steps += 1

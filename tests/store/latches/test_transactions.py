@@ -162,7 +162,7 @@ def test_a_parent_is_not_pruned_under_an_open_enqueue(clock, has_ended):
 
 
 def test_the_pruner_does_not_wait_for_an_enqueue_and_then_miss_its_latch(clock, monkeypatch):
-    monkeypatch.setattr(retention, "PATIENCE", 60)
+    monkeypatch.setattr(retention, "LOCK_WAIT", 60)
     finish(parent := one())
     clock.advance(hours=1)
 

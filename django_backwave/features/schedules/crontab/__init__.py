@@ -15,7 +15,7 @@ from django_backwave.exceptions import InvalidSchedule
 from django_backwave.features.schedules.crontab.crontab import long_steps, plain_fields
 from django_backwave.features.schedules.crontab.times import UNITS, Cron, Every
 from django_backwave.features.schedules.crontab.zones import zone_names, zone_of
-from django_backwave.features.schedules.decide import Rule
+from django_backwave.features.schedules.decide import ScheduleRule
 
 __all__ = [
     "Cron",
@@ -39,7 +39,7 @@ class Doubt(NamedTuple):
     advice: str
 
 
-def rule_of(when: object, tz: object = None, *, name: str | None = None) -> Rule:
+def rule_of(when: object, tz: object = None, *, name: str | None = None) -> ScheduleRule:
     """Return the rule that a user gave. The schedule's ``name`` decides ``H``. Raises InvalidSchedule."""
     if isinstance(when, str):
         if tz is None:
@@ -66,7 +66,7 @@ def _warn_of_celerys_zone(name: str) -> None:
         mistakes.log("two_time_zones", name, text)
 
 
-def typed_rule(when: str, tz: object, *, name: str) -> Rule:
+def typed_rule(when: str, tz: object, *, name: str) -> ScheduleRule:
     """Return the rule that was typed into a form. There an interval is text too, and ignores the zone."""
     text = " ".join(cleaned(when[:RULE_LENGTH]).lower().split())
     if not text.startswith("every"):
@@ -80,7 +80,7 @@ def typed_rule(when: str, tz: object, *, name: str) -> Rule:
     return _every(float(interval[1] or 1) * UNITS[unit])
 
 
-def stored_rule(text: str) -> Rule:
+def stored_rule(text: str) -> ScheduleRule:
     """Return the rule with this ``text``. Raises InvalidSchedule."""
     if interval := re.fullmatch(r"every (\d{1,10}(?:\.\d+)?) s", text):
         return _every(float(interval[1]))
@@ -88,7 +88,7 @@ def stored_rule(text: str) -> Rule:
     return rule_of(fields, zone)
 
 
-def doubts(rule: Rule) -> list[Doubt]:
+def doubts(rule: ScheduleRule) -> list[Doubt]:
     """Return what to warn of. None of it can be refused, because releases have accepted it."""
     return [Doubt(*each) for each in long_steps(rule.when)] if isinstance(rule, Cron) else []
 

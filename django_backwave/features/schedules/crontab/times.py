@@ -11,7 +11,7 @@ from cronsim import CronSim
 
 from django_backwave.features.schedules.crontab.crontab import parsed
 from django_backwave.features.schedules.crontab.wording import sentence
-from django_backwave.features.schedules.decide import TICK, Rule
+from django_backwave.features.schedules.decide import TICK, ScheduleRule
 
 #: The units of an interval, in seconds.
 UNITS = {"day": 86_400, "hour": 3_600, "minute": 60, "second": 1}
@@ -20,7 +20,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _DAY = timedelta(days=1)
 
 
-class Every(Rule):
+class Every(ScheduleRule):
     """The multiples of an interval since 1970, so all workers name the same instants."""
 
     def __init__(self, interval: timedelta) -> None:
@@ -42,7 +42,7 @@ class Every(Rule):
         return f"Every {unit}" if seconds == UNITS[unit] else f"Every {seconds / UNITS[unit]:.16g} {unit}s"
 
 
-class Cron(Rule):
+class Cron(ScheduleRule):
     """Five crontab fields in a time zone."""
 
     def __init__(self, fields: str, zone: ZoneInfo) -> None:

@@ -20,12 +20,12 @@ from django_backwave.models.fields import by_instant
 from django_backwave.store import enqueue, keys
 from django_backwave.store.database import clock, notify
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.database.locking import patience, skip_locked, writing
+from django_backwave.store.database.locking import lock_wait, skip_locked, writing
 from django_backwave.store.database.upsert import upsert
 from django_backwave.store.keys import Landed
 
 #: Seconds that a worker waits for a lock that it can't skip, such as an uncommitted key. MySQL makes it 1.
-PATIENCE = 0.05
+LOCK_WAIT = 0.05
 
 
 class Move(NamedTuple):
@@ -105,7 +105,7 @@ def apply(moves: Sequence[Move], *, using: str) -> dict[str, list[Dealt]]:
     This is the fence of schedules: a move is made only while its row is exactly as it was read. One whose
     row or key somebody else has locked is left out.
     """
-    with writing(using), patience(PATIENCE, using):
+    with writing(using), lock_wait(LOCK_WAIT, using):
         rows = rows_of(skip_locked(by_ids((move.before.id for move in moves), using=using), using=using))
         # Jobs that took so long to build that their schedule was found failing meanwhile still count.
         mine = {*rows, *(row.without_failure() for row in rows if row.failed_at)}

@@ -10,7 +10,7 @@ from django_backwave.features.schedules.decide import CODE, RETIRED_AFTER, STORE
 from django_backwave.features.schedules.store import enqueue as schedules
 from django_backwave.models import Schedule, Tally
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import patience, skip_locked, writing
+from django_backwave.store.database.locking import lock_wait, skip_locked, writing
 
 
 def untaken(*, using: str) -> list[str]:
@@ -59,7 +59,7 @@ def hand_over(former: Row, schedule_id: str, at: datetime, *, using: str) -> boo
 
     The retired row names the new one, so that a roll-back can take over in turn.
     """
-    with writing(using), patience(schedules.PATIENCE, using):
+    with writing(using), lock_wait(schedules.LOCK_WAIT, using):
         both = schedules.by_ids([former.id, schedule_id], using=using)
         rows = {row.id: row for row in schedules.rows_of(skip_locked(both, using=using))}
         if rows.get(former.id) != former or len(rows) < both.count():

@@ -7,7 +7,7 @@ from django_backwave.core.bounds import ACTOR_LENGTH
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import ScheduleNotFound
 from django_backwave.features.schedules.crontab import stored_rule
-from django_backwave.features.schedules.decide import NEVER, Row, Rule
+from django_backwave.features.schedules.decide import NEVER, Row, ScheduleRule
 from django_backwave.features.schedules.store import enqueue as schedules
 from django_backwave.models import Action, Schedule
 from django_backwave.store.database import clock
@@ -59,7 +59,9 @@ def remove(schedule_id: str, *, actor: str, using: str) -> bool:
     return bool(deleted)
 
 
-def override(seen: Row, rule: Rule | None, *, guard: Guard | None = None, actor: str, using: str) -> bool:
+def override(
+    seen: Row, rule: ScheduleRule | None, *, guard: Guard | None = None, actor: str, using: str
+) -> bool:
     """Set an operator's time, or take it back with None. Return whether anything changed."""
     with writing(using):
         row, at, text = _locked(seen, using), clock.read(using), rule.text if rule else None
