@@ -35,6 +35,12 @@ def empty_stock(gate):
     Stock.objects.update(pieces=0)
 
 
+@job(atomic=True, backoff=QUICK)
+def take_slowly(gate):
+    Stock.objects.update(pieces=F("pieces") - 1)
+    _wait_at(gate)
+
+
 def _wait_at(gate):
     with connection.cursor() as cursor:
         cursor.execute(PORT[connection.vendor])

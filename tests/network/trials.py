@@ -144,3 +144,15 @@ def test_a_connection_dies_after_its_query_was_acknowledged(shop, tmp_path):
     wait_for_successes(worker, 1)
 
     assert (outcomes(worker), shop.pieces()) == (["failed", "succeeded"], 0)
+
+
+def test_a_connection_dies_in_the_middle_of_an_atomic_job(shop, tmp_path):
+    """No lease lapses, and the server never learns of it. Yet the next attempt needs the same row."""
+    host, worker = shop.worker()
+    shop.run(f"take_slowly.enqueue('{tmp_path}/gate')")
+    host.lose_connection(shop.server.host, port_at_the_gate(worker))
+    (tmp_path / "gate").touch()
+
+    wait_for_successes(worker, 1)
+
+    assert shop.pieces() == PIECES - 1
