@@ -63,8 +63,8 @@ def is_caught(number: int) -> bool:
     return False
 
 
-def keep_alive(end: socket.socket, *, every: int, probes: int, within: float) -> None:
-    """Make a socket fail after ``within`` seconds of silence, unless it has keepalives of its own."""
+def keep_alive(end: socket.socket, *, every: int, probes: int, within: float) -> bool:
+    """Make a socket fail after ``within`` seconds of silence. Return False if it has keepalives already."""
     if sys.platform == "linux":
         tcp = socket.IPPROTO_TCP
         ours = {socket.TCP_KEEPIDLE: every, socket.TCP_KEEPINTVL: every, socket.TCP_KEEPCNT: probes}
@@ -76,6 +76,8 @@ def keep_alive(end: socket.socket, *, every: int, probes: int, within: float) ->
                 )
                 for option, value in ours.items():
                     end.setsockopt(tcp, option, value)
+                return True
+    return False
 
 
 def signal_when_cut(tether: int, pid: int, number: int) -> None:

@@ -278,8 +278,9 @@ def twin_socket(handle: int) -> socket.socket:
     return socket.socket(fileno=socket.dup(handle))
 
 
-def keep_alive(end: socket.socket, *, every: int, probes: int, within: float) -> None:
+def keep_alive(end: socket.socket, *, every: int, probes: int, within: float) -> bool:
     """Do nothing: the system's defaults stay."""
+    return False
 
 
 def nameless_file() -> IO[bytes]:

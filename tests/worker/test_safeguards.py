@@ -10,19 +10,20 @@ from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
-from django.db import connection, connections
+from django.db import connection, connections, transaction
 
 from django_backwave.core.states import JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job
 from django_backwave.store.database import attempt_sessions
-from django_backwave.store.database.silence import socket_of
+from django_backwave.store.database.silence import shut, socket_of
 from django_backwave.worker.database import safeguards, sessions
 from tests.app.models import Account
 from tests.factories import claimed, ready
 from tests.postgres import PostgresServer
 from tests.processes import journal, wait_until
 from tests.report import NEEDS_LINUX
+from tests.worker.proxy import Proxy
 from tests.worker.rationed import rationed
 from tests.worker.servers import alias_on, pgbouncer
 from tests.worker.support import SHORT_LEASE, end_lease, outcomes, wait_for_state, worker
@@ -117,6 +118,29 @@ def test_only_the_session_of_that_attempt_is_ended():
 
         wait_until(lambda: not its.is_usable())
         assert [each.is_usable() for each in (next_attempt, another, used_again)] == [True] * 3
+
+
+def test_a_new_connection_ends_the_transaction_that_a_lost_one_has_left_on_the_server():
+    job, account = claimed(), Account.objects.create(cents=0)
+    with Proxy(int(connection.settings_dict["PORT"])) as proxy, closing(connection.copy("its")) as its:
+        connections["its"] = its
+        its.settings_dict["PORT"] = proxy.port
+        its.ensure_connection()
+        safeguards._safeguard(its)
+        its.set_autocommit(False)
+        query(its, job, f"SELECT cents FROM {Account._meta.db_table} FOR UPDATE")  # noqa: S608
+        time.sleep(0.6)
+        proxy.freeze()  # so the server doesn't hear of the end
+        if shut(its.connection):
+            assert not its.is_usable()
+        its.close()
+
+        its.ensure_connection()
+        safeguards._safeguard(its)
+
+        with transaction.atomic():
+            wait_until(Account.objects.select_for_update(skip_locked=True).filter(pk=account.pk).first)
+    del connections["its"]
 
 
 def test_a_copy_of_the_database_on_the_same_server_ends_no_session():
@@ -220,3 +244,4 @@ class TestKeepalives:
             assert keepalives(off) == [idle, interval, count, 0]
         with session(tcp_user_timeout=9000) as as_the_manual_says:
             assert keepalives(as_the_manual_says) == [5, 5, 2, 9000]
+            assert query(as_the_manual_says, sql="SHOW tcp_keepalives_idle") == "5"
