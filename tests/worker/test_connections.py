@@ -7,17 +7,18 @@ import struct
 import threading
 from contextlib import closing
 from types import SimpleNamespace
-from unittest.mock import MagicMock
+from unittest.mock import MagicMock, patch
 
 import pytest
 from django.db import OperationalError, connection, connections
 
 from django_backwave import operations
+from django_backwave.alerts import look
 from django_backwave.core.states import JobState
 from django_backwave.models import Alert, Job
 from django_backwave.store.database.errors import NoRoom, is_full, may_be_full
 from django_backwave.store.database.notify import CHANNEL
-from django_backwave.worker.database import poolers, shared
+from django_backwave.worker.database import poolers, shared, waiting
 from django_backwave.worker.database.shared import SharedConnection
 from tests import processes
 from tests.factories import ready
@@ -94,6 +95,30 @@ class TestOnAServer:
             wait_until(lambda: Alert.objects.get().looked_at > seen.looked_at)
 
             assert not process.said("action=figures_unavailable") + process.said("does not answer")
+
+    def test_an_alert_function_that_hangs_loses_its_connection(self):
+        waiting.install()
+        go, asked = threading.Event(), threading.Event()
+        with rationed(5) as user:
+            is_ended = hasattr(connection.connection, "fileno")
+
+            def hang():
+                connections["default"].settings_dict = connection.settings_dict | {
+                    "USER": user.name,
+                    "PASSWORD": user.name,
+                }
+                Job.objects.exists()
+                asked.set()
+                go.wait()
+
+            with (
+                patch.object(threading.Thread, "join", lambda *_: wait_until(asked.is_set)),
+                pytest.raises(TimeoutError),
+            ):
+                look._within(0, "alert-call", hang)
+
+            wait_until(lambda: not (is_ended and user.sessions()))  # PyMySQL gives no socket
+            go.set()
 
     def test_a_full_second_database_fails_at_once(self):
         with rationed(1) as user, closing(connection.copy()) as only:

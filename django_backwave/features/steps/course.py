@@ -31,7 +31,7 @@ from django_backwave.features.steps import values
 from django_backwave.features.steps.marks import StepMarks
 from django_backwave.store.atomic import LeaseGone
 from django_backwave.store.database.errors import is_outage, one_line
-from django_backwave.worker.database import outages, pools
+from django_backwave.worker.database import outages
 from django_backwave.worker.running.errors import storable
 from django_backwave.worker.running.state import AttemptState
 
@@ -65,7 +65,7 @@ class Course:
             self.attempt.switch.request_stop(StopReason.LEASE_LOST)
             self.end(Stopped(StopReason.LEASE_LOST))
         except (DatabaseError, InterfaceError) as error:
-            if not is_outage(error) or pools.starved(error):
+            if not is_outage(error):
                 raise
             outages.met_by_handler(error, self.attempt.using)
             again = Retry(1, f"the step {self.inside!r} could not be recorded: {one_line(error)}")

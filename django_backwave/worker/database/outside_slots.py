@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary
 from asgiref.sync import SyncToAsync
 from django.db import connections
 
+from django_backwave.store.database.silence import shut
 from django_backwave.worker.database import patience
 from django_backwave.worker.database.connections import of_all_threads
 
@@ -47,6 +48,13 @@ def close_unused() -> None:
                 raw.close()
         elif _is_unused(connection) and (_closing is None or _closing.done()):
             _closing = SyncToAsync.single_thread_executor.submit(_close_here)
+
+
+def cut_those_of(thread: threading.Thread) -> None:
+    """Break the connections of a thread that hangs, and that nobody waits for any more."""
+    for connection in of_all_threads():
+        if _threads.get(connection) is thread:
+            shut(connection.connection)
 
 
 def forget() -> None:
