@@ -69,7 +69,7 @@ def keys_for(claims: Sequence[Claim], at: datetime, using: str) -> list[str]:
 
 
 def _former_keys(key: str, own: str | None, stored: str | None) -> Iterator[str]:
-    """Yield the longer keys that 0.4 gave these rows: as they were read now, and then from a replica."""
+    """Yield the longer keys that 0.4 gave these rows: as they were read now, and then from another copy."""
     if own and stored and own != stored:
         others = (_other_parts(each, stored, address_of) for each in _spellings(own))
         yield from (_longer(key, ",".join(parts)) for parts in others if parts)
@@ -79,9 +79,10 @@ def _spellings(owner: str) -> Iterator[str]:
     yield owner
     for alias, given in connections.settings.items():
         if primary := given.get("TEST", {}).get("MIRROR"):
-            yield ",".join(
-                _in(each, alias) if _alias_in(each) == primary else each for each in owner.split(",")
-            )
+            for old, new in ((alias, primary), (primary, alias)):
+                yield ",".join(
+                    _in(each, new) if _alias_in(each) == old else each for each in owner.split(",")
+                )
 
 
 def possible_keys(key: str, owner: str | None) -> list[str]:

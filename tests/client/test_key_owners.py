@@ -111,6 +111,17 @@ class TestKeysOfTheReleaseBefore:
         run_jobs()
         assert [bill.enqueue(each).id for each in rows] == billed
 
+    def test_a_replicas_row_finds_its_primarys_key_beside_a_legacy_row(self, order, copy, monkeypatch):
+        bill.enqueue(copy)
+        billed = as_0_4_0(bill, order, "bill:1|app.Entry")
+        given = connections.settings["default"] | {"NAME": "standby", "TEST": {"MIRROR": "default"}}
+        with monkeypatch.context() as patch:
+            patch.setitem(connections.settings, "standby", given)
+            order._state.db = "standby"
+
+            assert bill.enqueue(order).id == gets_the_event(order) == billed.id
+            del connections["standby"]
+
     def test_an_unfinished_job_keeps_its_key_and_then_both_rows_share_one(self, order, copy, replica):
         one_at_a_time = bill.using(unique_for="unfinished")
         one_at_a_time.enqueue(order).cancel()

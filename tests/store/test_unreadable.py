@@ -200,3 +200,13 @@ def test_the_list_leaves_them_out_and_says_so():
 
     assert list(page.context["cl"].result_list) == [good]
     assert "Some rows contain invalid values" in page.text
+
+
+def test_an_action_works_beside_them():
+    bad, good = ready(), ready()
+    write(Job, bad.pk, "due_at", "'31.12.2026'")
+
+    form = {"action": "cancel_selected", "_selected_action": [str(good.pk)]}
+    staff("root", superuser=True).post(reverse("admin:django_backwave_job_changelist"), form)
+
+    assert row(good).state == JobState.CANCELLED

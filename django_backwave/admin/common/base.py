@@ -123,6 +123,11 @@ class ReadOnlyAdmin(ModelAdmin):
         """Return the list that goes by key."""
         return changelist.KeysetChangeList
 
+    def get_changelist_instance(self, request: HttpRequest) -> ChangeList:
+        """Leave unreadable rows out also before an action, for which Django reads the list first."""
+        with skipping():
+            return super().get_changelist_instance(request)
+
     def get_walk(self, values: dict[str, str | None]) -> Walk:
         """Return the way through the rows for the values of the filters, by parameter."""
         return Walk()

@@ -2,8 +2,8 @@
 
 import inspect
 import re
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import copy_context
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -100,16 +100,16 @@ class Functions:
         def work() -> StepRecord:
             nonlocal called
             called = True
-            stored.append(self._stored(step, self._awaited(self._called(function), atomic=atomic)))
+            with ExitStack() as stack:
+                for alias in self._around:
+                    stack.enter_context(self._only_reading(connections[alias]))
+                stored.append(self._stored(step, self._awaited(self._called(function), atomic=atomic)))
             marks.deleted.look()
             return with_result(step, stored[0])
 
         self._around = marks.other_transactions
         try:
-            with ExitStack() as stack:
-                for alias in self._around:
-                    stack.enter_context(connections[alias].execute_wrapper(self._refuse_write))
-                done = marks.write_with(work) if atomic else work()
+            done = marks.write_with(work) if atomic else work()
             self._refuse_open_transaction()
         except DatabaseBusy as error:
             # This may recur in each attempt, so it must count as a failure.
@@ -167,14 +167,27 @@ class Functions:
                 "or nothing. The step is not recorded, so a requeue calls its function again."
             ) from error
 
-    def _refuse_write(self, run: Run, sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
-        if is_write(sql):
+    @contextmanager
+    def _only_reading(self, connection: Any) -> Iterator[None]:
+        """Refuse a step that leaves anything to the commit of a transaction around it."""
+
+        def refuse() -> None:
             self._course.refuse(
-                f"The step {self._course.inside!r} writes to {context['connection'].alias!r} inside a "
-                "transaction that the handler has opened. A wait or a retry would roll that back, and the "
-                "step would stay done. Open the transaction inside the step's function."
+                f"The step {self._course.inside!r} writes to {connection.alias!r} inside a transaction that "
+                "the handler has opened, or waits for its commit. A wait or a retry would roll that back, "
+                "and the step would stay done. Open the transaction inside the step's function."
             )
-        return run(sql, params, many, context)
+
+        def watch(run: Run, sql: Any, *rest: Any) -> Any:
+            if is_write(sql):
+                refuse()
+            return run(sql, *rest)
+
+        callbacks = len(connection.run_on_commit)
+        with connection.execute_wrapper(watch):
+            yield
+        if len(connection.run_on_commit) > callbacks:
+            refuse()
 
     def _refuse_open_transaction(self) -> None:
         if not self._marks.commits_at_once or self._marks.other_transactions - self._around:

@@ -471,10 +471,18 @@ class TestBranches:
         assert (scene.end, len(booked())) == (("succeeded", 0), 1)
 
     @pytest.mark.django_db(databases="__all__")
-    def test_a_step_that_writes_in_such_a_transaction_is_refused(self, plain):
+    @pytest.mark.parametrize(
+        "write",
+        [
+            lambda: Entry.objects.using("other").create(key="lost"),
+            lambda: transaction.on_commit(book, "other"),
+        ],
+        ids=["a row", "a callback"],
+    )
+    def test_a_step_that_writes_in_such_a_transaction_is_refused(self, plain, write):
         @transaction.atomic(using="other")
         def code(context):
-            context.step("book", Entry.objects.using("other").create, key="lost")
+            context.step("book", write)
             context.sleep("pause", 60)
 
         [run] = plain.start(code)
