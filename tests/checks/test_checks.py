@@ -10,7 +10,7 @@ import pytest
 from django.core.checks import run_checks
 from django.utils import autoreload
 
-from django_backwave import conf
+from django_backwave import Step, conf, job
 from django_backwave.checks import check_handlers, check_settings
 from django_backwave.checks.settings import RULES
 from django_backwave.client import registry
@@ -28,10 +28,10 @@ def module(monkeypatch, tmp_path):
     before = set(sys.modules)
 
     def make(name: str, source: str = "", job_name: str = "") -> types.ModuleType:
-        job = f"@django_backwave.job(name={job_name or name!r})\ndef pay(): ...\n"
+        code = f"@django_backwave.job(name={job_name or name!r})\ndef pay(): ...\n"
         path = tmp_path.joinpath(*name.split("."))
         path.parent.mkdir(exist_ok=True)
-        path.with_suffix(".py").write_text(f"import django_backwave\n{source}\n{job}")
+        path.with_suffix(".py").write_text(f"import django_backwave\n{source}\n{code}")
         return path
 
     yield make
@@ -41,6 +41,16 @@ def module(monkeypatch, tmp_path):
 
 def test_defaults_pass():
     assert check_settings() == []
+
+
+@pytest.mark.parametrize(("timeout", "warns"), [(30, True), (90, False), (None, False)])
+def test_a_step_that_its_jobs_timeout_cuts_short_is_reported(module, timeout, warns):
+    job(takes_context=True, timeout=timeout, steps=["charge", Step("ship", timeout=60)])(deliver)
+
+    assert ("django_backwave.W042" in {message.id for message in check_handlers()}) is warns
+
+
+def deliver(context): ...
 
 
 def test_the_defaults_obey_the_rules():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
@@ -65,7 +66,7 @@ def send_event(
         'ana'
     """
     # This module may load before the models.
-    from django_backwave.features.steps import targets
+    from django_backwave.features.steps import rivals, targets
     from django_backwave.features.steps.store import events
     from django_backwave.store.database.locking import writing
 
@@ -78,7 +79,8 @@ def send_event(
     _refuse_foreign_transaction(using)
     will_write(using)
     row = targets.by_key(job, keyed, using) if keyed else targets.by_id(_id_of(job), using)
-    text = _encoded(job if isinstance(job, BackWaveTask) else _task_of(row, name), name, value)
+    task = job if isinstance(job, BackWaveTask) else _task_of(row, name)
+    text = _encoded(task, name, value)
     if row is None:
         target = quoted(keyed.key if keyed else str(getattr(job, "id", job)))
         logger.warning("action=event_not_sent event=%s to=%s: there is no such job", quoted(name), target)
@@ -89,7 +91,10 @@ def send_event(
             "Store such data in a table of your own, and send one event for it."
         )
     with writing(using) if unless_late else nullcontext():
-        if unless_late and (row.state not in UNFINISHED or events.is_late(row.pk, name, using=using)):
+        if unless_late and (
+            row.state not in UNFINISHED
+            or events.is_late(row.pk, name, partial(rivals.of, task, name), using=using)
+        ):
             return False
         events.send(row.pk, name, text, using=using)
     return row.state in UNFINISHED

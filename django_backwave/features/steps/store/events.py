@@ -7,7 +7,7 @@ that waits. Both only save time: the sweep alone is enough.
 """
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -50,10 +50,11 @@ def _try_to_wake(job_id: UUID, using: str, now: datetime | None) -> None:
         wake([job_id], using=using, now=now)
 
 
-def is_late(job_id: UUID, name: str, *, using: str) -> bool:
+def is_late(job_id: UUID, name: str, rivals: Callable[[set[str]], set[str]], *, using: str) -> bool:
     """Whether an unfinished job is past its wait for an event, or has its answer already.
 
-    If it is in that wait, that can't time out until the open transaction ends.
+    If it is in that wait, that can't time out until the open transaction ends. ``rivals`` returns those of
+    some events that may answer the same wait.
     """
     steps.lock_senders(job_id, using=using)
     steps.lock_waits(job_id, using=using)
@@ -63,9 +64,8 @@ def is_late(job_id: UUID, name: str, *, using: str) -> bool:
     receives = [each for each in found if each.kind == Kind.RECEIVE]
     if waits := [each for each in receives if each.may_await(name)]:
         return all(each.done or any(map(each.may_await, sent)) for each in waits)
-    # Nobody knows yet which events its wait will take, so any other early one may be its answer.
     early = sent.difference(*(each.events for each in receives))
-    return bool(early) or any(each.error or each.detail.get("after_error") for each in found)
+    return bool(rivals(early)) or any(each.error or each.detail.get("after_error") for each in found)
 
 
 def oldest(job_id: UUID, names: Collection[str], *, using: str) -> tuple[int, str, str] | None:

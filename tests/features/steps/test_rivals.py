@@ -1,0 +1,22 @@
+"""Which of the events that are sent ahead answer the same wait. That is read from this module's source."""
+
+import pytest
+
+from django_backwave import job, send_event
+from django_backwave.testing import run_jobs
+
+pytestmark = [pytest.mark.rest, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+
+
+@job(takes_context=True, steps=["paid", "approved", "withdrawn"])
+def review(context):
+    context.receive("paid", timeout=60)
+    return context.receive_any("approved", "withdrawn", timeout=60)[0]
+
+
+def test_an_early_event_of_another_wait_is_no_answer():
+    result = review.enqueue()
+    names = ("paid", "approved", "withdrawn", "paid")
+
+    assert [send_event(result, name, unless_late=True) for name in names] == [True, True, False, False]
+    assert run_jobs()[-1].result.output == "approved"
