@@ -1,6 +1,7 @@
 """Finds the modules that the project could import, for ``--reload``. That happens each second."""
 
 import os
+import re
 import sys
 import sysconfig
 from collections.abc import Iterable, Iterator
@@ -15,6 +16,9 @@ MOST_BARE = 2
 
 #: A folder with more entries holds data, unless it is a regular package.
 MOST_ENTRIES = 300
+
+#: No import reaches an editor's ``.#jobs.py``, or ``jobs copy.py``.
+_MODULE = re.compile(r"\w+\.py")
 
 
 def own_folders(imported: Iterable[Path]) -> set[Path]:
@@ -36,7 +40,7 @@ def modules_in(folders: Iterable[Path]) -> Iterator[Path]:
     while left:
         folder, bare = left.pop()
         entries = _entries(folder, is_code=folder in given)
-        modules = [folder / entry.name for entry in entries if entry.name.endswith(".py")]
+        modules = [folder / entry.name for entry in entries if _MODULE.fullmatch(entry.name)]
         yield from modules
         bare = 0 if modules or folder in given else bare + 1
         if bare < MOST_BARE:

@@ -52,6 +52,10 @@ class ExactTextField(_Exact, _TextField):
     """A TextField that stores any text, whatever the database's default character set."""
 
 
+#: Tells JSON text in a dump from a value that is a string.
+_DUMPED = "$json:"
+
+
 class JSONTextField(_Exact, _AnyTextField):
     """A JSON value, stored as the very text that was encoded.
 
@@ -73,12 +77,13 @@ class JSONTextField(_Exact, _AnyTextField):
         return encode_json(value)
 
     def to_python(self, value: Any) -> Any:
-        """Return the value as it is: it is never parsed from a form."""
-        return value
+        """Decode what ``dumpdata`` has written. Older dumps have the value itself."""
+        is_dumped = isinstance(value, str) and value.startswith(_DUMPED)
+        return decode_json(value.removeprefix(_DUMPED)) if is_dumped else value
 
     def value_to_string(self, obj: models.Model) -> Any:
-        """Give ``dumpdata`` the value itself, as Django's JSONField does: ``loaddata`` encodes it again."""
-        return self.value_from_object(obj)
+        """Give ``dumpdata`` text, because its XML format takes nothing else."""
+        return _DUMPED + encode_json(self.value_from_object(obj))
 
 
 class EncodedJSON(str):

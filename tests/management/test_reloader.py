@@ -24,6 +24,7 @@ def test_modules_are_found_at_any_depth_and_in_namespace_packages(tmp_path):
     files = make(
         tmp_path, "a.py", "b/__init__.py", "b/management/commands/c.py", "b/management/commands/d/e.py"
     )
+    make(tmp_path, ".#a.py", "a copy.py", "b/a.old.py")
     (tmp_path / "b" / "loop").symlink_to(tmp_path)
 
     assert sorted(modules_in([tmp_path, tmp_path / "b"])) == sorted(files)

@@ -83,18 +83,28 @@ def test_no_output_is_no_json_null():
 
 
 @pytest.mark.parametrize("use_tz", [True, False], ids=["USE_TZ on", "USE_TZ off"])
-def test_rows_survive_dump_and_load(settings, use_tz):
+@pytest.mark.parametrize("kind", ["json", "xml"])
+def test_rows_survive_dump_and_load(settings, use_tz, kind):
     """`dumpdata` and `loaddata` give back the very row, whatever USE_TZ says."""
     settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Karachi"
     job = ready(output={"a": [1e22]}, finished_at=NOW)
     before = Job.objects.values().get()
-    text = serializers.serialize("json", [job])
+    text = serializers.serialize(kind, [job])
     Job.objects.all().delete()
 
-    for loaded in serializers.deserialize("json", text):
+    for loaded in serializers.deserialize(kind, text):
         loaded.save()
 
     assert Job.objects.values().get() == before
+
+
+def test_an_older_dump_has_the_values_themselves():
+    [dumped] = serializers.serialize("python", [ready()])
+    dumped["fields"] |= {"payload": {"args": [7], "kwargs": {}}, "output": "7"}
+
+    [loaded] = serializers.deserialize("python", [dumped])
+
+    assert (loaded.object.payload, loaded.object.output) == ({"args": [7], "kwargs": {}}, "7")
 
 
 @pytest.mark.parametrize("field", ["name", "queue", "worker"])

@@ -71,6 +71,8 @@ def _wrap() -> None:
             # In ``__dict__``, where formatters look. The handler's own ``extra`` wins.
             vars(record).setdefault("job_id", str(job.job_id))
             vars(record).setdefault("job_name", job.name)
+            if event := text.event_of(record):  # structlog's formatter prints only what is in there
+                record.msg = event | {name: event.get(name, vars(record)[name]) for name in text.OF_JOB}
             for function in before_handlers:
                 function()
         if record.levelno >= logging.WARNING or self.getEffectiveLevel() != _ONLY_FOR_THE_LOG:

@@ -6,6 +6,7 @@ It begins with the time in UTC and the level. Its further lines are indented, so
 import logging
 import re
 from datetime import UTC, datetime
+from typing import Any
 
 #: The most characters of one record, and how many of them are from its beginning.
 LONGEST, BEGINNING = 4_000, 1_000
@@ -13,13 +14,19 @@ LONGEST, BEGINNING = 4_000, 1_000
 #: Finds the time and the level of each record in a log.
 START = re.compile(r"^(\d{4}-\d\d-\d\dT[\d:.]{12}Z) (\S+)", re.MULTILINE)
 
+#: What a handler's records are given.
+OF_JOB = ("job_id", "job_name")
+
+#: The entries of structlog's events that a stored line, or its page, shows anyway.
+_SHOWN_ANYWAY = {"event", "level", "logger", "timestamp", "exc_info", "exception", *OF_JOB}
+
 _FORMATTER = logging.Formatter()
 
 
 def of(record: logging.LogRecord) -> str:
     """Return a record's text, which ends with a line break. The record stays as it is."""
     try:
-        parts = [record.getMessage(), record.exc_text, record.stack_info]
+        parts = [_message(record), record.exc_text, record.stack_info]
         if record.exc_info and not record.exc_text:
             parts[1] = _FORMATTER.formatException(record.exc_info)
     except Exception as error:  # as with logging's own handlers, wrong arguments must not fail the job
@@ -28,6 +35,19 @@ def of(record: logging.LogRecord) -> str:
     text = "\n    ".join(_cut(text).splitlines())
     at = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
     return f"{at.removesuffix('+00:00')}Z {_cut(text)}\n"
+
+
+def event_of(record: logging.LogRecord) -> dict[str, Any] | None:
+    """Return the event that structlog has left in a record for its ``ProcessorFormatter``, if any."""
+    return record.msg if isinstance(record.msg, dict) and "event" in record.msg else None
+
+
+def _message(record: logging.LogRecord) -> str:
+    if (event := event_of(record)) is None:
+        return record.getMessage()
+    pairs = (f"{name}={value!r}" for name, value in event.items() if name not in _SHOWN_ANYWAY)
+    line = " ".join([str(event["event"]), *pairs])
+    return f"{line}\n{event['exception']}" if "exception" in event and not record.exc_info else line
 
 
 def _cut(text: str) -> str:
