@@ -248,11 +248,13 @@ WORDINGS = {
         ),
         _("See the job %(job)s: if you requeue it, this one follows. Otherwise use Run now, or cancel."),
         act=True,
+        operation="requeue_parent",
     ),
     "after-dead/far": Wording(
         _("The jobs before it are held up by %(name)s, which is %(state)s."),
         _("Requeue the job %(job)s, and the others follow by themselves."),
         act=True,
+        operation="requeue_parent",
     ),
     "after-dead/superseded": Wording(
         _("It is held up by %(name)s, which is %(state)s. A newer job of its key has taken its place."),
@@ -292,7 +294,7 @@ WORDINGS = {
     ),
     "after-cancelled/gone": Wording(
         _("It was cancelled because it comes after the job %(job)s, which is gone."),
-        _("Use Run again if the work is still wanted."),
+        _("Enqueue the work anew if it is still wanted."),
     ),
     "after-cancelled/discarded": Wording(
         _("It was cancelled because it comes after the job %(job)s, which was discarded."),

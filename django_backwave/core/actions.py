@@ -36,10 +36,11 @@ class DiscardResult(Enum):
 class RunAgainResult(Enum):
     """The result of "run again"."""
 
-    ENQUEUED = "enqueued"  # the same work is the next generation of its key, due now
+    ENQUEUED = "enqueued"  # the same work is the next generation of its key
     NO_KEY = "no key"  # it has no key, and so there are no generations: nothing was changed
     KEY_BUSY = "key busy"  # a generation of its key is unfinished: nothing was changed
     KEY_TAKEN = "key taken"  # its key belongs to jobs of another name by now: nothing was changed
+    PARENT_GONE = "parent gone"  # a job that it came after has been pruned: nothing was changed
 
 
 class RunAgain(NamedTuple):

@@ -123,8 +123,9 @@ def cancel(
 def requeue(
     job_ids: Iterable[UUID | str], *, reset_failures: bool = True, actor: str = "", using: str | None = None
 ) -> dict[UUID, RequeueResult]:
-    """Make dead-lettered, quarantined and cancelled jobs due now; return what that did to each.
+    """Let dead-lettered, quarantined and cancelled jobs run again; return what that did to each.
 
+    A job is due now, unless it has never started and its due time is still to come.
     The jobs that were cancelled only because of them wait for them again, and are in the answer too.
 
     Args:
@@ -177,9 +178,10 @@ def discard(
 def run_again(
     job_ids: Iterable[UUID | str], *, actor: str = "", using: str | None = None
 ) -> dict[UUID, RunAgain]:
-    """Enqueue the work of jobs with keys as new generations, due now; return what that did for each.
+    """Enqueue the work of jobs with keys as new generations; return what that did for each.
 
     No generation of the key may be unfinished. The rows are copied, so the handler's code is not needed.
+    A copy keeps the job's parents, and a ``run_after`` that is still to come.
 
     Args:
         job_ids: The jobs' ids, as UUIDs or strings.

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db import connections
+from django.db.models import Case, When
 
 from django_backwave.base.instants import to_utc
 from django_backwave.core.bounds import STEP_BACK
@@ -35,7 +36,8 @@ from django_backwave.core.keys import (
     is_over,
     rewound,
 )
-from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, JobState
+from django_backwave.core.latches import IfFailed, Parent
+from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, WAITING, JobState
 from django_backwave.core.work import NewJob
 from django_backwave.models import Job, Key, Tag
 from django_backwave.store import generations, key_owners
@@ -339,6 +341,14 @@ class _Known:
         row = self.row
         return Landed(verdict, row.job_id, row.generation, row.name, to_utc(row.enqueued_at), self.ended)
 
+    def could_run_later(self) -> tuple[Parent, ...]:
+        """Return the stored generations that a replacement must wait for, if it is a job of its own."""
+        alive = [each for each in self.unfinished if each.new is None and not each.late]
+        # One that has not started is waited for by the next.
+        return tuple(
+            Parent(each.job_id) for each in alive if each is alive[0] or each.standing is Standing.STARTED
+        )
+
     def begin(self, job: NewJob, at: datetime, place: int) -> Landed:
         """Note a new generation, which is to be at this place among the jobs that are added."""
         row, number, intent = self.row, 1 if self.fresh else self.row.generation + 1, _intent(job)
@@ -402,6 +412,7 @@ class _Plan:
         self.replaced: dict[UUID, NewJob] = {}
         self.held: set[UUID] = set()
         self._late: set[UUID] = set()
+        self._older: dict[UUID, tuple[Parent, ...]] = {}
 
     def row(self, queue: str, key: str) -> Key:
         """Return the row of a key, as the enqueues so far leave it."""
@@ -419,6 +430,8 @@ class _Plan:
             current = current._replace(overtaken=True)
         verdict = decide(intent, current)
         if verdict is Admission.NEW:
+            if intent.on_conflict is OnConflict.REPLACE:
+                self._older[job.id] = known.could_run_later()
             landed = known.begin(job, self._at, len(self.news))
             self._begun[job.id] = number
             self.news.append(job._replace(generation=landed.generation))
@@ -464,6 +477,10 @@ class _Plan:
             self.held.add(first.job_id)
         if verdict is Admission.REPLACE:
             same = job._replace(id=first.job_id, generation=first.number)
+            before = self.replaced.get(first.job_id) if first.new is None else self.news[first.new]
+            expiry = before.expires_at(self._at) if before and job.expires is None else None
+            if expiry and expiry > max(self._at, job.run_after or self._at):
+                same = same._replace(expires=expiry)
             if first.new is None:
                 self.replaced[first.job_id] = same
             else:
@@ -480,10 +497,13 @@ class _Plan:
             upsert(Key, changed, _CHANGING, using=using)
         failpoint("key: generation noted")
         if self.news:
-            write(self.news, at, wakes=wakes, using=using)
+            write([self._after_older(job) for job in self.news], at, wakes=wakes, using=using)
         for job_id, job in self.replaced.items():
             # The new work may be routable even if the old was not.
             work = work_of(job, at) | {"unroutable_since": None, "first_due_at": None, "cause": ""}
+            if job.expires is None:  # it keeps its expiry, unless the new work would then never run
+                in_time = When(expires_at__gt=max(at, job.run_after or at), then="expires_at")
+                work["expires_at"] = Case(in_time)
             pending = Job.objects.using(using).filter(pk=job_id, state__in=PENDING)
             # A job without a lane gets none here, because it may wait for other jobs.
             if not pending.filter(lane=None).update(**work):
@@ -493,6 +513,17 @@ class _Plan:
         insert_tags({job_id: job.tags for job_id, job in self.replaced.items() if job.tags}, using=using)
         if wakes:
             wake(self.replaced.values(), using=using)
+
+    def _after_older(self, job: NewJob) -> NewJob:
+        """Make a replacement wait until older generations have ended, so that its arguments run last.
+
+        They can't be cancelled instead: one may be running, or halfway through its steps.
+        """
+        if older := self._older.get(job.id):
+            child = job._replace(after=older, if_failed=IfFailed.RUN_ANYWAY)
+            if shut.for_new([child], savepoint=True, using=self._using):
+                return job._replace(state=WAITING, lane=None)
+        return job
 
 
 @compiled.once

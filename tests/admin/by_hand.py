@@ -6,13 +6,16 @@ from dataclasses import dataclass
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from django.db.models import TextChoices
 
 from django_backwave import job
 from django_backwave.compat import task
 from tests.app.models import Entry
+
+if TYPE_CHECKING:
+    from uuid import UUID
 
 calls = []
 
@@ -57,6 +60,11 @@ def spread(first: int | None, second: int = 2, /, *rest, named: str = "", **more
 
 @job
 def narrow(ids: list[int], side: Literal["a", "b"] = "a", limit: int | None = 100): ...
+
+
+@job
+def reimport(notify=True, size=5, voucher: UUID | None = None, note: str | None = "x", options=None):
+    calls.append((notify, size, voucher, note, options))
 
 
 @job(key="sync:{order_id}")

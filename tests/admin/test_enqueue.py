@@ -5,6 +5,7 @@ from datetime import UTC, date, datetime
 from decimal import Decimal
 from html import unescape
 from threading import Barrier
+from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -42,7 +43,11 @@ def filled(client, address, **typed):
 
 
 def send(client, address, **typed):
-    return client.post(address, filled(client, address, **typed), follow=True)
+    """Send the form, and agree if it shows the call first."""
+    data = filled(client, address, **typed)
+    response = client.post(address, data, follow=True)
+    call = response.context.get("call")
+    return client.post(address, data | {"seen": call["digest"]}, follow=True) if call else response
 
 
 def test_each_field_gives_its_kind_of_value(superuser, settings):
@@ -66,6 +71,45 @@ def test_each_field_gives_its_kind_of_value(superuser, settings):
     assert (action.job_id, action.verb, action.result) == (job.pk, "enqueue", "enqueued")
     assert action.actor.startswith("root (id ")
     assert LogEntry.objects.get().object_id == str(job.pk)
+
+
+def test_a_type_comes_from_the_default_or_from_an_import_for_type_checkers(superuser):
+    typed = {"notify": "False", "size": "7", "voucher": str(UUID(int=1)), "note": "None"}
+    superuser.post(new("reimport"), filled(superuser, new("reimport"), **typed))
+    run_jobs()
+
+    assert calls == [(False, 7, UUID(int=1), None, None)]
+
+
+def test_a_call_with_an_unknown_type_is_shown_first(superuser):
+    data = filled(superuser, new("reimport"), options='[False, "False", None]')
+
+    shown = superuser.post(new("reimport"), data)
+    data["seen"] = shown.context["call"]["digest"]
+    superuser.post(new("reimport"), data | {"arg_options": "1"})
+
+    assert 'reimport(options=[false, "False", null])' in unescape(shown.text)
+    assert not Job.objects.exists()
+    superuser.post(new("reimport"), data)
+    assert Job.objects.get().payload["kwargs"] == {"options": [False, "False", None]}
+
+
+@pytest.mark.parametrize(
+    ("name", "field", "text", "error"),
+    [
+        ("reimport", "size", "1.000", "two ways"),
+        ("reimport", "options", "1.000", "two ways"),
+        ("reimport", "options", "[" * 5000 + "]" * 5000, "nested too deeply"),
+        ("typed", "at", "2026-03-01 14.30", "with a colon"),
+        ("narrow", "ids", '{"a": 1}', "doesn't fit"),
+        ("narrow", "ids", '[1, "2"]', "doesn't fit"),
+    ],
+    ids=lambda text: text[:20],
+)
+def test_what_would_be_misread_is_refused(superuser, name, field, text, error):
+    response = send(superuser, new(name), **{field: text})
+
+    assert error in response.context["form"].errors[f"arg_{field}"][0]
 
 
 def test_defaults_are_left_to_the_handler(superuser):
@@ -173,7 +217,7 @@ def test_it_says_what_a_key_has_done(superuser):
 
     assert str(returned.context["original"].pk) == old.id
     assert told(returned) == ["Nothing was enqueued, because an earlier job has the key sync:7."]
-    assert all("has got these arguments" in told(each)[0] for each in replaced)
+    assert all("has been replaced" in told(each)[0] for each in replaced)
     assert Job.objects.get(pk=waiting.id).payload["kwargs"] == {"version": 2}
     assert "allows no second one" in refused.text
     assert sorted(Action.objects.values_list("result", flat=True)) == ["changed", "job exists"]

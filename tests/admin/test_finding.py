@@ -73,7 +73,7 @@ def test_the_search_takes_ids_out_of_what_was_pasted(superuser):
     assert listed(jobs(superuser, q=f'["{one.pk}", "{two.pk.hex.upper()}"]')) == {one, two}
     assert listed(jobs(superuser, q=f"…{one.pk.hex[-8:]} {two.pk}")) == {one, two}
     assert listed(jobs(superuser, q=other.pk.hex[-8:], queue="default")) == set()
-    assert '<a href="?name=%3Csend">name</a>' in jobs(superuser, q="<send").text
+    assert "a whole word or number" in jobs(superuser, q="<send").text
     assert "up to 50 ids" in told(jobs(superuser, q=" ".join(f"{n:08}" for n in range(51))))[0]
 
 

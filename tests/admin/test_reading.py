@@ -80,7 +80,7 @@ def test_ready_jobs_say_what_they_wait_for_and_can_be_run_now(superuser):
         assert re.findall('"bw-badge.*?>(.*?)<', row) == [word]
     child = import_prices.using(after=due).enqueue("")
     for result in (results["retry"], child):
-        assert page(superuser, result).split("<details")[0].count(">Run now<") == 1
+        assert page(superuser, result).split("<details")[0].count(">Run now") == 1
     assert ">Run now<" not in page(superuser, due)
 
 

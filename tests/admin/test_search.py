@@ -59,6 +59,40 @@ def test_any_text_is_found(superuser, value, typed):
     assert found(superuser, typed) == {wanted}
 
 
+@pytest.mark.parametrize(
+    ("value", "typed"),
+    [
+        ({"order_id": 4711}, "order 4711"),
+        ("+4915112345678", "+49 151 12345678"),
+        ("+49 151 12345678", "+49 151 12345678"),
+        ("9c1d2e3f-aaaa-4712-8bbb-0123456789ab", "9C1D2E3FAAAA47128BBB0123456789AB"),
+        ("😀" * 400, "😀" * 400),
+        ("a" * 400, "a" * 400),
+        ("я" * 400, "Я" * 400),
+        ('<p class="a">Ana at example.com, ana</p>' * 6_000 + "ana@example.com", "ana@example.com"),
+    ],
+    ids=lambda value: ascii(value)[:20],
+)
+def test_a_value_is_found_as_people_write_it(superuser, value, typed):
+    wanted, _ = with_(value), with_({"order_id": 4712})
+
+    assert found(superuser, typed) == {wanted}
+
+
+def test_a_name_is_found_as_the_list_shows_it(superuser):
+    wanted, _ = keyed.enqueue(7).id, with_(7)
+
+    assert found(superuser, "Keyed") == found(superuser, "keyed 7") == {wanted}
+    assert "<a " not in "".join(told(search(superuser, "keye")))
+
+
+def test_the_packages_unused_queues_are_not_offered(superuser):
+    with_(7)
+    page = search(superuser, "").text
+
+    assert ("queue=default" in page, "queue=outbox" in page) == (True, False)
+
+
 def test_a_uuid_is_a_jobs_id_or_else_a_value(superuser):
     voucher = Voucher.objects.create()
     first = with_(voucher)
@@ -82,7 +116,7 @@ def test_only_those_find_a_value_who_may_see_it(superuser, viewer, monkeypatch):
     job = with_(12345678)
 
     assert found(viewer, "12345678") == found(viewer, "value") == set()
-    assert "takes job ids" in told(search(viewer, "value"))[0]
+    assert found(viewer, "spread") == {job}
     assert ["an argument" in search(each, "").text for each in (viewer, superuser)] == [False, True]
     monkeypatch.setattr(JobAdmin, "has_view_permission", lambda self, request, job=None: job is None)
     assert (found(superuser, "12345678"), found(superuser, job[-8:])) == (set(), {job})

@@ -34,7 +34,7 @@ from tests.store.races import behind, race, together
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 committing = pytest.mark.django_db(transaction=True)
 
-ENQUEUED, NO_KEY, BUSY, TAKEN = RunAgainResult
+ENQUEUED, NO_KEY, BUSY, TAKEN, _ = RunAgainResult
 ROUNDS = 20
 
 

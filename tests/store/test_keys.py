@@ -160,7 +160,21 @@ def test_replace_without_a_due_time_is_due_at_once():
 
     enqueue(on_conflict="replace", now=after(20))
 
-    assert (Job.objects.get().due_at, Job.objects.get().expires_at) == (after(20), None)
+    assert (Job.objects.get().due_at, Job.objects.get().expires_at) == (after(20), after(600))
+
+
+@pytest.mark.parametrize("at_once", [False, True], ids=["two enqueues", "one batch"])
+@pytest.mark.parametrize(
+    ("new", "expires"),
+    [({}, 600), ({"expires": after(900)}, 900), ({"run_after": after(600)}, None)],
+)
+def test_replace_keeps_an_expiry_that_lets_the_new_work_run(at_once, new, expires):
+    jobs = [keyed(expires=after(600)), keyed(on_conflict="replace", **new)]
+
+    for batch in [jobs] if at_once else [[job] for job in jobs]:
+        keys.enqueue(batch, using="default", now=NOW)
+
+    assert Job.objects.get().expires_at == (expires and after(expires))
 
 
 def test_replace_of_what_waits_for_something_leaves_it_waiting():

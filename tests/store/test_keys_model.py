@@ -16,10 +16,11 @@ from django_backwave.core.actions import RequeueResult
 from django_backwave.core.keys import OnConflict
 from django_backwave.core.outcome import Failed, Released, Snoozed, Succeeded
 from django_backwave.core.protocol import Verdict
-from django_backwave.core.states import JobState
+from django_backwave.core.states import PENDING, JobState
 from django_backwave.models import Attempt, Job, Key
 from django_backwave.store import keys as store
 from django_backwave.store.expire import expire
+from django_backwave.store.latches.sweep import Sweeper
 from django_backwave.store.operate.actions import cancel, requeue
 from django_backwave.store.retention import forget, forget_idle, forgettable, prune
 from tests.factories import ERROR, LEASE, NOW, report, send
@@ -46,6 +47,7 @@ class Generation:
     begun: bool = False
     ended: datetime | None = None
     pruned: bool = False
+    after: list[Generation] = field(default_factory=list)  # what a replacement waits for
 
     @property
     def is_open(self) -> bool:
@@ -53,7 +55,7 @@ class Generation:
 
     @property
     def is_pending(self) -> bool:
-        return self.state is JobState.READY and not self.begun
+        return self.state in PENDING and not self.begun
 
 
 @dataclass
@@ -108,7 +110,7 @@ class Keys(RuleBasedStateMachine):
             told.append(self.told(key, on_conflict, window))
             if told[-1][0] not in ("new", "return", "replace"):
                 break
-            self.write(key, window, told[-1], job)
+            self.write(key, window, told[-1], job, stored=before.get(key, [[]])[0])
         landed, refused = self.asked(jobs)
         assert [(end.admission.value, end.generation) for end in landed] == (told[-1:] if refused else told)
         if refused:
@@ -155,12 +157,15 @@ class Keys(RuleBasedStateMachine):
             return "replace", target.number
         return ("busy" if work.open else "duplicate"), target.number
 
-    def write(self, key, window, told, job):
+    def write(self, key, window, told, job, stored):
         verdict, number = told
         if verdict == "new":
             work = self.known.setdefault(key, Work(self.now, self.now))
             work.enqueued = self.now
-            work.runs.append(Generation(number, job.id, int(job.payload)))
+            older = [run for run in stored if run.is_open and job.intent.on_conflict is OnConflict.REPLACE]
+            after = [run for run in older if run is older[-1] or not run.is_pending]
+            state = JobState.WAITING if after else JobState.READY
+            work.runs.append(Generation(number, job.id, int(job.payload), state, after=after))
         work = self.known[key]
         ends = {"forever": None, "unfinished": work.enqueued, "pending": work.enqueued}
         work.until.append(ends[window] if window in ends else work.enqueued + timedelta(seconds=window))
@@ -214,7 +219,7 @@ class Keys(RuleBasedStateMachine):
     @rule(key=KEYS)
     def cancel(self, key):
         for run in self.runs(key):
-            if run.state is JobState.READY:
+            if run.state in PENDING:
                 cancel([run.job_id], using="default", now=self.now)
                 run.state, run.ended = JobState.CANCELLED, self.now
                 return
@@ -245,8 +250,10 @@ class Keys(RuleBasedStateMachine):
         prune(keep_done=KEEP, keep_dead=KEEP, using="default", now=self.now)
         old = self.now - timedelta(seconds=KEEP)
         for key in self.known:
+            needed = {parent.job_id for run in self.known[key].open for parent in run.after}
             for run in self.runs(key):
-                run.pruned = run.pruned or (run.ended is not None and run.ended < old)
+                is_old = run.ended is not None and run.ended < old
+                run.pruned = run.pruned or (is_old and run.job_id not in needed)
 
     @rule()
     def forget(self):
@@ -273,6 +280,12 @@ class Keys(RuleBasedStateMachine):
     @invariant()
     def the_rows_are_those_of_the_model(self):
         runs = [run for key in self.known for run in self.runs(key) if not run.pruned]
+        waiting = [run for run in runs if run.state is JobState.WAITING]
+        while any(run.after for run in runs) and Sweeper().sweep(using="default", now=self.now).more:
+            pass
+        for run in waiting:
+            if not any(parent.is_open for parent in run.after):
+                run.state = JobState.READY
         expected = {run.job_id: (run.number, run.state) for run in runs}
         rows = Job.objects.values_list("pk", "generation", "state")
         assert {pk: (number, JobState(state)) for pk, number, state in rows} == expected

@@ -24,11 +24,12 @@ from django_backwave.admin.common.numbers import ExactField, FractionField, Whol
 from django_backwave.client import registry
 from django_backwave.client.arguments import objects
 from django_backwave.client.arguments.annotated import Shape, is_concrete_model, shapes_of
+from django_backwave.client.arguments.hints import Hint
 from django_backwave.client.arguments.reading import Reader
 from django_backwave.client.arguments.scalars import scalar_of
 from django_backwave.client.arguments.tags import OBJECT, Call, escaped, has_tags, unescaped
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.core.user_input import cleaned
+from django_backwave.core.user_input import cleaned, like_thousands
 from django_backwave.exceptions import InvalidJob
 
 WITH_TAGS = _('JSON, in which a tag such as {"$date": "2026-03-01"} stands for another kind of value')
@@ -36,18 +37,31 @@ WITH_TAGS = _('JSON, in which a tag such as {"$date": "2026-03-01"} stands for a
 #: Stands for an argument that a call leaves out.
 _ABSENT: Any = object()
 
+
+def _instant(text: str) -> Any:
+    if re.search(r"[ T]\d\d(:?\d\d)?[.,]", text):  # Python would take the rest for a part of a second
+        raise ValidationError(_("Write the time with a colon, as in 14:30."))
+    return forms.DateTimeField(input_formats=[]).clean(text)
+
+
 #: What reads each class, and an example. Other orders of day and month can be read in two ways.
 _SCALARS: dict[type, tuple[Callable[[str], Any], str]] = {
     int: (WholeField().clean, "4711"),
     float: (FractionField().clean, "19.95"),
     Decimal: (ExactField().clean, "19.95"),
     date: (forms.DateField(input_formats=["%Y-%m-%d"]).clean, "2026-03-01"),
-    datetime: (forms.DateTimeField(input_formats=[]).clean, "2026-03-01 14:30"),
+    datetime: (_instant, "2026-03-01 14:30"),
     time: (forms.TimeField(input_formats=["%H:%M", "%H:%M:%S"]).clean, "14:30"),
     UUID: (forms.UUIDField().clean, "01a2a9f7-6d74-715a-9713-8ce641ac56e9"),
 }
 
 _OPTIONAL = re.compile(r"\bNone$|^None\b|^(\w+\.)?Optional\[")
+
+#: Python's words, outside of strings, and how JSON spells them.
+_WORDS = re.compile(r'"(?:[^"\\]|\\.)*+"?|\b(?:True|False|None)\b')
+_IN_JSON = {"True": "true", "False": "false", "None": "null"}
+
+_JSON_KINDS = {str, int, float, bool, list, dict}
 
 _ANY_CALL = Signature(
     [Parameter("args", Parameter.VAR_POSITIONAL), Parameter("kwargs", Parameter.VAR_KEYWORD)]
@@ -65,9 +79,13 @@ class JSONField(forms.CharField):
     def clean(self, value: Any) -> Any:
         """Return the decoded value."""
         text, params = super().clean(value), {"example": self._example}
+        text = _WORDS.sub(lambda found: _IN_JSON.get(found[0], found[0]), text)
         try:
             parsed = json.loads(text) if text else self._kind()
-        except (ValueError, RecursionError) as error:
+            escaped(parsed)  # fails for what is nested too deep for the code behind this form
+        except RecursionError:
+            raise ValidationError(_("This is nested too deeply.")) from None
+        except ValueError as error:
             refusal = _("This is not JSON: %(error)s. Use straight double quotes, as in %(example)s.")
             raise ValidationError(refusal, params=params | {"error": str(error)}) from None
         if self._kind is not str and not isinstance(parsed, self._kind):
@@ -82,7 +100,12 @@ class ArgumentField(forms.CharField):
         is_rest = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         has_default = parameter.default is not parameter.empty
         super().__init__(label=str(parameter.replace(default=parameter.empty)).split(":")[0], required=False)
-        takes_none = not (has_default or is_rest) and _OPTIONAL.search(str(parameter.annotation))
+        is_optional = parameter.default is None or _OPTIONAL.search(str(parameter.annotation))
+        self._is_optional = bool(is_optional) and not is_rest
+        takes_none = self._is_optional and not has_default
+        if parameter.annotation is parameter.empty and has_default:
+            shape = _shape_of_default(task, parameter.default, stored)
+        self.is_typed = bool(kinds := shape.all_kinds()) and not kinds & {object, Any, list, dict}
         self._stored, self._empty = stored, None if takes_none else _ABSENT
         is_decorated = hasattr(task.func, "__wrapped__")  # a decorator may hand the argument in
         self._needed = not (is_rest or has_default or takes_none or is_decorated)
@@ -147,7 +170,10 @@ class ArgumentField(forms.CharField):
         if self._stored is not _ABSENT:
             shown = self._stored if task.json_only else escaped(self._stored)
             self.initial = json.dumps(shown, ensure_ascii=False)
-        self._read = partial(_json, field, shape, reads_tags=not task.json_only, needs_tags=needs_tags)
+        is_rest = parameter.kind in examples
+        self._read = partial(
+            _json, field, shape, reads_tags=not task.json_only, needs_tags=needs_tags, is_rest=is_rest
+        )
 
     def has_changed(self, initial: Any, data: Any) -> bool:
         """Whether the text was edited."""
@@ -158,7 +184,7 @@ class ArgumentField(forms.CharField):
         if self._stored is not _ABSENT and not self.has_changed(self.initial, value):
             return self._stored
         if text := _lines(super().clean(value)):
-            return self._allowed(self._read(text))
+            return None if text == "None" and self._is_optional else self._allowed(self._read(text))
         if self._needed:
             raise ValidationError(self.error_messages["required"])
         return self._empty
@@ -197,6 +223,12 @@ class CallForm(forms.Form):
             is_edited = any(name != "token" for name in self.changed_data)
             self.call = self._typed_call() if self._before is None or is_edited else self._before
 
+    @property
+    def has_guesses(self) -> bool:
+        """Whether something was typed for a parameter whose type is unknown."""
+        edited = (self.fields[name] for name in self.changed_data)
+        return any(isinstance(field, ArgumentField) and not field.is_typed for field in edited)
+
     def _typed_call(self) -> Call:
         """Pass arguments by name, unless they or later ones can only go by position."""
         args, kwargs = list[Any](), dict[str, Any]()
@@ -215,6 +247,14 @@ class CallForm(forms.Form):
         return Call(args, kwargs)
 
 
+def _shape_of_default(task: BackWaveTask, default: Any, stored: Any) -> Shape:
+    """Return the shape of a default's class, unless the job that is copied has a value of another."""
+    shape = Shape().add(Hint(type(default)))
+    kind = _plain_kind(task, shape)
+    is_other = type(stored) in _JSON_KINDS and kind in _JSON_KINDS and type(stored) is not kind
+    return Shape() if kind is None or is_other else shape
+
+
 def _plain_kind(task: BackWaveTask, shape: Shape) -> type | None:
     """Return the one class that an annotation allows, if a field other than JSON can read it."""
     if len(shape.kinds) != 1 or shape.inside:
@@ -226,14 +266,33 @@ def _plain_kind(task: BackWaveTask, shape: Shape) -> type | None:
     return kind if is_row or kind in (bool, str, *_SCALARS) or issubclass(kind, Enum) else None
 
 
-def _json(field: JSONField, shape: Shape, text: str, *, reads_tags: bool, needs_tags: bool) -> Any:
+def _json(
+    field: JSONField, shape: Shape, text: str, *, reads_tags: bool, needs_tags: bool, is_rest: bool
+) -> Any:
+    if advice := like_thousands(text):
+        raise ValidationError(f"{text} can be read in two ways. {advice}")
     value = field.clean(text)
     value = unescaped(value) if reads_tags else value
     if needs_tags and value and not has_tags(value):
         raise ValidationError(_("Plain JSON doesn't fit this parameter's annotation. Use a tag."))
     if shape.inside and not shape.kinds and not isinstance(value, list | dict | None):
         raise ValidationError(_("This parameter takes several values. Put them in brackets."))
+    each = (value.values() if isinstance(value, dict) else value) if is_rest else [value]
+    if not all(_fits(one, shape) for one in each):
+        raise ValidationError(_("This doesn't fit the parameter's annotation."))
     return value
+
+
+def _fits(value: Any, shape: Shape) -> bool:
+    """Whether an annotation may allow a JSON value. It judges only by the classes that JSON has."""
+    kind = type(value)
+    if kind not in _JSON_KINDS or kind in shape.kinds or shape.kinds - _JSON_KINDS:
+        return True
+    if kind is list and shape.is_list:
+        return all(_fits(each, shape.item) for each in value)
+    if kind is dict and shape.is_dict:
+        return all(_fits(each, shape.value_of(key)) for key, each in value.items())
+    return not (shape.kinds or shape.inside) or (kind is int and float in shape.kinds)
 
 
 def _needs_tag(kind: type) -> bool:

@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from datetime import datetime
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, ClassVar
-from urllib.parse import urlencode
 
 from asgiref.sync import iscoroutinefunction
 from django.contrib import admin, messages
@@ -18,29 +17,24 @@ from django.db.models import Model, Q, QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import URLPattern
-from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
 
 from django_backwave.admin.common import unavailable
-from django_backwave.admin.common.filters import TypedFilter
 from django_backwave.admin.common.paging import FirstPage, Walk
 from django_backwave.admin.later import later
 from django_backwave.base.instants import for_users
 from django_backwave.conf import jobs_database
-from django_backwave.core.bounds import NAME_LENGTH
-from django_backwave.core.user_input import cleaned, ids_in
+from django_backwave.core.user_input import ids_in
 from django_backwave.models.readable import is_sound, require, skipping, trusting_first
 from django_backwave.store.database import clock
 
 if TYPE_CHECKING:
     from django_backwave.admin.common import changelist, databases, features
-    from django_backwave.admin.common import search as searching
     from django_backwave.monitoring import why
 else:
     changelist = later("admin.common.changelist")
     databases = later("admin.common.databases")
     features = later("admin.common.features")
-    searching = later("admin.common.search")
     why = later("monitoring.why")
 
 if TYPE_CHECKING:
@@ -227,15 +221,17 @@ class ReadOnlyAdmin(ModelAdmin):
             text = _("The search takes up to %(most)d ids at once, and this text has %(count)d.")
             messages.warning(request, text % {"most": self.list_per_page, "count": len(full) + len(short)})
         # Not for Django's autocomplete, which asks at each key pressed.
-        elif SEARCH_VAR in request.GET and not (
-            self.searches_values(request) and searching.with_value(search_term)
-        ):
-            self.offer_filters(request, _("The search takes job ids, and this text has none."))
+        elif SEARCH_VAR in request.GET and not self.text_search(request, search_term):
+            messages.warning(request, _("The search takes job ids, and this text has none."))
         return queryset.none(), False
 
-    def searches_values(self, request: HttpRequest) -> bool:
-        """Whether the search also looks into the arguments, keys and tags of jobs."""
-        return False
+    def get_search_help_text(self, request: HttpRequest) -> Any:
+        """Return what this user can search for."""
+        return self.search_help_text
+
+    def text_search(self, request: HttpRequest, typed: str) -> Q:
+        """Return the condition that a row has a text; an empty one if the search takes only ids."""
+        return Q()
 
     def slow_search(self, pasted: str) -> Q | None:
         """Return the condition of a search with short ids, which no index serves; else None."""
@@ -246,20 +242,6 @@ class ReadOnlyAdmin(ModelAdmin):
         for end in sorted(short):
             either |= Q(**{f"{self.search_column}__endswith": end})
         return either
-
-    def offer_filters(self, request: HttpRequest, found_none: str) -> None:
-        """Say that a search has found nothing, with links that use its text as a filter."""
-        text = cleaned(request.GET[SEARCH_VAR])[:NAME_LENGTH]
-        kept = {name: value for name, value in request.GET.items() if name != SEARCH_VAR}
-        links = [
-            (urlencode(kept | {str(each.parameter_name): text}), each.title)
-            for each in self.get_list_filter(request)
-            if isinstance(each, type) and issubclass(each, TypedFilter)
-        ]
-        if links:
-            offers = format_html_join(", ", '<a href="?{}">{}</a>', links)
-            found_none = format_html("{} {} {}", found_none, _("Use it as a filter instead:"), offers)
-        messages.warning(request, found_none)
 
 
 class ListedAdmin(ReadOnlyAdmin):

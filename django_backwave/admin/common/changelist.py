@@ -15,7 +15,6 @@ from django.utils.translation import ngettext
 
 from django_backwave.admin.common.filters import TypedFilter
 from django_backwave.admin.common.paging import WINDOW, Page, Position, Walk, read_page
-from django_backwave.admin.common.search import with_value
 from django_backwave.core.user_input import ids_in
 from django_backwave.models.readable import is_sound, require, trusting_first
 
@@ -32,8 +31,7 @@ class KeysetChangeList(ChangeList):
         self.before_url = self.after_url = self.searched = ""
         self.before_label = self.after_label = ""
         super().__init__(request, *args, **options)
-        if self.model_admin.searches_values(request):
-            self.search_help_text = _("Paste job ids or a log line, or type an argument, a key or a tag.")
+        self.search_help_text = self.model_admin.get_search_help_text(request)
         if not self.is_popup:  # nothing is to be selected in order to change it
             self.title = str(capfirst(self.opts.verbose_name_plural))
 
@@ -76,7 +74,7 @@ class KeysetChangeList(ChangeList):
             messages.error(request, " ".join(problems))
             return Page()
         search = self.model_admin.slow_search(self.query) if self.query.strip() else Q()
-        value = with_value(self.query) if self.model_admin.searches_values(request) else Q()
+        value = self.model_admin.text_search(request, self.query)
         if search is None:
             rows = list(self.queryset.defer(*self.model_admin.list_defer)[: self.list_per_page])
             if rows or not value:  # a UUID that is no job's id may be an argument
@@ -98,7 +96,7 @@ class KeysetChangeList(ChangeList):
             if row.pk.hex.endswith(tuple(short)) or self.model_admin.has_view_permission(request, row)
         ]
         if not (rows or full or short or self._positions):
-            self.model_admin.offer_filters(request, _("The search looks for a whole word or number."))
+            messages.warning(request, _("The search looks for a whole word or number."))
         return replace(page, rows=rows)
 
     def _page(self, request: HttpRequest, search: Q) -> Page:

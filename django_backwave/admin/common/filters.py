@@ -16,6 +16,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.admin.later import later
 from django_backwave.conf import jobs_database
+from django_backwave.core import bridge
 from django_backwave.core.bounds import NAME_LENGTH, TAG_KEY_LENGTH, TAG_VALUE_LENGTH
 from django_backwave.core.latches import Side
 from django_backwave.core.states import JobState
@@ -189,8 +190,10 @@ class QueueFilter(TypedFilter):
 
     @cached_property
     def known(self) -> Collection[str]:
-        """The queues that are known."""
-        return name_reads.known_queues(jobs_database())
+        """The queues that are known. The package's own count only while they have ready jobs."""
+        using = jobs_database()
+        ready = {queue for queue, _priority in monitor.ready_tracks(limit=MOST_SUGGESTIONS, using=using)}
+        return name_reads.known_queues(using) - (set(bridge.QUEUES) - ready)
 
     def links(self, changelist: ChangeList) -> list[tuple[str, str]]:
         """Offer the queues of the listed rows first, then the other known ones."""

@@ -1,54 +1,103 @@
-"""Finds jobs by a value in their arguments, their key or a tag. No index serves that."""
+"""Finds jobs by a word in their name, their arguments, their key or a tag. No index serves that.
+
+MySQL ends a pattern that has tried too many ways. So each begins with plain text, and none has ``.*``.
+"""
 
 import json
 import re
+from contextlib import suppress
+from functools import reduce
+from operator import and_, or_
+from typing import Any
+from uuid import UUID
 
-from django.db.models import OuterRef, Q, Subquery, TextField
-from django.db.models.functions import Lower
-from django.db.models.lookups import Contains, IsNull
+from django.db.models import OuterRef, Q, Subquery, TextField, Value
+from django.db.models.functions import Lower, StrIndex, Substr
+from django.db.models.lookups import Contains, IsNull, Regex
 
 from django_backwave.client.notes import Word
 from django_backwave.core import celery
 from django_backwave.core.jsontext import encode_json
 from django_backwave.core.user_input import cleaned
 from django_backwave.models import Tag
+from django_backwave.models.fields import as_text
 
 #: A longer text is a log line or a list of ids, and no value.
 LONGEST = 400
 
+#: Up to this many words are also found apart from each other.
+MOST_WORDS = 4
+
 # What stands around a whole word: 4711 is not in 47110, 0.4711, 4711.5 or the middle of a UUID.
-_BEFORE = r"(^|[^0-9A-Za-z.]|[^0-9]\.|\\[nrt])"
-_AFTER = r"($|[^0-9A-Za-z.-]|\.($|[^0-9])|-(?!([0-9a-f]{4}-){0,2}[0-9a-f]{12}))"
+_BEFORE = r"(?:(?<![0-9a-z]{0})(?<![0-9]\.{0})|(?<=\\[nrt]{0}))"
+_AFTER = r"(?![0-9a-z]|\.[0-9]|-(?:[0-9a-f]{4}-){0,2}[0-9a-f]{12})"
 
 
-def with_value(typed: str) -> Q:
-    """Return the condition that a job has a text as a whole word; an empty one if that can't be a value."""
+def with_text(typed: str, *, secrets: bool) -> Q:
+    """Return the condition that a job has a text, or each of its words; an empty one if it can't be a value.
+
+    Without ``secrets``, the permission to see payloads, only the name is searched.
+    """
     text = cleaned(typed).removeprefix("#")
     if not 0 < len(text) <= LONGEST or "\0" in text:
         return Q()
-    word, stored, tag = _word(text), _word(encode_json(text)[1:-1]), Word.parse(text)
+
+    def having(word: str) -> Q:
+        return _in("name", word) | _with_value(word) if secrets else _in("name", word)
+
+    found = [having(each) for each in _spellings(text)]
+    if 1 < len(words := text.split()) <= MOST_WORDS:
+        found.append(reduce(and_, (having(word.removeprefix("#") or word) for word in words)))
+    return reduce(or_, found)
+
+
+def _spellings(text: str) -> list[str]:
+    """Return a text, with the other ways in which such a UUID or telephone number is stored."""
+    spellings = [text]
+    with suppress(ValueError):
+        spellings += [str(UUID(text)), UUID(text).hex]
+    if re.fullmatch(r"\+?[0-9][0-9 /()-]{6,}", text):
+        spellings.append(re.sub("[^0-9]", "", text))
+    return list(dict.fromkeys(spellings))
+
+
+def _with_value(text: str) -> Q:
+    stored, tag, payload = encode_json(text)[1:-1], Word.parse(text), as_text("payload")
     # A Celery task has the beginning of its arguments before its message. All of them are in the message's
     # body, as JSON within JSON within JSON. The headers in between are full of numbers.
-    in_body = _word(encode_json(json.dumps(json.dumps(text)[1:-1])[1:-1])[1:-1])
-    of_task = Q(schema=celery.SCHEMA, payload__regex=rf'{stored}.*"message":"|\\"body\\":.*{in_body}')
-    of_job = ~Q(schema=celery.SCHEMA) & Q(payload__regex=stored)
-    # LIKE is many times quicker than a pattern, so it goes first, with a part that every spelling has.
-    part = max(re.findall("[0-9A-Za-z]*", text), key=len).lower()
-    in_payload, in_key, in_tag = (
-        Q(Contains(Lower(each, output_field=TextField()), part)) for each in ("payload", "key", "value")
-    )
+    in_body = encode_json(json.dumps(json.dumps(text)[1:-1])[1:-1])[1:-1]
+    beginning = Substr(payload, 1, StrIndex(payload, Value('"message":"')))
+    body = Substr(payload, StrIndex(payload, Value(r"\"body\":")))
+    of_task = Q(schema=celery.SCHEMA) & (_in(beginning, stored) | _in(body, in_body))
+    of_job = ~Q(schema=celery.SCHEMA) & _in("payload", stored)
     tags = Tag.objects.filter(
-        (in_tag & Q(value__regex=word)) | Q(key=tag.key, value=tag.value) | Q(key=text), job_id=OuterRef("pk")
+        _in("value", text) | Q(key=tag.key, value=tag.value) | Q(key=text), job_id=OuterRef("pk")
     )
     # Not EXISTS, for which PostgreSQL may read the tags of all jobs.
     is_tagged = Q(IsNull(Subquery(tags.values("pk")[:1]), False))
-    return (in_payload & (of_job | of_task)) | (in_key & Q(key__regex=word)) | is_tagged
+    return of_job | of_task | _in("key", text) | is_tagged
+
+
+def _in(column: Any, text: str) -> Q:
+    """Return the condition that a column has a text as a whole word, in upper or lower case."""
+    lowered = Lower(column, output_field=TextField())
+    # LIKE is many times quicker than a pattern, so it goes first.
+    part = max(re.findall("[0-9A-Za-z]*", text), key=len).lower()
+    return Q(Contains(lowered, part)) & Q(Regex(lowered, _word(text)))
 
 
 def _word(text: str) -> str:
-    """Return a pattern for both cases of each letter, because the columns' collations know of none."""
-    cases = (sorted({each, each.lower(), each.upper()}) for each in text)
-    pattern = "".join(f"(?:{'|'.join(map(re.escape, each))})" for each in cases)
-    pattern = pattern.replace("(?:=)", '(?:=|":"?)')  # the list shows an argument as order_id=4711
-    before, after = (each.isascii() and each.isalnum() for each in (text[0], text[-1]))
-    return _BEFORE * before + pattern + _AFTER * after
+    """Return the pattern for a lowered column. Some databases lower only the letters of ASCII."""
+    first = re.split("[^0-9A-Za-z]", text)[0].lower()
+    rest = "".join(map(_letter, text[len(first) :]))
+    after = _AFTER if text[-1].isascii() and text[-1].isalnum() else ""
+    # What stands before the word is tested behind its first part. A look behind has a bounded length.
+    return (first[:100] + _BEFORE.format(first[:100]) + first[100:] if first else "") + rest + after
+
+
+def _letter(letter: str) -> str:
+    if letter == "=":  # the list shows an argument as order_id=4711
+        return '(?:=|":"?)'
+    cases = {letter.lower()} if letter.isascii() else {letter, letter.lower(), letter.upper()}
+    # No class in brackets: MariaDB compares bytes.
+    return re.escape(min(cases)) if len(cases) == 1 else f"(?:{'|'.join(sorted(cases))})"

@@ -1,4 +1,4 @@
-"""The page that asks before jobs are discarded or run again, or old generations are requeued."""
+"""The page that asks before a discard, a repeat, a run without parents, or a requeue of old generations."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from django_backwave.admin.common.links import job_link
 from django_backwave.admin.common.table import Table
 from django_backwave.admin.jobs import rows
 from django_backwave.admin.jobs.access import JobAccess
-from django_backwave.admin.jobs.operations import DISCARD, REQUEUE, RUN_AGAIN, Operation
+from django_backwave.admin.jobs.operations import DISCARD, REQUEUE, RUN_AGAIN, RUN_NOW, Operation
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import MOST_PARENTS, NOTE_LENGTH
-from django_backwave.core.states import GIVEN_UP, TERMINAL
+from django_backwave.core.states import GIVEN_UP, TERMINAL, WAITING
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import latches
 
@@ -29,6 +29,8 @@ def asks_about(operation: Operation, job: Job) -> bool:
     """Whether the operation asks first, and could change this job."""
     if operation is DISCARD:
         return job.state in GIVEN_UP
+    if operation is RUN_NOW:
+        return job.state == WAITING and job.lane is None
     return operation is RUN_AGAIN and job.key is not None and job.state in TERMINAL
 
 
@@ -57,13 +59,18 @@ def page(
     elif operation is REQUEUE:
         title = ngettext("Requeue %(count)d job?", "Requeue %(count)d jobs?", count)
         effect = _(
-            "Dead-lettered, quarantined and cancelled jobs become due now, unless another job of their key "
-            "is unfinished."
+            "Dead-lettered, quarantined and cancelled jobs run again, unless another job of their key is "
+            "unfinished."
         )
         warning, button = "", _("Requeue")
+    elif operation is RUN_NOW:
+        title = _("Run this job without its parents?")
+        effect = _("The job becomes due now, and no longer waits for the jobs before it.")
+        warning = _("Their work may not be done, and its handler gets None in place of their outputs.")
+        button = _("Run now")
     else:
         title = ngettext("Run %(count)d job again?", "Run %(count)d jobs again?", count)
-        effect = _("The work of a finished job with a key is enqueued as a new generation, due now.")
+        effect = _("The work of a finished job with a key is enqueued as a new generation.")
         warning = _(
             "Everything that it did is done again, also its finished steps: a customer who was charged is "
             "charged once more."

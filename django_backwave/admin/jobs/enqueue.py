@@ -12,6 +12,7 @@ from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.translation import gettext as _
 
 from django_backwave import shards
+from django_backwave.admin.common import display
 from django_backwave.admin.common.arguments import CallForm
 from django_backwave.admin.common.base import VIEW_PAYLOAD, ReadOnlyAdmin
 from django_backwave.admin.common.links import address, job_link
@@ -23,14 +24,17 @@ from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.lookup import backend_for
 from django_backwave.client.placement import located
 from django_backwave.conf import jobs_database
-from django_backwave.core.jsontext import encode_json
+from django_backwave.core.jsontext import decode_json, encode_json
+from django_backwave.core.keys import OnConflict
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.work import OPTIONS
 from django_backwave.exceptions import InvalidJob, KeyConflict
 from django_backwave.features.schedules.schedule import storable, storable_names
 from django_backwave.models import Job
+from django_backwave.store.database import clock
 from django_backwave.store.keys import Refused
-from django_backwave.store.operate import by_hand
+from django_backwave.store.operate import by_hand, original
+from django_backwave.store.prepared import Command
 from django_backwave.store.reads import monitor
 
 ENQUEUE = "django_backwave.enqueue_job"
@@ -38,33 +42,46 @@ ENQUEUE = "django_backwave.enqueue_job"
 
 def view(jobs: ReadOnlyAdmin, request: HttpRequest, object_id: str | None = None) -> HttpResponse:
     """Show the empty form, or the one that a job fills in, and enqueue what it says."""
-    source = None if object_id is None else jobs.get_object(request, unquote(object_id))
+    source = _source(jobs, request, object_id)
+    context: dict[str, Any] = {"names": storable_names()}
+    if name := source.name if source else request.GET.get("job"):
+        try:
+            task = _task(name, source)
+            before = call_in(encode_json(source.payload)) if source else None
+            kept = _kept(source) if source else {}
+        except ValueError as error:  # InvalidJob, or a damaged payload
+            messages.error(request, str(error))
+        else:
+            form = CallForm(request.POST or None, task, before, initial={"token": new_id()})
+            call = None
+            try:
+                if form.is_valid():
+                    command = _command(task, form, kept)
+                    if not form.has_guesses or request.POST.get("seen") == command.digest:
+                        return _enqueue(jobs, request, task, command, source)
+                    text = display.call(name, decode_json(command.job.payload))
+                    call = {"text": text, "digest": command.digest}
+            except (InvalidJob, KeyConflict) as error:
+                form.add_error(None, str(error))
+            context = {
+                "form": form,
+                "call": call,
+                "task": task,
+                "source": source and job_link(source.pk, jobs.admin_site.name),
+                "warnings": list(_warnings(task, source)),
+            }
+    return jobs.render(request, "enqueue", _("Enqueue a job"), **context)
+
+
+def _source(jobs: ReadOnlyAdmin, request: HttpRequest, object_id: str | None) -> Job | None:
+    """Return the job to copy, if any. Raises PermissionDenied or Http404."""
+    source: Job | None = None if object_id is None else jobs.get_object(request, unquote(object_id))
     needed = [ENQUEUE] if object_id is None else [ENQUEUE, VIEW_PAYLOAD]
     if not (request.user.has_perms(needed) and jobs.has_view_permission(request, source)):
         raise PermissionDenied
     if object_id is not None and source is None:
         raise Http404
-    context: dict[str, Any] = {"names": storable_names()}
-    if name := source.name if source else request.GET.get("job"):
-        try:
-            task = _task(name, source)
-            before = source and call_in(encode_json(source.payload))
-        except ValueError as error:  # InvalidJob, or a damaged payload
-            messages.error(request, str(error))
-        else:
-            form = CallForm(request.POST or None, task, before, initial={"token": new_id()})
-            try:
-                if form.is_valid():
-                    return _enqueue(jobs, request, task, form, source)
-            except (InvalidJob, KeyConflict) as error:
-                form.add_error(None, str(error))
-            context = {
-                "form": form,
-                "task": task,
-                "source": source and job_link(source.pk, jobs.admin_site.name),
-                "warnings": list(_warnings(task, source)) if source else [],
-            }
-    return jobs.render(request, "enqueue", _("Enqueue a job"), **context)
+    return source
 
 
 def _task(name: str, source: Job | None) -> BackWaveTask:
@@ -80,8 +97,20 @@ def _task(name: str, source: Job | None) -> BackWaveTask:
     return task.with_checked(backend=backend_for(task, source.queue).alias, schema=source.schema, **options)
 
 
-def _warnings(task: BackWaveTask, source: Job) -> Iterator[str]:
-    """Yield how a copy could repeat work that was meant to be done once."""
+def _kept(source: Job) -> dict[str, Any]:
+    """Return the earliest time and the parents of a copy. Raises InvalidJob."""
+    using = jobs_database()
+    for kept in original.for_copies([source.pk], clock.read(using), using=using).values():
+        return kept
+    raise InvalidJob(_("This job can't be copied: a job that it came after has been deleted."))
+
+
+def _warnings(task: BackWaveTask, source: Job | None) -> Iterator[str]:
+    """Yield how the new job could do work too early, or repeat work that was meant to be done once."""
+    if task.key is not None and task.on_conflict == OnConflict.REPLACE:
+        yield _("If a job with the same key is waiting, this replaces its arguments and its due time.")
+    if source is None:
+        return
     if source.key is not None and task.key is None:
         text = _("That job has the key %(key)s, but the new one has none. To keep the key, use Run again.")
         yield text % {"key": source.key}
@@ -89,23 +118,26 @@ def _warnings(task: BackWaveTask, source: Job) -> Iterator[str]:
         yield _("That job has not ended, so the work may be done twice.")
 
 
-def _enqueue(
-    jobs: ReadOnlyAdmin, request: HttpRequest, task: BackWaveTask, form: CallForm, source: Job | None
-) -> HttpResponse:
-    """Enqueue once for each form and what was typed into it, and show the job."""
-    using, backend = jobs_database(), backend_for(task)
+def _command(task: BackWaveTask, form: CallForm, kept: dict[str, Any]) -> Command:
+    """Return the enqueue, with one id for each form and what was typed into it."""
     command = task.prepare(*form.call.args, **form.call.kwargs).command()
     # The usual digest covers the headers, in which a trace id differs at the second click.
     typed = [task.job_name, *(form.data.get(name) for name in form.fields)]
     digest = hashlib.sha256(ascii(typed).encode()).hexdigest()
-    new = command.job._replace(id=UUID(int=form.cleaned_data["token"].int ^ int(digest[:15], 16)))
+    job_id = UUID(int=form.cleaned_data["token"].int ^ int(digest[:15], 16))
+    return command._replace(job=command.job._replace(id=job_id, **kept), digest=digest)
+
+
+def _enqueue(
+    jobs: ReadOnlyAdmin, request: HttpRequest, task: BackWaveTask, command: Command, source: Job | None
+) -> HttpResponse:
+    """Enqueue, unless this is a second click, and show the job."""
+    using, backend, new = jobs_database(), backend_for(task), command.job
     if source is not None:  # the work is for that job's tenant, and not for this request's
         tags = {*new.tags, *((each.key, each.value) for each in monitor.tags_of(source.pk, using=using))}
         new = new._replace(headers=source.headers and encode_json(source.headers), tags=tuple(sorted(tags)))
     try:
-        landed, now = by_hand.enqueue(
-            command._replace(job=new, digest=digest), actor=actor_of(request), using=using
-        )
+        landed, now = by_hand.enqueue(command._replace(job=new), actor=actor_of(request), using=using)
     except Refused as refused:
         raise key_results.conflict(backend, task, [new], refused, using=using) from None
     if now and landed.admission in key_results.WRITTEN:
@@ -113,7 +145,7 @@ def _enqueue(
     result = by_hand.result_of(new, landed)
     texts = {
         "enqueued": _("The job is enqueued."),
-        "changed": _("A job with the same key was waiting. It has got these arguments, and is due now."),
+        "changed": _("A job with the same key was waiting. It has been replaced."),
         "job exists": _("Nothing was enqueued, because an earlier job has the key %(key)s.")
         % {"key": new.key},
     }

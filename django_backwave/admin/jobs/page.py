@@ -42,6 +42,7 @@ class JobPage:
     state: SafeString
     reasons: list[Reason]
     may_run_now: bool
+    may_requeue_parent: bool
     may_cancel: bool
     may_requeue: bool
     may_discard: bool
@@ -77,6 +78,7 @@ def job_page(
         state=display.badge(_("discarded"), "quiet") if is_discarded else display.state_badge(job),
         reasons=reasons,
         may_run_now=may["operate"] and state in PENDING and (waits_for_jobs or job.due_at > now),
+        may_requeue_parent=may["requeue"],
         may_cancel=may["cancel"] and state in UNFINISHED and job.cancel_requested_at is None,
         may_requeue=may["requeue"] and state in REQUEUEABLE,
         may_discard=may["discard"] and state in GIVEN_UP,

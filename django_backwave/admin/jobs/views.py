@@ -14,7 +14,7 @@ from django.contrib.admin.options import IS_POPUP_VAR, TO_FIELD_VAR
 from django.contrib.admin.utils import unquote
 from django.contrib.admin.views.main import SEARCH_VAR
 from django.core.exceptions import BadRequest, PermissionDenied, ValidationError
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
@@ -45,7 +45,7 @@ from django_backwave.models import Job, Pause
 from django_backwave.store.database.transactions import non_atomic
 
 if TYPE_CHECKING:
-    from django_backwave.admin.common import changelist, databases, display
+    from django_backwave.admin.common import changelist, databases, display, search
     from django_backwave.admin.jobs import (
         attempts,
         confirm,
@@ -80,6 +80,7 @@ else:
     operations = later("admin.jobs.operations")
     outdated = later("admin.jobs.outdated")
     page = later("admin.jobs.page")
+    search = later("admin.common.search")
     steps = later("admin.jobs.steps")
     walks = later("admin.jobs.walks")
 
@@ -139,7 +140,7 @@ class JobAdmin(JobAccess):
         ChildFilter,
     )
     search_fields = ("id__exact",)
-    search_help_text = _("Paste job ids, full or short, or a log line.")
+    search_help_text = _("Paste job ids or a log line, or type a job's name.")
     actions = (cancel_selected, requeue_selected, discard_selected, run_again_selected)
     change_form_template = "admin/django_backwave/job.html"
 
@@ -154,9 +155,15 @@ class JobAdmin(JobAccess):
         """Offer tags to those who may see them."""
         return (*self.list_filter, TagFilter) if request.user.has_perm(VIEW_PAYLOAD) else self.list_filter
 
-    def searches_values(self, request: HttpRequest) -> bool:
-        """Search arguments, keys and tags for those who may see them."""
-        return request.user.has_perm(VIEW_PAYLOAD)
+    def get_search_help_text(self, request: HttpRequest) -> Any:
+        """Name arguments, keys and tags to those who may see them."""
+        if request.user.has_perm(VIEW_PAYLOAD):
+            return _("Paste job ids or a log line, or type a name, an argument, a key or a tag.")
+        return self.search_help_text
+
+    def text_search(self, request: HttpRequest, typed: str) -> Q:
+        """Search names, and also arguments, keys and tags for those who may see them."""
+        return search.with_text(typed, secrets=request.user.has_perm(VIEW_PAYLOAD))
 
     def get_walk(self, values: dict[str, str | None]) -> Walk:
         """Choose an order that an index serves."""

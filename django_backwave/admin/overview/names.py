@@ -1,4 +1,4 @@
-"""The overview's table of what fails or is slow, with a row for each job name and error."""
+"""The overview's table of attempts and errors, with a row for each job name and error."""
 
 from typing import Any
 
@@ -61,7 +61,7 @@ def table(figures: Figures, viewer: Viewer) -> Table:
             title, *cells = _group(name, error, now[name].errors[error or ""], figures, viewer)
             rows.append([title, *(["", ""] if place else _numbers(now[name], before[name])), *cells])
     return Table(
-        _("What fails or is slow, since %(time)s")
+        _("Attempts and errors by job, since %(time)s")
         % {"time": f"{localtime(start_of(steps.start)):%Y-%m-%d %H:%M}"},
         {
             _("Job and error"): TEXT,

@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import builtins
 import contextlib
+import datetime
+import decimal
 import inspect
 import typing
+import uuid
 from collections import abc, defaultdict
 from contextlib import suppress
 from enum import Enum, ReprEnum
@@ -49,6 +52,20 @@ class Shape:
         """Whether what is inside are the items of a list."""
         return _ITEM in self.inside
 
+    @property
+    def is_dict(self) -> bool:
+        """Whether what is inside are the values of a dict."""
+        return bool(self.inside.keys() - {_ITEM})
+
+    @property
+    def item(self) -> Shape:
+        """The shape of a list's items."""
+        return self.inside.get(_ITEM, _ANY)
+
+    def value_of(self, key: str) -> Shape:
+        """Return the shape of a dict's value."""
+        return self.inside.get(key, self.inside.get(_VALUE, _ANY))
+
     def add(self, hint: Hint, depth: int = 0) -> Shape:
         """Allow what an annotation names."""
         value = _evaluated(hint)
@@ -78,13 +95,13 @@ class Shape:
 
     def given(self, stored: Any, *, rows: bool = True) -> Any:
         """Return a stored value with the members, and the references to ``rows``, that it stands for."""
-        kind, inside = type(stored), self.inside.get
+        kind = type(stored)
         if kind is list:
-            return [inside(_ITEM, _ANY).given(each, rows=rows) for each in stored]
+            return [self.item.given(each, rows=rows) for each in stored]
         if kind is dict:
-            keys, values = inside(_KEY, _ANY), inside(_VALUE, _ANY)
+            keys = self.inside.get(_KEY, _ANY)
             return {
-                _member(keys.kinds, key): inside(key, values).given(each, rows=rows)
+                _member(keys.kinds, key): self.value_of(key).given(each, rows=rows)
                 for key, each in stored.items()
             }
         if kind is bool or stored is None:
@@ -211,4 +228,5 @@ class _Names(dict[str, Any]):
         theirs = [each for each in models if each._meta.app_label != "django_backwave"]
         if len(theirs) == 1:
             return theirs[0]
-        return next((vars(each)[name] for each in (builtins, abc, typing) if name in vars(each)), object)
+        usual = (builtins, abc, typing, datetime, decimal, uuid)
+        return next((vars(each)[name] for each in usual if name in vars(each)), object)

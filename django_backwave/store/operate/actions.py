@@ -10,7 +10,7 @@ from itertools import batched
 from typing import Any
 from uuid import UUID
 
-from django.db.models import Q
+from django.db.models import Case, Q, When
 from django.db.models.functions import Coalesce
 
 from django_backwave import add_ons
@@ -26,7 +26,7 @@ from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import waiting
 from django_backwave.store.ends import DISCARDED, cancelling
 from django_backwave.store.latches import descendants, rows, shut
-from django_backwave.store.operate import locks, outdated
+from django_backwave.store.operate import locks, original, outdated
 
 _REQUEUEABLE = tuple(state.value for state in REQUEUEABLE)
 
@@ -91,8 +91,9 @@ def requeue(
     using: str,
     now: datetime | None = None,
 ) -> dict[UUID, RequeueResult]:
-    """Send dead-lettered, quarantined and cancelled jobs back, due now; return what that did to each.
+    """Send dead-lettered, quarantined and cancelled jobs back; return what that did to each.
 
+    They are due now, unless they have never started and their due time is still to come.
     A job doesn't change if another generation of its key is unfinished, or if it is no longer ``matching``.
     ``attempt`` is never reset, because the fence relies on it. Children that wait to run wait for the job
     again (G14), and the answer also has those of ``bring_back``. Joins the caller's transaction, and records
@@ -114,7 +115,8 @@ def requeue(
         going = states.keys() - busy - never - spared - old - superseded
         requeued = [job_id for job_id in going if states[job_id] in _REQUEUEABLE]
         failures = {"failures": 0} if reset_failures else {}
-        _send_back(requeued, {**failures, "expires_at": None, "due_at": at}, using)
+        due_at = Case(When(original.too_early(at), then="due_at"), default=at)
+        _send_back(requeued, {**failures, "expires_at": None, "due_at": due_at}, using)
         brought = bring_back(requeued, actor=actor, using=using, now=now)
         failpoint("requeue: rows written")
         results = {job_id: _requeue_result(state, job_id in busy) for job_id, state in states.items()}

@@ -3,6 +3,7 @@
 The row is copied, and no handler is asked: it also works where the code is not at hand.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from datetime import datetime
 from typing import Any
@@ -18,7 +19,7 @@ from django_backwave.models import Job, Key, Tag
 from django_backwave.store import keys
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.operate import locks
+from django_backwave.store.operate import locks, original
 from django_backwave.store.operate.actions import record
 
 #: A queue and a key.
@@ -40,7 +41,7 @@ def run_again(
     using: str,
     now: datetime | None = None,
 ) -> dict[UUID, RunAgain]:
-    """Enqueue the work of jobs once more, due now, and return what that did for each one that exists.
+    """Enqueue the work of jobs once more, and return what that did for each one that exists.
 
     If all generations of a job's key have ended, a copy of the job becomes the next one. Of several jobs with
     one key, only the newest is copied. ``names`` returns a job name's aliases. Joins the caller's
@@ -51,28 +52,37 @@ def run_again(
         busy = keys.hold(ids, using=using, now=now)
         olds = _jobs(ids, using)
         rows = _rows(olds, using)
-        results = {old.pk: _result(old, rows.get(_place(old)), busy, names) for old in olds}
+        kept = original.for_copies(ids, clock.read(using, now), using=using)
+        results = {old.pk: _result(old, rows.get(_place(old)), busy, kept, names) for old in olds}
         allowed = [old for old in olds if results[old.pk] is RunAgainResult.ENQUEUED]
-        news = _copies(allowed, rows, using)
-        landed = keys.enqueue(news, copies=True, using=using, now=now) if news else []
+        families = defaultdict[Any, dict[UUID, NewJob]](dict)  # the jobs of an enqueue share their parents
+        for old, new in zip(allowed, _copies(allowed, rows, kept, using), strict=True):
+            families[new.after, new.if_failed][old.pk] = new
+        begun: dict[UUID, RunAgain] = {}
+        for news in families.values():
+            landed = keys.enqueue(list(news.values()), copies=True, using=using, now=now)
+            for pk, end in zip(news, landed, strict=True):
+                begun[pk] = RunAgain(RunAgainResult.ENQUEUED, end.job_id, end.generation)
         failpoint("run again: jobs written")
-        begun = {
-            old.pk: RunAgain(RunAgainResult.ENQUEUED, end.job_id, end.generation)
-            for old, end in zip(allowed, landed, strict=True)
-        }
         _record(allowed, begun, actor=actor, at=clock.instant(using, now), using=using)
         refused = [old for old in olds if old.pk not in begun]
         return begun | _refusals(refused, results, rows, using)
 
 
 def _result(
-    old: Job, row: Key | None, busy: Collection[UUID], names: Callable[[str], frozenset[str]]
+    old: Job,
+    row: Key | None,
+    busy: Collection[UUID],
+    whole: Collection[UUID],
+    names: Callable[[str], frozenset[str]],
 ) -> RunAgainResult:
     if old.key is None:
         return RunAgainResult.NO_KEY
     if row is not None and row.name != old.name and row.name not in names(old.name):
         return RunAgainResult.KEY_TAKEN
-    return RunAgainResult.KEY_BUSY if old.pk in busy else RunAgainResult.ENQUEUED
+    if old.pk in busy:
+        return RunAgainResult.KEY_BUSY
+    return RunAgainResult.ENQUEUED if old.pk in whole else RunAgainResult.PARENT_GONE
 
 
 def _refusals(
@@ -120,18 +130,20 @@ def _unfinished(jobs: Iterable[Job], using: str) -> dict[Place, tuple[UUID, int]
 # Writes.
 
 
-def _copies(olds: list[Any], rows: dict[Place, Key], using: str) -> list[NewJob]:
-    """Return the jobs that do the same work again. They may start at any time: no ``expires`` is copied."""
+def _copies(
+    olds: list[Any], rows: dict[Place, Key], kept: dict[UUID, dict[str, Any]], using: str
+) -> list[NewJob]:
+    """Return the jobs that do the same work again. No ``expires`` is copied."""
     tags: dict[UUID, list[tuple[str, str]]] = {old.pk: [] for old in olds}
     for tag in Tag.objects.using(using).filter(job_id__in=tags).order_by("pk").readable():
         tags[tag.job_id].append((tag.key, tag.value))
     return [
         NewJob(
             id=job_id,
-            run_after=None,
             backoff=old.backoff,
             tags=tuple(tags[old.pk]),
             intent=_intent(old, rows.get(_place(old))),
+            **kept[old.pk],
             **{name: getattr(old, f"stored_{name}") for name in _COPIED},
         )
         for job_id, old in zip(new_ids(len(olds)), olds, strict=True)

@@ -241,7 +241,7 @@ def test_a_repeated_workflow_finds_its_jobs_and_other_parents_are_refused():
     assert step.using(key="pack", on_conflict="replace").enqueue(2).state is JobState.WAITING
     first.cancel()
     [new] = operations.run_again([first.id]).values()
-    assert Job.objects.get(pk=new.job_id).state == JobState.READY
+    assert Job.objects.get(pk=new.job_id).state == JobState.WAITING
 
 
 def test_a_prepared_enqueue_keeps_its_parents():

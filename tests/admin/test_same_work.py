@@ -1,0 +1,77 @@
+"""However a job is started, it has the same parents and the same earliest time, or the user is asked."""
+
+import re
+from datetime import timedelta
+
+import pytest
+from django.utils import timezone
+
+from django_backwave import JobState, operations
+from django_backwave.models import Job
+from django_backwave.testing import run_jobs
+from tests.admin.conftest import told, url
+from tests.admin.test_enqueue import send
+from tests.store.latches.handlers import doomed, joined, step
+from tests.store.latches.support import many
+
+pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+
+WAYS = {
+    "requeue": lambda client, job_id: operations.requeue([job_id]),
+    "run again": lambda client, job_id: operations.run_again([job_id]),
+    "copy": lambda client, job_id: send(client, url("job", "enqueue", job_id)),
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("has_started", [False, True])
+def test_a_first_start_that_is_still_to_come_is_kept(superuser, way, has_started):
+    due = timezone.now() + timedelta(days=30)
+    result = step.using(key="close", run_after=due).enqueue()
+    Job.objects.update(attempt=int(has_started))
+    result.cancel()
+
+    WAYS[way](superuser, result.id)
+
+    assert (Job.objects.get(state=JobState.READY).due_at == due) is not has_started
+
+
+@pytest.mark.parametrize("way", ["run again", "copy"])
+def test_a_repeated_callback_has_its_parents_or_is_refused(superuser, way):
+    parents = many(3)
+    callback = joined.using(key="sum", after=parents[::-1]).enqueue()
+    run_jobs()
+
+    WAYS[way](superuser, callback.id)
+    assert [run.result.output for run in run_jobs()] == [[2, 1, 0]]
+
+    Job.objects.filter(pk=parents[0].id).delete()
+    if way == "run again":
+        assert [each.result.name for each in operations.run_again([callback.id]).values()] == ["PARENT_GONE"]
+    else:
+        assert "has been deleted" in told(superuser.post(url("job", "enqueue", callback.id)))[0]
+    assert run_jobs() == []
+
+
+def test_jobs_with_different_parents_are_run_again_at_once():
+    parents = many(2)
+    jobs = [joined.using(key=f"sum:{n}", after=parents[:n]).enqueue() for n in range(3)]
+    run_jobs()
+
+    operations.run_again([each.id for each in jobs])
+
+    assert sorted(run.result.output for run in run_jobs()) == [[], [0], [0, 1]]
+
+
+def test_the_child_of_a_dead_letter_offers_its_requeue_and_asks_before_it_runs_alone(superuser):
+    parent = doomed.enqueue()
+    child = step.using(after=parent).enqueue()
+    run_jobs(raise_errors=False)
+    requeue, run_now = url("job", "requeue", parent.id), url("job", "run_now", child.id)
+
+    page = superuser.get(url("job", "change", child.id)).text
+    forms = re.findall('<form[^>]* action="(.*?)"', page)
+
+    assert (requeue in forms, run_now in forms, f'href="{run_now}"' in page) == (True, False, True)
+    assert "without its parents?" in superuser.get(run_now).text
+    assert Job.objects.get(pk=child.id).state == JobState.WAITING
