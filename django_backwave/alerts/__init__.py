@@ -10,9 +10,9 @@ from django.conf import settings
 from django.core import mail
 from django.core.exceptions import ImproperlyConfigured
 
-from django_backwave.alerts.digest import Digest
+from django_backwave.alerts.digest import Digest, Problem
 
-__all__ = ["Digest", "mail_admins"]
+__all__ = ["Digest", "Problem", "mail_admins"]
 
 
 def mail_admins(digest: Digest) -> None:

@@ -1,7 +1,8 @@
 """Decides which findings are news. Instants are seconds since the epoch."""
 
-from collections.abc import Mapping
-from typing import NamedTuple
+from ast import literal_eval
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 #: Seconds for which a finding must last to be reported, and be gone to be resolved. Deploys take less.
 OPENS_AFTER, CLEARS_AFTER = 45.0, 300.0
@@ -23,10 +24,23 @@ class Finding(NamedTuple):
     is_news: bool = False  # it stays so until a digest has been delivered
     told_at: float | None = None
     was_gone: bool = False  # the last look has not found it
+    number: int | None = None  # of jobs or attempts
+    queues_used: Sequence[str] = ()  # by the jobs that the project's function enqueued when it was told
 
 
 #: By a key that doesn't change with counts and ages.
 type Findings = Mapping[str, Finding]
+
+
+def key_of(database: str, rule: str, queue: str | None, subject: object) -> str:
+    """Return a finding's key. Earlier releases write the same."""
+    return repr((database, rule, queue, subject))
+
+
+def about(key: str) -> tuple[str, str | None, Any]:
+    """Return the rule, the queue and the subject in a key."""
+    _, rule, queue, subject = literal_eval(key)
+    return rule or "database-away", queue, subject
 
 
 class Unread(NamedTuple):
@@ -55,10 +69,15 @@ def merged(kept: Findings, seen: Findings, now: float, *, unread: Unread, at_onc
             if is_news and old.was_gone:  # somebody has cleared the old ones, and believes it is mended
                 old = old._replace(told_at=None)
         else:
+            if old.is_echo:  # it may outlast its cause by a moment
+                old = old._replace(first_seen=now)
             has_lasted = at_once or abs(now - old.first_seen) >= OPENS_AFTER
             is_news = has_lasted and old.told_at is None and not each.is_echo
         found[key] = each._replace(
-            first_seen=old.first_seen, is_news=is_news or old.is_news, told_at=old.told_at
+            first_seen=old.first_seen,
+            is_news=is_news or old.is_news,
+            told_at=old.told_at,
+            queues_used=old.queues_used,
         )
     return found
 
@@ -74,10 +93,21 @@ def is_due(finding: Finding, now: float) -> bool:
     return (finding.is_news and not is_quiet) or is_resolved(finding, now)
 
 
-def told(findings: Findings, now: float) -> Findings:
+def told(findings: Findings, now: float, queues_used: Sequence[str]) -> Findings:
     """Return what is left to keep once a digest has been delivered."""
     return {
-        key: each._replace(is_news=False, told_at=now) if each.is_news else each
+        key: each._replace(is_news=False, told_at=now, queues_used=queues_used) if each.is_news else each
         for key, each in findings.items()
         if not is_resolved(each, now)
     }
+
+
+def waiting_digests(findings: Findings) -> list[str]:
+    """Return the queues to which a digest was handed as a job, and in which jobs don't run now."""
+    used = {queue for each in findings.values() for queue in each.queues_used}
+    stuck = [about(key) for key, each in findings.items() if not each.was_gone]
+    if any(rule == "no-worker" for rule, _, _ in stuck):
+        return sorted(used)
+    return sorted(
+        used & {queue for rule, queue, _ in stuck if rule.startswith(("late", "unserved", "paused"))}
+    )

@@ -2,14 +2,34 @@
 
 from dataclasses import dataclass
 from textwrap import shorten
+from typing import Literal
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave.alerts.decide import Finding, Findings, is_resolved
+from django_backwave.alerts.decide import Finding, Findings, about, is_resolved
 
 #: The findings that each part of a digest lists.
 MOST_LISTED = 10
+
+
+#: The rules whose subject is a job name, or a job name and an error.
+_OF_A_NAME = {"given-up", "failing", "unserved-name", "unroutable", "no-progress", "slot-kept", "paused"}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Problem:
+    """One line of a digest. ``key`` stays the same until it is resolved."""
+
+    key: str
+    state: Literal["new", "open", "resolved"]
+    rule: str
+    database: str
+    queue: str | None
+    job_name: str | None
+    count: int | None
+    text: str
+    link: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -19,6 +39,7 @@ class Digest:
     subject: str
     text: str
     is_all_clear: bool
+    problems: tuple[Problem, ...] = ()
 
 
 def digest_of(findings: Findings, now: float, *, overview: str) -> Digest:
@@ -45,7 +66,27 @@ def digest_of(findings: Findings, now: float, *, overview: str) -> Digest:
     ]
     parts.append(overview and _("Overview: %(url)s") % {"url": overview})
     text = "\n\n".join(filter(None, parts))
-    return Digest(subject=f"BackWave: {subject}", text=text, is_all_clear=not (new or still))
+    known = (item for item in findings.items() if item[1].is_news or item[1].told_at is not None)
+    problems = tuple(_problem(key, each, now) for key, each in known)
+    return Digest(
+        subject=f"BackWave: {subject}", text=text, is_all_clear=not (new or still), problems=problems
+    )
+
+
+def _problem(key: str, finding: Finding, now: float) -> Problem:
+    rule, queue, subject = about(key)
+    name = subject[0] if isinstance(subject, tuple) else subject
+    return Problem(
+        key=key,
+        state="resolved" if is_resolved(finding, now) else "new" if finding.is_news else "open",
+        rule=rule,
+        database=finding.database,
+        queue=queue,
+        job_name=name if rule in _OF_A_NAME else None,
+        count=finding.number,
+        text=finding.text,
+        link=finding.url,
+    )
 
 
 def _part(heading: str, findings: list[Finding]) -> str:

@@ -18,7 +18,8 @@ def check_alerts(**_: Any) -> list[CheckMessage]:
     return [
         Warning(
             f"Alerts would reach nobody, because {cause}.",
-            hint="Set ADMINS and a backend that sends mail, then run manage.py sendtestemail --admins.",
+            hint="Set ADMINS and a backend that sends mail at once, or name a function of your own in ALERT. "
+            "manage.py sendtestemail --admins tries the backend.",
             id="django_backwave.W040",
         )
     ]
@@ -30,4 +31,8 @@ def _why_unsent() -> str:
     given: Any = settings  # MAILERS replaces EMAIL_BACKEND in Django 6.1
     backend = given.MAILERS.get("default", {}).get("BACKEND", "") if given.is_overridden("MAILERS") else ""
     backend = backend or (given.EMAIL_BACKEND if given.is_overridden("EMAIL_BACKEND") else "")
+    office = getattr(settings, "POST_OFFICE", {})
+    is_put_off = office.get("CELERY_ENABLED") and office.get("DEFAULT_PRIORITY") != "now"
+    if conf.has_celery() and backend.startswith(("djcelery_email.", *["post_office."] * bool(is_put_off))):
+        return f"{backend} sends mail through a job, which waits while workers are dead or stuck"
     return f"{backend} sends no mail" if backend.startswith(_UNSENT) and not settings.DEBUG else ""

@@ -140,6 +140,15 @@ def _is_duration(value: Any, least: float = 0.0) -> bool:
     return bool(duration(value, least=least))
 
 
+def _are_thresholds(value: Any, *, of_queue: bool = False) -> bool:
+    return isinstance(value, dict) and all(
+        isinstance(each, dict) and all(_are_thresholds(its, of_queue=True) for its in each.values())
+        if name == "queues" and not of_queue
+        else name in conf.THRESHOLDS and (each is None or _is_duration(each))
+        for name, each in value.items()
+    )
+
+
 def _is_size(value: Any) -> bool:
     return isinstance(value, int) and not isinstance(value, bool) and value > 0
 
@@ -193,6 +202,11 @@ RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
     "METRICS_TOKEN": (
         lambda value: value is None or conf.metrics_token() is not None,
         f"a secret of at least {conf.SHORTEST_TOKEN} ASCII characters, or None",
+    ),
+    "THRESHOLDS": (
+        _are_thresholds,
+        f"a dict with positive seconds, timedeltas or None for any of {', '.join(conf.THRESHOLDS)}, "
+        'and under "queues" such a dict for each queue that differs',
     ),
     "ALERT": (
         lambda value: value is None or _takes_digest(value),

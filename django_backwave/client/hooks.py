@@ -81,11 +81,17 @@ def _imported(key: str, path: str) -> Callable[..., Any]:
     return found  # type: ignore[no-any-return]
 
 
+#: If it is set, it gets the queue of each job that is enqueued in this context.
+queues_used: ContextVar[set[str] | None] = ContextVar("backwave_queues_used", default=None)
+
+
 def headers_for(task: AnyTask, count: int = 1) -> str | None:
     """Ask the ``ON_ENQUEUE`` hooks for the headers of jobs of a task, as JSON text; None: there are none.
 
     Where two hooks give the same name the later one wins. Raises InvalidJob, which names the hook.
     """
+    if (used := queues_used.get()) is not None:
+        used.add(task.queue_name)
     hooks = _hooks("ON_ENQUEUE")
     if not hooks:
         return None

@@ -15,6 +15,7 @@ from django_backwave.client import discovery, registry
 from django_backwave.core.states import GIVEN_UP, AttemptOutcome
 from django_backwave.core.tally import DIFFERENT, MOST_QUEUES, SAME, UNTIMED, summed, upper_bound
 from django_backwave.monitoring import rules
+from django_backwave.monitoring.attention import without_echoes
 from django_backwave.monitoring.findings import consumers_of
 from django_backwave.monitoring.health import with_kept_dead
 from django_backwave.monitoring.reads.figures import Figures
@@ -25,7 +26,8 @@ from django_backwave.store.reads import tally
 #: The type, the labels besides "database", and the help text of each metric.
 METRICS = {
     "up": ("gauge", (), "1 if the database answered in time."),
-    "needs_attention": ("gauge", ("rule",), "What each rule finds under the thresholds of the overview."),
+    "needs_attention": ("gauge", ("rule",), "What each rule finds under the setting THRESHOLDS."),
+    "problems": ("gauge", ("rule", "queue"), "The same by queue, without what only follows from another."),
     "queue_jobs": (
         "gauge",
         ("queue", "state"),
@@ -120,10 +122,14 @@ def _declared(figures: Figures) -> set[tuple[str, str]]:
 
 
 def _gauges(figures: Figures) -> Iterator[tuple[Series, float]]:
-    concerns = list(rules.judge(figures, rules.ATTENTION))
+    found = list(rules.found(figures, rules.WATCHED))
+    concerns = list(filter(rules.needs_attention, found))
     by_rule = Counter(each.rule for each in concerns)
-    yield from ((("needs_attention", "", rule), by_rule[rule]) for rule in rules.asked(rules.ATTENTION))
-    unserved = {each.queue for each in concerns if each.word == "unserved"}
+    yield from ((("needs_attention", "", rule), by_rule[rule]) for rule in rules.WATCHED)
+    yield from Counter(
+        ("problems", "", each.rule, each.queue or "") for each in without_echoes(concerns)
+    ).items()
+    unserved = {each.queue for each in found if each.word == "unserved" and not each.excused}
     is_counted = not any(counts.more for counts in figures.dead.values())
     for queue in figures.queues(queue for queue, _ in _declared(figures))[:MOST_QUEUES]:
         backlog = figures.backlog(queue)
@@ -136,7 +142,7 @@ def _gauges(figures: Figures) -> Iterator[tuple[Series, float]]:
         yield ("queue_oldest_due_age_seconds", "", queue), figures.ages.get(queue, 0)
         yield ("queue_paused", "", queue), queue in figures.paused.queues
         yield ("queue_unserved", "", queue), queue in unserved
-    for wait in figures.lane_waits:
+    for wait in reversed(figures.lane_waits):  # the longest of a series comes last, and stays
         if wait.cause is not Cause.WORKERS:
             yield ("limit_oldest_wait_seconds", "", wait.queue, wait.limit, wait.cause.value), wait.age
     yield ("messages_oldest_age_seconds", ""), figures.unsent.age if figures.unsent else 0

@@ -58,7 +58,7 @@ MOST_AT_ONCE, MOST_STARTS, LONGEST_PERIOD = 1000, 10**9, 31 * 24 * 3600
 #: The limits of one job.
 MOST_LIMITS = 10
 
-#: Seconds after which a wait needs attention.
+#: Seconds for which a handler may run on after its attempt has ended, before that needs attention.
 LATE = 60.0
 
 #: Seconds after which a handler that has no time-out and reports no progress may have hung.

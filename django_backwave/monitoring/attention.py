@@ -1,6 +1,5 @@
 """Turns the verdicts into the overview's lines and badges: each cause once, and dead letters by error."""
 
-import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from functools import partial
@@ -11,7 +10,8 @@ from django.utils.translation import gettext_lazy, ngettext
 from django_backwave.core.states import JobState
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import Concern
-from django_backwave.monitoring.reads.figures import Figures
+from django_backwave.monitoring.reads import latches
+from django_backwave.monitoring.reads.figures import MOST_READ, Figures
 from django_backwave.store.reads.failures import is_class_name
 from django_backwave.store.reads.queues import Number
 
@@ -30,13 +30,27 @@ WORDS = {
     "paused": gettext_lazy("paused"),
 }
 
-#: For a rule, those that name its cause better if they speak of the same queue or schedule.
+_UNSERVED = ("unserved", "unserved-lane", "undeclared-limit")
+
+#: For a rule, those that name its cause better if they speak of the same queue, schedule or running job.
 _BETTER = {
-    "late": ("unserved", "unserved-lane", "undeclared-limit"),
-    "unsent": ("late", "unserved"),
-    "undelivered": ("late", "unserved"),
+    "late": (*_UNSERVED, "unsent", "undelivered"),
+    "unsent": _UNSERVED,
+    "undelivered": _UNSERVED,
+    "no-progress": ("late", "behind-limit", "schedule-blocked"),
+    "schedule-blocked": (*_UNSERVED, "late", "behind-limit", "unserved-name", "limit-stopped"),
     "schedule-late": ("schedule-unserved",),
 }
+
+#: What is no news while no worker is alive.
+_NEEDS_A_WORKER = {
+    name
+    for name, rule in rules.RULES.items()
+    if rule.word in ("late", "behind", "blocked", "unserved", "silent")
+} - {"no-worker", "no-consumer", "consumer-stuck"}
+
+#: The groups of dead letters, the largest first, whose waiting children are counted.
+MOST_COUNTED = 10
 
 
 def tone(word: str) -> str:
@@ -50,53 +64,43 @@ def concerns(figures: Figures) -> Iterator[Concern]:
     try:
         found.extend(judged(figures))
     finally:
-        failing = {each.subject: each for each in found if each.rule == "failing"}
-        yield from (_with_failures(each, failing.get(each.subject)) for each in groups)
+        yield from groups
         yield from without_echoes(each for each in found if each.subject not in figures.given_up)
 
 
 def judged(figures: Figures) -> Iterator[Concern]:
     """Yield what needs attention besides dead letters, also what only follows from something else."""
-    return rules.judge(figures, {**rules.ATTENTION, "given-up": math.inf})
-
-
-def _with_failures(group: Concern, failing: Concern | None) -> Concern:
-    """Return one line for a job and error that is both given up and failing."""
-    if failing is None:
-        return group
-    more = _("That error hit %(count)s attempts in the last hour.") % {"count": f"{failing.value:,}"}
-    return group._replace(text=f"{group.text} {more}", rule=failing.rule)
+    return rules.judge(figures, (name for name in rules.WATCHED if name != "given-up"))
 
 
 def without_echoes(concerns: Iterable[Concern]) -> list[Concern]:
     """Leave out the concerns that only follow from another one."""
-    found = list(concerns)
-    about = {(each.rule, each.queue or each.subject) for each in found}
-    named = {each.rule for each in found}
-    echoes = {"no-worker"} if named & {"unserved", "unserved-lane"} else set()
-    echoes |= {"schedule-unserved"} if "no-worker" in named else set()
+    found = [each for each in concerns if not each.is_echo]
+    if any(each.rule == "no-worker" for each in found):
+        found = [each for each in found if each.rule not in _NEEDS_A_WORKER]
+    about = {(each.rule, topic) for each in found for topic in _topics(each)}
     unknown = {(each.queue, each.subject) for each in found if each.rule == "unserved-name"}
+    # Queues that wait for the same slots are one problem.
+    first = {each.blocker: each for each in reversed(found) if each.rule == "late"}
     return [
         each
         for each in found
-        if each.rule not in echoes
-        and not (each.rule == "unroutable" and (each.queue, each.subject) in unknown)
-        and not any(
-            (rule, each.queue or each.subject) in about
-            for rule in _BETTER.get(each.rule, ())
-            if rule not in echoes
-        )
+        if not (each.rule == "unroutable" and (each.queue, each.subject) in unknown)
+        and not (each.rule == "late" and each.blocker and each is not first[each.blocker])
+        and not any((rule, topic) in about for rule in _BETTER.get(each.rule, ()) for topic in _topics(each))
     ]
 
 
+def _topics(concern: Concern) -> Iterator[object]:
+    return filter(None, (concern.queue or concern.subject, concern.blocker))
+
+
 def queue_words(figures: Figures) -> dict[str, list[str]]:
-    """Return the badges of the queues that have any, the worst first. A pause shows from its first second."""
-    words: defaultdict[str, set[str]] = defaultdict(
-        set, {queue: {"paused"} for queue in figures.paused.queues}
-    )
-    for each in without_echoes(judged(figures)):
-        if each.queue is not None:
-            words[each.queue].add(each.word)
+    """Return the badges of each queue, the worst first. A pause and a lack of workers show at once."""
+    words = defaultdict[str, set[str]](set, {queue: {"paused"} for queue in figures.paused.queues})
+    unserved = (each for each in rules.found(figures, _UNSERVED) if not each.excused)
+    for each in without_echoes(each for each in (*unserved, *judged(figures)) if each.queue is not None):
+        words[str(each.queue)].add(each.word)
     for queue in (queue for counts in figures.dead.values() for queue in counts.by_queue):
         words[queue].add("given-up")
     return {queue: [word for word in WORDS if word in its] for queue, its in words.items()}
@@ -113,7 +117,8 @@ def group_query(name: str, error: str | None) -> dict[str, str]:
 
 def _given_up(figures: Figures) -> Iterator[Concern]:
     """Yield a line for each job and error in place of the rule's line for each queue."""
-    for (name, error), ids in sorted(figures.given_up.items(), key=lambda item: -len(item[1])):
+    groups = sorted(figures.given_up.items(), key=lambda item: -len(item[1]))
+    for rank, ((name, error), ids) in enumerate(groups):
         text = ngettext(
             "%(number)s job of %(name)s was dead-lettered: %(error)s.",
             "%(number)s jobs of %(name)s were dead-lettered: %(error)s.",
@@ -127,6 +132,10 @@ def _given_up(figures: Figures) -> Iterator[Concern]:
             )
         number = Number(value=len(ids), more=figures.more_given_up)
         text %= {"number": number, "name": name, "error": error_label(error)}
+        has_children = rank < MOST_COUNTED and figures.held_by_failures.by_queue
+        if held := has_children and latches.held_children(ids, most=MOST_READ, using=figures.using):
+            more = _("Jobs that wait because of it: %(count)s.")
+            text += " " + more % {"count": Number(value=held, more=held >= MOST_READ)}
         concern = Concern(text, "", len(ids), "job", group_query(name, error), partial(max, ids))
         yield concern._replace(subject=(name, error), rule="given-up", word="given-up")
 

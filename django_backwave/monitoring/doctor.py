@@ -5,9 +5,9 @@ from dataclasses import replace
 from datetime import datetime
 from functools import partial
 
+from django_backwave import conf
 from django_backwave.base.wordings import reason
 from django_backwave.client import registry
-from django_backwave.core.bounds import LATE
 from django_backwave.models.readable import skipping
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.doctor_checks import Limits, Result, Severity, steps
@@ -84,22 +84,21 @@ def _check_steps(known: Collection[str] | None, limits: Limits, using: str) -> I
     return steps.check_words(declared, limits, using=using)
 
 
-def _thresholds(limits: Limits) -> rules.Thresholds:
-    return {
-        **rules.ATTENTION,
-        "max_due_age": limits.due_age,
-        "max_dead": limits.dead,
-        "max_paused": limits.pause_age,
-        "max_running": limits.running,
-        "require_served": LATE,  # a deploy may leave a queue alone for a moment
-        **dict.fromkeys(("lapsed", "untold", "unroutable", "schedule-late"), min(LATE, limits.due_age)),
-    }
+def _given(limits: Limits) -> rules.Thresholds:
+    """Return the thresholds of the flags. The setting has the others."""
+    flags = {"max_due_age": limits.due_age, "max_paused": limits.pause_age, "max_running": limits.running}
+    given = rules.thresholds_of(flags | {"max_dead": limits.dead})
+    if limits.due_age is not None:  # it is a bound for backlogs, and these are none
+        brief = min(conf.threshold("max_standstill", None), limits.due_age)
+        given |= dict.fromkeys(("lapsed", "untold", "unroutable", "schedule-late"), brief)
+        given["schedule-failing"] = rules.ANY
+    return given
 
 
 def _check(check: str, figures: Figures, elsewhere: Sequence[Figures], limits: Limits) -> Iterator[Result]:
     def concerns(of: Figures) -> list[Concern]:
         its = [name for name, rule in rules.RULES.items() if rule.check == check]
-        return list(rules.beyond(rules.found(of, its), _thresholds(limits)))
+        return [each for each in rules.found(of, its) if rules.needs_attention(each, _given(limits))]
 
     with skipping():
         found = concerns(figures)

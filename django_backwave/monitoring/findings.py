@@ -16,7 +16,7 @@ from django_backwave.base.durations import seconds_between
 from django_backwave.base.wordings import for_sqlite, reason, visible
 from django_backwave.client import discovery
 from django_backwave.core.bridge import MESSAGES, OUTBOX
-from django_backwave.core.states import GIVEN_UP
+from django_backwave.core.states import CANCELLED, GIVEN_UP, RUNNING
 from django_backwave.core.tally import Span
 from django_backwave.features.schedules.declared import declared_rules
 from django_backwave.features.schedules.reads import Condition, Status
@@ -31,8 +31,8 @@ from django_backwave.store.reads.failures import failed_with, is_class_name
 from django_backwave.store.reads.pauses import MOST_NAMED, all_paused
 from django_backwave.store.reads.queues import MOST
 
-#: A job is failing from this many equal errors in an hour, if they are this share of its tries.
-FAILURES, SHARE = 10, 0.1
+#: A job is failing from this many equal errors in an hour, if none succeeded in so many minutes of them.
+FAILURES, WITHOUT_SUCCESS = 10, 30
 
 
 class Concern(NamedTuple):
@@ -42,6 +42,8 @@ class Concern(NamedTuple):
     read the database. ``brief`` replaces the text in the problems of the health check and the status.
     ``excused``: its jobs are paused or due later. ``subject``: what it is about besides its queue, such as a
     job name, a job name and error, or a schedule. ``gate``: its limit and tenant; alerts omit the latter.
+    ``moves``: what it waits behind is busy, and not stuck. ``blocker``: the running job that it waits behind.
+    ``is_echo``: it belongs to the line of a dead letter.
     """
 
     text: str
@@ -57,6 +59,9 @@ class Concern(NamedTuple):
     rule: str = ""
     word: str = ""
     gate: str = ""
+    moves: bool = False
+    blocker: str = ""
+    is_echo: bool = False
 
     @property
     def problem(self) -> str:
@@ -101,7 +106,11 @@ def given_up(figures: Figures) -> Iterator[Concern]:
 
 def held(figures: Figures) -> Iterator[Concern]:
     """The jobs of each queue that wait for a failed parent."""
-    for queue in sorted(figures.held_by_failures.by_queue):
+    queues = sorted(figures.held_by_failures.by_queue)
+    by_cancelled = (
+        children.held(most=MOST_READ, using=figures.using, by=[CANCELLED]).by_queue if queues else {}
+    )
+    for queue in queues:
         count = figures.held_by_failures.of(queue)
         text = ngettext(
             "%(count)s job of the queue %(queue)s waits for a failed job.",
@@ -116,6 +125,7 @@ def held(figures: Figures) -> Iterator[Concern]:
             {"waits": "held", "queue": queue},
             partial(children.one_held, queue, using=figures.using),
             queue,
+            is_echo=queue not in by_cancelled,
         )
 
 
@@ -135,9 +145,11 @@ def untold(figures: Figures) -> Iterator[Concern]:
 
 
 def failing(figures: Figures) -> Iterator[Concern]:
-    """The jobs and errors with many failures in the last hour."""
-    for (name, error), (count, tries) in sorted(figures.failures.items(), key=lambda item: -item[1][0]):
-        if count >= FAILURES and count / tries >= SHARE:
+    """The jobs that have failed again and again for a while. Retries that succeed need nobody."""
+    many = [item for item in figures.failures.items() if item[1][0] >= FAILURES]
+    lately = tally.by_name(figures.last(WITHOUT_SUCCESS, Span.MINUTE), using=figures.using) if many else {}
+    for (name, error), (count, tries) in sorted(many, key=lambda item: -item[1][0]):
+        if not lately[name].work.done and 0 < lately[name].errors[error] < count:
             text = _("%(count)s of %(tries)s attempts of %(name)s failed in the last hour: %(error)s.")
             text %= {"count": f"{count:,}", "tries": f"{tries:,}", "name": visible(name), "error": error}
             example = partial(_failed_job, figures, name, error)
@@ -161,11 +173,17 @@ def late(figures: Figures) -> Iterator[Concern]:
     """The wait of each queue's oldest due job, and of an older one that is paused."""
     for queue, age in sorted(figures.ages.items(), key=lambda item: -item[1]):
         in_lane = [each.job_id for each in figures.lane_waits if (each.queue, each.age) == (queue, age)]
-        known = in_lane or [each.job_id for each in figures.put_off if (each.queue, each.age) == (queue, age)]
-        yield _late(figures, queue, age)._replace(
+        put_off = [each.job_id for each in figures.put_off if (each.queue, each.age) == (queue, age)]
+        known = in_lane or put_off
+        found = _late(figures, queue, age)._replace(
             query={"state": "waiting" if in_lane else "ready", "queue": queue},
             example=_the(known[0]) if known else partial(_waiting_job, figures, queue),
+            moves=not put_off and figures.movement.of_queue(queue, age),
         )
+        serving = [] if found.moves else [each for each in figures.workers if each.serves(queue)]
+        if serving and (busy := verdicts.slots_busy(serving, figures.holders, figures.at)):
+            found = found._replace(text=f"{found.text} {busy.text}", blocker=busy.values.get("job", ""))
+        yield found
     for queue, age in figures.ages_with_paused.items():
         if age > figures.ages.get(queue, -1):
             yield _late(figures, queue, age)._replace(excused=True)
@@ -283,13 +301,12 @@ def silent(figures: Figures) -> Iterator[Concern]:
 
 
 def no_progress(figures: Figures) -> Iterator[Concern]:
-    """The running job of each name that has shown no progress for longest, if it has no time-out."""
-    longest: dict[str, Concern] = {}
+    """The running job of each queue and name that has shown no progress for longest, without a time-out."""
+    longest: dict[tuple[str, str], Concern] = {}
     for job, said in verdicts.no_progress(figures.leases, figures.at):
-        if job.name not in longest or said.values["seconds"] > longest[job.name].value:
-            longest[job.name] = _of(
-                said, said.values["seconds"], "lease", example=_the(job.pk), subject=job.name
-            )
+        found = _of(said, said.values["seconds"], "lease", example=_the(job.pk), blocker=str(job.pk))
+        if found.value >= longest.get(key := (job.queue, job.name), found).value:
+            longest[key] = found._replace(queue=job.queue, subject=job.name)
     return iter(longest.values())
 
 
@@ -304,9 +321,9 @@ def kept_slots(figures: Figures) -> Iterator[Concern]:
 
 def behind_limit(figures: Figures) -> Iterator[Concern]:
     """The longest waits for a place."""
-    return (
-        _in_lane(each.behind(), each.age, each) for each in figures.lane_waits if each.cause is Cause.FULL
-    )
+    for each in figures.lane_waits:
+        if each.cause is Cause.FULL:
+            yield _in_lane(each.behind(), each.age, each)._replace(moves=not each.stands_still)
 
 
 def stopped_limits(figures: Figures) -> Iterator[Concern]:
@@ -354,18 +371,19 @@ def unsent(figures: Figures) -> Iterator[Concern]:
     """The oldest message. One that RabbitMQ does not take is put off, so its queue is not late."""
     if oldest := figures.unsent:
         brief = f"A message has been unsent for {oldest.age:.0f} s."
-        yield _put_off("unsent", MESSAGES, oldest.age, oldest.job_id)._replace(brief=brief)
+        yield _put_off(figures, "unsent", MESSAGES, oldest.age, oldest.job_id)._replace(brief=brief)
 
 
 def undelivered(figures: Figures) -> Iterator[Concern]:
     """The oldest job in the outbox. It is put off too, while the jobs' database is away."""
     if oldest := figures.undelivered:
-        yield _put_off("undelivered", OUTBOX, oldest.age, oldest.job_id)
+        yield _put_off(figures, "undelivered", OUTBOX, oldest.age, oldest.job_id)
 
 
-def _put_off(wording: str, queue: str, age: float, job_id: UUID | None) -> Concern:
+def _put_off(figures: Figures, wording: str, queue: str, age: float, job_id: UUID | None) -> Concern:
     query = {"state": "ready", "queue": queue}
-    return _of(reason(wording, seconds=age), age, "job", query=query, example=_the(job_id), queue=queue)
+    found = _of(reason(wording, seconds=age), age, "job", query=query, example=_the(job_id), queue=queue)
+    return found._replace(moves=figures.movement.of_queue(queue, age, only_successes=True))
 
 
 def consumers_of(figures: Figures) -> dict[str, int]:
@@ -424,7 +442,12 @@ def blocked_schedules(figures: Figures) -> Iterator[Concern]:
         if each.blocked_for and (job := each.last_job):
             excused = job.queue in figures.paused.queues or job.name in figures.paused.names
             yield _schedule(each, each.blockage(), each.blocked_for)._replace(
-                example=_the(job.pk), excused=excused
+                example=_the(job.pk),
+                excused=excused,
+                queue=job.queue,
+                blocker=str(job.pk),
+                # If the job waits, its queue's rules say whether it is stuck.
+                moves=job.state != RUNNING or figures.movement.of_job(job.pk, job.queue),
             )
 
 

@@ -1,16 +1,17 @@
 """The one list of rules by which work counts as stuck. A feature that adds a way to wait adds its rule here.
 
-A rule yields what it finds, however small, and names the threshold that judges it. The overview, the health
-check, the metrics, ``backwave_status`` and the doctor differ only in their thresholds.
+A rule yields what it finds, however small, and names the threshold that judges it. ``needs_attention`` judges
+by the setting ``THRESHOLDS``, and ``beyond`` by the flags or parameters that a caller has given.
 """
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from django_backwave.core.bounds import LATE, LONG_RUN
+from django_backwave import conf
 from django_backwave.monitoring import findings
 from django_backwave.monitoring.findings import Concern
+from django_backwave.monitoring.reads import verdicts
 from django_backwave.monitoring.reads.figures import Figures
 
 #: The highest value that passes, by the name of a threshold or of one rule. A rule without one is not asked.
@@ -18,9 +19,6 @@ type Thresholds = Mapping[str, float]
 
 #: The threshold that lets nothing pass.
 ANY = -math.inf
-
-#: Seconds after which a pause may have been forgotten.
-LONG_PAUSE = 3600.0
 
 
 class Rule(NamedTuple):
@@ -67,17 +65,8 @@ RULES = {
     "schedule-disputed": Rule("disputed", "notice", "schedules", findings.disputed_schedules),
 }
 
-#: What needs attention: on the overview, in the metrics, and in the warnings of ``backwave_status``.
-ATTENTION: Thresholds = {
-    "max_due_age": LATE,
-    "max_dead": 0,
-    "max_paused": LONG_PAUSE,
-    "max_running": LONG_RUN,
-    "require_served": ANY,
-    "no_worker": ANY,
-    "notice": ANY,
-    "schedule-failing": ANY,
-}
+#: The rules that the overview, alerts and the metrics ask.
+WATCHED = [name for name in RULES if name != "many-due"]
 
 
 def thresholds_of(options: Mapping[str, object]) -> dict[str, float]:
@@ -111,6 +100,18 @@ def beyond(concerns: Iterable[Concern], thresholds: Thresholds, *, excuse: bool 
             yield each
 
 
-def judge(figures: Figures, thresholds: Thresholds) -> Iterator[Concern]:
-    """Yield what exceeds these thresholds, and read only what that takes."""
-    return beyond(found(figures, asked(thresholds)), thresholds)
+def needs_attention(concern: Concern, given: Thresholds | None = None) -> bool:
+    """Whether people should hear of it. The thresholds that are ``given`` replace those of the setting."""
+    name, value = RULES[concern.rule].threshold, concern.value
+    if concern.excused:
+        return False
+    if given and (concern.rule in given or name in given):
+        return value > threshold_of(concern.rule, given)
+    if name in ("max_due_age", "require_served") and concern.rule != "schedule-failing":
+        return value == math.inf or verdicts.is_too_long(concern.queue, value, moves=concern.moves)
+    return name not in ("max_paused", "max_running") or value > conf.threshold(name, concern.queue)
+
+
+def judge(figures: Figures, rules: Iterable[str]) -> Iterator[Concern]:
+    """Yield what needs attention by these rules, also what only follows from something else."""
+    return filter(needs_attention, found(figures, rules))

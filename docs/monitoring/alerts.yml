@@ -1,57 +1,48 @@
+# The thresholds are in the setting BACKWAVE["THRESHOLDS"]. "for" only lets a deploy pass.
 groups:
   - name: backwave
     rules:
       - alert: JobsLate
-        expr: >
-          max by (job, database, queue) (backwave_queue_oldest_due_age_seconds) > 300
-          or label_replace(
-            max by (job, database) (backwave_messages_oldest_age_seconds), "queue", "messages", "", "") > 300
-          or label_replace(
-            max by (job, database) (backwave_outbox_oldest_age_seconds), "queue", "outbox", "", "") > 300
-        for: 5m
+        expr: max by (job, database, queue) (backwave_problems{rule=~"late|unsent|undelivered"}) > 0
+        for: 1m
         annotations:
-          summary: "A job of the queue {{ $labels.queue }} has been due for {{ $value | humanizeDuration }}."
+          summary: "The queue {{ $labels.queue }} stands still, or a job of it has waited too long."
 
       - alert: JobsBehindLimit
-        expr: max by (job, database, queue, limit) (backwave_limit_oldest_wait_seconds{cause="full"}) > 300
-        for: 5m
+        expr: max by (job, database, queue) (backwave_problems{rule="behind-limit"}) > 0
+        for: 1m
         annotations:
-          summary: "The queue {{ $labels.queue }} is {{ $value | humanizeDuration }} behind its limit {{ $labels.limit }}."
+          summary: "Jobs of the queue {{ $labels.queue }} have waited too long for a full limit."
 
       - alert: JobsFailing
-        # A tenth of a job's tries fail, or more jobs are given up than 30 minutes ago. Waits are no tries.
-        expr: >
-          sum by (job, database, queue, job_name) (max by (job, database, queue, job_name, outcome) (
-            rate(backwave_attempts_total{outcome=~"failed|timed_out|abandoned"}[15m])))
-          / sum by (job, database, queue, job_name) (max by (job, database, queue, job_name, outcome) (
-            rate(backwave_attempts_total{outcome!="snoozed"}[15m]))) > 0.1
-          or max by (job, database, queue) (
-            delta(backwave_queue_jobs{state=~"dead_lettered|quarantined"}[30m])) > 0
-        for: 5m
+        expr: max by (job, database, queue) (backwave_problems{rule=~"given-up|failing"}) > 0
+        for: 1m
         annotations:
-          summary: "Jobs fail in the queue {{ $labels.queue }}. {{ $labels.job_name }}"
+          summary: "Jobs have failed for good, or keep failing. {{ $labels.queue }}"
 
       - alert: JobsUnserved
-        expr: max by (job, database, queue) (backwave_queue_unserved) > 0
-        for: 5m
+        expr: >
+          max by (job, database, queue) (
+            backwave_problems{rule=~"no-worker|unserved.*|unroutable|undeclared-limit"}) > 0
+        for: 1m
         annotations:
-          summary: "The queue {{ $labels.queue }} has jobs that no live worker can run."
+          summary: "No worker is alive, or none can run the jobs of a queue. {{ $labels.queue }}"
 
       - alert: JobsNeedAttention
         # All rules that no other alert has, also those of later releases.
         expr: >
-          max by (job, database, rule) (backwave_needs_attention{
-            rule!~"late|unsent|undelivered|behind-limit|failing|unserved.*|unroutable|undeclared-limit|silent"}) > 0
-        for: 15m
+          max by (job, database, rule, queue) (backwave_problems{
+            rule!~"late|unsent|undelivered|behind-limit|given-up|failing|no-worker|unserved.*|unroutable|undeclared-limit|silent"}) > 0
+        for: 1m
         annotations:
           summary: "The rule {{ $labels.rule }} has found something. The admin's overview says what."
 
       - alert: JobsSilent
         # Without the last two lines, all alerts would end when the database goes away.
         expr: >
-          max by (job, database) (max_over_time(backwave_workers{state="silent"}[5m])) > 0
+          max by (job, database) (backwave_problems{rule="silent"}) > 0
           or max by (job, database) (backwave_up) == 0
           or absent(backwave_up)
-        for: 2m
+        for: 1m
         annotations:
           summary: "A worker fell silent while it held jobs, or the metrics can't be read."

@@ -80,6 +80,8 @@ RABBITMQ = {
 }
 
 BACKWAVE = {"METRICS_TOKEN": os.environ.get("METRICS_TOKEN")}
+# No worker serves this queue. The overview says so at once, and not after the usual two minutes.
+BACKWAVE |= {"THRESHOLDS": {"queues": {"abroad": {"max_standstill": 0.01}}}}
 if RABBITMQ["HOST"]:
     BACKWAVE |= {"RABBITMQ": RABBITMQ, "MODULES": ["shop.messages"]}
 

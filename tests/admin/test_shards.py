@@ -304,7 +304,7 @@ def test_odd_aliases_and_many(superuser, mount):
 
 def test_the_main_overview_covers_all_and_a_shard_s_only_itself(superuser, mount):
     mount()
-    here, there = ready(queue="here"), dead()
+    here, there = ready(queue="here", state=6, finished_at=NOW), dead()
 
     main, own = superuser.get(MAIN).text, superuser.get(OTHER).text
 
@@ -387,7 +387,7 @@ def broken(request, monkeypatch):
 
 def test_a_broken_shard_has_a_clear_page_and_holds_up_no_other(superuser, mount, broken):
     mount()
-    job, began = ready(), time.monotonic()
+    job, began = ready(state=6, finished_at=NOW), time.monotonic()
 
     for response in (superuser.get(f"{OTHER}job/"), superuser.post(f"{OTHER}job/{job.pk}/cancel/")):
         assert response.status_code == 503

@@ -31,6 +31,10 @@ class Inbox:
             look(rest=54)
         return self.taken()
 
+    def look(self, *, by_cron):
+        assert look(rest=0 if by_cron else 54)
+        return self.taken()
+
     def cron(self, after=1):
         self.clock.advance(seconds=after)
         call_command("backwave_status", "--alert")

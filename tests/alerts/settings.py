@@ -3,6 +3,7 @@
 BACKWAVE_TEST_BASE    the settings that these extend
 BACKWAVE_TEST_MAILS   the journal that gets the subject of each mail
 BACKWAVE_TEST_ALERT   the setting ALERT, if it is not to mail
+BACKWAVE_TEST_STILL   the threshold max_standstill. A finding then needs no second look.
 """
 
 import os
@@ -16,6 +17,7 @@ globals().update({name: value for name, value in vars(_base).items() if name.isu
 BACKWAVE = _base.BACKWAVE | {
     "ALERT": os.environ.get("BACKWAVE_TEST_ALERT", "django_backwave.alerts.mail_admins") or None,
     "SITE_URL": "https://shop.example.com",
+    "THRESHOLDS": {"max_standstill": float(os.environ.get("BACKWAVE_TEST_STILL", "120"))},
 }
 INSTALLED_APPS = [*_base.INSTALLED_APPS, "tests.alerts.support.Hurried"]
 ADMINS = ["ada@example.com" if django.VERSION >= (6, 0) else ("Ada", "ada@example.com")]

@@ -19,9 +19,11 @@ class Hurried(AppConfig):
     def ready(self):
         from celery.signals import after_setup_logger
 
-        from django_backwave.alerts import add_on
+        from django_backwave.alerts import add_on, decide
 
         add_on.FIRST = add_on.EVERY = float(os.environ.get("BACKWAVE_TEST_LOOK_EVERY", "0.2"))
+        if "BACKWAVE_TEST_STILL" in os.environ:
+            decide.OPENS_AFTER = 0
         after_setup_logger.connect(_add_handlers)
         _add_handlers(logging.root)
 

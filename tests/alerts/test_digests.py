@@ -18,12 +18,16 @@ from django_backwave import operations
 from django_backwave.alerts import job_mails, look, store
 from django_backwave.checks import check_alerts, check_settings
 from django_backwave.compat import tasks_logger
-from django_backwave.models import Alert
+from django_backwave.core.latches import BLOCKING, HOLD
+from django_backwave.models import Alert, Job, Latch
 from django_backwave.monitoring.reads import figures
+from django_backwave.testing import run_jobs
+from tests.amqp.support import echo
 from tests.docs.blocks import DOCS, blocks
 from tests.factories import ready
 from tests.monitoring.support import dead
 from tests.monitoring.why.support import NAME, serve
+from tests.store.latches.support import FATAL, finish, one
 from tests.store.limits.handlers import export
 
 pytestmark = [
@@ -107,12 +111,80 @@ def test_a_deploy_passes_and_a_finding_that_flaps_is_told_once(inbox):
 
 
 def test_what_a_better_finding_explains_is_not_resolved(inbox):
-    inbox.minutes(2, is_served=False)
     ready(queue="default")
+    assert "is late" in inbox.minutes(4)[0].subject
 
-    [digest] = inbox.minutes(7, is_served=False)
+    [digest] = inbox.minutes(9, is_served=False)
 
-    assert "Resolved" not in digest.text
+    assert [(each.rule, each.state) for each in digest.problems] == [("late", "open"), ("no-worker", "new")]
+
+
+def test_a_digest_has_its_problems_as_data(inbox, monkeypatch):
+    [recipe] = (each.code for each in blocks(DOCS / "alerts.md") if "def page_or_post" in each.code)
+    exec(recipe, names := {"page": (page := mock.Mock()), "to_chat": inbox})  # noqa: S102
+    monkeypatch.setattr("tests.alerts.conftest.receive", names["page_or_post"])
+    dead(), dead(), ready(queue="mail")
+
+    _, digest = inbox.minutes(4)
+
+    assert [(each.rule, each.state, each.queue, each.job_name, each.count) for each in digest.problems] == [
+        ("given-up", "open", None, NAME, 2),
+        ("late", "new", "mail", None, None),
+    ]
+    page.assert_called_once_with(digest.problems[1].text, digest.problems[1].link)
+    assert digest.problems[1].link.endswith("?state=ready&queue=mail")
+
+
+def test_findings_are_stored_as_0_4_stores_them(inbox, clock):
+    """That release reads the first ten fields, and writes only those."""
+    at = clock.now.timestamp()
+    key = repr(("default", "late", "mail", None))
+    old = ["default", "The queue mail is late.", "", at, at, 0.0, False, False, at, False]
+    Alert.objects.create(pk=1, findings=json.dumps({key: old}))
+
+    assert inbox.minutes() == []
+    assert json.loads(Alert.objects.get().findings)[key][:10] == [*old[:9], True]
+    [digest] = inbox.minutes(5)
+    assert [(each.rule, each.queue, each.state) for each in digest.problems] == [("late", "mail", "resolved")]
+
+
+def test_children_get_a_line_of_their_own_only_behind_a_cancelled_job(inbox):
+    parents = [one(), one(queue_name="x")]
+    for parent in parents:
+        one(parent, queue_name=parent.task.queue_name)
+    finish(parents[0], FATAL), operations.cancel([parents[1].id])
+    Latch.objects.update(if_failed=HOLD), Job.objects.filter(pk=parents[1].id).update(latching=BLOCKING)
+
+    *_, digest = inbox.minutes(3)
+
+    assert [(each.rule, each.queue) for each in digest.problems] == [("given-up", None), ("held", "x")]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_cron_fails_while_a_digest_waits_in_a_job(inbox, clock, monkeypatch, caplog, is_async):
+    async def later(digest):
+        await echo.aenqueue(digest.subject)
+
+    send = later if is_async else lambda digest: echo.enqueue(digest.subject)
+    monkeypatch.setattr("tests.alerts.conftest.receive", send)
+
+    for _ in range(2):
+        with pytest.raises(CommandError, match="alert_failed"):
+            inbox.cron(300)
+    assert "has put a digest into the queue default" in caplog.text
+
+    assert len(run_jobs()) == 1
+    serve(now=clock.now)
+    inbox.cron()
+
+
+def test_a_drain_reports_a_queue_that_it_has_left_alone(inbox, clock):
+    ready(queue="mail")
+    clock.advance(seconds=600)
+
+    look.look(after_drain=True)
+
+    assert [each.subject for each in inbox.taken()] == ["BackWave: No live worker serves the queue mail."]
 
 
 def test_each_paused_name_is_a_finding(inbox, clock):
@@ -265,6 +337,10 @@ def test_only_a_jobs_end_is_kept_from_a_mail_handler_behind_a_queue(inbox, setti
         ({"ALERT": MAIL, "SITE_URL": "https://a.example"}, ADMINS, ""),
         ({"ALERT": MAIL}, [], "W040"),
         ({"ALERT": MAIL, "SITE_URL": "a.example"}, ADMINS, "E002"),
+        ({"THRESHOLDS": {"max_due_age": None, "queues": {"a": {"max_paused": timedelta(1)}}}}, [], ""),
+        ({"THRESHOLDS": {"max_age": 1}}, [], "E002"),
+        ({"THRESHOLDS": {"queues": {"mail": 60}}}, [], "E002"),
+        ({"THRESHOLDS": {"queues": {"mail": {"max_due_age": "1h"}}}}, [], "E002"),
         ({"ALERT": "shop.missing"}, [], "E002"),
         ({"ALERT": "django.core.mail.mail_admins"}, [], "E002"),
     ],
@@ -281,6 +357,22 @@ def test_a_backend_that_sends_nothing_is_reported(settings):
     settings.MAILERS = {"default": {"BACKEND": backend}}
 
     assert backend in check_alerts()[0].msg
+
+
+@pytest.mark.parametrize(
+    ("backend", "office", "is_reported"),
+    [
+        ("djcelery_email.backends.CeleryEmailBackend", {}, True),
+        ("post_office.EmailBackend", {"CELERY_ENABLED": True}, True),
+        ("post_office.EmailBackend", {"CELERY_ENABLED": True, "DEFAULT_PRIORITY": "now"}, False),
+        ("post_office.EmailBackend", {}, False),
+    ],
+)
+def test_a_backend_that_sends_through_a_job_is_reported(settings, backend, office, is_reported):
+    settings.BACKWAVE, settings.ADMINS = {"ALERT": MAIL, "CELERY_APP": "shop"}, ADMINS
+    settings.MAILERS, settings.POST_OFFICE = {"default": {"BACKEND": backend}}, office
+
+    assert ["through a job" in each.msg for each in check_alerts()] == [True] * is_reported
 
 
 @pytest.mark.parametrize(("more", "text"), [([], "needs BACKWAVE"), (["--max-dead=0"], "no other option")])

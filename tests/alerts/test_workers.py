@@ -10,8 +10,10 @@ from django_backwave.alerts.add_on import Alerts
 from django_backwave.alerts.look import look
 from django_backwave.models import Alert, Job
 from tests import processes
+from tests.alerts import jobs
+from tests.app.models import Entry
 from tests.contrib.celery.conftest import folder, tasks  # noqa: F401
-from tests.monitoring.support import dead
+from tests.monitoring.support import dead, table_locked
 from tests.processes import journal, wait_until
 from tests.worker import handlers
 
@@ -91,6 +93,16 @@ def test_a_drain_does_not_report_its_own_end(settings, after_drain, told):
         assert look(after_drain=after_drain)
 
     assert subjects == told
+
+
+@pytest.mark.only_on("postgres")
+def test_a_worker_whose_slots_all_wait_for_a_lock_says_so(mails):
+    with processes.worker("--poll", "0.05", "--concurrency", "2", **given(mails, still="1")):
+        wait_for_looks(1)
+        with table_locked(Entry):
+            for _ in range(5):
+                jobs.count.enqueue()
+            wait_until(lambda: any("is late" in each and "Every slot" in each for each in journal(mails)))
 
 
 def test_a_function_that_hangs_holds_up_no_job(mails):

@@ -161,7 +161,9 @@ def test_a_newcomer_makes_trouble_and_clears_it(browser, shop):
     wait_for_state(browser, receipt(order), "dead-lettered")
     open_in_admin(browser, shop, "django_backwave/")
     assert browser.all("[data-word=given-up]")
-    assert browser.all("[data-word=held]")
+    assert "Jobs that wait because of it" in browser.text(".bw-verdict")
+    assert not browser.all("[data-word=held]")
+    shoot(browser, "72-overview-children")
 
     browser.click('#bw-failures [href*="/discard/"][href*="send_receipt"]')
     browser.click("#content form [type=submit]")

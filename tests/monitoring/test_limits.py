@@ -146,6 +146,25 @@ def test_a_hung_holder_is_found_among_many_lanes(admin_client):
     assert said(admin_client) == behind("export/tenant:0")
 
 
+def test_a_busy_tenant_is_no_alarm_and_hides_no_stuck_one(admin_client, clock):
+    many(export, "aa")
+    clock.advance(seconds=1)
+    many(export, "bb")
+    start()
+    Job.objects.filter(state=JobState.RUNNING).update(started_at=clock.now, lease_expires_at=after(HOURS))
+    clock.advance(seconds=600)
+    serve(names=NAMES, concurrency=10, limits=[], now=clock.now)
+    progress = {"done": 1, "total": None, "message": "", "at": clock.now.isoformat()}
+
+    Job.objects.filter(lane__endswith="a").update(progress=progress)
+    assert lines(admin_client) == ["behind limit-full"]
+    assert "export/tenant:b" in admin_client.get(PAGE).text
+    assert scrape()[series("export", "full")] == 601
+
+    Job.objects.update(progress=progress)
+    assert lines(admin_client) == []
+
+
 def test_a_stop_is_shown_like_a_pause(admin_client):
     many(both, "a")
     start(queue="other")

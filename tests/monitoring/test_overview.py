@@ -52,9 +52,20 @@ def pause(seconds, **what):
     Pause.objects.update(at=after(-seconds))
 
 
-def failing(failed, done, ago=0):
+def failing(earlier, lately, done=0, ago=59):
     send(report(claimed(queue="default"), FAILED))
-    counted(failed, "ValueError", ago=ago), counted(done)
+    counted(earlier, "ValueError", ago=ago), counted(lately, "ValueError"), counted(done)
+
+
+def running(seconds, *, progress=None, usual=None):
+    """A job has waited for ten minutes, and another has run for so long."""
+    claimed(queue="default"), Job.objects.update(started_at=after(-seconds), timeout_seconds=10**6)
+    if progress is not None:
+        at = after(-progress).isoformat()
+        Job.objects.update(progress={"done": 1, "total": None, "message": "", "at": at})
+    if usual:
+        counted(3, seconds=usual, ago=600)
+    ready(now=after(-600))
 
 
 def silent(seconds):
@@ -68,23 +79,39 @@ CASES = {
     "given up last week": (lambda: dead(now=after(-7 * 86400)), ["given-up given-up"]),
     "given up and failing": (lambda: (dead(), counted(10, "ValueError")), ["given-up given-up"]),
     "quarantined": (lambda: ready(state=6, finished_at=NOW), ["given-up set-aside"]),
-    "a tenth fails": (lambda: failing(10, 90, ago=59), ["failing retry"]),
-    "less than a tenth": (lambda: failing(10, 91), []),
-    "nine failures": (lambda: failing(9, 1), []),
-    "failed an hour ago": (lambda: failing(10, 1, ago=60), []),
-    "late": (lambda: (ready(now=after(-61)), ready(priority=5)), ["late behind"]),
-    "due for a minute": (lambda: ready(now=after(-60)), []),
-    "late in a paused queue": (lambda: (ready(now=after(-99)), pause(3600, queue="default")), []),
-    "late with a paused name": (lambda: (ready(now=after(-99)), pause(1, name=NAME)), []),
+    "keeps failing": (lambda: failing(9, 1), ["failing retry"]),
+    "one success": (lambda: failing(9, 1, done=1), []),
+    "nine failures": (lambda: failing(8, 1), []),
+    "has only begun to fail": (lambda: failing(99, 1, ago=29), []),
+    "has stopped failing": (lambda: failing(99, 0), []),
+    "late": (lambda: (ready(now=after(-121)), ready(priority=5)), ["late behind"]),
+    "due for two minutes": (lambda: ready(now=after(-120)), []),
+    "busy": (lambda: (ready(now=after(-3 * 3600)), counted(1, ago=2)), []),
+    "busy for too long": (lambda: (ready(now=after(-3 * 3600 - 1)), counted(1)), ["late not-known"]),
+    "busy until lately": (lambda: (ready(now=after(-600)), counted(1, ago=3)), ["late not-known"]),
+    "another queue is busy": (lambda: (ready(now=after(-600)), counted(1, queue="x")), ["late not-known"]),
+    "a job has just started": (lambda: running(120), []),
+    "a job runs without a word": (lambda: running(121), ["late not-known"]),
+    "a job reports progress": (lambda: running(9999, progress=120), []),
+    "a job reported progress": (lambda: running(9999, progress=121), ["late not-known"]),
+    "a job takes its usual time": (lambda: running(720, usual=300), []),
+    "a job takes unusually long": (lambda: running(721, usual=300), ["late not-known"]),
+    "late in a paused queue": (lambda: (ready(now=after(-999)), pause(3600, queue="default")), []),
+    "late with a paused name": (lambda: (ready(now=after(-999)), pause(1, name=NAME)), []),
     "late behind a paused name": (
-        lambda: (ready(name="x", now=after(-99)), ready(now=after(-70)), pause(1, name="x")),
+        lambda: (ready(name="x", now=after(-999)), ready(now=after(-700)), pause(1, name="x")),
         ["late not-known"],
     ),
     "long pause": (lambda: (ready(), pause(3601, queue="default")), ["paused queue-paused"]),
     "long pause of a name": (lambda: (ready(), pause(3601, name=NAME)), ["paused name-paused"]),
-    "unserved": (lambda: (serve(queues=["x"]), ready(now=after(-99))), ["unserved queue-unserved"]),
+    "unserved": (lambda: (serve(queues=["x"]), ready(now=after(-121))), ["unserved queue-unserved"]),
+    "unserved for a moment": (lambda: (serve(queues=["x"]), ready(now=after(-120))), []),
+    "late without any worker": (lambda: (serve(now=after(-30)), ready(now=after(-999))), ["unserved"]),
     "unserved, not due": (lambda: (serve(queues=["x"]), ready(now=after(1))), []),
-    "unserved lane": (lambda: (serve(queues=["x"]), ready(state=0, lane="a/")), ["unserved queue-unserved"]),
+    "unserved lane": (
+        lambda: (serve(queues=["x"]), ready(state=0, lane="a/", now=after(-121))),
+        ["unserved queue-unserved"],
+    ),
     "unknown name": (lambda: ready(name="x"), ["unserved name-unknown"]),
     "silent": (lambda: silent(30), ["silent worker-silent"]),
     "not yet silent": (lambda: silent(29), []),
@@ -102,10 +129,10 @@ def test_what_needs_attention_leads_to_its_reason(superuser, case):
 @pytest.mark.parametrize(
     ("case", "red"),
     [
-        ("a tenth fails", ["Failed attempts, last hour"]),
-        ("less than a tenth", []),
+        ("keeps failing", ["Failed attempts, last hour"]),
+        ("one success", []),
         ("late", ["Oldest due job"]),
-        ("due for a minute", []),
+        ("due for two minutes", []),
     ],
 )
 def test_a_large_number_is_red_when_it_needs_attention(superuser, case, red):
@@ -167,7 +194,7 @@ def test_a_job_and_its_error_have_one_row(superuser):
 
     html = superuser.get(PAGE).text
     assert (html.count("bw-below bw-error"), html.count("<li data-word")) == (1, 1)
-    assert "were dead-lettered: Timeout. That error hit 20 attempts in the last hour." in html
+    assert "were dead-lettered: Timeout." in html
 
 
 def test_reads_that_reach_their_bounds_say_so(superuser, monkeypatch):
@@ -309,7 +336,7 @@ def test_a_refresh_leaves_messages_for_the_next_page(superuser):
 def test_another_database_is_watched_too(superuser, settings):
     settings.BACKWAVE |= {"OTHER_DATABASES": ["other"]}
     assert lines(superuser) == []
-    job = ready(using="other", queue="outbox")
+    job = ready(using="other", queue="outbox", now=after(-121))
     assert f"backwave_why {job.pk} --database other" in superuser.get(PAGE).text
     assert scrape()["queue_unserved other outbox"] == 1
 

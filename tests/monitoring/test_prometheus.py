@@ -14,7 +14,7 @@ from django_backwave.models import Job, Pause
 from tests.docs.blocks import DOCS
 from tests.example.running import free_port
 from tests.factories import after, claimed, ready
-from tests.monitoring.support import TOKEN, counted
+from tests.monitoring.support import TOKEN, counted, dead
 from tests.monitoring.why.support import serve
 from tests.processes import wait_until
 from tests.store.limits.handlers import single
@@ -66,7 +66,8 @@ def ask(live_server, tmp_path, clock):
         server.kill()
 
 
-def test_each_panel_has_data_and_each_alert_sees_its_trouble(ask):
+def test_each_panel_has_data_and_each_alert_sees_its_trouble(ask, settings):
+    settings.BACKWAVE |= {"THRESHOLDS": {"max_due_age": 900}}
     serve(queues=["default"]), claimed(queue="default"), ready(queue="mail", now=after(-999))
     serve("gone", now=after(-99)), claimed(worker="gone"), counted(1)
     wait_until(lambda: ask("backwave_wait_seconds_count") == [1, 1])
@@ -88,6 +89,7 @@ def test_each_panel_has_data_and_each_alert_sees_its_trouble(ask):
         999,
     )
     assert shown["Slots in use"] in (0.5, 1)  # before and after the scrape that sees the limit's job
+    dead(queue="other"), ready(queue="default", now=after(-999))
     wait_until(
         lambda: len(ask('count by (alertname) (ALERTS{database="default"})')) == 6,
         what=lambda: ask("count by (alertname) (ALERTS)"),

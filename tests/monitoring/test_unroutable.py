@@ -81,22 +81,22 @@ def test_many_queues_take_one_statement(django_assert_num_queries):
 
 
 def test_the_alarm_names_the_job_and_not_its_cause(superuser):
-    pk = job(30, 120, cause="s3cret")
+    pk = job(30, 121, cause="s3cret")
     serve()
     health = Client().get("/backwave/health?max_due_age=119", headers=BEARER).text
     page = superuser.get(PAGE).text
 
     assert f"keep handing back the job {pk} of {NAME}, due for 2 min" in health
-    assert Client().get("/backwave/health?max_due_age=120", headers=BEARER).status_code == 200
+    assert Client().get("/backwave/health?max_due_age=121", headers=BEARER).status_code == 200
     assert f"/job/{pk}/change/" in page
     assert "s3cret" not in health + page
     assert scrape()["queue_unserved default default"] == 1
 
 
 def test_an_unknown_name_has_one_line_and_hides_no_other(superuser):
-    job(30, 120, name="unknown")
+    job(30, 121, name="unknown")
     serve()
     assert lines(superuser) == ["unserved name-unknown"]
 
-    job(30, 120)
+    job(30, 121)
     assert lines(superuser) == ["unserved name-unknown", "unserved no-route"]

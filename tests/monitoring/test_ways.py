@@ -102,24 +102,21 @@ class Scene:
 class Way(NamedTuple):
     """`make` returns the job or the schedule's name to ask `why()` about. `clear` is what an operator does.
 
-    `meant` is the row of the docs' table of differences; without one, every tool must raise an alarm.
+    `meant` has the tools that raise an alarm, and the further thresholds with which health and status do.
     """
 
     make: Callable
     rules: str
     codes: str = ""
-    meant: str = ""
+    meant: str = "overview health status doctor why"
     clear: Callable | None = None
 
 
-QUIET = (
-    "A job waits as planned: for its due time, a sleep, an event, a rate limit or a healthy parent job. "
-    "Or a job is running, and has a time-out or reports progress"
-)
-PAUSED = "A queue or a job name is paused"
-STOPPED = "A schedule is paused, or a limit is stopped with `at_once=0`"
-HUNG = "A running job has no time-out, and has reported no progress for hours"
-SLOT_KEPT = "A handler is still running after its attempt has ended, but no other job is late"
+QUIET, FAILING = "", "overview"
+PAUSED = "overview status doctor why max_paused"
+STOPPED = "overview doctor why max_paused"
+HUNG = "overview doctor why max_running"
+SLOT_KEPT = "overview doctor"
 KEPT = [Unleased("019b0000-0000-7000-8000-000000000001", "shop.ship", 6 * 3600)]
 
 
@@ -260,7 +257,8 @@ def silent(scene):
 
 def failing(scene):
     finish(job := scene.wait() or one(), FAILED)
-    counted(10, "ValueError", name="step", now=time.read("default"))
+    for ago in (0, 40):
+        counted(5, "ValueError", name="step", ago=ago, now=time.read("default"))
     return job
 
 
@@ -417,7 +415,7 @@ WAYS = {
     "no worker": Way(
         lambda scene: scene.wait(none=True),
         "no-worker",
-        meant="No worker is alive, but no job is waiting either",
+        meant="overview health",
     ),
     # Ready.
     "due later": Way(
@@ -428,15 +426,13 @@ WAYS = {
     "awaits an event": Way(in_a_step("receive"), "", "receiving", QUIET),
     "woken, and not taken": Way(in_a_step("receive", event=True), "late", "not-known", clear=cancel),
     "held back for a step": Way(ended(Unroutable(f"{HELD_BACK_CAUSE}'x'")), "late unroutable", "no-route"),
-    "retried, between many waits": Way(
-        failing_between_waits, "failing", "retry", "Many attempts fail, but their jobs will be retried"
-    ),
-    "retried": Way(failing, "failing", "retry", "Many attempts fail, but their jobs will be retried"),
+    "retried, between many waits": Way(failing_between_waits, "failing", "retry", FAILING),
+    "retried": Way(failing, "failing", "retry", FAILING),
     "due later, unserved": Way(
         lambda scene: scene.wait(one(run_after=time.read("default") + LATER), queues=["other"]),
         "",
         "later queue-unserved",
-        "A job is due later, and no worker serves its queue",
+        "status why",
     ),
     "no free slot": Way(slots_busy, "late", "slots-busy behind late"),
     "a slot is kept": Way(lambda scene: scene.wait(unleased=KEPT), "slot-kept", meant=SLOT_KEPT),
@@ -482,7 +478,7 @@ WAYS = {
         silent,
         "silent",
         "worker-silent",
-        "A worker has stopped sending heartbeats, but its leases have not run out yet",
+        "overview doctor",
     ),
     "lapsed": Way(running(lease=60, none=True), "lapsed no-worker", "lease-lapsed"),
     # Given up, and after others.
@@ -516,7 +512,7 @@ WAYS = {
         in_lane(limited.single, "aa", lambda jobs: end(jobs[0], Snoozed(10**5, closes=True))),
         "limit-stopped",
         "limit-closed limit-turn",
-        "`SlowDown` has closed a limit for more than an hour",
+        "overview doctor max_paused",
     ),
     "undeclared": Way(
         lambda scene: scene.wait(lanes.many(limited.single, "a")[0]),
@@ -558,7 +554,7 @@ WAYS = {
         disputed,
         "schedule-disputed",
         "schedule-disputed schedule-next",
-        "Workers declare different times for the same schedule",
+        "overview doctor why",
     ),
 }
 
@@ -618,17 +614,38 @@ def test_every_tool_says_what_it_should(name, superuser, clock, request):
     way, scene = WAYS[name], Scene(clock, request)
     about = way.make(scene)
     scene.announce()
-    cells = dict(zip(TOOLS, table("Situation")[way.meant] if way.meant else ["yes"] * 5, strict=True))
-    expected = {tool for tool in TOOLS if cells[tool] == "yes" and (about or tool != "why")}
+    expected = {tool for tool in TOOLS if tool in way.meant.split() and (about or tool != "why")}
 
     assert alarms(superuser, about) == (expected, set(way.rules.split()), way.codes.split())
-    if "max_paused" in cells["health"]:
+    if "max_paused" in way.meant:
         assert alarms(superuser, about, max_paused=3600)[0] == expected | {"health", "status"}
-    if "max_running" in cells["health"]:
+    if "max_running" in way.meant:
         assert alarms(superuser, about, max_running=3600)[0] == set(TOOLS)
     if way.clear:
         way.clear(about)
         assert alarms(superuser, None) == (set(), set(), [])
+
+
+@pytest.mark.parametrize(
+    ("name", "key"),
+    [
+        ("no free slot", "max_standstill"),
+        ("unserved", "max_standstill"),
+        ("hung holder", "max_standstill"),
+        ("hung", "max_running"),
+    ],
+)
+def test_the_tools_follow_the_setting(name, key, superuser, clock, request, settings):
+    scene = Scene(clock, request)
+    job = WAYS[name].make(scene)
+    scene.announce()
+    # why() says at once that a queue has no worker.
+    tools = {"overview", "doctor"} | (set() if name == "unserved" else {"why"})
+
+    for queue, expected in (("another", tools), (job.task.queue_name, set())):
+        given = {"max_due_age": None, "queues": {queue: {key: 7 * HOUR}}}
+        settings.BACKWAVE = settings.BACKWAVE | {"THRESHOLDS": given}
+        assert alarms(superuser, job)[0] & tools == expected
 
 
 @pytest.mark.parametrize("name", ["not taken", "after a dead job", "dead-lettered", "quarantined"])
@@ -658,8 +675,7 @@ def test_every_rule_has_a_row_here_and_in_the_docs():
         )
 
 
-def test_every_cause_and_every_difference_has_a_row():
+def test_every_cause_has_a_row():
     tried = {code for way in WAYS.values() for code in way.codes.split()}
 
     assert {wording.partition("/")[0] for wording in WORDINGS} - NO_WAIT - ALSO_LATE == tried
-    assert {way.meant for way in WAYS.values()} - {""} == set(table("Situation"))

@@ -94,7 +94,7 @@ def tiles(figures: Figures, hour: Course, backlogs: Mapping[str, Backlog], rules
             _("Oldest due job"),
             duration(age) if queue else NOTHING,
             queue,
-            bool(queue and rules & {"late", "unserved", "unserved-lane"}),
+            bool(queue and rules & {"late", "no-worker", "unserved", "unserved-lane"}),
         ),
         Tile(
             _("Slots in use"),

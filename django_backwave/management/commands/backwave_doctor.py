@@ -49,9 +49,8 @@ class Command(AnsweringCommand, ShardedCommand):
         add(
             "--max-due-age",
             type=seconds(0),
-            default=_LIMITS.due_age,
             metavar="S",
-            help="Warn if a job has been due for longer. Default: %(default)s.",
+            help="Warn if a job has been due for longer. Default: as THRESHOLDS says.",
         )
         add(
             "--max-dead",
@@ -63,16 +62,15 @@ class Command(AnsweringCommand, ShardedCommand):
         add(
             "--max-paused",
             type=seconds(0),
-            default=_LIMITS.pause_age,
             metavar="S",
-            help="Warn if something has been paused for longer. Default: %(default)s.",
+            help="Warn if something has been paused for longer. Default: as THRESHOLDS says.",
         )
         add(
             "--max-running",
             type=seconds(0),
-            default=_LIMITS.running,
             metavar="S",
-            help="Warn if a job has run for longer without a time-out or progress. Default: %(default)s.",
+            help="Warn if a job has run for longer without a time-out or progress. "
+            "Default: as THRESHOLDS says.",
         )
         add(
             "--max-transaction-age",

@@ -30,7 +30,8 @@ from django_backwave.store.reads.queues import MOST
 ALL = 10**15
 
 #: What is warned of without any option. The tables show dead jobs, and that no worker is alive.
-_WARNINGS = {**rules.ATTENTION, "max_paused": rules.ANY, "given-up": float("inf"), "no-worker": float("inf")}
+_WARNED = [name for name in rules.WATCHED if name not in ("given-up", "no-worker")]
+
 
 _COLUMNS = ("queue", "ready", "due", "oldest_due_age", "running", "waiting", "dead_lettered", "quarantined")
 
@@ -163,7 +164,7 @@ def _bounds(options: dict[str, Any]) -> Bounds:
 
 def _verdicts(figures: Figures, thresholds: rules.Thresholds) -> tuple[list[Concern], list[Concern]]:
     """Return the problems, and what else needs attention. Jobs that are paused or due later count here."""
-    found = list(rules.found(figures, dict.fromkeys([*rules.asked(thresholds), *rules.asked(_WARNINGS)])))
+    found = list(rules.found(figures, dict.fromkeys([*rules.asked(thresholds), *_WARNED])))
     problems = list(rules.beyond(found, thresholds, excuse=False))
     told = {id(each) for each in problems}
     others = [each for each in found if id(each) not in told and _is_warning(each)]
@@ -175,7 +176,10 @@ def _texts(problems: list[Concern], others: list[Concern]) -> tuple[list[str], l
 
 
 def _is_warning(concern: Concern) -> bool:
-    return any(rules.beyond([concern], _WARNINGS, excuse=concern.word != "unserved"))
+    """Whoever asks for the status wants to know of a pause or a missing worker from its first second."""
+    return concern.rule in _WARNED and (
+        concern.word == "unserved" or rules.needs_attention(concern, {"max_paused": rules.ANY})
+    )
 
 
 def _worst(concerns: list[Concern]) -> list[Concern]:

@@ -3,8 +3,6 @@
 from dataclasses import dataclass
 from enum import StrEnum
 
-from django_backwave.core.bounds import LONG_RUN
-
 
 class Severity(StrEnum):
     """How bad it is. An error is a broken promise; a warning is something for an operator to look at."""
@@ -33,9 +31,9 @@ class Limits:
     rows: int = 1000  # of each state
     timeout: float = 5.0  # of each statement
     dead: int = 0  # of each queue
-    due_age: float = 3600.0
-    pause_age: float = 3600.0
-    running: float = LONG_RUN  # without a time-out or progress
+    due_age: float | None = None  # this and the next two: None for the setting THRESHOLDS
+    pause_age: float | None = None
+    running: float | None = None  # without a time-out or progress
     silent_age: float = 3600.0  # a worker that died longer ago is not reported
     transaction_age: float = 600.0
     history_length: int = 1_000_000  # InnoDB's undo records

@@ -1,6 +1,7 @@
 """Finds the children that won't start by themselves. Each read ends after so many rows."""
 
 from collections import Counter
+from collections.abc import Collection
 from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -58,9 +59,9 @@ def forgotten(at: datetime, *, most: int, using: str) -> Forgotten:
     return Forgotten(sorted(stranded), untold)
 
 
-def held(*, most: int, using: str) -> Counts:
-    """Count the jobs that wait for a failed parent, in the first latches of such parents."""
-    latches = _holding(using).values("child_id", "queue")[: most + 1]
+def held(*, most: int, using: str, by: Collection[int] = REQUEUEABLE) -> Counts:
+    """Count the jobs that wait for a parent in one of these states, in the first latches of such parents."""
+    latches = _holding(using, by).values("child_id", "queue")[: most + 1]
     sql, params = latches.query.get_compiler(using).as_sql()
     with connections[using].cursor() as cursor:
         cursor.execute(
@@ -76,13 +77,13 @@ def one_held(queue: str, *, using: str) -> UUID | None:
     return next(iter(_holding(using).filter(queue=queue).values_list("child_id", flat=True)[:1]), None)
 
 
-def _holding(using: str) -> Any:
+def _holding(using: str, states: Collection[int] = REQUEUEABLE) -> Any:
     """Return the shut latches of failed parents, with the ``queue`` of each child that waits.
 
     Starting from the children, a database would first read all of them.
     """
     jobs = Job.objects.using(using)
-    failed = jobs.filter(latching=BLOCKING, state__in=REQUEUEABLE).values("pk")
+    failed = jobs.filter(latching=BLOCKING, state__in=states).values("pk")
     waiting = jobs.filter(pk=OuterRef("child_id"), state=WAITING)
     latches = rows.shut(using).filter(parent_id__in=failed).annotate(queue=Subquery(waiting.values("queue")))
     return latches.filter(queue__isnull=False)

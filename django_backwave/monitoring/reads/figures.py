@@ -31,6 +31,7 @@ from django_backwave.models.readable import Readable, is_unreadable, skipping
 from django_backwave.monitoring.reads import backlog, children, lane_waits, locks, unroutable
 from django_backwave.monitoring.reads.backlog import Backlog, Counts
 from django_backwave.monitoring.reads.lane_waits import Wait
+from django_backwave.monitoring.reads.movement import Movement
 from django_backwave.store.database import clock
 from django_backwave.store.database.aliases import address_of
 from django_backwave.store.database.errors import is_of_database, lock_timed_out, one_line, took_too_long
@@ -127,18 +128,20 @@ class Figures:
         return leases.order_by(by_instant("lease_expires_at"))
 
     @cached_property
-    def _holders(self) -> list[tuple[str, str]]:
-        return list(self.leases.values_list("queue", "worker")[: self._bounds.waiting])
+    def holders(self) -> list[Any]:
+        """The few columns of the running jobs that counts need."""
+        columns = ("id", "queue", "worker", "name", "started_at")
+        return list(self.leases.only(*columns).values_list(*columns, named=True)[: self._bounds.waiting])
 
     @cached_property
     def running(self) -> Counter[str]:
         """The leases of each queue."""
-        return Counter(queue for queue, _ in self._holders)
+        return Counter(each.queue for each in self.holders)
 
     @cached_property
     def held(self) -> Counter[str]:
         """The leases of each worker."""
-        return Counter(worker for _, worker in self._holders)
+        return Counter(each.worker for each in self.holders)
 
     @cached_property
     def silent(self) -> list[Worker]:
@@ -165,6 +168,11 @@ class Figures:
         """Return the jobs whose handlers started first."""
         started = self.leases.exclude(started_at=None).order_by("started_at")
         return list(started.only("name", "worker", "attempt", "unstarted", "started_at", "progress")[:most])
+
+    @cached_property
+    def movement(self) -> Movement:
+        """Tells whether queues and running jobs move."""
+        return Movement(self.at, self.using)
 
     # Queues.
 

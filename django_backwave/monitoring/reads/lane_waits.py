@@ -18,6 +18,7 @@ from django_backwave.base.wordings import reason
 from django_backwave.core.limits import Gate, Head, lane_of, limit_of
 from django_backwave.models import Lease, Limit
 from django_backwave.monitoring.reads import limits
+from django_backwave.monitoring.reads.movement import Movement
 from django_backwave.reasons import Reason
 from django_backwave.store.engines import engine
 from django_backwave.store.limits.lanes import PAGE, queues_with_waiting
@@ -53,7 +54,10 @@ class Cause(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Wait:
-    """The longest wait, in seconds, for one queue, limit and cause. ``gate`` may name a tenant."""
+    """The longest wait, in seconds, for one queue, limit and cause. ``gate`` may name a tenant.
+
+    Full gates that stand still have a wait of their own, or a busy tenant would hide one whose job hangs.
+    """
 
     queue: str
     limit: str
@@ -62,6 +66,7 @@ class Wait:
     gate: str
     job_id: UUID
     closed_until: datetime | None = None
+    stands_still: bool = False
 
     def behind(self) -> Reason:
         """Return the sentence for a wait behind a full limit."""
@@ -110,7 +115,7 @@ def _longest(heads: list[tuple[str, Head]], at: datetime, using: str) -> list[Wa
     gates = limits.gates_of_jobs([(head.lane, head.name) for _, head in heads], at, using=using)
     rooms = _rooms(gate for its in gates.values() for gate in its.values() if gate)
     free_slots = _free_slots({queue for queue, _ in heads}, at, using)
-    longest = dict[tuple[str, str, Cause], Wait]()
+    longest, movement = dict[tuple[str, str, Cause, bool], Wait](), Movement(at, using)
     for queue, head in sorted(heads, key=lambda each: each[1].due_at):
         its = [gate for gate in gates[head.lane, head.name].values() if gate]
         cause, gate = next(_causes(its, rooms, free_slots.get(queue)), (Cause.WORKERS, None))
@@ -124,8 +129,9 @@ def _longest(heads: list[tuple[str, Head]], at: datetime, using: str) -> list[Wa
             gate=name,
             job_id=head.job_id,
             closed_until=gate.row.closed_until if gate and gate.closed_for > 0 else None,
+            stands_still=gate is not None and cause is Cause.FULL and not movement.of_gate(gate, queue, age),
         )
-        longest.setdefault((queue, wait.limit, cause), wait)
+        longest.setdefault((queue, wait.limit, cause, wait.stands_still), wait)
     return list(longest.values())
 
 

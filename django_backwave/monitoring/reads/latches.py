@@ -8,6 +8,7 @@ from uuid import UUID
 
 from django.db.models import OuterRef, QuerySet, Subquery
 
+from django_backwave import conf
 from django_backwave.base.durations import seconds_between
 from django_backwave.base.instants import to_utc
 from django_backwave.base.wordings import reason
@@ -27,9 +28,6 @@ from django_backwave.reasons import Reason
 from django_backwave.store.latches import rows
 from django_backwave.store.operate import outdated
 from django_backwave.store.reads import relatives
-
-#: Seconds after a parent's end by which a sweep should have opened its child's latch.
-UNTOLD = 60.0
 
 #: The most levels of parents that are searched for the job that holds up a chain.
 MOST_LEVELS = 1000
@@ -104,9 +102,10 @@ def why_waiting(job: Job, at: datetime, *, using: str) -> list[Reason]:
     found = [_after(code, len(parents), parents[0], using) for code, parents in groups.items() if parents]
     if not (groups["after-lost"] or groups["after-dead"]):
         found[:0] = _further_up(behind, using)
-    if untold and (not found or max(untold) >= UNTOLD):
+    most = conf.threshold("max_standstill", None)
+    if untold and (not found or max(untold) > most):
         seconds = max(0.0, *untold)
-        found.append(reason("after-untold/late" if seconds >= UNTOLD else "after-untold", seconds=seconds))
+        found.append(reason("after-untold/late" if seconds > most else "after-untold", seconds=seconds))
     return found
 
 

@@ -1,11 +1,14 @@
 """What both ``why()`` and the rules of monitoring say of a wait, so that they can't disagree."""
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import datetime
+from operator import attrgetter
 from typing import Any
 
 from django.db.models import QuerySet
 
+from django_backwave import conf
 from django_backwave.base.durations import seconds_between
 from django_backwave.base.wordings import reason
 from django_backwave.client import discovery
@@ -16,6 +19,7 @@ from django_backwave.core.bridge import DELIVER, PUBLISH
 from django_backwave.models import Job, Worker
 from django_backwave.models.fields import by_instant
 from django_backwave.reasons import Reason
+from django_backwave.store.reads.pauses import age
 
 #: Seconds for which a limited job still counts as unroutable once it is due again. After that it only waits
 #: for its limit, and whether a worker can run it is unknown until its next start.
@@ -28,6 +32,12 @@ MOST_RUNS = 1_000
 PUT_OFF = {DELIVER: "undelivered", PUBLISH: "unsent"}
 
 
+def is_too_long(queue: str | None, waited: float, *, moves: bool) -> bool:
+    """Whether a wait needs attention. ``moves``: what it waits behind is busy, and not stuck."""
+    is_stuck = not moves and waited > conf.threshold("max_standstill", queue)
+    return is_stuck or waited > conf.threshold("max_due_age", queue)
+
+
 def unserved(workers: Sequence[Worker], queue: str, name: str) -> Reason | None:
     """Say why none of the live workers can run a job."""
     serving = [each for each in workers if each.serves(queue)]
@@ -37,6 +47,21 @@ def unserved(workers: Sequence[Worker], queue: str, name: str) -> Reason | None:
         return None
     elsewhere = any(name in each.names for each in workers)
     return reason("name-unknown/here" if elsewhere else "name-unknown", queue=queue, name=name)
+
+
+def slots_busy(workers: Sequence[Worker], leases: Sequence[Any], at: datetime) -> Reason | None:
+    """Say that these workers have no free slot, and which job has kept its slot longest."""
+    held = Counter(each.worker for each in leases)
+    if any(each.free_slots(held[each.name]) for each in workers):
+        return None
+    slots, names = sum(each.concurrency for each in workers), {each.name for each in workers}
+    started = [each for each in leases if each.worker in names and each.started_at is not None]
+    if not started:
+        return reason("slots-busy", slots=slots)
+    job = min(started, key=attrgetter("started_at"))
+    return reason(
+        "slots-busy/by", slots=slots, job=str(job.id), name=job.name, seconds=age(job.started_at, at)
+    )
 
 
 def no_progress(jobs: QuerySet[Any], at: datetime) -> Iterator[tuple[Job, Reason]]:

@@ -3,15 +3,12 @@
 It reads no arguments, causes or messages, so everybody who may see a job may see the answer.
 """
 
-from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import cached_property, partial
 from itertools import chain
-from operator import attrgetter
-from typing import Any
 from uuid import UUID
 
 from django.db import OperationalError
@@ -25,7 +22,7 @@ from django_backwave.base.instants import to_utc
 from django_backwave.base.wordings import for_celery, for_sqlite, for_write_lock, reason
 from django_backwave.client import discovery
 from django_backwave.core import celery
-from django_backwave.core.bounds import LAST_ATTEMPT, LATE, LONG_RUN, SOON
+from django_backwave.core.bounds import LAST_ATTEMPT, SOON
 from django_backwave.core.bridge import MESSAGES
 from django_backwave.core.latches import Side
 from django_backwave.core.outcome import (
@@ -46,6 +43,7 @@ from django_backwave.models.job import JSON_COLUMNS, STATE_LABELS
 from django_backwave.models.readable import skipping
 from django_backwave.monitoring.reads import discarded, lane_waits, latches, limits, locks, verdicts
 from django_backwave.monitoring.reads.lane_waits import Cause
+from django_backwave.monitoring.reads.movement import Movement
 from django_backwave.reasons import Answer, Reason
 from django_backwave.store.database import clock
 from django_backwave.store.database.errors import lock_timed_out, took_too_long
@@ -171,15 +169,18 @@ class _Inquiry:
 
     def _verdict(self) -> Iterator[Reason]:
         job, seconds = self.job, seconds_between(self.job.due_at, self.at)
-        if job.name in verdicts.PUT_OFF and (age := seconds_between(job.enqueued_at, self.at)) > LATE:
-            yield reason(verdicts.PUT_OFF[job.name], seconds=age)
-        elif seconds > LATE and job.state == JobState.READY:
-            yield reason("late", queue=job.queue, seconds=seconds)
-        elif seconds > LATE:
+        moves = partial(Movement(self.at, self.using).of_queue, job.queue)
+        is_long, since = partial(verdicts.is_too_long, job.queue), seconds_between(job.enqueued_at, self.at)
+        if job.name in verdicts.PUT_OFF and is_long(since, moves=moves(since, only_successes=True)):
+            yield reason(verdicts.PUT_OFF[job.name], seconds=since)
+        elif job.state == JobState.READY:
+            if is_long(seconds, moves=moves(seconds)):
+                yield reason("late", queue=job.queue, seconds=seconds)
+        elif is_long(seconds, moves=False):
             for wait in lane_waits.of_lane(job.queue, job.lane or "", self.at, using=self.using):
-                if wait.cause is Cause.FULL:
+                if wait.cause is Cause.FULL and is_long(seconds, moves=not wait.stands_still):
                     yield replace(wait, age=seconds).behind()
-                elif wait.cause is Cause.WORKERS:
+                elif wait.cause is Cause.WORKERS and is_long(seconds, moves=moves(seconds)):
                     yield reason("late", queue=job.queue, seconds=seconds)
 
     def _since(self, instant: datetime | None) -> float | None:
@@ -314,9 +315,11 @@ class _Inquiry:
         if said.code in ("claimed", "runner-starting"):
             yield from self._handed_back()
         yield said
-        if (self._since(self.job.started_at) or 0.0) > LONG_RUN:
+        if (self._since(self.job.started_at) or 0.0) > (
+            most := conf.threshold("max_running", self.job.queue)
+        ):
             hung = verdicts.no_progress(Job.objects.using(self.using).filter(pk=self.job.pk), self.at)
-            yield from (each for _, each in hung if each.values["seconds"] > LONG_RUN)
+            yield from (each for _, each in hung if each.values["seconds"] > most)
 
     def _running(self) -> Reason:
         job = self.job
@@ -407,22 +410,12 @@ class _Inquiry:
         if (holder := locks.lock_holder(self.job.pk, using=self.using)) is not None:
             yield reason("locked/by" if holder.pid else "locked", **holder._asdict())
 
-    def _slots_busy(self, leases: Sequence[Any]) -> Reason:
-        slots, able = sum(each.concurrency for each in self._able), {each.name for each in self._able}
-        started = [each for each in leases if each.worker in able and each.started_at is not None]
-        if not started:
-            return reason("slots-busy", slots=slots)
-        job = min(started, key=attrgetter("started_at"))
-        seconds = self._since(job.started_at)
-        return reason("slots-busy/by", slots=slots, job=str(job.id), name=job.name, seconds=seconds)
-
     def _turn(self) -> Iterator[Reason]:
         live = Lease.objects.using(self.using).live(self.at).order_by(by_instant("lease_expires_at"))
         columns = ("id", "worker", "name", "started_at")
         leases = list(live.values_list(*columns, named=True)[:MOST_COUNTED])
-        held = Counter(each.worker for each in leases)
-        if busy := not any(each.free_slots(held[each.name]) for each in self._able):
-            yield self._slots_busy(leases)
+        if busy := verdicts.slots_busy(self._able, leases, self.at):
+            yield busy
             yield from verdicts.unleased(self._able)[:MOST_NAMED]
         targets = (each.target for each in self._pause_rows if each.kind == Pause.Kind.NAME)
         skipped = {name for target in targets for name in discovery.names_of(target)}

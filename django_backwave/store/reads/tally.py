@@ -1,7 +1,7 @@
 """Reads the tally. Each sum includes the fresh rows in one statement, so a roll-up never shows."""
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -84,6 +84,13 @@ def by_name(period: range, *, using: str) -> defaultdict[str, Tries]:
             tries.work.seconds += seconds
             tries.work.buckets[bucket] += count
     return found
+
+
+def mean_run_times(names: Collection[str], *, using: str) -> dict[str, float]:
+    """Return the seconds that a success of each of these job names has taken on average."""
+    rows = Tally.objects.using(using).filter(_DONE, span__in=(Span.FRESH, Span.EVER), name__in=names)
+    sums = rows.values_list("name").annotate(Sum("seconds"), Sum("count"))
+    return {name: seconds / float(count) for name, seconds, count in sums if count}
 
 
 def failures(period: range, *, using: str) -> dict[Group, tuple[int, int]]:

@@ -450,10 +450,10 @@ def test_many_rows_are_counted_and_three_are_named():
 def test_leases_that_nobody_sweeps():
     for _ in range(3):
         lapsed()
-    assert list(found(now=after(60))) == []
-    [(check, (severity, text))] = found(now=after(61), rows=2).items()
+    assert list(found(now=after(120))) == []
+    [(check, (severity, text))] = found(now=after(121), rows=2).items()
     assert (check, severity) == ("lapsed-leases", Severity.WARNING)
-    assert text.endswith("ran out 1 min 1 s ago, and no worker has swept it.")
+    assert text.endswith("ran out 2 min 1 s ago, and no worker has swept it.")
 
 
 def test_late_jobs_are_told_of_each_queue():
@@ -472,14 +472,14 @@ def test_late_jobs_are_told_of_each_queue():
 
 
 def test_queues_that_nobody_serves():
-    ready(queue="mail", now=after(-61))
+    ready(queue="mail", now=after(-121))
     ready(queue="reports", now=after(-61))
-    ready(queue="later", now=after(-59))
+    ready(queue="later", now=after(-119))
     serve(["reports"])
 
-    assert found() == {"unserved-queues": (Severity.WARNING, "No live worker serves the queue mail.")}
+    assert found()["unserved-queues"] == (Severity.WARNING, "No live worker serves the queue mail.")
     serve(None)
-    assert found() == {}
+    assert list(found()) == ["late-jobs"]
 
 
 def test_what_is_paused_is_neither_late_nor_unserved():

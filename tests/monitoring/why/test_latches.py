@@ -45,7 +45,7 @@ def test_a_child_names_what_holds_it(clock):
 
     second.requeue(), finish(second), first.cancel()
     assert (seen(child), why(child).act) == (["after-untold"], False)
-    clock.advance(minutes=2)
+    clock.advance(minutes=3)
     assert (seen(child), why(child).act) == (["after-untold", "untold-children"], True)
 
     sweep()
