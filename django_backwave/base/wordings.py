@@ -132,6 +132,9 @@ WORDINGS = {
     "cancelled": Wording(
         _("It was cancelled %(time)s ago; by whom is not recorded."), _REQUEUE, operation="requeue"
     ),
+    "cancelled/superseded": Wording(
+        _("It was cancelled %(time)s ago instead of tried again, because a newer job of its key replaced it.")
+    ),
     "cancelled/by": Wording(_("It was cancelled %(time)s ago by %(actor)s."), _REQUEUE, operation="requeue"),
     "discarded": Wording(
         _("It was a dead letter, and was discarded %(time)s ago; by whom is not recorded."),

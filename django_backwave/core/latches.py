@@ -23,6 +23,9 @@ class IfFailed(StrEnum):
 #: latch and no end cancels its child, so the order of requeues does not matter.
 HOLD = "hold"
 
+#: The ``if_failed`` that marks a pair as two generations of a key: see ``store/latches/order.py``.
+ORDER = "order"
+
 #: The values of ``Job.latching``. BLOCKING: children wait for this job. MUST_UNBLOCK: it has ended, and some
 #: of their latches may still have to be opened.
 BLOCKING, MUST_UNBLOCK = 1, 2

@@ -14,6 +14,9 @@ CANCEL_CAUSE = "cancel requested"
 #: The cause written on every job that had not started when its time for that was over.
 EXPIRED_CAUSE = "expired"
 
+#: The cause of a job that was not tried again, because a replacement had newer arguments.
+SUPERSEDED_CAUSE = "superseded by a newer job of its key"
+
 #: What a discard writes before the cause for which the job was given up.
 DISCARD_CAUSE = "discarded: "
 #: How the cause begins if the operator has said that the work was done otherwise.

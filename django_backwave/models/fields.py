@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import re
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -44,16 +47,38 @@ class _Exact(_Field):
         return {**super().db_parameters(connection), "collation": _exact_collation(connection)}
 
 
-class ExactCharField(_Exact, _CharField):
+#: Tells JSON text in a dump from a value that is a string.
+_DUMPED = "$json:"
+
+_NOT_IN_XML = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
+
+
+class _AnyText(_Exact):
+    """Lets ``dumpdata`` write any text: as JSON, if XML has no way to spell it."""
+
+    def value_to_string(self, obj: models.Model) -> str:
+        """Return the text for a dump."""
+        text = super().value_to_string(obj)
+        return _DUMPED + json.dumps(text) if text.startswith(_DUMPED) or _NOT_IN_XML.search(text) else text
+
+    def to_python(self, value: Any) -> Any:
+        """Decode what ``dumpdata`` has written."""
+        if isinstance(value, str) and value.startswith(f'{_DUMPED}"'):
+            with suppress(ValueError):
+                return json.loads(value.removeprefix(_DUMPED))
+        return super().to_python(value)
+
+    def get_prep_value(self, value: Any) -> Any:
+        """Keep text as it is: Django would pass it through ``to_python``."""
+        return value if isinstance(value, str) else super().get_prep_value(value)
+
+
+class ExactCharField(_AnyText, _CharField):
     """A CharField that never merges "order:A" and "order:a", nor "x" and "x "."""
 
 
-class ExactTextField(_Exact, _TextField):
+class ExactTextField(_AnyText, _TextField):
     """A TextField that stores any text, whatever the database's default character set."""
-
-
-#: Tells JSON text in a dump from a value that is a string.
-_DUMPED = "$json:"
 
 
 class JSONTextField(_Exact, _AnyTextField):

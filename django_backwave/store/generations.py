@@ -48,6 +48,8 @@ class Generation(NamedTuple):
     new: int | None = None
     late: bool = False
     job: Job | None = None
+    due_at: datetime | None = None
+    expires_at: datetime | None = None
 
     @classmethod
     def of(cls, job: Job, at: datetime, *, started: bool) -> Generation:
@@ -59,7 +61,18 @@ class Generation(NamedTuple):
             standing = Standing.PENDING
         late = state in PENDING and job.expires_at is not None and to_utc(job.expires_at) <= at
         number, enqueued_at = job.generation or 0, to_utc(job.enqueued_at)
-        return cls(job.pk, number, job.name, enqueued_at, standing, state, late=late)
+        due_at, expires_at = (each and to_utc(each) for each in (job.due_at, job.expires_at))
+        return cls(
+            job.pk,
+            number,
+            job.name,
+            enqueued_at,
+            standing,
+            state,
+            late=late,
+            due_at=due_at,
+            expires_at=expires_at,
+        )
 
 
 def state_of_work(job: Job) -> JobState:

@@ -18,7 +18,6 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db import connections
-from django.db.models import Case, When
 
 from django_backwave.base.instants import to_utc
 from django_backwave.core.bounds import STEP_BACK
@@ -36,8 +35,7 @@ from django_backwave.core.keys import (
     is_over,
     rewound,
 )
-from django_backwave.core.latches import IfFailed, Parent
-from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, WAITING, JobState
+from django_backwave.core.states import PENDING, TERMINAL, UNFINISHED, JobState
 from django_backwave.core.work import NewJob
 from django_backwave.models import Job, Key, Tag
 from django_backwave.store import generations, key_owners
@@ -49,7 +47,7 @@ from django_backwave.store.database.upsert import upsert
 from django_backwave.store.ends import cancel_expired
 from django_backwave.store.enqueue import refuse_foreign_transaction, refuse_never_due, wake, work_of, write
 from django_backwave.store.generations import Generation
-from django_backwave.store.latches import shut
+from django_backwave.store.latches import order, shut
 from django_backwave.store.tags import insert_tags
 
 #: Keys per statement.
@@ -130,7 +128,11 @@ def _refuse_unlatched(jobs: Sequence[NewJob], landed: Sequence[Landed], using: s
     if found and jobs[0].after:
         early = shut.not_waiting_for(jobs[0].after, found, using=using)
         for number, each in enumerate(landed):
-            if each.job_id in early:
+            # Only a copy from the admin can replace and have parents, whose outputs it was promised.
+            lacks = each.admission is Admission.REPLACE and shut.parents_of(each.job_id, using=using) != {
+                parent.id for parent in jobs[0].after
+            }
+            if lacks or each.job_id in early:
                 raise Refused(each._replace(admission=Admission.UNLATCHED), number)
 
 
@@ -341,13 +343,11 @@ class _Known:
         row = self.row
         return Landed(verdict, row.job_id, row.generation, row.name, to_utc(row.enqueued_at), self.ended)
 
-    def could_run_later(self) -> tuple[Parent, ...]:
+    def could_run_later(self) -> list[UUID]:
         """Return the stored generations that a replacement must wait for, if it is a job of its own."""
         alive = [each for each in self.unfinished if each.new is None and not each.late]
         # One that has not started is waited for by the next.
-        return tuple(
-            Parent(each.job_id) for each in alive if each is alive[0] or each.standing is Standing.STARTED
-        )
+        return [each.job_id for each in alive if each is alive[0] or each.standing is Standing.STARTED]
 
     def begin(self, job: NewJob, at: datetime, place: int) -> Landed:
         """Note a new generation, which is to be at this place among the jobs that are added."""
@@ -412,7 +412,7 @@ class _Plan:
         self.replaced: dict[UUID, NewJob] = {}
         self.held: set[UUID] = set()
         self._late: set[UUID] = set()
-        self._older: dict[UUID, tuple[Parent, ...]] = {}
+        self._older: dict[UUID, list[UUID]] = {}
 
     def row(self, queue: str, key: str) -> Key:
         """Return the row of a key, as the enqueues so far leave it."""
@@ -478,9 +478,14 @@ class _Plan:
         if verdict is Admission.REPLACE:
             same = job._replace(id=first.job_id, generation=first.number)
             before = self.replaced.get(first.job_id) if first.new is None else self.news[first.new]
-            expiry = before.expires_at(self._at) if before and job.expires is None else None
-            if expiry and expiry > max(self._at, job.run_after or self._at):
-                same = same._replace(expires=expiry)
+            if job.expires is None:
+                at = self._at
+                had = (
+                    (before.run_after or at, before.expires_at(at))
+                    if before
+                    else (first.due_at, first.expires_at)
+                )
+                same = same._replace(expires=_kept_expiry(*had, max(at, job.run_after or at)))
             if first.new is None:
                 self.replaced[first.job_id] = same
             else:
@@ -501,9 +506,6 @@ class _Plan:
         for job_id, job in self.replaced.items():
             # The new work may be routable even if the old was not.
             work = work_of(job, at) | {"unroutable_since": None, "first_due_at": None, "cause": ""}
-            if job.expires is None:  # it keeps its expiry, unless the new work would then never run
-                in_time = When(expires_at__gt=max(at, job.run_after or at), then="expires_at")
-                work["expires_at"] = Case(in_time)
             pending = Job.objects.using(using).filter(pk=job_id, state__in=PENDING)
             # A job without a lane gets none here, because it may wait for other jobs.
             if not pending.filter(lane=None).update(**work):
@@ -515,15 +517,18 @@ class _Plan:
             wake(self.replaced.values(), using=using)
 
     def _after_older(self, job: NewJob) -> NewJob:
-        """Make a replacement wait until older generations have ended, so that its arguments run last.
+        older = self._older.get(job.id)
+        return order.after_older(job, older, using=self._using) if older else job
 
-        They can't be cancelled instead: one may be running, or halfway through its steps.
-        """
-        if older := self._older.get(job.id):
-            child = job._replace(after=older, if_failed=IfFailed.RUN_ANYWAY)
-            if shut.for_new([child], savepoint=True, using=self._using):
-                return job._replace(state=WAITING, lane=None)
-        return job
+
+def _kept_expiry(due_at: datetime | None, expires_at: datetime | None, start: datetime) -> datetime | None:
+    """Return the expiry of a replaced job that is now due at ``start``: it has no less time than it had."""
+    if due_at is None or expires_at is None or expires_at <= due_at:
+        return None
+    try:
+        return max(expires_at, start + (expires_at - due_at))
+    except OverflowError:
+        return None
 
 
 @compiled.once

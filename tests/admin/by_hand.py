@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import date, datetime
+from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from typing import TYPE_CHECKING, Literal
@@ -65,6 +65,16 @@ def narrow(ids: list[int], side: Literal["a", "b"] = "a", limit: int | None = 10
 @job
 def reimport(notify=True, size=5, voucher: UUID | None = None, note: str | None = "x", options=None):
     calls.append((notify, size, voucher, note, options))
+
+
+@job
+def pause(size=Size.SMALL, span: timedelta = timedelta(), gaps: list[int | None] | None = None):
+    calls.append((size, span, gaps))
+
+
+@job(key="total", on_conflict="replace", unique_for="pending", takes_context=True)
+def total(context):
+    return [parent.output for parent in context.parents()]
 
 
 @job(key="sync:{order_id}")

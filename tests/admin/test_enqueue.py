@@ -1,7 +1,7 @@
 """The form that enqueues a job by hand, and repeats one."""
 
 from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from html import unescape
 from threading import Barrier
@@ -102,6 +102,10 @@ def test_a_call_with_an_unknown_type_is_shown_first(superuser):
         ("reimport", "options", "[" * 5000 + "]" * 5000, "nested too deeply"),
         ("typed", "at", "2026-03-01 14.30", "with a colon"),
         ("narrow", "ids", '{"a": 1}', "doesn't fit"),
+        ("narrow", "ids", "null", "doesn't fit"),
+        ("narrow", "ids", "[null]", "doesn't fit"),
+        ("pause", "span", "1:30", "as in 1:30:00"),
+        ("pause", "span", "30", "as in 1:30:00"),
         ("narrow", "ids", '[1, "2"]', "doesn't fit"),
     ],
     ids=lambda text: text[:20],
@@ -110,6 +114,15 @@ def test_what_would_be_misread_is_refused(superuser, name, field, text, error):
     response = send(superuser, new(name), **{field: text})
 
     assert error in response.context["form"].errors[f"arg_{field}"][0]
+
+
+def test_a_duration_is_read_and_no_member_is_offered_that_cannot_be_stored(superuser):
+    page = superuser.get(new("pause")).text
+    send(superuser, new("pause"), span="2 days, 1:30:00", gaps="[null]")
+    run_jobs()
+
+    assert ("LARGE" in page, "annotate this parameter with Size" in page) == (False, True)
+    assert [call[1:] for call in calls] == [(timedelta(days=2, minutes=90), [None])]
 
 
 def test_defaults_are_left_to_the_handler(superuser):

@@ -9,6 +9,7 @@ from django.utils import timezone
 from django_backwave import JobState, operations
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
+from tests.admin.by_hand import total
 from tests.admin.conftest import told, url
 from tests.admin.test_enqueue import send
 from tests.store.latches.handlers import doomed, joined, step
@@ -51,6 +52,25 @@ def test_a_repeated_callback_has_its_parents_or_is_refused(superuser, way):
     else:
         assert "has been deleted" in told(superuser.post(url("job", "enqueue", callback.id)))[0]
     assert run_jobs() == []
+
+
+def test_a_copy_replaces_only_a_job_with_its_parents(superuser):
+    first = total.using(after=many(2), on_conflict="return").enqueue()
+    address = url("job", "enqueue", first.id)
+    assert "has been replaced" in told(send(superuser, address))[0]
+    run_jobs()
+    total.enqueue()
+
+    assert "but other parents" in send(superuser, address).text
+
+
+def test_run_now_says_that_a_replacement_still_runs_last(superuser):
+    total.enqueue()
+    Job.objects.update(attempt=1, state=JobState.RUNNING, lease_expires_at=timezone.now())
+    new = total.enqueue()
+
+    assert "still waits for the older job" in superuser.get(url("job", "run_now", new.id)).text
+    assert superuser.get(url("job", "change", new.id)).status_code == 200
 
 
 def test_jobs_with_different_parents_are_run_again_at_once():

@@ -172,7 +172,7 @@ def test_debounce(recipe, monkeypatch):
     assert shop.search.update.call_args_list == [call(7), call(7)]
 
 
-def test_debounce_does_not_replace_a_job_that_waits_for_a_retry(recipe):
+def test_debounce_cancels_a_job_that_waits_for_a_retry(recipe):
     shop = recipe("Debounce")
     shop.search.update.side_effect = [ConnectionError, None, None]
     shop.reindex.enqueue(7)
@@ -180,7 +180,7 @@ def test_debounce_does_not_replace_a_job_that_waits_for_a_retry(recipe):
 
     shop.product_changed(7)
 
-    assert [each.outcome for each in run_jobs(until=timedelta(hours=1))] == ["succeeded"] * 2
+    assert [each.outcome for each in run_jobs(until=timedelta(hours=1))] == ["succeeded"]
 
 
 def test_a_progress_bar(recipe):

@@ -87,8 +87,9 @@ def test_no_output_is_no_json_null():
 def test_rows_survive_dump_and_load(settings, use_tz, kind):
     """`dumpdata` and `loaddata` give back the very row, whatever USE_TZ says."""
     settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Karachi"
-    job = ready(output={"a": [1e22]}, finished_at=NOW)
+    job = ready(output={"a": [1e22]}, finished_at=NOW, cause="bad \x1b[0m", key="a\x01", schema='$json:"a"')
     before = Job.objects.values().get()
+    assert before["schema"] == '$json:"a"'
     text = serializers.serialize(kind, [job])
     Job.objects.all().delete()
 

@@ -166,7 +166,12 @@ def test_replace_without_a_due_time_is_due_at_once():
 @pytest.mark.parametrize("at_once", [False, True], ids=["two enqueues", "one batch"])
 @pytest.mark.parametrize(
     ("new", "expires"),
-    [({}, 600), ({"expires": after(900)}, 900), ({"run_after": after(600)}, None)],
+    [
+        ({}, 600),
+        ({"expires": after(900)}, 900),
+        ({"run_after": after(599)}, 1199),
+        ({"run_after": after(700)}, 1300),
+    ],
 )
 def test_replace_keeps_an_expiry_that_lets_the_new_work_run(at_once, new, expires):
     jobs = [keyed(expires=after(600)), keyed(on_conflict="replace", **new)]
@@ -174,7 +179,7 @@ def test_replace_keeps_an_expiry_that_lets_the_new_work_run(at_once, new, expire
     for batch in [jobs] if at_once else [[job] for job in jobs]:
         keys.enqueue(batch, using="default", now=NOW)
 
-    assert Job.objects.get().expires_at == (expires and after(expires))
+    assert Job.objects.get().expires_at == after(expires)
 
 
 def test_replace_of_what_waits_for_something_leaves_it_waiting():

@@ -47,6 +47,7 @@ class Generation:
     begun: bool = False
     ended: datetime | None = None
     pruned: bool = False
+    superseded: bool = False
     after: list[Generation] = field(default_factory=list)  # what a replacement waits for
 
     @property
@@ -235,6 +236,8 @@ class Keys(RuleBasedStateMachine):
         for run in sorted(runs, key=lambda run: -run.number):
             if run.state is JobState.SUCCEEDED:
                 assert told[run.job_id] is RequeueResult.NOT_REQUEUEABLE
+            elif run.superseded:
+                assert told[run.job_id] is RequeueResult.SUPERSEDED
             elif self.known[key].open:
                 assert told[run.job_id] is RequeueResult.KEY_BUSY
             else:
@@ -283,6 +286,9 @@ class Keys(RuleBasedStateMachine):
         waiting = [run for run in runs if run.state is JobState.WAITING]
         while any(run.after for run in runs) and Sweeper().sweep(using="default", now=self.now).more:
             pass
+        for older in (older for run in waiting for older in run.after):
+            if older.state in PENDING and older.begun:
+                older.state, older.ended, older.superseded = JobState.CANCELLED, self.now, True
         for run in waiting:
             if not any(parent.is_open for parent in run.after):
                 run.state = JobState.READY

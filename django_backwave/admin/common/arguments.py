@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import is_dataclass
-from datetime import date, datetime, time
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import partial
@@ -24,6 +24,7 @@ from django_backwave.admin.common.numbers import ExactField, FractionField, Whol
 from django_backwave.client import registry
 from django_backwave.client.arguments import objects
 from django_backwave.client.arguments.annotated import Shape, is_concrete_model, shapes_of
+from django_backwave.client.arguments.declared import classes_named
 from django_backwave.client.arguments.hints import Hint
 from django_backwave.client.arguments.reading import Reader
 from django_backwave.client.arguments.scalars import scalar_of
@@ -44,6 +45,12 @@ def _instant(text: str) -> Any:
     return forms.DateTimeField(input_formats=[]).clean(text)
 
 
+def _duration(text: str) -> Any:
+    if not re.fullmatch(r"(-?\d+ days?,? )?\d+:\d\d:\d\d(\.\d+)?|\d+ days?", text):  # 1:30 has two meanings
+        raise ValidationError(_("Write hours, minutes and seconds, as in 1:30:00, or days, as in 2 days."))
+    return forms.DurationField().clean(text)
+
+
 #: What reads each class, and an example. Other orders of day and month can be read in two ways.
 _SCALARS: dict[type, tuple[Callable[[str], Any], str]] = {
     int: (WholeField().clean, "4711"),
@@ -52,6 +59,7 @@ _SCALARS: dict[type, tuple[Callable[[str], Any], str]] = {
     date: (forms.DateField(input_formats=["%Y-%m-%d"]).clean, "2026-03-01"),
     datetime: (_instant, "2026-03-01 14:30"),
     time: (forms.TimeField(input_formats=["%H:%M", "%H:%M:%S"]).clean, "14:30"),
+    timedelta: (_duration, "1:30:00"),
     UUID: (forms.UUIDField().clean, "01a2a9f7-6d74-715a-9713-8ce641ac56e9"),
 }
 
@@ -105,6 +113,7 @@ class ArgumentField(forms.CharField):
         takes_none = self._is_optional and not has_default
         if parameter.annotation is parameter.empty and has_default:
             shape = _shape_of_default(task, parameter.default, stored)
+        shape.takes_none |= self._is_optional
         self.is_typed = bool(kinds := shape.all_kinds()) and not kinds & {object, Any, list, dict}
         self._stored, self._empty = stored, None if takes_none else _ABSENT
         is_decorated = hasattr(task.func, "__wrapped__")  # a decorator may hand the argument in
@@ -126,8 +135,14 @@ class ArgumentField(forms.CharField):
         with suppress(InvalidJob):  # the enqueue will say what is wrong with it
             value = None if self._stored is _ABSENT else Reader(task, lambda row: row).value(self._stored)
         self.initial = "" if value is None else str(value)
-        if kind is bool or issubclass(kind, Enum):
-            self._as_choice(kind, value)
+        if kind is bool:
+            self._as_choice({"True": True, "False": False}, value)
+        elif issubclass(kind, Enum):
+            is_storable = objects.passes_as_json(kind) or kind in classes_named(task, kind.__qualname__)
+            self._as_choice({each.name: each for each in kind if is_storable}, value)
+            if not is_storable:
+                text = _("To choose another value here, annotate this parameter with %(name)s.")
+                self.help_text = text % {"name": kind.__qualname__}
         elif kind in _SCALARS:
             read, example = _SCALARS[kind]
             zone = f" ({timezone.get_current_timezone_name()})" if kind is datetime else ""
@@ -138,8 +153,7 @@ class ArgumentField(forms.CharField):
         elif "\n" in _lines(self.initial):
             self.widget = forms.Textarea({"rows": 4})
 
-    def _as_choice(self, kind: Any, value: Any) -> None:
-        members = {"True": True, "False": False} if kind is bool else {each.name: each for each in kind}
+    def _as_choice(self, members: dict[str, Any], value: Any) -> None:
         self.initial = next((name for name, each in members.items() if each == value), self.initial)
         labels = {name: getattr(each, "label", name) for name, each in members.items()}
         offered = {"": self._blank} | labels
@@ -286,6 +300,9 @@ def _json(
 def _fits(value: Any, shape: Shape) -> bool:
     """Whether an annotation may allow a JSON value. It judges only by the classes that JSON has."""
     kind = type(value)
+    if value is None:
+        is_open = not (shape.kinds or shape.inside) or bool(shape.kinds & {object, Any})
+        return is_open or shape.takes_none or None in shape.literals
     if kind not in _JSON_KINDS or kind in shape.kinds or shape.kinds - _JSON_KINDS:
         return True
     if kind is list and shape.is_list:

@@ -20,6 +20,7 @@ from django_backwave.core.bounds import MOST_PARENTS, NOTE_LENGTH
 from django_backwave.core.states import GIVEN_UP, TERMINAL, WAITING
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import latches
+from django_backwave.store.latches import shut
 
 #: The field by which the list's action knows that the question has been answered.
 CONFIRMED = "confirmed"
@@ -63,6 +64,10 @@ def page(
             "unfinished."
         )
         warning, button = "", _("Requeue")
+    elif operation is RUN_NOW and not any(shut.parents_of(pk, using=jobs_database()) for pk in job_ids):
+        title = _("Run this job as soon as possible?")
+        effect = _("The job becomes due now, but still waits for the older job of its key.")
+        warning, button = _("To start it sooner, cancel the older job."), _("Run now")
     elif operation is RUN_NOW:
         title = _("Run this job without its parents?")
         effect = _("The job becomes due now, and no longer waits for the jobs before it.")

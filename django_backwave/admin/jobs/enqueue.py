@@ -25,7 +25,7 @@ from django_backwave.client.lookup import backend_for
 from django_backwave.client.placement import located
 from django_backwave.conf import jobs_database
 from django_backwave.core.jsontext import decode_json, encode_json
-from django_backwave.core.keys import OnConflict
+from django_backwave.core.keys import Admission, OnConflict
 from django_backwave.core.states import UNFINISHED
 from django_backwave.core.work import OPTIONS
 from django_backwave.exceptions import InvalidJob, KeyConflict
@@ -139,6 +139,9 @@ def _enqueue(
     try:
         landed, now = by_hand.enqueue(command._replace(job=new), actor=actor_of(request), using=using)
     except Refused as refused:
+        if refused.landed.admission is Admission.UNLATCHED:
+            text = _("The job %(job)s has this key, but other parents. Cancel it, or wait for its end.")
+            raise InvalidJob(text % {"job": refused.landed.job_id}) from None
         raise key_results.conflict(backend, task, [new], refused, using=using) from None
     if now and landed.admission in key_results.WRITTEN:
         backend.signal_enqueued([backend.get_result(located(str(landed.job_id), using))])

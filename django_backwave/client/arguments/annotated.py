@@ -46,6 +46,7 @@ class Shape:
         self.kinds: set[type] = set()
         self.inside: defaultdict[int | str, Shape] = defaultdict(Shape)
         self.literals: list[Any] = []  # the values that a ``Literal`` lists
+        self.takes_none = False
 
     @property
     def is_list(self) -> bool:
@@ -70,6 +71,7 @@ class Shape:
         """Allow what an annotation names."""
         value = _evaluated(hint)
         origin, hint = typing.get_origin(value), hint._replace(value=value)
+        self.takes_none |= value in (None, type(None))
         if depth > _DEEPEST or value in (None, type(None), ...):
             return self
         self.literals += typing.get_args(value) if origin is typing.Literal else ()

@@ -83,7 +83,7 @@ def holders(child_ids: Collection[UUID], *, using: str) -> dict[UUID, Holder]:
 def why_waiting(job: Job, at: datetime, *, using: str) -> list[Reason]:
     """Say which parents hold a job, the worst first."""
     columns = [rows.column_of("parent_id", name) for name in ("name", "finished_at")]
-    shut = relatives.of(job.pk, Side.PARENTS, using=using).filter(ended_as=None)
+    shut = relatives.of(job.pk, Side.PARENTS, with_order=True, using=using).filter(ended_as=None)
     groups: dict[str, list[dict[str, Any]]] = {"after-lost": [], "after-dead": [], "after": []}
     untold, behind = [], set[UUID]()
     for parent, if_failed, fresh, state, name, end in sorted(

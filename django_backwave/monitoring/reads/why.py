@@ -32,6 +32,7 @@ from django_backwave.core.outcome import (
     NO_CONNECTION_CAUSE,
     NO_RUNNER_CAUSE,
     SLOW_RUNNER_CAUSE,
+    SUPERSEDED_CAUSE,
 )
 from django_backwave.core.policy import UNROUTABLE_CAP
 from django_backwave.core.states import FAILURES, GIVEN_UP, PENDING, UNFINISHED, AttemptOutcome, JobState
@@ -215,6 +216,7 @@ class _Inquiry:
             SLOW_RUNNER_CAUSE,
             NO_CONNECTION_CAUSE,
             BUSY_CAUSE,
+            SUPERSEDED_CAUSE,
         )
         beginning = Case(*(When(cause__startswith=text, then=Value(text)) for text in texts))
         return Job.objects.using(self.using).filter(pk=self.job.pk).values_list(beginning, flat=True).first()
@@ -227,6 +229,9 @@ class _Inquiry:
         if job.attempt >= LAST_ATTEMPT and not is_discarded:
             is_barrier = job.state == JobState.CANCELLED and job.cancel_requested_at is None
             yield reason("barrier" if is_barrier else "spent")
+            return
+        if job.key is not None and job.state == JobState.CANCELLED and self._own_cause == SUPERSEDED_CAUSE:
+            yield reason("cancelled/superseded", actor=None, seconds=self._since(job.finished_at))
             return
         if is_discarded:
             yield self._discarded()
@@ -298,7 +303,7 @@ class _Inquiry:
         moved = Job.objects.using(self.using).filter(pk=self.job.pk).exclude(state=self.job.state)
         if moved.exists():
             return [reason("after-untold", seconds=0.0)]
-        if relatives.of(self.job.pk, Side.PARENTS, using=self.using).exists():
+        if relatives.of(self.job.pk, Side.PARENTS, with_order=True, using=self.using).exists():
             return [reason("after-untold/stranded", seconds=0.0)]
         return [reason("waiting")]
 

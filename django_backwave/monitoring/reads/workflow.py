@@ -10,7 +10,7 @@ from django.db.models import Q
 from django_backwave.models import Latch
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, selecting
-from django_backwave.store.latches.rows import BATCH
+from django_backwave.store.latches.rows import BATCH, only_orders
 
 #: The search ends at so many jobs, or after so many seconds: a chain costs a statement for each job.
 MOST_JOBS, SECONDS = 30_000, 2.0
@@ -62,6 +62,6 @@ class Workflow:
 
 @compiled.once
 def _latches(job_ids: Collection[UUID], known: Collection[UUID], *, most: int, using: str) -> Statement:
-    latches = Latch.objects.using(using).only("parent_id", "child").readable()
+    latches = Latch.objects.using(using).only("parent_id", "child").readable().exclude(only_orders())
     own, read = (Q(parent_id__in=ids) | Q(child_id__in=ids) for ids in (job_ids, known))
     return selecting(latches.filter(own & ~read).values_list("parent_id", "child_id")[:most])

@@ -8,7 +8,8 @@ their latches are open. A latch is fresh until its parent's flag is known to be 
 a parent's outcome, and ``sweep`` does what could not be done then. ``rows`` has the queries that they share,
 and ``pins`` keeps the pruner from deleting the parents of an uncommitted child. ``stranded`` frees the
 children that a database with several writers has left waiting. ``elsewhere`` finds a parent in another shard,
-and ``descendants`` the jobs that must come back when a parent is requeued.
+and ``descendants`` the jobs that must come back when a parent is requeued. ``order`` has the latches
+between two generations of a key, which make no parents.
 
 Lock order: keys, parents, children, latches. Workers skip whatever is locked, and no enqueue or requeue locks
 a running parent, because its worker must renew it. Whoever opens a latch for a failure holds the parent's

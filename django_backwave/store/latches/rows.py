@@ -5,9 +5,9 @@ from itertools import batched
 from typing import Any
 from uuid import UUID
 
-from django.db.models import Case, OuterRef, Q, QuerySet, SmallIntegerField, Subquery, When
+from django.db.models import Case, Exists, OuterRef, Q, QuerySet, SmallIntegerField, Subquery, When
 
-from django_backwave.core.latches import HOLD, IfFailed
+from django_backwave.core.latches import BY_HAND, HOLD, ORDER, IfFailed
 from django_backwave.core.outcome import DONE_CAUSE
 from django_backwave.core.states import CANCELLED, SUCCEEDED, WAITING
 from django_backwave.models import Job, Latch
@@ -28,6 +28,12 @@ BATCH = 1000
 def shut(using: str) -> Readable[Latch]:
     """Return the latches that hold their children."""
     return Latch.objects.using(using).filter(ended_as=None)
+
+
+def only_orders() -> Exists:
+    """Return the condition that a latch only orders two generations of a key, and so names no parent."""
+    pair = Latch.objects.filter(parent_id=OuterRef("parent_id"), child_id=OuterRef("child_id"))
+    return Exists(pair.filter(ended_as=BY_HAND, if_failed=ORDER))
 
 
 def jobs(ids: Collection[UUID], using: str) -> QuerySet[Job]:

@@ -97,7 +97,7 @@ def _latch_to_any(
     # This raises for one that has been pruned just now.
     _read_parents(first.name, [parent for parent in first.after if parent.id in ended], using)
     for some, batch in product(batched(missed, rows.BATCH), batched(child_ids, rows.BATCH)):
-        _change(rows.shut(using).filter(parent_id__in=some, child_id__in=batch), using, ended_as=SUCCEEDED)
+        change(rows.shut(using).filter(parent_id__in=some, child_id__in=batch), using, ended_as=SUCCEEDED)
     return any(ended_as is None and id not in missed for id, ended_as, _ in parents)
 
 
@@ -205,7 +205,7 @@ def _lock(
     return {}
 
 
-def _change(latches: QuerySet[Latch], using: str, *, ended_as: int | None) -> None:
+def change(latches: QuerySet[Latch], using: str, *, ended_as: int | None) -> None:
     """Open or shut latches, by their ids: MySQL would wait for other rows on its way."""
     for batch in batched(latches.values_list("pk", flat=True), rows.BATCH):
         Latch.objects.using(using).filter(pk__in=batch).update(ended_as=ended_as, fresh=None)
@@ -222,6 +222,12 @@ def not_waiting_for(parents: Sequence[Parent], job_ids: Collection[UUID], *, usi
         for child, parent in latches.values_list("child_id", "parent_id"):
             latched[child].add(parent)
     return {id for id in job_ids if (unsuccessful if own.get(id) in UNFINISHED else unfinished) - latched[id]}
+
+
+def parents_of(job_id: UUID, *, using: str) -> set[UUID]:
+    """Return the ids of a job's parents."""
+    latches = Latch.objects.using(using).filter(child_id=job_id).exclude(rows.only_orders())
+    return set(latches.values_list("parent_id", flat=True))
 
 
 def for_requeued(job_ids: Collection[UUID], *, using: str) -> None:
@@ -266,7 +272,7 @@ def call_back(parent_ids: Collection[UUID], child_ids: Collection[UUID], *, usin
     mine = _lock(child_ids, PENDING, waiting, using)
     latches = _opened_by_failure(parent_ids, using).filter(child_id__in=mine)
     pairs = list(latches.values_list("parent_id", "child_id"))
-    _change(latches, using, ended_as=None)
+    change(latches, using, ended_as=None)
     _flag({parent for parent, _ in pairs}, using)
     rows.jobs({child for _, child in pairs}, using).update(state=WAITING, lane=None)
 
@@ -287,6 +293,8 @@ def end_holds(parent_ids: Collection[UUID], *, using: str) -> None:
 
 
 def open_by_hand(job_ids: Collection[UUID], *, using: str) -> None:
-    """Let locked jobs run without waiting for their parents."""
-    _change(rows.shut(using).filter(child_id__in=job_ids), using, ended_as=BY_HAND)
-    rows.jobs(job_ids, using).filter(rows.AFTER_OTHERS).update(state=READY)
+    """Let locked jobs run without waiting for their parents. A replacement still runs last of its key."""
+    theirs = rows.shut(using).filter(child_id__in=job_ids)
+    change(theirs.exclude(rows.only_orders()), using, ended_as=BY_HAND)
+    free = set(job_ids) - set(theirs.values_list("child_id", flat=True))
+    rows.jobs(free, using).filter(rows.AFTER_OTHERS).update(state=READY)

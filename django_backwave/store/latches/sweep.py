@@ -12,12 +12,12 @@ from uuid import UUID
 from django.db.models import Expression, QuerySet
 
 from django_backwave.core.latches import BLOCKING, HOLD, MUST_UNBLOCK, IfFailed
-from django_backwave.core.states import CANCELLED, TERMINAL
+from django_backwave.core.states import CANCELLED, PENDING, TERMINAL
 from django_backwave.models import Job, Latch
 from django_backwave.models.readable import Readable
 from django_backwave.store.database.failpoint import failpoint
 from django_backwave.store.database.locking import skip_locked, writing
-from django_backwave.store.latches import rows, unblock
+from django_backwave.store.latches import order, rows, unblock
 from django_backwave.store.unreadable import quarantining_unreadable
 
 
@@ -77,15 +77,20 @@ class Sweeper:
             self._again |= bool(unblocked.latches)
             if self._fresh.last_id is not None:
                 return Swept(unblocked=bool(unblocked.latches), more=True)
+        made_way = False
         if not self._in_a_hurry:
-            _find_unmarked(self._blocking.next(jobs.filter(latching=BLOCKING), "state"), using)
+            blocking = self._blocking.next(jobs.filter(latching=BLOCKING), "state")
+            _find_unmarked(blocking, using)
+            made_way = order.make_way(
+                [pk for pk in blocking if blocking[pk] in PENDING], using=using, now=now
+            )
         done = unblock_some(
             self._to_unblock.next(jobs.filter(latching=MUST_UNBLOCK), "latching"), using=using, now=now
         )
         self._again |= done.latches >= unblock.SLICE or bool(done.cancelled)
         self._in_a_hurry = self._again or self._to_unblock.last_id is not None
         self._again &= self._to_unblock.last_id is not None
-        return Swept(unblocked=bool(unblocked.latches or done.latches), more=self._in_a_hurry)
+        return Swept(unblocked=bool(unblocked.latches or done.latches or made_way), more=self._in_a_hurry)
 
 
 def announce(fresh: dict[int, UUID], *, using: str, now: datetime | None = None) -> unblock.Unblocked:

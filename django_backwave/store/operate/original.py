@@ -28,7 +28,9 @@ def for_copies(job_ids: Collection[UUID], at: datetime, *, using: str) -> dict[U
     early = Job.objects.using(using).filter(too_early(at), pk__in=job_ids)
     due = {pk: to_utc(due_at) for pk, due_at in early.values_list("pk", "due_at")}
     kept: dict[UUID, dict[str, Any]] = {pk: {"run_after": due.get(pk)} for pk in job_ids}
-    latches = Latch.objects.using(using).filter(child_id__in=job_ids).order_by("pk")
+    latches = (
+        Latch.objects.using(using).filter(child_id__in=job_ids).exclude(rows.only_orders()).order_by("pk")
+    )
     parents, orphans = defaultdict[UUID, dict[Parent, None]](dict), set[UUID]()
     for child, parent, if_failed, state in latches.values_list(
         "child_id", "parent_id", "if_failed", rows.column_of("parent_id")

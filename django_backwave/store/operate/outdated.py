@@ -2,12 +2,14 @@
 
 They are refused only on request, because each generation of a key may just as well be work of its own. But
 under ``unique_for="unless_failed"`` all are the same work, and the newest has taken the place of the others.
+So has a replacement, of the job that was cancelled for it.
 """
 
 from collections.abc import Iterable, Mapping
 from itertools import batched
 from uuid import UUID
 
+from django_backwave.core.outcome import SUPERSEDED_CAUSE
 from django_backwave.logs import get_logger
 from django_backwave.models import Job, Key
 from django_backwave.store.keys import BATCH
@@ -34,6 +36,8 @@ def superseded(newest: Mapping[UUID, UUID], *, using: str) -> set[UUID]:
         rows = Key.objects.using(using).filter(pk__in=keys.values(), supersedes=True)
         ids = set(rows.values_list("pk", flat=True))
         found |= {pk for pk, key_id in keys.items() if key_id in ids}
+        replaced = Job.objects.using(using).filter(pk__in=batch, cause=SUPERSEDED_CAUSE)
+        found.update(replaced.values_list("pk", flat=True))
     return found
 
 

@@ -16,12 +16,13 @@ from django_backwave.models import Latch
 from django_backwave.store.latches import rows
 
 
-def of(job_id: UUID, side: Side, *, using: str) -> QuerySet[Any]:
+def of(job_id: UUID, side: Side, *, with_order: bool = False, using: str) -> QuerySet[Any]:
     """Return the latches to a job's parents or children, each with the ``state`` of that relative.
 
-    A pruned parent has the state None.
+    A pruned parent has the state None. ``with_order``: also those to other generations of the job's key.
     """
     latches = Latch.objects.using(using).readable().annotate(state=rows.column_of(side.value))
+    latches = latches if with_order else latches.exclude(rows.only_orders())
     if side is Side.PARENTS:
         return latches.filter(child_id=job_id)
     return latches.filter(parent_id=job_id, state__isnull=False)
