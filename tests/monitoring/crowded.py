@@ -9,10 +9,10 @@ MINUTE = int(time.time() // 3600 * 60) - 1
 KINDS = [Kind(MINUTE, f"job{n % 15}", f"tenant{n // 15}", "succeeded", "", 3) for n in range(3000)]
 
 
-def write(self, write=TallyWriter.write):
+def full_round(self, usual=TallyWriter._round):
     if len(self._sums) < len(KINDS):
         self.keep((kind, (1, 0.005, 0.0)) for kind in KINDS)
-    return write(self)
+    return usual(self)
 
 
-TallyWriter.write = write
+TallyWriter._round = full_round
