@@ -144,7 +144,8 @@ def _are_thresholds(value: Any, *, of_queue: bool = False) -> bool:
     return isinstance(value, dict) and all(
         isinstance(each, dict) and all(_are_thresholds(its, of_queue=True) for its in each.values())
         if name == "queues" and not of_queue
-        else name in conf.THRESHOLDS and (each is None or _is_duration(each))
+        else name in conf.THRESHOLDS
+        and (each is None or _is_duration(conf.from_text(each, 0.0) if isinstance(each, str) else each))
         for name, each in value.items()
     )
 

@@ -7,6 +7,8 @@ from functools import partial
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
+from django_backwave import conf
+from django_backwave.base.wordings import visible
 from django_backwave.core.states import JobState
 from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import Concern
@@ -80,15 +82,28 @@ def without_echoes(concerns: Iterable[Concern]) -> list[Concern]:
         found = [each for each in found if each.rule not in _NEEDS_A_WORKER]
     about = {(each.rule, topic) for each in found for topic in _topics(each)}
     unknown = {(each.queue, each.subject) for each in found if each.rule == "unserved-name"}
-    # Queues that wait for the same slots are one problem.
-    first = {each.blocker: each for each in reversed(found) if each.rule == "late"}
     return [
         each
-        for each in found
+        for each in _by_slots(found)
         if not (each.rule == "unroutable" and (each.queue, each.subject) in unknown)
-        and not (each.rule == "late" and each.blocker and each is not first[each.blocker])
         and not any((rule, topic) in about for rule in _BETTER.get(each.rule, ()) for topic in _topics(each))
     ]
+
+
+def _by_slots(concerns: list[Concern]) -> Iterator[Concern]:
+    """Join the queues that wait for the same slots. One with thresholds of its own may page somebody."""
+    shared = defaultdict[object, list[Concern]](list)
+    for each in concerns:
+        if each.rule == "late" and each.blocker and not conf.thresholds_of(each.queue):
+            shared[each.blocker].append(each)
+    for each in concerns:
+        first, *others = same if each in (same := shared[each.blocker]) else [each]
+        if each is first and others:
+            more = _("These queues wait for the same slots: %(queues)s.")
+            names = ", ".join(visible(str(other.queue)) for other in others)
+            yield each._replace(text=f"{each.text} {more % {'queues': names}}")
+        elif each is first:
+            yield each
 
 
 def _topics(concern: Concern) -> Iterator[object]:

@@ -178,7 +178,7 @@ def late(figures: Figures) -> Iterator[Concern]:
         found = _late(figures, queue, age)._replace(
             query={"state": "waiting" if in_lane else "ready", "queue": queue},
             example=_the(known[0]) if known else partial(_waiting_job, figures, queue),
-            moves=not put_off and figures.movement.of_queue(queue, age),
+            moves=figures.movement.of_queue(queue, age) and not _cannot_start(figures, put_off),
         )
         serving = [] if found.moves else [each for each in figures.workers if each.serves(queue)]
         if serving and (busy := verdicts.slots_busy(serving, figures.holders, figures.at)):
@@ -187,6 +187,11 @@ def late(figures: Figures) -> Iterator[Concern]:
     for queue, age in figures.ages_with_paused.items():
         if age > figures.ages.get(queue, -1):
             yield _late(figures, queue, age)._replace(excused=True)
+
+
+def _cannot_start(figures: Figures, handed_back: list[UUID]) -> bool:
+    """Whether workers give a reason. They have none for a job that they had claimed ahead, or at a deploy."""
+    return Job.objects.using(figures.using).filter(pk__in=handed_back).exclude(cause="").exists()
 
 
 def _late(figures: Figures, queue: str, age: float) -> Concern:

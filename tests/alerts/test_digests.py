@@ -338,6 +338,7 @@ def test_only_a_jobs_end_is_kept_from_a_mail_handler_behind_a_queue(inbox, setti
         ({"ALERT": MAIL}, [], "W040"),
         ({"ALERT": MAIL, "SITE_URL": "a.example"}, ADMINS, "E002"),
         ({"THRESHOLDS": {"max_due_age": None, "queues": {"a": {"max_paused": timedelta(1)}}}}, [], ""),
+        ({"THRESHOLDS": {"max_due_age": "60"}}, [], ""),
         ({"THRESHOLDS": {"max_age": 1}}, [], "E002"),
         ({"THRESHOLDS": {"queues": {"mail": 60}}}, [], "E002"),
         ({"THRESHOLDS": {"queues": {"mail": {"max_due_age": "1h"}}}}, [], "E002"),

@@ -8,11 +8,12 @@ import pytest
 from django.contrib import admin
 from django.db import connection
 
-from django_backwave import operations
+from django_backwave import conf, operations
 from django_backwave.admin import JobAdmin
 from django_backwave.admin.overview import choices
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Pause, Tally, Worker
+from django_backwave.monitoring.attention import without_echoes
 from django_backwave.monitoring.findings import Concern
 from django_backwave.monitoring.reads import figures
 from django_backwave.store import tally
@@ -57,6 +58,10 @@ def failing(earlier, lately, done=0, ago=59):
     counted(earlier, "ValueError", ago=ago), counted(lately, "ValueError"), counted(done)
 
 
+def busy_beside_handed_back(cause):
+    ready(now=after(-600)), counted(1), Job.objects.update(first_due_at=after(-600), cause=cause)
+
+
 def running(seconds, *, progress=None, usual=None):
     """A job has waited for ten minutes, and another has run for so long."""
     claimed(queue="default"), Job.objects.update(started_at=after(-seconds), timeout_seconds=10**6)
@@ -87,6 +92,8 @@ CASES = {
     "late": (lambda: (ready(now=after(-121)), ready(priority=5)), ["late behind"]),
     "due for two minutes": (lambda: ready(now=after(-120)), []),
     "busy": (lambda: (ready(now=after(-3 * 3600)), counted(1, ago=2)), []),
+    "busy, with a job that was claimed ahead": (lambda: busy_beside_handed_back(""), []),
+    "busy, with a job that can't start": (lambda: busy_beside_handed_back("no runner"), ["late not-known"]),
     "busy for too long": (lambda: (ready(now=after(-3 * 3600 - 1)), counted(1)), ["late not-known"]),
     "busy until lately": (lambda: (ready(now=after(-600)), counted(1, ago=3)), ["late not-known"]),
     "another queue is busy": (lambda: (ready(now=after(-600)), counted(1, queue="x")), ["late not-known"]),
@@ -353,3 +360,14 @@ def test_a_locked_table_ends_the_reads_and_not_the_page(superuser, monkeypatch, 
         html = superuser.get(PAGE).text
     assert verdict in html
     assert "did not answer within 2 seconds" in html
+
+
+def test_queues_behind_the_same_slots_are_one_line_unless_one_has_thresholds_of_its_own(settings):
+    late = [Concern(f"{queue} is late.", "", queue=queue, rule="late", blocker="job") for queue in "abc"]
+
+    assert [each.text for each in without_echoes(late)] == [
+        "a is late. These queues wait for the same slots: b, c."
+    ]
+    settings.BACKWAVE = {"THRESHOLDS": {"queues": {"c": {"max_standstill": "30"}}}}
+    assert [each.queue for each in without_echoes(late)] == ["a", "c"]
+    assert conf.threshold("max_standstill", "c") == 30
