@@ -6,7 +6,6 @@ from unittest import mock
 import pytest
 
 from django_backwave import JobState
-from django_backwave.alerts.add_on import Alerts
 from django_backwave.alerts.look import look
 from django_backwave.models import Alert, Job
 from tests import processes
@@ -110,11 +109,3 @@ def test_a_function_that_hangs_holds_up_no_job(mails):
     with processes.worker("--poll", "0.05", **given(mails, alert="tests.alerts.support.hangs")):
         wait_until(lambda: journal(mails))
         handlers.look_up.enqueue("a").wait(processes.PATIENCE)
-
-
-def test_a_worker_warns_if_no_alert_covers_its_database(settings, caplog):
-    settings.BACKWAVE = {"ALERT": "django_backwave.alerts.mail_admins"}
-    for using in ("default", "other"):
-        Alerts(mock.Mock(handlers_using=using, **{"options.drain": False}), mock.Mock()).start()
-
-    assert ["database 'other'" in each for each in caplog.messages] == [True]

@@ -233,16 +233,16 @@ class TestBehindAPooler:
     def test_only_a_pooler_that_reuses_sessions_counts_as_one(self, server, tmp_path, monkeypatch):
         def knock(port, alias, *, makes_up_ids=False):
             def connect():
-                raw = made.get_new_connection(made.get_connection_params() | {"port": port})
+                raw = made.Database.connect(**made.get_connection_params() | {"port": port})
                 return MagicMock(wraps=raw, info=SimpleNamespace(backend_pid=1)) if makes_up_ids else raw
 
             made = connections["direct"].copy(alias)
             for _ in range(3):
                 poolers.Opener(made, connect).open(within=None).close()
 
-        monkeypatch.setattr(poolers, "pooled", set())
-        monkeypatch.setattr(poolers, "_direct", set())
         with alias_on(server, "direct"), pgbouncer(server, tmp_path, ignored="") as port:
+            monkeypatch.setattr(poolers, "pooled", set())
+            monkeypatch.setattr(poolers, "_direct", set())
             knock(server.port, "plain")
             knock(server.port, "proxied", makes_up_ids=True)
             knock(port, "bounced")
