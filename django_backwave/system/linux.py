@@ -71,9 +71,8 @@ def keep_alive(end: socket.socket, *, every: int, probes: int, within: float) ->
         with suppress(OSError), socket.socket() as fresh:  # a Unix socket has no such options
             is_on = end.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
             if is_on and all(end.getsockopt(tcp, each) == fresh.getsockopt(tcp, each) for each in ours):
-                ours[socket.TCP_USER_TIMEOUT] = end.getsockopt(tcp, socket.TCP_USER_TIMEOUT) or int(
-                    within * 1000
-                )
+                given = end.getsockopt(tcp, socket.TCP_USER_TIMEOUT)
+                ours[socket.TCP_USER_TIMEOUT] = given or int(within * 1000)
                 for option, value in ours.items():
                     end.setsockopt(tcp, option, value)
                 return True
