@@ -9,8 +9,10 @@ from django_backwave.client import placement, results
 from django_backwave.client.payload import shown
 from django_backwave.compat import AnyTask
 from django_backwave.core.keys import Admission
+from django_backwave.core.states import JobState
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import DuplicateKey, KeyBusy, KeyConflict
+from django_backwave.store import pruned
 from django_backwave.store.reads import generations, monitor
 
 if TYPE_CHECKING:
@@ -60,6 +62,8 @@ def results_of(
                 results.Enqueued(task, [own], end.enqueued_at, backend=backend.alias, using=using)[0]
             )
         else:
+            if end.settled_as is None and pruned.succeeded([end.job_id], using=using):
+                end = end._replace(settled_as=JobState.SUCCEEDED)
             found.append(results.of_pruned(job, end, backend=backend.alias, using=using))
         results.give_receipt(found[-1], receipt)
     return found

@@ -78,6 +78,10 @@ class Registry:
         tasks = {task.job_name: task for task in self._tasks.values()}
         return [tasks[name] for name in sorted(tasks)]
 
+    def keeps(self) -> dict[str, float]:
+        """Return the ``keep`` of each job name and alias that has one."""
+        return {name: task.keep for name, task in self._tasks.items() if task.keep is not None}
+
 
 _registry = Registry()
 register = _registry.register
@@ -87,6 +91,7 @@ names_of = _registry.names_of
 names = _registry.names
 served_names = _registry.served_names
 tasks = _registry.tasks
+keeps = _registry.keeps
 
 
 def binds(task: AnyTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:

@@ -27,7 +27,7 @@ from django_backwave.core.states import JobState
 from django_backwave.core.waits import Pacing
 from django_backwave.exceptions import CannotWait, JobCancelled, JobFailed, JobPruned, WaitTimeout
 from django_backwave.logs import get_logger
-from django_backwave.store import waits
+from django_backwave.store import pruned, waits
 from django_backwave.store.database import clock
 from django_backwave.store.database.notify import alias_to_listen, cannot_listen
 from django_backwave.store.database.open_transactions import caller_has_transaction
@@ -174,6 +174,8 @@ class _Wait:
 
     def _pruned(self) -> JobPruned:
         latest, settled_as = _latest(self._handle, self._using)
+        if settled_as is None and pruned.succeeded([self._id], deliveries=False, using=self._using):
+            settled_as = JobState.SUCCEEDED
         message = f"There is no job {self._handle} any more: it was pruned, or its enqueue was rolled back."
         if settled_as is not None:
             message = f"There is no job {self._handle} any more: it ended {settled_as.label}, and was pruned."

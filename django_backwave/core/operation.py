@@ -12,6 +12,9 @@ REMEMBERED = 24 * 3600.0
 #: The cause of the row that keeps an enqueue from being applied too late.
 RESOLVED_CAUSE = "resolved as not applied: it was never enqueued"
 
+#: The digests of the operation that a job with ``keep`` leaves when it is pruned, and of its delivery's.
+SUCCEEDED_AND_PRUNED, DELIVERED = "succeeded", "delivered"
+
 
 def prune_digest(queue: str = "") -> str:
     """Return the digest of the operation that records an early prune of a queue, or of all."""

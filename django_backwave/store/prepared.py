@@ -16,7 +16,15 @@ from django_backwave.base.ids import made_at
 from django_backwave.base.instants import to_utc
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.keys import Admission, OnConflict
-from django_backwave.core.operation import DEADLINE, RESOLVED_CAUSE, Disposition, Resolution, prune_digest
+from django_backwave.core.operation import (
+    DEADLINE,
+    DELIVERED,
+    RESOLVED_CAUSE,
+    SUCCEEDED_AND_PRUNED,
+    Disposition,
+    Resolution,
+    prune_digest,
+)
 from django_backwave.core.states import JobState
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import CannotResolve, OperationExpired, OperationMismatch
@@ -188,7 +196,7 @@ def _found(command: Command, using: str) -> Operation:
 
 
 def _checked(command: Command, row: Operation) -> Operation:
-    if row.digest != command.digest:
+    if row.digest not in (command.digest, SUCCEEDED_AND_PRUNED, DELIVERED):
         raise OperationMismatch(
             f"Operation {row.pk} was recorded with other work: arguments or options differ. An id stands for "
             "one enqueue; prepare another one, which has an id of its own."

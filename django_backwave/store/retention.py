@@ -1,6 +1,6 @@
 """Deletes old jobs, operations, keys and workers, in bounded slices."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import datetime
@@ -57,6 +57,9 @@ MOST_WAITS = 5
 #: A worker's prune stops after this many refused deletes: an unknown table may point at every old job.
 MOST_REFUSALS = 300
 
+#: Called with the ids of locked jobs, in the transaction that then deletes them.
+type Note = Callable[[list[UUID]], None] | None
+
 _DONE = (JobState.SUCCEEDED, JobState.CANCELLED)
 _DEAD = (JobState.DEAD_LETTERED, JobState.QUARANTINED)
 
@@ -97,6 +100,7 @@ def prune(
     limit: int = SLICE,
     past: dict[JobState, datetime] | None = None,
     looks: int | None = None,
+    spared: Collection[str] = (),
     queues: Collection[str] = (),
     using: str,
     now: datetime | None = None,
@@ -110,23 +114,24 @@ def prune(
 
     ``past`` is how far the prunes before have come, written here for the next one; behind the last old job it
     begins again. ``looks``: how many times to look for each state, None: until there are enough, or no more.
+    ``spared``: the job names whose succeeded jobs are left to ``keep.py``.
     """
     past = {} if past is None else past
     at, count, failures = clock.read(using, now), 0, PruneFailures(None if looks is None else MOST_REFUSALS)
-    free = _unprotected(at, using) & _of(queues)
+    free = _unprotected(at, using) & in_queues(queues)
     for state, end in _ends(keep_done, keep_dead, at):
         if state is not JobState.SUCCEEDED:
             give_up(
-                Job.objects.using(using).filter(_of(queues), state=state.value, finished_at__lt=end),
+                Job.objects.using(using).filter(in_queues(queues), state=state.value, finished_at__lt=end),
                 using=using,
             )
         if count < limit and not failures.is_enough:
-            goes = free & _unless_discarded(state, keep_dead, at)
-            count += _prune_state(state, end, goes, limit - count, past, looks, failures, using)
+            goes = free & _unless_kept(state, keep_dead, spared, at)
+            count += prune_state(state, end, goes, limit - count, past, looks, failures, using)
     return count
 
 
-def _prune_state(
+def prune_state(
     state: JobState,
     end: datetime,
     free: Q,
@@ -135,6 +140,7 @@ def _prune_state(
     looks: int | None,
     failures: PruneFailures,
     using: str,
+    note: Note = None,
 ) -> int:
     """Go through the old jobs of a state, a window at a time, until enough of them are deleted."""
     count = 0
@@ -145,7 +151,7 @@ def _prune_state(
             old &= Q(finished_at__gt=past[state])
         reach = _reach(old, using)
         window = old if reach is None else old & Q(finished_at__lte=reach)
-        count += _delete_slice(window & free, limit - count, kept, failures, using=using)
+        count += _delete_slice(window & free, limit - count, kept, failures, note, using=using)
         if failures.is_enough:
             if failures.at is not None:
                 past[state] = to_utc(failures.at)
@@ -172,29 +178,35 @@ def prunable(
     *,
     keep_done: float | None,
     keep_dead: float | None,
+    spared: Collection[str] = (),
     queues: Collection[str] = (),
     using: str,
     now: datetime | None = None,
 ) -> int:
     """Return how many jobs ``prune`` would delete gradually."""
-    jobs = Job.objects.using(using).filter(_of(queues))
-    return sum(jobs.filter(old).count() for old in _old(keep_done, keep_dead, clock.read(using, now), using))
+    jobs = Job.objects.using(using).filter(in_queues(queues))
+    olds = _old(keep_done, keep_dead, spared, clock.read(using, now), using)
+    return sum(jobs.filter(old).count() for old in olds)
 
 
-def _of(queues: Collection[str]) -> Q:
+def in_queues(queues: Collection[str]) -> Q:
     """Return the condition that a job or key is in one of these queues; none means any."""
     return Q(queue__in=queues) if queues else Q()
 
 
-def _old(keep_done: float | None, keep_dead: float | None, at: datetime, using: str) -> Iterator[Q]:
+def _old(
+    keep_done: float | None, keep_dead: float | None, spared: Collection[str], at: datetime, using: str
+) -> Iterator[Q]:
     """Yield what is old and can go, one state at a time."""
     free = _unprotected(at, using)
     for state, end in _ends(keep_done, keep_dead, at):
-        yield Q(state=state.value, finished_at__lt=end) & free & _unless_discarded(state, keep_dead, at)
+        yield Q(state=state.value, finished_at__lt=end) & free & _unless_kept(state, keep_dead, spared, at)
 
 
-def _unless_discarded(state: JobState, keep_dead: float | None, at: datetime) -> Q:
-    """Return the condition that keeps a discard from shortening the time for which a dead letter is kept."""
+def _unless_kept(state: JobState, keep_dead: float | None, spared: Collection[str], at: datetime) -> Q:
+    """Return the condition that a job has no time of its own. A discard doesn't shorten a dead letter's."""
+    if state is JobState.SUCCEEDED and spared:
+        return ~Q(name__in=spared)
     if state is not JobState.CANCELLED:
         return Q()
     if keep_dead is None:
@@ -212,11 +224,13 @@ def _ends(
 
 
 def _unprotected(at: datetime, using: str) -> Q:
-    """Return the condition that a job can go: no row of another app protects it, no child may still read it,
-    and no prepared enqueue that can be repeated would ask how it has ended.
-    """
+    """Return the condition that a job is ``unneeded``, and no prepared enqueue may ask how it has ended."""
     remembered = Operation.objects.using(using).filter(deadline__gt=clock.after(at, -REMEMBERED))
-    free = ~Q(Exists(remembered.filter(pk=OuterRef("pk"))))
+    return ~Q(Exists(remembered.filter(pk=OuterRef("pk")))) & unneeded(using)
+
+
+def unneeded(using: str) -> Q:
+    """Return the condition that no child may still read a job, and no row of another app protects it."""
     # A child that has not succeeded may still run, or be requeued.
     needed = (
         Latch.objects.using(using)
@@ -224,7 +238,7 @@ def _unprotected(at: datetime, using: str) -> Q:
         .filter(state__in=UNFINISHED | REQUEUEABLE)
     )
     # PostgreSQL takes a plain IS NULL for rare, and would then check and sort all old jobs.
-    free &= ~Q(Exact(Case(When(IsNull(any_of(needed, "parent_id"), True), then=0), default=1), 1))
+    free = ~Q(Exact(Case(When(IsNull(any_of(needed, "parent_id"), True), then=0), default=1), 1))
     for relation in Job._meta.get_fields(include_hidden=True):
         if isinstance(relation, ForeignObjectRel) and relation.on_delete is models.PROTECT:
             rows = relation.related_model._base_manager.using(using)
@@ -232,7 +246,9 @@ def _unprotected(at: datetime, using: str) -> Q:
     return free
 
 
-def _delete_slice(old: Q, limit: int, kept: list[UUID], failures: PruneFailures, *, using: str) -> int:
+def _delete_slice(
+    old: Q, limit: int, kept: list[UUID], failures: PruneFailures, note: Note, *, using: str
+) -> int:
     """Delete the oldest jobs, and skip those that other rows protect.
 
     That is written to ``kept``: to find it out, each job is tried.
@@ -241,7 +257,7 @@ def _delete_slice(old: Q, limit: int, kept: list[UUID], failures: PruneFailures,
     for _ in range(STEPS):
         wanted = limit - count
         ended = Job.objects.using(using).filter(old).exclude(pk__in=kept).order_by("finished_at")[:wanted]
-        ids, deleted = _delete_ended(ended, old, failures, using)
+        ids, deleted = _delete_ended(ended, old, failures, note, using)
         count += deleted
         if deleted == wanted or len(ids) < wanted:
             break
@@ -250,7 +266,7 @@ def _delete_slice(old: Q, limit: int, kept: list[UUID], failures: PruneFailures,
 
 
 def _delete_ended(
-    ended: QuerySet[Job], old: Q, failures: PruneFailures, using: str
+    ended: QuerySet[Job], old: Q, failures: PruneFailures, note: Note, using: str
 ) -> tuple[list[UUID], int]:
     """Delete jobs that nobody has locked; return these, and how many of them could go.
 
@@ -270,6 +286,8 @@ def _delete_ended(
             if not leaving:
                 return ids, 0
             with lock_wait(LOCK_WAIT, using) if has_row_locks(using) else nullcontext():
+                if note is not None:
+                    note(leaving)
                 return ids, _delete_these(old, leaving, using)
     except (IntegrityError, OperationalError) as error:
         # InnoDB finds a deadlock before any time-out. Two prunes can have one: a DELETE may walk a small
@@ -281,7 +299,9 @@ def _delete_ended(
         size = PART if len(ids) > PART else 1
         parts = batched(ids, size) if len(ids) > 1 else ()
         some = Job.objects.using(using).filter(old).order_by("finished_at")
-        return ids, sum(_delete_ended(some.filter(pk__in=part), old, failures, using)[1] for part in parts)
+        return ids, sum(
+            _delete_ended(some.filter(pk__in=part), old, failures, note, using)[1] for part in parts
+        )
 
 
 def _delete_these(old: Q, ids: list[UUID], using: str) -> int:
@@ -336,7 +356,7 @@ def forget(
     # One state at a time: so the index gives those whose windows ended first without a sort.
     for state in sorted(TERMINAL):
         if count < limit:
-            over = Q(settled_as=state.value, forget_at__lte=at) & _of(queues)
+            over = Q(settled_as=state.value, forget_at__lte=at) & in_queues(queues)
             count += len(_forget(over, "forget_at", limit - count, using))
     return count
 
@@ -348,7 +368,7 @@ def forget_idle(
 
     Of these, too, no job must be left, and a window that has an end must be over.
     """
-    idle = _idle(idle_for, clock.read(using, now)) & _of(queues)
+    idle = _idle(idle_for, clock.read(using, now)) & in_queues(queues)
     count, rest = 0, Q()
     # From one id to the next: an index on the last use would have to be written at each enqueue.
     while slice := _forget(idle & rest, "pk", SLICE, using):
@@ -364,7 +384,7 @@ def forgettable(
     old = Q(settled_as__isnull=False, forget_at__lte=at)
     if idle_for is not None:
         old |= _idle(idle_for, at)
-    return _without_jobs(old & _of(queues), using).count()
+    return _without_jobs(old & in_queues(queues), using).count()
 
 
 def _idle(idle_for: float, at: datetime) -> Q:

@@ -216,12 +216,24 @@ def call(name: str, stored: Any, *, is_celery: bool = False) -> SafeString:
     function, folded = name.rpartition(".")[2], "{}<details><summary>JSON</summary>{}</details>"
     with suppress(RecursionError):
         match read_call(stored):
-            case {"kwargs": {"args": str(args), "kwargs": str(kwargs)}} if is_celery:
-                text = f"{function}({celery_arguments(args, kwargs)})"
-                return format_html(folded, _any_text(text), pretty(stored))
+            case {"kwargs": {"args": str(args), "kwargs": str(kwargs)} as task} if is_celery:
+                text = _any_text(f"{function}({celery_arguments(args, kwargs)})")
+                if _may_show_message(task.get("message"), args, kwargs):
+                    return format_html(folded, text, pretty(stored))
+                return text
             case {"args": list(args), "kwargs": dict(kwargs)}:
                 return format_html(folded, _any_text(call_text(function, args, kwargs)), pretty(stored))
     return pretty(stored)
+
+
+def _may_show_message(message: Any, args: str, kwargs: str) -> bool:
+    """Whether a task's sender is known to have hidden nothing behind ``argsrepr`` or ``kwargsrepr``."""
+    try:
+        from django_backwave.contrib.celery.reprs import are_celerys_own
+
+        return are_celerys_own(json.loads(message)["body"], args, kwargs)
+    except (ImportError, LookupError, TypeError, ValueError):  # this process may lack Celery
+        return False
 
 
 def celery_arguments(args: str, kwargs: str) -> str:

@@ -7,13 +7,14 @@ from django.core.management.base import CommandParser
 
 from django_backwave import conf
 from django_backwave.amqp.store import inbox
+from django_backwave.client import discovery, registry
 from django_backwave.features.logs import store as logs
 from django_backwave.features.steps.store import events
 from django_backwave.management import arguments
 from django_backwave.management.database import usable_database
 from django_backwave.management.sharding import ShardedCommand
 from django_backwave.monitoring.doctor_checks.results import counted
-from django_backwave.store import retention
+from django_backwave.store import keep, retention
 from django_backwave.store.database import clock
 from django_backwave.store.retention import forget_idle, forgettable, prunable
 
@@ -65,8 +66,12 @@ class Command(ShardedCommand):
         keep_dead = _age(options["dead_days"], "KEEP_DEAD")
         days = options["keys_idle_for"]
         idle_for = None if days is None else days * DAY
+        discovery.discover_if_possible()
+        keeps = registry.keeps()
+        ages: dict[str, Any] = {"keep_done": keep_done, "keep_dead": keep_dead, "spared": list(keeps)}
         if options["dry_run"]:
-            jobs = prunable(keep_done=keep_done, keep_dead=keep_dead, queues=queues, using=using)
+            jobs = prunable(**ages, queues=queues, using=using)
+            jobs += keep.prunable(keeps, keep_done=keep_done, queues=queues, using=using)
             keys = forgettable(idle_for=idle_for, queues=queues, using=using)
             self._tell("Would delete", jobs, "Would forget", keys)
             return 0, {}
@@ -74,8 +79,8 @@ class Command(ShardedCommand):
         now = clock.read(using)  # one instant for all slices, or they would delete more than is noted
         if given := [each for each in (options["done_days"], options["dead_days"]) if each is not None]:
             retention.note_early_prune(min(given) * DAY, queues=queues, using=using, now=now)
-        keep: dict[str, Any] = {"keep_done": keep_done, "keep_dead": keep_dead, "past": {}, "now": now}
-        total = _in_slices(retention.prune, **keep, queues=queues, using=using)
+        total = _in_slices(retention.prune, **ages, past={}, now=now, queues=queues, using=using)
+        total += keep.prune(keeps, keep_done=keep_done, queues=queues, using=using)
         keys = _in_slices(retention.forget, queues=queues, using=using)
         if idle_for is not None:
             keys += forget_idle(idle_for, queues=queues, using=using)

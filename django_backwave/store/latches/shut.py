@@ -24,6 +24,7 @@ from django_backwave.core.states import (
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Key, Latch
+from django_backwave.store import pruned
 from django_backwave.store.database import compiled, held_keys
 from django_backwave.store.database.compiled import Statement, inserting, selecting, updating
 from django_backwave.store.database.failpoint import failpoint
@@ -105,7 +106,7 @@ def _read_parents(name: str, parents: Sequence[Parent], using: str) -> tuple[dic
     """Return each parent's state in the order given, which the ids of the latches then keep, and its key."""
     # A delivery has the id of its job, but succeeds before that runs. So only a delivery may wait for one.
     states, key_ids = _read([parent.id for parent in parents], using, deliveries=name == DELIVER)
-    states |= _remembered([parent for parent in parents if parent.id not in states], using)
+    states |= _remembered([parent for parent in parents if parent.id not in states], name, using)
     for parent in parents:
         if parent.id not in states:
             elsewhere.refuse(name, [parent.id], using=using)
@@ -131,13 +132,16 @@ def _with_keys(ids: Collection[UUID], *, using: str) -> Statement:
     return selecting(jobs.values_list("name", "pk", "state", "queue", "key"))
 
 
-def _remembered(pruned: Sequence[Parent], using: str) -> dict[UUID, int]:
-    """Return how pruned jobs have ended, as far as their keys know."""
+def _remembered(gone: Sequence[Parent], child: str, using: str) -> dict[UUID, int]:
+    """Return how pruned jobs have ended, as far as their keys or operations know."""
     states: dict[UUID, int] = {}
-    for batch in batched(pruned, rows.BATCH):
+    for batch in batched(gone, rows.BATCH):
         key_ids = [Key.id_of(queue, key) for _, queue, key in batch if queue and key]
         keys = Key.objects.using(using).filter(pk__in=key_ids, job_id__in=[each.id for each in batch])
         states |= {id: state for id, state in keys.values_list("job_id", "settled_as") if state is not None}
+        if unknown := [each.id for each in batch if each.id not in states]:
+            found = pruned.succeeded(unknown, deliveries=child == DELIVER, using=using)
+            states |= dict.fromkeys(found, SUCCEEDED)
     return states
 
 

@@ -3,7 +3,7 @@
 import asyncio
 import json
 from base64 import b64decode
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from unittest import mock
 
 import pytest
@@ -16,13 +16,13 @@ from kombu import Exchange
 from kombu import exceptions as kombu_errors
 
 from django_backwave import JobState, why
-from django_backwave.client import registry
+from django_backwave.client import discovery, registry
 from django_backwave.core.operation import Disposition
 from django_backwave.exceptions import InvalidJob
 from django_backwave.logs import warn_once
 from django_backwave.models import Job, Mark, Worker
 from django_backwave.monitoring.why import celery_jobs
-from django_backwave.store import celery, enqueue
+from django_backwave.store import celery, enqueue, keep
 from django_backwave.store.claim import claim
 from django_backwave.store.claim_types import ClaimRequest
 from tests.store.cursors import execute, traced
@@ -388,6 +388,39 @@ def test_the_admin_finds_a_task_by_its_id_and_shows_its_arguments(tasks, admin_c
     assert 'bw-arguments">(&#x27;&lt;b&gt;&#x27;)</code>' in found
     assert "<details><summary>JSON</summary>" in page
     assert "<b>" not in page
+
+
+@pytest.mark.parametrize("given", ["argsrepr", "kwargsrepr", "chain", "pickle", "none"])
+def test_a_page_shows_no_arguments_for_which_the_sender_gave_a_text(tasks, admin_client, given):
+    at = datetime(2030, 1, 1, tzinfo=UTC)
+    call = tasks.add.signature((("s3cret", at),), {"y": "s3cret" + "x" * 2000})
+    texts = {"argsrepr": "(***,)", "kwargsrepr": "{'y': ***}"}
+    if given == "chain":
+        (tasks.add.s(1, 2) | call.set(**texts)).delay()
+    elif given == "pickle":
+        call.apply_async(serializer="pickle", **texts)
+    else:
+        call.apply_async(**{name: text for name, text in texts.items() if name == given})
+
+    page = admin_client.get(reverse("admin:django_backwave_job_change", args=[Job.objects.get().pk])).text
+
+    assert ("<summary>JSON</summary>" in page) is (given == "none")
+    assert ("***" in page) is (given not in ("chain", "none"))
+    if given != "none":
+        assert page.count("s3cret") == (given in texts)
+
+
+def test_a_task_says_how_long_it_is_kept(tasks):
+    def body(): ...
+
+    with mock.patch.dict(tasks.app.tasks):
+        tasks.app.task(body, name="reset", shared=False, backwave={"keep": 0}).delay()
+        tasks.add.delay(1, 2)
+        discovery.discover()
+    Job.objects.update(state=JobState.SUCCEEDED, finished_at=datetime.now(UTC) - timedelta(minutes=2))
+
+    assert keep.prune(registry.keeps(), keep_done=None, using="default") == 1
+    assert Job.objects.get().name == tasks.add.name
 
 
 def test_many_ids_are_looked_up_together(tasks, django_assert_num_queries):
