@@ -334,6 +334,8 @@ class WatchingExecution(Execution):
         self._stopped_at = None if reason is None else self._stopped_at or now
         if reason is StopReason.TIMEOUT and self._task.has_hard_timeout:
             return "reached its time limit"
+        if reason is StopReason.CANCEL and self._task.is_celery:  # which can't see a request to stop
+            return "had a cancelled task"
         if reason is not None and now - (self._stopped_at or now) >= KILL_AFTER:
             return f"did not stop within {KILL_AFTER:g} s ({reason.value})"
         if self.started_at is None:

@@ -45,13 +45,16 @@ def cancel(
 ) -> dict[UUID, CancelResult]:
     """Cancel jobs (G8), and return what that did to each one that exists.
 
-    READY and WAITING jobs are CANCELLED at once. A RUNNING job gets a flag, which its next heartbeat reads.
-    Jobs that have finished, or are no longer ``matching``, don't change. Joins the caller's transaction, and
-    records an Action if ``actor`` is given.
+    READY and WAITING jobs are CANCELLED at once. A RUNNING job gets a flag, which its next heartbeat reads;
+    on PostgreSQL that comes at once. Jobs that have finished, or are no longer ``matching``, don't change.
+    Joins the caller's transaction, and records an Action if ``actor`` is given.
     """
     ids = list(job_ids)
     with locks.of_jobs(ids, using=using):
         states = locked_states(ids, using, matching)
+        if running := [job_id for job_id, state in states.items() if state == JobState.RUNNING]:
+            unasked = Job.objects.using(using).filter(pk__in=running, cancel_requested_at=None)
+            notify.tell_of_cancel(unasked.values_list("worker", flat=True), using=using)
         pending = Q(state__in=PENDING)
         at = clock.instant(using, now)
         # One UPDATE that decides for each row: two would miss a job that moves between them.
