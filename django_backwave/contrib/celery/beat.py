@@ -3,7 +3,7 @@
 from datetime import timedelta
 from typing import Any
 
-from celery import schedules, signals
+from celery import schedules
 from celery.beat import Scheduler
 
 from django_backwave.client.builtin import builtin
@@ -62,11 +62,4 @@ def _declare() -> None:
             refused[name] = str(error)
 
 
-def _refuse_beat(**_: Any) -> None:
-    raise SystemExit(
-        'Workers run beat_schedule, so celery beat would send each task twice. Unset "CELERY_BEAT".'
-    )
-
-
 _declare()
-signals.beat_init.connect(_refuse_beat)

@@ -1,6 +1,7 @@
 """Warns when one of the project's tasks is sent to another broker, where no ``backwave_worker`` gets it.
 
 The system checks can't see an app that is made later, as in ``wsgi.py``, or another service's environment.
+Nor do they see the flags and variables that only ``celery beat`` reads, so that is stopped at its start.
 """
 
 import threading
@@ -34,14 +35,9 @@ def note_ours(task_id: object) -> None:
 def _sent(sender: str, headers: dict[str, Any], **_: Any) -> None:
     if headers.get("id") in _thread.ours or sender.startswith("celery."):
         return
-    if not conf.has_celery() or "django_backwave.E012" in settings.SILENCED_SYSTEM_CHECKS:
-        return  # the project has gone back to its old broker
-    if project.brokers(project.app()) == {"memory://"}:
-        return  # as in tests
-    from django_backwave.client import discovery  # which needs the models
-
-    discovery.discover_if_possible()  # send_task() needs no import
-    if sender in project.app().tasks:
+    if _has_gone_back() or project.brokers(project.app()) == {"memory://"}:  # the second as in tests
+        return
+    if _is_ours(sender):
         warn_once(
             logger,
             "action=other_broker name=%s: the task was not sent to backwave://, so no backwave_worker gets "
@@ -50,4 +46,36 @@ def _sent(sender: str, headers: dict[str, Any], **_: Any) -> None:
         )
 
 
+def _beat_starts(sender: Any, **_: Any) -> None:
+    """Raise SystemExit, because Celery only logs a receiver's other exceptions."""
+    if conf.has_celery() and conf.value("CELERY_BEAT"):
+        raise SystemExit(
+            'Workers run beat_schedule, so celery beat would send each task twice. Unset "CELERY_BEAT".'
+        )
+    if _has_gone_back() or not project.misses_workers(sender.app):
+        return
+    # A second app may have a beat for another service.
+    if sender.app == project.app() or any(_is_ours(each.task) for each in sender.scheduler.schedule.values()):
+        raise SystemExit(
+            f"celery beat would send its tasks to {' or '.join(sorted(project.brokers(sender.app)))}, so "
+            "backwave_worker would miss them. Remove the old broker from its command line (-b, --config), "
+            "and from its environment (BROKER_URL, CELERY_BROKER, CELERY_BROKER_URL, "
+            "CELERY_BROKER_WRITE_URL). Then run manage.py check there. To go back to that broker, silence "
+            "the check django_backwave.E012."
+        )
+
+
+def _has_gone_back() -> bool:
+    """Whether the project uses its old broker on purpose."""
+    return not conf.has_celery() or "django_backwave.E012" in settings.SILENCED_SYSTEM_CHECKS
+
+
+def _is_ours(name: str) -> bool:
+    from django_backwave.client import discovery  # which needs the models
+
+    discovery.discover_if_possible()  # send_task() needs no import
+    return name in project.app().tasks and not name.startswith("celery.")
+
+
 signals.after_task_publish.connect(_sent)
+signals.beat_init.connect(_beat_starts)

@@ -1,6 +1,6 @@
 """The kombu transport ``backwave://``. kombu may import it before Django is set up."""
 
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from importlib import import_module
 from types import SimpleNamespace
 from typing import Any
@@ -27,6 +27,24 @@ def _control(function: str, argument: Any) -> Any:
 def _refusal(text: str) -> Exception:
     error: Exception = _ours("control").NotSupported(text)
     return error
+
+
+class _Declared:
+    """Stands for kombu's tuple, and counts only when asked: Celery declares a queue before it sends."""
+
+    consumer_count = 0
+
+    def __init__(self, queue: str) -> None:
+        self.queue = queue
+
+    @cached_property
+    def message_count(self) -> int:
+        return int(_control("size", self.queue))
+
+    def __getitem__(self, index: int | slice) -> Any:
+        if index == 0:  # kombu reads the name that a queue without one was given
+            return self.queue
+        return (self.queue, self.message_count, self.consumer_count)[index]
 
 
 class Channel(memory.Channel):  # type: ignore[misc]
@@ -74,9 +92,11 @@ class Channel(memory.Channel):  # type: ignore[misc]
             super().basic_publish(made, *to)
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
-        """Count jobs only for a passive declaration: Celery makes another kind before it sends."""
+        """Answer with the number of due tasks. A passive declaration is made only for that."""
         declared = super().queue_declare(queue, **options)
-        return declared._replace(message_count=_control("size", queue)) if passive else declared
+        if passive:
+            return declared._replace(message_count=_control("size", queue))
+        return _Declared(declared.queue)
 
     def queue_purge(self, queue: str, **options: Any) -> Any:
         """Cancel the tasks that wait."""

@@ -71,6 +71,22 @@ def test_beat_loses_no_task_when_its_connection_is_cut(tasks, tmp_path):
         assert not beat.said("Message Error")
 
 
+@pytest.mark.parametrize(
+    ("flags", "variables", "words"),
+    [
+        (["-b", "filesystem://"], {}, "would send its tasks to filesystem://"),
+        ([], {"BROKER_URL": "filesystem://"}, "would send its tasks to filesystem://"),
+        ([], {"CELERY_BROKER": "filesystem://"}, "would send its tasks to filesystem://"),
+        ([], {"BACKWAVE_TEST_BEAT": "1"}, "would send each task twice"),
+    ],
+)
+@pytest.mark.not_on("postgres", "mysql")
+def test_a_beat_that_would_go_wrong_is_refused_without_the_checks(tasks, tmp_path, flags, variables, words):
+    with celery(*flags, "beat", "-s", str(tmp_path / "beat"), CELERY_SKIP_CHECKS="1", **variables) as beat:
+        assert beat.wait() != 0
+        assert beat.said(words)
+
+
 def test_celery_s_own_worker_is_refused(tasks):
     with celery("worker", "-P", "solo") as process:
         assert process.wait() != 0

@@ -12,7 +12,7 @@ from django.contrib.auth.models import Group
 from django.db import DatabaseError, IntegrityError, OperationalError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
-from kombu import Exchange
+from kombu import Exchange, Queue
 from kombu import exceptions as kombu_errors
 
 from django_backwave import JobState, why
@@ -304,6 +304,19 @@ def test_a_queue_is_empty_before_the_first_migrate(tasks):
 
 def test_a_worker_that_drains_the_old_broker_may_look_for_neighbours(tasks):
     assert tasks.app.control.inspect(timeout=0.05).hello("celery@old") is None
+
+
+def test_any_declaration_counts_but_only_when_it_is_asked(tasks, django_assert_num_queries):
+    assert not Job.objects.exists()  # with a connection of its own, this thread needs no sender
+    tasks.add.delay(1, 2)
+
+    with tasks.app.connection() as broker:
+        channel = broker.default_channel
+        with django_assert_num_queries(0):
+            declared = channel.queue_declare(queue="celery", durable=True, auto_delete=False)
+            assert Queue()(channel).declare().startswith("amq.gen")
+        assert declared.message_count == 1
+        assert tuple(Queue("celery")(channel).queue_declare()) == ("celery", 1, 0)
 
 
 def test_the_length_of_a_queue_and_a_purge(tasks):
