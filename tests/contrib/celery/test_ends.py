@@ -54,7 +54,7 @@ def test_a_requeued_member_is_not_counted_again(tasks, counted):
         operations.cancel(ids("note"))
         operations.requeue(ids("note") + ids("fail"))
 
-    assert sorted(run()) == ["failed", "succeeded"]
+    assert sorted(run(hours=2)) == ["failed", "succeeded"]
     assert counted == ["FAILURE", "REVOKED"]
 
 
