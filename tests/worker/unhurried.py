@@ -1,5 +1,10 @@
-"""Loaded by a worker beside its handlers: a heartbeat that waits for minutes keeps its connection."""
+"""Loaded by a worker beside its handlers: it waits for longer than any test does.
 
-from django_backwave.worker import watchdog
+It waits for its own statements, and for a handler that was told of its time-out.
+"""
 
-watchdog.SILENCE = 3600.0
+from django_backwave.core.driver import holding
+from django_backwave.worker.database import sessions
+
+sessions.LONGEST_STATEMENT = 600.0
+holding.TIMEOUT_GRACE = 600.0

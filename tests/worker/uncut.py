@@ -1,0 +1,5 @@
+"""Loaded by a worker beside its handlers: a heartbeat that waits for minutes keeps its connection."""
+
+from django_backwave.worker import watchdog
+
+watchdog.SILENCE = 3600.0
