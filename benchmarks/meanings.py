@@ -20,8 +20,8 @@ MEANINGS = {
     "start-up time of a Django process.",
     "celery": "Each task's start is committed to the database, but the three workers differ by less than a "
     "millisecond a task, so you notice it only with very short tasks.",
-    "forks": "If you set `worker_max_tasks_per_child` to a low number, moving from Celery costs you neither "
-    "time nor memory.",
+    "forks": "A new process for each task costs less time than under Celery, and a worker needs somewhat "
+    "more memory with one slot, but much less with four.",
     "steps": "A step costs about as much as a query, a job with many steps takes longer to wake, and "
     "sleeping jobs cost almost nothing.",
     "arrival": "Even in a steady, heavy stream of jobs, a job waits only milliseconds before it starts.",

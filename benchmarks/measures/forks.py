@@ -4,8 +4,8 @@ Both load the same small Django project and have four slots. With `worker_max_ta
 are drained as `--drain` says, so each pays for a new process. The processor time is that of the worker with
 its children and of our database server; a broker's is not taken.
 
-The memory is taken in a run without that setting, after the tasks have run. It is the proportional set size
-of the worker and all its children, which counts a page that they share once.
+The memory is taken in runs without that setting, with four slots and with one, after the tasks have run. It
+is the proportional set size of the worker and all its children, which counts a page that they share once.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ from benchmarks.measures import celery, drain, floors
 from benchmarks.site import Site, wait_for
 
 SLOTS = 4
+#: The results' keys for the memory, each with its number of slots.
+MEMORIES = {"megabytes_of_one": 1, "megabytes": SLOTS}
 #: In the environment of a worker whose processes each run one task.
 ONE_TASK_EACH = {"BENCH_TASKS_PER_CHILD": "1"}
 
@@ -37,7 +39,8 @@ def measure(site: Site, chosen: Sequence[Contestant], *, tasks: int, rounds: int
         for name, contestant in ways.items():
             recycling = replace(contestant, environment={**contestant.environment, **ONE_TASK_EACH})
             found = floors.attempt(site, floors.Case(name, recycling, tasks), counted=False)
-            found["megabytes"] = memory_after(site, contestant, tasks)
+            for key, slots in MEMORIES.items():
+                found[key] = memory_after(replace(site, concurrency=slots), contestant, tasks)
             results.append({"case": name, "round": turn, **found})
             say(f"  round {turn + 1}: {name}: {rate(found.get('rate'))} tasks/s, {found['megabytes']:.0f} MB")
     return results
@@ -70,9 +73,9 @@ def time_beside(results: Sequence[costs.Result], case: str) -> float | None:
     return costs.beside(results, celery.OURS, case, _processor)
 
 
-def memory_beside(results: Sequence[costs.Result], case: str) -> float | None:
+def memory_beside(results: Sequence[costs.Result], case: str, key: str = "megabytes") -> float | None:
     """Return our memory as a multiple of a case's."""
-    return costs.beside(results, celery.OURS, case, lambda result: result.get("megabytes"))
+    return costs.beside(results, celery.OURS, case, lambda result: result.get(key))
 
 
 def _processor(result: costs.Result) -> float | None:
@@ -80,17 +83,25 @@ def _processor(result: costs.Result) -> float | None:
 
 
 def section(results: Sequence[costs.Result]) -> str:
-    """Return the table."""
-    rows = [
+    """Return the tables of the time and of the memory."""
+    cases = dict.fromkeys(result["case"] for result in results)
+    of_time = [
         (
             case,
             rate(costs.typical(results, case, "rate")),
             *(number(costs.typical(results, case, key), digits=0) for key in ("client", "server")),
             times(time_beside(results, case)),
-            number(costs.typical(results, case, "megabytes"), digits=0),
-            times(memory_beside(results, case)),
         )
-        for case in dict.fromkeys(result["case"] for result in results)
+        for case in cases
     ]
-    head = ("tasks/s", "client, µs", "server, µs", "ours, of its time", "PSS, MB", "ours, of its memory")
-    return table(("one worker, four slots", *head), rows)
+    of_memory = [
+        (
+            case,
+            *(number(costs.typical(results, case, key), digits=0) for key in MEMORIES),
+            *(times(memory_beside(results, case, key)) for key in MEMORIES),
+        )
+        for case in cases
+    ]
+    time_head = ("one worker, four slots", "tasks/s", "client, µs", "server, µs", "ours, of its time")
+    memory_head = ("PSS, MB", "one slot", "four slots", "ours, of its one slot", "ours, of its four slots")
+    return f"{table(time_head, of_time)}\n\n{table(memory_head, of_memory)}"

@@ -11,9 +11,9 @@ from django_backwave import system
 
 
 class SignalState:
-    """The runner's timers, signal handlers and mask before its first job. For the main thread."""
+    """A process's timers, signal handlers and mask before its first job. For the main thread."""
 
-    def __init__(self, stack: int) -> None:
+    def __init__(self, stack: int | None = None) -> None:
         """``stack``: the descriptor to which the stack is written at a crash, or when the worker asks."""
         self._stack = stack
         # A timer that runs already, such as a profiler's, is left alone.
@@ -38,6 +38,7 @@ class SignalState:
             for number, handler in self._handlers.items():
                 if _signal.getsignal(number) is not handler:
                     _signal.signal(number, handler)
-        system.die_with_stack(self._stack)
-        faulthandler.enable(self._stack, all_threads=False)
+        if self._stack is not None:
+            system.die_with_stack(self._stack)
+            faulthandler.enable(self._stack, all_threads=False)
         system.set_signal_mask(self._mask)

@@ -36,6 +36,7 @@ def end_process(code: int, *, close_files: bool = False, within: float = math.in
     runs.
     """
     modules: list[object] = []
+    close_files = close_files and threading.current_thread() is threading.main_thread()
     if close_files:
         # At the exit, Python empties the modules that something still refers to, here the timer. That closes
         # their files properly. Otherwise an idle thread may keep a file open, or the garbage collector may

@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 from celery import Celery, Task, signals
@@ -351,6 +351,19 @@ def converts(folder):
 def pid():
     signal.signal(signal.SIGALRM, signal.SIG_DFL)  # only the main thread may
     return os.getpid()
+
+
+@app.task(name="alarmed")
+def alarmed():
+    """Interrupt itself, and leave a timer and a handler behind."""
+    found = signal.getitimer(signal.ITIMER_REAL)[0], signal.getsignal(signal.SIGTERM) is signal.SIG_IGN
+    signal.signal(signal.SIGALRM, lambda *_: 1 / 0)
+    with suppress(ZeroDivisionError):
+        signal.setitimer(signal.ITIMER_REAL, 0.01)
+        time.sleep(600)
+    signal.alarm(600)
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    return [os.getpid(), *found]
 
 
 def _tell(signal, sender, **details):

@@ -1,0 +1,43 @@
+"""Celery's pool ``solo``: the worker's main thread is its one slot, so that tasks can use signals.
+
+Another thread does the watching that is otherwise the main thread's.
+"""
+
+import threading
+from collections.abc import Callable
+from functools import partial
+
+from django_backwave.client.backend import BackWaveBackend
+from django_backwave.features.runners.signal_state import SignalState
+from django_backwave.signals import runner_started, runner_stopping
+from django_backwave.worker.running.slots import Slots
+from django_backwave.worker.untraced import own_thread
+from django_backwave.worker.worker import CLOSE_WITHIN, Worker
+
+
+def run(worker: Worker, *, leave: Callable[[int], object]) -> int:
+    """Run a worker and return its exit code. If a handler keeps the main thread, ``leave`` must exit."""
+    runner_started.send(BackWaveBackend, index=0)
+    code = worker.run(partial(_serve, worker, leave))
+    runner_stopping.send_robust(BackWaveBackend)
+    return code
+
+
+def _serve(worker: Worker, leave: Callable[[int], object], slots: Slots, watch: Callable[[], int]) -> int:
+    code, has_returned = 1, threading.Event()
+
+    def watch_and_end() -> None:
+        nonlocal code
+        try:
+            code = watch()
+        finally:
+            slots.stop()
+            if worker.left_handlers or not has_returned.wait(CLOSE_WITHIN):
+                leave(code)
+
+    watcher = own_thread("watcher", watch_and_end)
+    watcher.start()
+    slots.serve_here(SignalState().restore)
+    has_returned.set()
+    watcher.join()
+    return code
