@@ -14,7 +14,7 @@ class CardDeclined(Exception):
 
 
 @job(max_attempts=1)
-def charge(gives_up):
+def rebill(gives_up):
     if gives_up:
         raise GiveUp("No use in another try, nor in a Refund") from CardDeclined("stolen")
     raise ConnectionError
@@ -23,7 +23,7 @@ def charge(gives_up):
 @pytest.fixture(autouse=True)
 def _dead_letters(caplog):
     for gives_up in (True, False):
-        charge.using(tags=["urgent", "batch-1", ("customer", "1007")]).enqueue(gives_up)
+        rebill.using(tags=["urgent", "batch-1", ("customer", "1007")]).enqueue(gives_up)
     run_jobs(raise_errors=False)
     Job.objects.update(lane="payments/shop:17")
 
@@ -36,11 +36,11 @@ def warnings(caplog):
     "operation", [operations.requeue_matching, operations.discard_matching, operations.cancel_matching]
 )
 def test_an_unknown_queue_and_job_name_get_a_warning_each(caplog, operation):
-    assert not operation(queue="defualt", name="charge").counts
+    assert not operation(queue="defualt", name="rebill").counts
 
     assert warnings(caplog) == [
         "action=unknown_name kind=queue value=defualt: did you mean 'default'?",
-        f"action=unknown_name kind=name value=charge: did you mean {charge.job_name!r}?",
+        f"action=unknown_name kind=name value=rebill: did you mean {rebill.job_name!r}?",
     ]
 
 
