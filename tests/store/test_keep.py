@@ -137,9 +137,9 @@ def test_a_wrong_time_is_refused(value):
 
 
 def test_a_job_under_a_former_name_goes_too(clock):
-    sent = mail(aliases=["former"]).enqueue(SECRET)
+    sent = mail(aliases=["kept_under_its_former_name"]).enqueue(SECRET)
     run_jobs()
-    Job.objects.filter(pk=sent.id).update(name="former")
+    Job.objects.filter(pk=sent.id).update(name="kept_under_its_former_name")
 
     prune(clock)
 
