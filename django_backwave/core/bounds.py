@@ -61,8 +61,5 @@ MOST_LIMITS = 10
 #: Seconds for which a handler may run on after its attempt has ended, before that needs attention.
 LATE = 60.0
 
-#: Seconds after which a handler that has no time-out and reports no progress may have hung.
-LONG_RUN = 3 * 3600.0
-
 #: Seconds within which even a busy worker looks at the head of its queue again.
 SOON = 15.0

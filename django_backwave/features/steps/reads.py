@@ -51,9 +51,8 @@ def timeline(job_id: UUID, *, secrets: bool, using: str) -> tuple[list[Any], lis
             Left(Coalesce(*texts, Value(""), output_field=TextField()), SHOWN + 1) if secrets else Value("")
         )
 
-    marks = steps.of([job_id], using).defer(*() if secrets else ("result", "error"))
-    marks = steps.in_order(marks).defer("result", "error")
-    sent = events.of(job_id, using).defer(*() if secrets else ("value",)).defer("value")
+    marks = steps.in_order(steps.of([job_id], using)).defer("result", "error")
+    sent = events.of(job_id, using).defer("value")
     return (
         list(marks.annotate(text=excerpt("error", "result"), failed=Q(error__isnull=False))[:MOST_STEPS]),
         list(sent.annotate(text=excerpt("value"))[:MOST_EVENTS]),
