@@ -33,7 +33,7 @@ PLANS = Path(__file__).parent / "plans"
 FURTHER = 5
 
 #: Seeds that meet the rarest situations. `--coverage` tries them first, which saves it 150 others.
-RARE = (238, 243, 345)
+RARE = (238, 243, 261, 345)
 
 _opened: dict[str, Any] = {}
 
