@@ -63,10 +63,10 @@ def announce(
     now: datetime | None = None,
 ) -> None:
     """Write the worker's own row, which says that it lives and what it serves."""
-    at = clock.read(using, now)
+    away_since = None if link_away_for is None else clock.after(clock.read(using, now), -link_away_for)
     values: dict[str, Any] = {
-        "seen_at": at,
-        "link_away_since": None if link_away_for is None else clock.after(at, -link_away_for),
+        "seen_at": clock.instant(using, now),
+        "link_away_since": away_since,
         "queues": None if queues is None else list(queues),
         "excluded_queues": list(excluded) or None,
         "names": list(names),
