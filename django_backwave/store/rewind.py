@@ -7,7 +7,7 @@ so no wait becomes shorter than it should be. An instant that may be the user's 
 ``store/keys.py`` corrects a key at its next enqueue, because no index finds such keys.
 """
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from datetime import datetime
 from functools import partial
 from itertools import batched
@@ -25,7 +25,7 @@ from django_backwave.models import Action, Attempt, Consumer, Job, Lease, Limit,
 from django_backwave.models.fields import InstantField, by_instant
 from django_backwave.models.readable import require
 from django_backwave.store.database import clock, notify
-from django_backwave.store.database.locking import NOBODY, skip_locked, writing
+from django_backwave.store.database.locking import NOBODY, by_index, skip_locked, writing
 from django_backwave.store.pending import ready_jobs, waiting_jobs
 from django_backwave.store.reads.monitor import SILENCE
 from django_backwave.store.unreadable import quarantining_unreadable
@@ -205,7 +205,7 @@ class _Range(NamedTuple):
         first = jobs.values_list("id", "due_at", "enqueued_at")[:SLICE]
         sql, params = first.query.get_compiler(using).as_sql()
         sql = _SUSPECTS.format(jobs=sql, attempts=connection.ops.quote_name(Attempt._meta.db_table))
-        with connection.execute_wrapper(self._hinted), connection.cursor() as cursor:
+        with by_index(self.index_name, using), connection.cursor() as cursor:
             cursor.execute(sql, [*params, *[InstantField().get_db_prep_value(limit, connection)] * 3])
             suspects = [UUID(str(pk)) for (pk,) in cursor.fetchall()]
             ends = list(jobs.values_list(*columns)[SLICE - 1 : SLICE])
@@ -225,11 +225,6 @@ class _Range(NamedTuple):
             require(value is not None)
             yield rest(beyond=Q((f"{column}__lt" if by.startswith("-") else f"{column}__gt", value)))
             equal &= Q((column, value))
-
-    def _hinted(self, execute: Callable[..., Any], sql: str, *rest: Any) -> Any:
-        """Name the index in MySQL's statements, or MariaDB reads from too far ahead of the start."""
-        table = f"FROM `{Job._meta.db_table}`"
-        return execute(sql.replace(table, f"{table} FORCE INDEX ({self.index_name})"), *rest)
 
 
 def _indexes(using: str) -> list[_Range]:

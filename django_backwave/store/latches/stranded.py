@@ -5,10 +5,9 @@ two parents may each see the other's latch shut, and both leave the child alone.
 so this walks through all waiting jobs. It is a net for accidents, and no support for several writers.
 """
 
-from collections.abc import Callable
 from datetime import datetime
 from itertools import batched
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from uuid import UUID
 
 from django.db import connections
@@ -20,7 +19,7 @@ from django_backwave.models import Job, Latch
 from django_backwave.models.fields import by_instant
 from django_backwave.models.readable import require
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import writing
+from django_backwave.store.database.locking import by_index, writing
 from django_backwave.store.latches import rows, unblock
 from django_backwave.store.pending import waiting_jobs
 from django_backwave.store.unreadable import quarantining_unreadable
@@ -63,19 +62,13 @@ class Search:
     def step(self, *, using: str, now: datetime | None = None) -> list[UUID]:
         """Free or cancel the stranded children in the next slice, and return them."""
         found, last = list[UUID](), None
-        with connections[using].execute_wrapper(_hinted):
+        with by_index("backwave_waiting", using):
             for jobs in _behind(self._last, using):
                 found += _stranded_among(jobs, using)
                 if last := _end_of_slice(jobs, using):
                     break
         self._last = last
         return [pk for ids in batched(found, unblock.SLICE) for pk in _release(ids, using, now)]
-
-
-def _hinted(execute: Callable[..., Any], sql: str, *rest: Any) -> Any:
-    """Name the index in MySQL's statements, or MariaDB reads each range from too far ahead of its start."""
-    table = f"FROM `{Job._meta.db_table}`"
-    return execute(sql.replace(table, f"{table} FORCE INDEX (backwave_waiting)"), *rest)
 
 
 def _behind(last: Place | None, using: str) -> list[QuerySet[Job]]:
