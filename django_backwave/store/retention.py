@@ -120,11 +120,11 @@ def prune(
     at, count, failures = clock.read(using, now), 0, PruneFailures(None if looks is None else MOST_REFUSALS)
     free = _unprotected(at, using) & in_queues(queues)
     for state, end in _ends(keep_done, keep_dead, at):
+        old = Job.objects.using(using).filter(state=state.value, finished_at__lt=end)
+        if not old.order_by(by_instant("finished_at")).values_list("state")[:1]:  # ORDER BY forces the index
+            continue
         if state is not JobState.SUCCEEDED:
-            give_up(
-                Job.objects.using(using).filter(in_queues(queues), state=state.value, finished_at__lt=end),
-                using=using,
-            )
+            give_up(old.filter(in_queues(queues)), using=using)
         if count < limit and not failures.is_enough:
             goes = free & _unless_kept(state, keep_dead, spared, at)
             count += prune_state(state, end, goes, limit - count, past, looks, failures, using)
@@ -394,9 +394,11 @@ def _idle(idle_for: float, at: datetime) -> Q:
 
 def _forget(old: Q, order: str, limit: int, using: str) -> list[UUID]:
     """Delete the first keys that are old, pass over those that somebody holds; return their ids."""
+    keys = _without_jobs(old, using).only("pk").readable().order_by(order)
+    if not keys.values_list("pk")[:1]:  # the usual case, which needs no transaction
+        return []
     with writing(using):
-        keys = _without_jobs(old, using).only("pk").readable().order_by(order)[:limit]
-        ids = list(skip_locked(keys, using=using).values_list("pk", flat=True))
+        ids = list(skip_locked(keys[:limit], using=using).values_list("pk", flat=True))
         if ids:
             _delete_keys(ids, using)
             failpoint("forget: keys deleted")
